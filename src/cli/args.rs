@@ -10,6 +10,7 @@ use crate::check::Purpose;
 use crate::check::postgres::OLD_TRANSACTION_SECONDS;
 use crate::config::{Overrides, duration};
 use crate::outbox::selection::Selection;
+use crate::outbox::verification::locate::LocateArgs;
 use crate::outbox::verification::verdict::Verdict;
 use crate::recovery::RecoverOptions;
 use crate::setup::init::InitOptions;
@@ -377,65 +378,11 @@ pub struct HandbackArgs {
     pub wait: u64,
 }
 
-#[derive(Debug, Clone, Default, Args)]
-pub struct SelectionArgs {
-    /// Select only events from this table [default: all]
-    #[arg(long, value_name = "NAME")]
-    pub table: Option<String>,
-    /// Select only events with this key; can be repeated
-    #[arg(long, value_name = "KEY")]
-    pub key: Vec<String>,
-    /// Select only keys greater than or equal to this one
-    #[arg(long, value_name = "KEY")]
-    pub from_key: Option<String>,
-    /// Select only keys less than or equal to this one
-    #[arg(long, value_name = "KEY")]
-    pub to_key: Option<String>,
-    /// Select only the event with this ID; can be repeated
-    #[arg(long, value_name = "EVENT_ID")]
-    pub id: Vec<String>,
-    #[arg(skip)]
-    pub id_keys: Vec<String>,
-    /// Select only events whose `order` column is at least this value
-    #[arg(long, value_name = "N")]
-    pub from_revision: Option<String>,
-    /// Select only events whose `order` column is at most this value
-    #[arg(long, value_name = "N")]
-    pub to_revision: Option<String>,
-    /// Select only events written at or after this time
-    #[arg(long, value_name = "TIME")]
-    pub since: Option<String>,
-    /// Select only events written before this time
-    #[arg(long, value_name = "TIME")]
-    pub until: Option<String>,
-    /// Timestamp column for --since and --until [default: the commit time, which requires
-    /// track_commit_timestamp]
-    #[arg(long, value_name = "NAME")]
-    pub time_column: Option<String>,
-}
-
-impl From<SelectionArgs> for Selection {
-    fn from(args: SelectionArgs) -> Self {
-        Self {
-            table: args.table,
-            key: args.key,
-            from_key: args.from_key,
-            to_key: args.to_key,
-            id: args.id,
-            id_keys: args.id_keys,
-            from_revision: args.from_revision,
-            to_revision: args.to_revision,
-            since: args.since,
-            until: args.until,
-            time_column: args.time_column,
-        }
-    }
-}
 
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     #[command(flatten)]
-    pub selection: SelectionArgs,
+    pub selection: Selection,
     /// Maximum number of events to list for each verdict and reason
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(..=100_000))]
     pub limit: u32,
@@ -443,42 +390,6 @@ pub struct VerifyArgs {
     #[arg(long)]
     pub json: bool,
     /// Seconds to wait for the worker to catch up, and again for open Kafka transactions to end
-    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
-    pub wait: u64,
-}
-
-#[derive(Debug, Args)]
-pub struct LocateArgs {
-    /// ID of the event to find
-    #[arg(
-        long,
-        value_name = "EVENT_ID",
-        required_unless_present = "key",
-        allow_negative_numbers = true
-    )]
-    pub id: Option<String>,
-    /// Key whose events to find; with --id, the key of that event
-    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
-    pub key: Option<String>,
-    /// Search only for events from this table [default: all]
-    #[arg(long, value_name = "NAME")]
-    pub table: Option<String>,
-    /// Approximate time of the event, where the search starts [default: from its row]
-    #[arg(long, value_name = "TIME", requires = "id")]
-    pub at: Option<String>,
-    /// Also show whether this consumer group has committed past each record
-    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub group: Option<String>,
-    /// Read every partition from its beginning, to find all copies
-    #[arg(long, conflicts_with = "at")]
-    pub whole_topic: bool,
-    /// Maximum number of a key's newest events to list
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
-    pub limit: u32,
-    /// Print the result as a JSON object
-    #[arg(long)]
-    pub json: bool,
-    /// Seconds to wait for the worker to catch up if a record is not found
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
 }
@@ -511,7 +422,7 @@ pub struct UnverifiedArgs {
 #[derive(Debug, Args)]
 pub struct RepairArgs {
     #[command(flatten)]
-    pub selection: SelectionArgs,
+    pub selection: Selection,
     /// Also republish the events whose record differs from their row
     #[arg(long)]
     pub different: bool,
@@ -529,7 +440,7 @@ pub struct RepairArgs {
 #[derive(Debug, Args, Default)]
 pub struct BackfillArgs {
     #[command(flatten)]
-    pub selection: SelectionArgs,
+    pub selection: Selection,
     /// Select only events that accept-gap or init --from-now skipped
     #[arg(long, conflicts_with = "topic")]
     pub not_streamed: bool,

@@ -10,7 +10,6 @@ pub(crate) mod drop;
 pub(crate) mod handback;
 pub(crate) mod handover;
 pub(crate) mod init;
-pub(crate) mod locate;
 pub(crate) mod manual;
 pub(crate) mod parked;
 pub(crate) mod peek;

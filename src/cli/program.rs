@@ -10,13 +10,14 @@ use tokio::{runtime::Builder, sync::watch};
 use crate::check::Purpose;
 use crate::cli::args::{Cli, Command, GlobalArgs, LogFormat};
 use crate::cli::commands::{
-    accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, locate,
-    manual, parked, peek, prune, recover, repair, skip, status, unverified, verify,
+    accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, manual,
+    parked, peek, prune, recover, repair, skip, status, unverified, verify,
 };
 use crate::cli::terminal::logs::{EscapedFields, EscapedJson};
 use crate::cli::terminal::{Terminal, suggestions};
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
+use crate::outbox::verification::locate;
 use crate::output::{self, Sink as _, visible};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting, with_expanded};

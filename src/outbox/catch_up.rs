@@ -7,7 +7,7 @@ use tokio_postgres::Client;
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::output::Waiter;
-use crate::postgres::sql_error;
+use crate::postgres::Query;
 use crate::state::position;
 
 const NUDGE_AFTER: Duration = Duration::from_secs(1);
@@ -22,13 +22,15 @@ pub(crate) async fn wait_until_published(
 ) -> Result<()> {
     let announce = async |function: &str| {
         let sql = format!("SELECT {function}({})", position::WAITERS_LOCK);
-        let done = client.execute(&sql, &[&slot]).await;
-        done.map_err(|e| sql_error("could not signal the worker", e))
+        client
+            .run("signal the worker", &sql, &[&slot])
+            .await
+            .map(drop)
     };
     announce("pg_advisory_lock_shared").await?;
     let waited = poll(client, slot, end, wait).await;
     let released = announce("pg_advisory_unlock_shared").await;
-    waited.and(released.map(drop))
+    waited.and(released)
 }
 
 async fn poll(client: &Client, slot: &str, end: Lsn, wait: Duration) -> Result<()> {
@@ -59,8 +61,7 @@ async fn poll(client: &Client, slot: &str, end: Lsn, wait: Duration) -> Result<(
 pub(crate) async fn nudge(client: &Client) -> Result<()> {
     let sql = "SELECT pg_logical_emit_message(true, 'outbox-tailer', repeat(' ', 65536))";
     client
-        .query_one(sql, &[])
+        .run("write a logical decoding message to the WAL", sql, &[])
         .await
         .map(drop)
-        .map_err(|e| sql_error("could not write a logical decoding message to the WAL", e))
 }

@@ -6,10 +6,10 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use tokio_postgres::types::Json;
 use tokio_postgres::{Client, Row, Transaction};
 
+use super::reading::READ_TABLE;
+use super::rows::StoredTable;
 use crate::error::Result;
-use crate::outbox::reading::unreadable;
-use crate::outbox::rows::StoredTable;
-use crate::postgres::sql_error;
+use crate::postgres::{CouldNot, Query};
 use crate::state::not_streamed::Entry;
 
 /// Where a row is stored. An update changes that, and then the entry stays.
@@ -39,8 +39,8 @@ impl Clearing {
                 "SELECT entry, array_agg({PLACE}) FROM {}, LATERAL ({entries}) e (entry) GROUP BY 1 HAVING count(*) > 1",
                 table.from
             );
-            for row in snapshot.query(&sql, &[]).await.map_err(unreadable)? {
-                let (Json(entry), places): (_, Vec<String>) = (row.get(0), row.get(1));
+            let shared: Vec<(_, Vec<String>)> = snapshot.rows(READ_TABLE, &sql, &[]).await?;
+            for (Json(entry), places) in shared {
                 let known = self.shared.entry((table.oid, entry));
                 known.or_insert_with(|| HashSet::from_iter(places));
             }
@@ -73,9 +73,10 @@ impl Clearing {
         }
         let entries = table.standings.not_streamed.as_ref();
         if let Some(entries) = entries.filter(|_| !cleared.is_empty()) {
-            let what = "could not remove the published events from outbox_tailer.not_streamed";
-            let deleted = entries.delete(client, &cleared).await;
-            deleted.map_err(|e| sql_error(what, e))?;
+            entries
+                .delete(client, &cleared)
+                .await
+                .could_not("remove the published events from outbox_tailer.not_streamed")?;
         }
         Ok(())
     }

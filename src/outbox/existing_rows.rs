@@ -9,27 +9,23 @@
 //! and all digests are discarded if their [`Destination`] has lost records.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::pin;
 
-use postgres_protocol::escape::{escape_identifier, escape_literal};
+use postgres_protocol::escape::escape_literal;
 use serde_json::json;
-use tokio_postgres::{Client, GenericClient, IsolationLevel, Row, Transaction};
+use tokio_postgres::{Client, Row, Transaction};
 
+use super::publisher::{CommitMark, Publisher};
+use super::reading::{self, READ_TABLE, Scan};
+use super::rows::StoredTable;
+use super::topics::topics_of_matching_rows;
 use crate::config::{Config, WitnessConfig};
-use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::offsets::checks::Destination;
-use crate::kafka::{self, witness};
-use crate::outbox::publisher::{CommitMark, Publisher, producer};
-use crate::outbox::reading::{self, disable_timeouts, text, unreadable};
-use crate::outbox::rows::StoredTable;
-use crate::outbox::topics::topics_of_matching_rows;
+use crate::kafka::{offsets::checks::Destination, witness};
 use crate::output::ProgressMeter;
 use crate::postgres::catalog::descriptor::{Descriptor, describe};
 use crate::postgres::catalog::row_filters::RowFilters;
-use crate::postgres::catalog::tables::tables;
 use crate::postgres::encoding::Utf8Converter;
-use crate::postgres::{self, SqlSession, sql_error};
+use crate::postgres::{self, CouldNot, Query, SqlSession};
 use crate::state::facts::identify_by_sql;
 use crate::state::not_streamed::published_rows;
 use crate::state::watermark::{self, Watermark};
@@ -59,26 +55,22 @@ pub(crate) async fn check(config: &Config, any_order: bool) -> Result<Vec<Error>
     let encoding = Utf8Converter::of(&config.postgres).await?;
     let mut faults = Vec::new();
     for table in describe_tables(&sql.client, config, &now).await? {
-        let transaction = snapshot(&mut sql.client).await?;
-        let condition = unpublished(&transaction, config, &table, None).await?;
-        if !has_rows(&transaction, &table, &condition).await? {
+        let snapshot = reading::snapshot(&mut sql.client).await?;
+        let condition = unpublished(&snapshot, config, &table, None).await?;
+        if !has_rows(&snapshot, &table, &condition).await? {
             continue;
         }
-        if let Some(encoding) = &encoding {
-            let found = table
+        if let Some(encoding) = &encoding
+            && let [event, ..] = &*table
                 .find_unconvertible(config, encoding, &condition)
-                .await?;
-            if let Some(event) = found.first() {
-                let refusal = event.refusal(&table.name);
-                let hinted = refusal
-                    .diagnostic()
-                    .with_hint("correct the row; deleting it loses the event");
-                faults.push(about_table(Error::new(refusal.kind, hinted), &table.name));
-                continue;
-            }
-        }
-        if !any_order {
-            match check_order(config, &transaction, &table, &condition).await {
+                .await?
+        {
+            let refusal = event
+                .refusal(&table.name)
+                .with_hint("correct the row; deleting it loses the event");
+            faults.push(about_table(refusal, &table.name));
+        } else if !any_order {
+            match check_order(config, &snapshot, &table, &condition).await {
                 Err(e) if faulty_table(&e).is_some() => faults.push(e),
                 checked => checked?,
             }
@@ -141,35 +133,50 @@ impl ExistingRows {
             published: 0,
             quarantined: 0,
         };
-        let slot = rows.config.postgres.slot.clone();
-        rows.settle_unfinished_batch(&slot).await?;
+        rows.settle_unfinished_batch().await?;
         if !rows.destination.is_intact(&rows.config.kafka).await? {
-            published_rows::forget_all(&rows.sql.client, &slot).await?;
+            published_rows::forget_all(&rows.sql.client, &rows.config.postgres.slot).await?;
             rows.destination = Destination::default();
         }
         Ok(rows)
     }
 
-    async fn settle_unfinished_batch(&mut self, slot: &str) -> Result<()> {
+    /// Returns the output, after connecting to Kafka if there is none yet.
+    async fn connect(&mut self) -> Result<&mut Output> {
+        let output = match self.output.take() {
+            Some(output) => output,
+            None => {
+                Box::pin(Output::connect(
+                    &self.config,
+                    &self.sql.client,
+                    &self.descriptor,
+                ))
+                .await?
+            }
+        };
+        Ok(self.output.insert(output))
+    }
+
+    async fn settle_unfinished_batch(&mut self) -> Result<()> {
+        let config = &self.config.clone();
+        let slot = &config.postgres.slot;
         let mut sent = published_rows::unfinished_batch(&self.sql.client, slot).await?;
         if sent.is_empty() {
             return Ok(());
         }
-        let output =
-            Output::of(&mut self.output, &self.config, &self.sql, &self.descriptor).await?;
+        let output = self.connect().await?;
         output.publisher.fence().await?; // the mark cannot change after this
-        let value = match &output.mark {
-            Some((_, key)) => witness::read_value(&self.config, key).await?,
-            None => None,
-        };
-        let mark: CommitMark = value
-            .and_then(|value| serde_json::from_slice(&value).ok())
-            .unwrap_or_default();
+        let mut mark = CommitMark::default();
+        if let Some((_, key)) = &output.mark
+            && let Some(value) = witness::read_value(config, key).await?
+        {
+            mark = serde_json::from_slice(&value).unwrap_or_default();
+        }
         sent.retain(|row| mark.covers(&row.batch, row.number));
-        let (tables, digests): (Vec<u32>, Vec<&str>) =
+        let (tables, digests): (Vec<_>, Vec<_>) =
             sent.iter().map(|row| (row.table, &*row.digest)).unzip();
         if !sent.is_empty() {
-            self.destination.cluster.clone_from(&output.cluster);
+            self.destination.cluster = output.cluster.clone();
             self.destination.offsets.extend(mark.offsets);
         }
         published_rows::record(&self.sql.client, slot, &tables, &digests, &self.destination).await
@@ -177,17 +184,17 @@ impl ExistingRows {
 
     /// Takes note of the tables' current definition. Fails if a table was replaced.
     pub(crate) fn observe(&mut self, now: &Descriptor) -> Result<()> {
-        let is_replaced =
-            |table: &&StoredTable| now.table(&table.name).map(|t| t.oid) != Some(table.oid);
-        if let Some(table) = self.tables.iter().find(is_replaced) {
-            return Err(replaced(&table.name));
-        }
-        let has_same_partitions = self.tables.iter().all(|table| {
-            let before = self.descriptor.partitions_of(&table.name);
-            before.eq(now.partitions_of(&table.name))
-        });
-        if !has_same_partitions {
-            self.passed = None; // an attached partition brings rows of old transactions
+        for StoredTable { name, oid, .. } in &self.tables {
+            if now.table(name).is_none_or(|table| table.oid != *oid) {
+                return Err(replaced(name));
+            }
+            if self
+                .descriptor
+                .partitions_of(name)
+                .ne(now.partitions_of(name))
+            {
+                self.passed = None; // an attached partition brings rows of old transactions
+            }
         }
         self.descriptor = now.clone();
         Ok(())
@@ -197,9 +204,9 @@ impl ExistingRows {
     pub(crate) async fn catch_up(&mut self, client: &mut Client) -> Result<()> {
         self.observe(&describe(&*client, &self.config).await?)?;
         let (xid, lsn) = watermark::observe(client).await?;
-        let transaction = snapshot(client).await?;
+        let transaction = reading::snapshot(client).await?;
         self.publish(&transaction).await?;
-        transaction.rollback().await.map_err(unreadable)?;
+        transaction.rollback().await.could_not(READ_TABLE)?;
         self.passed = Some(Watermark {
             lsn,
             xid,
@@ -223,10 +230,9 @@ impl ExistingRows {
                 topics_of_matching_rows(transaction, config, &table.topic, &table.from, &condition)
                     .await?;
             let sql = select(table, &condition);
-            let output = Output::of(&mut self.output, config, &self.sql, &self.descriptor).await?;
-            output.publisher.add_topics(topics).await?;
-            let mut rows = pin!(reading::rows(transaction, &sql).await?);
-            while let Some(row) = reading::next(&mut rows).await? {
+            self.connect().await?.publisher.add_topics(topics).await?;
+            let mut rows = Scan::start(transaction, &sql).await?;
+            while let Some(row) = rows.next().await? {
                 if self.add_to_batch(at, row) {
                     self.send().await?;
                 }
@@ -248,10 +254,10 @@ impl ExistingRows {
                 "{} LIMIT {BATCH_ROWS}",
                 select(&self.tables[at], &condition)
             );
-            let mut rows = pin!(reading::rows(transaction, &sql).await?);
+            let mut rows = Scan::start(transaction, &sql).await?;
             let mut keys = BTreeSet::new();
             let mut needs_order = false;
-            while let Some(row) = reading::next(&mut rows).await? {
+            while let Some(row) = rows.next().await? {
                 let key = self.tables[at].key_of(&row);
                 needs_order |= key.is_some_and(|key| !keys.insert(key.to_vec()));
                 if self.add_to_batch(at, row) || self.output.is_none() {
@@ -295,12 +301,17 @@ impl ExistingRows {
         let mut result = Ok(());
         let before = publisher.rows();
         for (at, row) in &batch {
-            result = publisher.publish(&self.tables[*at], row).await;
-            match result {
-                Ok(()) => {}
+            match publisher
+                .publish(&self.tables[*at], row)
+                .await
+                .map_err(with_poison_hint)
+            {
                 // Record the rows before the unpublishable one, or every rerun would duplicate them.
-                Err(ref e) if is_poison(e) && publisher.is_usable() => break,
-                Err(e) => return Err(with_poison_hint(e)),
+                Err(e) if is_poison(&e) && publisher.is_usable() => {
+                    result = Err(e);
+                    break;
+                }
+                published => published?,
             }
         }
         publisher.discard_pending();
@@ -309,17 +320,14 @@ impl ExistingRows {
         let offsets = publisher.offsets();
         if let Some(topic) = offsets.lost.keys().next() {
             published_rows::forget_all(&self.sql.client, slot).await?;
-            let fact = format!(
+            return Err(run_again(format!(
                 "topic {topic} was recreated or truncated while the existing rows were being published"
-            );
-            return Err(Error::transient(
-                Diagnostic::new(fact).with_hint("run this command again"),
-            ));
+            )));
         }
         self.destination.cluster.clone_from(&output.cluster);
         self.destination.offsets.extend(offsets.marks);
-        let failed = |e| sql_error("could not record the published rows", e);
-        let transaction = self.sql.client.transaction().await.map_err(failed)?;
+        let what = "record the published rows";
+        let transaction = self.sql.client.transaction().await.could_not(what)?;
         published_rows::record(
             &transaction,
             slot,
@@ -329,11 +337,11 @@ impl ExistingRows {
         )
         .await?;
         let quarantined = publisher.commit_quarantined(&transaction).await?;
-        transaction.commit().await.map_err(failed)?;
+        transaction.commit().await.could_not(what)?;
         self.published += taken as u64 - quarantined;
         self.quarantined += quarantined;
         self.progress.update(self.published);
-        result.map_err(with_poison_hint)
+        result
     }
 
     /// Returns [`Publisher::expired`].
@@ -342,7 +350,7 @@ impl ExistingRows {
     }
 
     /// Records in a new position row how keys were assigned to partitions.
-    pub(crate) async fn record_kafka(&self, client: &impl GenericClient) -> Result<()> {
+    pub(crate) async fn record_kafka(&self, client: &impl Query) -> Result<()> {
         let Some(output) = &self.output else {
             return Ok(());
         };
@@ -353,33 +361,12 @@ impl ExistingRows {
 }
 
 impl Output {
-    /// Returns the output in `place`, after connecting to Kafka if there is none yet.
-    async fn of<'a>(
-        place: &'a mut Option<Output>,
-        config: &Config,
-        sql: &SqlSession,
-        now: &Descriptor,
-    ) -> Result<&'a mut Output> {
-        let output = match place.take() {
-            Some(output) => output,
-            None => Box::pin(Output::connect(config, &sql.client, now)).await?,
-        };
-        Ok(place.insert(output))
-    }
-
     async fn connect(config: &Config, client: &Client, now: &Descriptor) -> Result<Self> {
         let slot = &config.postgres.slot;
-        // A separate transactional id keeps this producer from fencing the running worker.
-        let (producer, facts) = producer(config, client, "/init").await?;
         let row = position::read(client, slot).await?;
-        let counts = match row {
-            Some(row) => row.placement(config, &facts)?,
-            None => kafka::check_partition_counts(None, &BTreeMap::new(), &facts)?,
-        };
-        position::record_kafka(client, slot, &facts.cluster, &counts).await?;
-        let limit = producer.max_message_bytes;
-        let sources = tables(client, config, now, &facts, &counts, limit).await?;
-        let mut publisher = Publisher::new(config, sources, producer, None);
+        let (mut publisher, cluster, partition_counts) =
+            Publisher::open(config, client, "/init", row.as_ref(), now, None).await?;
+        position::record_kafka(client, slot, &cluster, &partition_counts).await?;
         if quarantine::table_exists(client).await? {
             quarantine::discard_earlier_recoveries(client, slot).await?;
             publisher.apply_on_poison().await?;
@@ -393,8 +380,8 @@ impl Output {
         }
         Ok(Output {
             publisher,
-            cluster: facts.cluster,
-            partition_counts: counts,
+            cluster,
+            partition_counts,
             mark,
         })
     }
@@ -416,23 +403,14 @@ async fn describe_tables(
     Ok(tables)
 }
 
+fn run_again(message: String) -> Error {
+    Error::transient(message).with_hint("run this command again")
+}
+
 fn replaced(table: &str) -> Error {
-    let fact = format!("table {table} was dropped or replaced while it was being added");
-    Error::transient(Diagnostic::new(fact).with_hint("run this command again"))
-}
-
-async fn snapshot(client: &mut Client) -> Result<Transaction<'_>> {
-    let transaction = client
-        .build_transaction()
-        .isolation_level(IsolationLevel::RepeatableRead);
-    let transaction = transaction.start().await.map_err(unreadable)?;
-    disable_timeouts(&transaction).await?;
-    Ok(transaction)
-}
-
-fn columns(table: &StoredTable) -> impl Iterator<Item = String> {
-    let columns = table.columns.iter();
-    columns.map(|column| format!("r.{}", escape_identifier(&column.name)))
+    run_again(format!(
+        "table {table} was dropped or replaced while it was being added"
+    ))
 }
 
 /// Returns SQL for 128 bits that identify a row by all of its published columns and its route.
@@ -440,16 +418,23 @@ fn columns(table: &StoredTable) -> impl Iterator<Item = String> {
 fn digest(table: &StoredTable) -> String {
     format!(
         "encode(substr(sha256(convert_to(ROW({}, {}::text)::text, getdatabaseencoding())), 1, 16), 'hex')",
-        Vec::from_iter(columns(table)).join(", "),
+        Vec::from_iter(
+            table
+                .columns
+                .iter()
+                .map(|column| reading::column(&column.name))
+        )
+        .join(", "),
         escape_literal(&table.topic.route())
     )
 }
 
 /// Returns the query for the rows to publish. Their digest follows their values.
 fn select(table: &StoredTable, condition: &str) -> String {
-    let values = columns(table).map(|column| text(&column));
-    let list = Vec::from_iter(values.chain([digest(table)]));
-    table.in_order(&list.join(", "), condition)
+    table.in_order(
+        &format!("{}, {}", table.select_list(), digest(table)),
+        condition,
+    )
 }
 
 /// Returns the SQL condition for the rows that are not published yet.
@@ -479,8 +464,11 @@ async fn has_rows(
     condition: &str,
 ) -> Result<bool> {
     let sql = format!("SELECT FROM {} WHERE {condition} LIMIT 1", table.from);
-    let mut rows = pin!(reading::rows(transaction, &sql).await?);
-    Ok(reading::next(&mut rows).await?.is_some())
+    Ok(Scan::start(transaction, &sql)
+        .await?
+        .next()
+        .await?
+        .is_some())
 }
 
 async fn check_order(
@@ -511,9 +499,8 @@ fn with_poison_hint(error: Error) -> Error {
         return error;
     }
     let hint = "the table was not added; remove the cause or set on_poison, and run this command again; deleting the row loses the event";
-    let hinted = Error::new(error.kind, error.diagnostic().with_hint(hint));
-    match error.detail["table"].as_str() {
-        Some(table) => about_table(hinted, table),
-        None => hinted,
+    match error.detail["table"].as_str().map(str::to_owned) {
+        Some(table) => about_table(error.with_hint(hint), &table),
+        None => error.with_hint(hint),
     }
 }

@@ -3,20 +3,19 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use postgres_protocol::escape::escape_identifier;
 use tokio_postgres::Row;
 
+use super::digest::{Digest, digest, fingerprint};
+use super::reading::select_list;
+use super::record_schemas::value_encodings;
+use super::records::{NoRecord, RecordBuilder, RecordIdentity, unlimited_topic};
+use super::rows::StoredTable;
 use crate::core::avro::AvroSchema;
 use crate::core::pgoutput::Relation;
 use crate::core::router::Record;
 use crate::core::row::EventOrigin;
 use crate::core::schemas::InputKind;
-use crate::core::{Outbox, Source, Sources};
-use crate::outbox::digest::{Digest, digest, fingerprint};
-use crate::outbox::reading::text;
-use crate::outbox::record_schemas::value_encodings;
-use crate::outbox::records::{NoRecord, RecordBuilder, RecordIdentity, unlimited_topic};
-use crate::outbox::rows::StoredTable;
+use crate::core::{Outbox, Source};
 
 /// Identifies the record of a row.
 pub(crate) struct RowFingerprint {
@@ -45,7 +44,9 @@ pub(crate) struct Fingerprinter {
     value_builder: RecordBuilder,
     id_header: [String; 1],
     has_ids: bool,
-    columns: Vec<String>,
+    select_list: String,
+    /// The number of items in `select_list`.
+    width: usize,
     /// The kind of the keys, if they are encoded as Avro.
     pub avro_keys: Option<InputKind>,
 }
@@ -71,17 +72,11 @@ impl Fingerprinter {
             columns: columns.cloned().collect(),
             ..table.relation()
         };
-        let columns = relation.columns.iter();
-        let columns = columns
-            .map(|column| format!("r.{}", escape_identifier(&column.name)))
-            .collect();
+        let select_list = select_list(relation.columns.iter().map(|column| &*column.name));
+        let width = relation.columns.len();
         let builder = |outbox, relation| {
-            let source = Source {
-                columns: source.columns.clone(),
-                ..Source::new(outbox, table.oid)
-            };
-            let builder = RecordBuilder::new(Sources::new(vec![source], Vec::new()), relation);
-            builder.expect("a stored table has its configured columns")
+            RecordBuilder::for_table(outbox, source.columns.clone(), relation)
+                .expect("a stored table has its configured columns")
         };
         let plain = Outbox {
             key_schema: None,
@@ -97,7 +92,8 @@ impl Fingerprinter {
             value_builder,
             id_header: [full.id_header.clone()],
             has_ids: full.has_ids(&source.columns),
-            columns,
+            select_list,
+            width,
         }
     }
 
@@ -109,13 +105,13 @@ impl Fingerprinter {
     /// Returns the SQL select list that [`Fingerprinter::read`] needs: the key, the id, then the
     /// columns of the topic.
     pub(crate) fn select_list(&self) -> String {
-        Vec::from_iter(self.columns.iter().map(|column| text(column))).join(", ")
+        self.select_list.clone()
     }
 
     /// Returns the fingerprint of a row's record, or `None` if the row is unpublishable. `first` is
     /// the index in `row` of the first of [`Fingerprinter::select_list`].
     pub(crate) fn read(&mut self, row: &Row, first: usize) -> Option<RowFingerprint> {
-        let values = Vec::from_iter((0..self.columns.len()).map(|at| row.get(first + at)));
+        let values = Vec::from_iter((0..self.width).map(|at| row.get(first + at)));
         let (id_header, avro_keys) = (&self.id_header, self.avro_keys);
         with_record(&mut self.builder, &values, |record| {
             let key = record.has_key.then_some(record.key);

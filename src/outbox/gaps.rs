@@ -7,13 +7,12 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::Serialize;
-use tokio_postgres::GenericClient;
 
 use crate::error::Result;
 use crate::outbox::reading::text;
 use crate::outbox::rows::StoredTable;
 use crate::output::note;
-use crate::postgres::sql_error;
+use crate::postgres::Query;
 use crate::state::standing::Standing;
 
 /// An inclusive range of one key's event numbers that are neither in the table nor in the topic.
@@ -45,7 +44,7 @@ struct NumberGap {
 impl NumberGaps {
     /// Finds the gaps in the event numbers that precede the rows matching `condition`.
     pub(crate) async fn read(
-        client: &impl GenericClient,
+        client: &impl Query,
         table: &StoredTable,
         condition: &str,
     ) -> Result<Self> {
@@ -82,10 +81,9 @@ impl NumberGaps {
             GAPS_MAX + 1,
             key = table.key
         );
-        let rows = client
-            .query(&sql, &[])
-            .await
-            .map_err(|e| sql_error("could not check for gaps in the event numbers", e))?;
+        let rows: Vec<(_, _, _, _)> = client
+            .rows("check for gaps in the event numbers", &sql, &[])
+            .await?;
         if rows.len() > GAPS_MAX {
             note(&format!(
                 "table {} has too many gaps in its per-key event numbers to determine which events are missing",
@@ -93,17 +91,17 @@ impl NumberGaps {
             ));
             return Ok(NumberGaps::default());
         }
-        let gap = |row: &tokio_postgres::Row| {
+        let gap = |(key, after, end, is_after_kept)| {
             (
-                (row.get(0), row.get(2)),
+                (key, end),
                 NumberGap {
-                    after: row.get(1),
-                    is_after_kept: row.get(3),
+                    after,
+                    is_after_kept,
                     published: Vec::new(),
                 },
             )
         };
-        Ok(NumberGaps(rows.iter().map(gap).collect()))
+        Ok(NumberGaps(rows.into_iter().map(gap).collect()))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -117,20 +115,14 @@ impl NumberGaps {
 
     /// Records that the event with this key and number is in the topic.
     pub(crate) fn published(&mut self, key: &[u8], number: i64) {
-        let next = self
+        let mut later = self
             .0
-            .range_mut((Excluded((key.to_vec(), number)), Unbounded))
-            .next();
-        let Some(((_, _), gap)) = next.filter(|((of, _), _)| of == key) else {
-            return;
-        };
-        if gap.after.is_some_and(|after| number <= after) {
-            return;
-        }
-        match gap.published.last_mut() {
-            Some((from, to)) if (*from..=*to).contains(&number) => {}
-            Some((_, to)) if *to + 1 == number => *to = number,
-            _ => gap.published.push((number, number)),
+            .range_mut((Excluded((key.to_vec(), number)), Unbounded));
+        if let Some(((of, _), gap)) = later.next()
+            && of == key
+            && gap.after < Some(number)
+        {
+            add_to_ranges(&mut gap.published, number);
         }
     }
 
@@ -162,6 +154,23 @@ impl NumberGaps {
             }
         }
         missing
+    }
+}
+
+/// Adds a number to inclusive ranges, of which it extends the last one if it can.
+pub(crate) fn add_to_ranges(ranges: &mut Vec<(i64, i64)>, number: i64) {
+    match ranges.last_mut() {
+        Some((from, to)) if (*from..=*to).contains(&number) => {}
+        Some((_, to)) if *to + 1 == number => *to = number,
+        _ => ranges.push((number, number)),
+    }
+}
+
+pub(crate) fn range_text(from: i64, to: i64) -> String {
+    if from == to {
+        from.to_string()
+    } else {
+        format!("{from} to {to}")
     }
 }
 

@@ -1,17 +1,12 @@
 //! Reads the end offsets of topics, and finds open Kafka transactions that hide records from a `read_committed` consumer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
-
+use super::topic::{Offsets, TopicReader};
 use crate::config::KafkaConfig;
-use crate::error::{Error, Result};
-use crate::outbox::topic::TopicReader;
+use crate::error::{Result, blocking};
 use crate::output::Waiter;
-
-/// The end offset of each partition, by topic. A topic that does not exist has no partitions.
-pub(crate) type EndOffsets = BTreeMap<String, Vec<i64>>;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -21,9 +16,9 @@ pub(crate) async fn high_watermarks(
     kafka: &KafkaConfig,
     required: BTreeSet<String>,
     optional: BTreeSet<String>,
-) -> Result<EndOffsets> {
+) -> Result<Offsets> {
     let kafka = kafka.clone();
-    let read = spawn_blocking(move || {
+    blocking("reads end offsets", move || {
         TopicReader::uncommitted(&kafka)?.end_offsets(required.union(&optional), |topic, e| {
             tracing::debug!("{}", e.line());
             if required.contains(topic) {
@@ -32,9 +27,8 @@ pub(crate) async fn high_watermarks(
                 Ok(())
             }
         })
-    });
-    read.await
-        .map_err(|e| Error::bug("the task that reads end offsets failed").with_source(e))?
+    })
+    .await?
 }
 
 /// Waits until every record below `ends` is committed or aborted. If that takes longer than `limit`, returns a description of a
@@ -44,18 +38,15 @@ pub(crate) async fn high_watermarks(
 /// producer (Kafka's manual, consumer setting `isolation.level`). Committed records after it are hidden, too.
 pub(crate) async fn wait_until_stable(
     kafka: &KafkaConfig,
-    mut ends: EndOffsets,
+    mut ends: Offsets,
     limit: Duration,
 ) -> Result<Option<String>> {
     let mut waiting = Waiter::new(limit);
     let mut reader = TopicReader::new(kafka)?;
     let open = loop {
-        let polled =
-            spawn_blocking(move || (first_unstable(&reader, &mut ends), reader, ends)).await;
+        let poll = move || (first_unstable(&reader, &mut ends), reader, ends);
         let open;
-        (open, reader, ends) = polled.map_err(|e| {
-            Error::bug("the task that reads last stable offsets failed").with_source(e)
-        })?;
+        (open, reader, ends) = blocking("reads last stable offsets", poll).await?;
         match open {
             Ok(Some(open)) if !waiting.has_timed_out() => {
                 if waiting.needs_note(Duration::from_secs(2)) {
@@ -66,13 +57,13 @@ pub(crate) async fn wait_until_stable(
             open => break open,
         }
     };
-    spawn_blocking(move || drop(reader)); // destroying a client blocks
+    tokio::task::spawn_blocking(move || drop(reader)); // destroying a client blocks
     open
 }
 
 /// Removes the topics without open transactions from `ends`, and describes the first partition that
 /// has one.
-fn first_unstable(reader: &TopicReader, ends: &mut EndOffsets) -> Result<Option<String>> {
+fn first_unstable(reader: &TopicReader, ends: &mut Offsets) -> Result<Option<String>> {
     let mut first = None;
     for (topic, stable) in reader.end_offsets(ends.keys(), |_, e| Err(e))? {
         match stable.iter().zip(&ends[&topic]).position(|(stable, end)| stable < end) {

@@ -1,13 +1,18 @@
 //! Counts the selected rows that `backfill` publishes, and those that it omits because the stream did not publish them either.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use serde_json::Value;
-use tokio_postgres::Client;
+use serde::Serialize;
+use tokio_postgres::{Client, Row};
 
+use super::reading::READ_TABLE;
+use super::rows::StoredTable;
+use super::selection::selection_error;
+use crate::core::plural::counted;
 use crate::error::Result;
-use crate::outbox::rows::StoredTable;
-use crate::outbox::selection::selection_error;
+use crate::output::Report;
+use crate::postgres::Query;
 use crate::state::standing::Standing;
 
 /// The JSON key and the description of each reason to omit a row.
@@ -51,14 +56,23 @@ pub(crate) fn omission(standing: Standing, includes_skipped: bool) -> Option<&'s
     }
 }
 
-#[derive(Debug, Default)]
+/// The result of a dry run.
+#[derive(Serialize)]
 pub(crate) struct BackfillCounts {
     /// The number of rows to publish.
     pub events: u64,
-    omitted: BTreeMap<String, u64>,
+    /// The number of omitted rows for every reason.
+    pub omitted: BTreeMap<&'static str, u64>,
 }
 
 impl BackfillCounts {
+    pub(crate) fn new() -> Self {
+        BackfillCounts {
+            events: 0,
+            omitted: REASONS.map(|(key, _)| (key, 0)).into(),
+        }
+    }
+
     /// Counts the rows of `table` that match `condition`. A condition that compares a column with a
     /// value of another type is a usage error.
     pub(crate) async fn add(
@@ -82,33 +96,40 @@ impl BackfillCounts {
              FROM {from} WHERE {condition} GROUP BY 1, 2, 3",
             table.standings.sql("true")
         );
-        for group in client.query(&sql, &[]).await.map_err(selection_error)? {
+        let groups: Vec<Row> = client
+            .rows(READ_TABLE, &sql, &[])
+            .await
+            .map_err(selection_error)?;
+        for group in groups {
             let reason = match group.get(0) {
                 true => Some("delayed"),
                 false => omission(Standing::of(&group, 1), includes_skipped).or(group.get(2)),
             };
-            let count = match reason {
-                None => &mut self.events,
-                Some(reason) => self.omitted.entry(reason.to_owned()).or_default(),
-            };
-            *count += group.get::<_, i64>(3).unsigned_abs();
+            let count = reason.and_then(|reason| self.omitted.get_mut(reason));
+            *count.unwrap_or(&mut self.events) += group.get::<_, i64>(3) as u64;
         }
         Ok(())
     }
 
-    /// Returns the number of omitted rows for every reason.
-    pub(crate) fn omitted_json(&self) -> Value {
-        REASONS
-            .iter()
-            .map(|(key, _)| (*key, self.omitted.get(*key).copied().unwrap_or(0)))
-            .collect()
-    }
-
     /// Returns one line of output for each reason for which rows were omitted.
     pub(crate) fn omitted_lines(&self) -> String {
-        let line = |(key, why): &(&str, &str)| {
-            Some(format!("omitted {}: {why}\n", self.omitted.get(*key)?))
-        };
-        REASONS.iter().filter_map(line).collect()
+        let lines = REASONS.map(|(key, why)| match self.omitted[key] {
+            0 => String::new(),
+            rows => format!("omitted {rows}: {why}\n"),
+        });
+        lines.concat()
+    }
+}
+
+impl Report for BackfillCounts {}
+
+impl fmt::Display for BackfillCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "would publish {}\n{}",
+            counted(self.events, "event"),
+            self.omitted_lines()
+        )
     }
 }

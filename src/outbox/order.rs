@@ -8,12 +8,10 @@
 
 use std::fmt;
 
-use tokio_postgres::GenericClient;
-
 use crate::config::TableConfig;
 use crate::core::member::MemberType;
 use crate::error::{Error, Result};
-use crate::postgres::sql_error;
+use crate::postgres::{Query, apply, from_row};
 
 /// What determines the order of a key's stored events.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,35 +64,27 @@ impl fmt::Display for EventOrder {
             EventOrder::Configured { column, .. } => {
                 write!(f, "column {column} orders the events of each key")
             }
-            EventOrder::Unreliable(column, why) => {
-                write!(
-                    f,
-                    "column {column} is configured to order the events of each key, but {why}; {ORDER_HINT}"
-                )
-            }
-            EventOrder::Column(column) => {
-                write!(
-                    f,
-                    "column {column}, which is assigned on insert, orders the events of each key"
-                )
-            }
-            EventOrder::PrimaryKey(columns) => {
-                write!(
-                    f,
-                    "the primary key ({}) orders the events of each key",
-                    columns.join(", ")
-                )
-            }
+            EventOrder::Unreliable(column, why) => write!(
+                f,
+                "column {column} is configured to order the events of each key, but {why}; {ORDER_HINT}"
+            ),
+            EventOrder::Column(column) => write!(
+                f,
+                "column {column}, which is assigned on insert, orders the events of each key"
+            ),
+            EventOrder::PrimaryKey(columns) => write!(
+                f,
+                "the primary key ({}) orders the events of each key",
+                columns.join(", ")
+            ),
             EventOrder::CommitTimes => write!(
                 f,
                 "commit timestamps order the events of each key, but only if no row is updated and no two events of a key are written in one transaction; {ORDER_HINT}"
             ),
-            EventOrder::Unknown => {
-                write!(
-                    f,
-                    "no column orders the events of each key, so at most one missing event per key can be republished; {ORDER_HINT}"
-                )
-            }
+            EventOrder::Unknown => write!(
+                f,
+                "no column orders the events of each key, so at most one missing event per key can be republished; {ORDER_HINT}"
+            ),
         }
     }
 }
@@ -105,23 +95,38 @@ const DEFAULT_IS_START_TIME: &str = "its default is the transaction's start time
 
 const DEFAULT_IS_RANDOM: &str = "its default is random";
 
+#[apply(from_row)]
+struct OrderColumn {
+    name: String,
+    is_primary: bool,
+    is_integer: bool,
+    is_time: bool,
+    grows_on_insert: bool,
+    has_sequence: bool,
+    /// Whether its default is the transaction's start time.
+    is_start_time: bool,
+    is_random: bool,
+    /// Whether no function generates it, and it is unique only together with the key.
+    is_per_key: bool,
+}
+
 /// Determines from the system catalogs what orders a table's events. Fails if the configured
 /// `order` column does not exist.
 pub(crate) async fn order_of(
-    client: &impl GenericClient,
+    client: &impl Query,
     table: &TableConfig,
     oid: u32,
 ) -> Result<EventOrder> {
-    let sql = "SELECT a.attname::text, k.place IS NOT NULL, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype),
-                      a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype),
+    let sql = "SELECT a.attname::text AS name, k.place IS NOT NULL AS is_primary, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype) AS is_integer,
+                      a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype) AS is_time,
                       coalesce(CASE WHEN s.seqrelid IS NOT NULL THEN s.seqcache = 1 AND s.seqincrement = 1 AND NOT s.seqcycle
-                                    ELSE (a.atttypid, d.expression) IN (('timestamptz'::regtype, 'clock_timestamp()'), ('uuid'::regtype, 'uuidv7()')) END, false),
-                      s.seqrelid IS NOT NULL,
-                      coalesce(d.expression ~* '\\m(now|transaction_timestamp)\\(\\)|\\m(current_timestamp|localtimestamp|current_date)\\M', false),
-                      coalesce(d.expression ~* '\\m(gen_random_uuid|uuidv4|uuid_generate_v4|random)\\(\\)', false),
+                                    ELSE (a.atttypid, d.expression) IN (('timestamptz'::regtype, 'clock_timestamp()'), ('uuid'::regtype, 'uuidv7()')) END, false) AS grows_on_insert,
+                      s.seqrelid IS NOT NULL AS has_sequence,
+                      coalesce(d.expression ~* '\\m(now|transaction_timestamp)\\(\\)|\\m(current_timestamp|localtimestamp|current_date)\\M', false) AS is_start_time,
+                      coalesce(d.expression ~* '\\m(gen_random_uuid|uuidv4|uuid_generate_v4|random)\\(\\)', false) AS is_random,
                       a.attidentity = '' AND coalesce(strpos(d.expression, '('), 0) = 0 AND NOT EXISTS (
                         SELECT FROM pg_index u WHERE u.indrelid = $1 AND u.indisunique AND a.attnum = ANY (u.indkey) AND u.indexprs IS NULL
-                          AND NOT u.indkey::int2[] && ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = $1 AND attname = ANY ($2)))
+                          AND NOT u.indkey::int2[] && ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = $1 AND attname = ANY ($2))) AS is_per_key
                FROM pg_attribute a
                LEFT JOIN LATERAL (SELECT oid, pg_get_expr(adbin, adrelid) AS expression FROM pg_attrdef
                                   WHERE adrelid = a.attrelid AND adnum = a.attnum AND a.attgenerated = '') d ON true
@@ -134,68 +139,68 @@ pub(crate) async fn order_of(
                LEFT JOIN LATERAL (SELECT array_position(i.indkey::int2[], a.attnum) AS place) k ON true
                WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped
                ORDER BY k.place, a.attnum";
-    let found = client
-        .query(sql, &[&oid, &table.key.0])
-        .await
-        .map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
-    let name_of = |row: &tokio_postgres::Row| row.get::<_, String>(0);
-    let is = |row: &tokio_postgres::Row, what: usize| row.get::<_, bool>(what);
-    if let Some(column) = &table.order {
-        if let Some(member) = table.member(column) {
+    let found: Vec<OrderColumn> = client
+        .rows(
+            "read the columns of the outbox table",
+            sql,
+            &[&oid, &table.key.0],
+        )
+        .await?;
+    if let Some(order) = &table.order {
+        if let Some(member) = table.member(order) {
             return Ok(EventOrder::Configured {
                 column: member.name.clone(),
                 is_revision: member.kind == MemberType::Bigint,
             });
         }
-        let configured = column
+        let Some(found) = order
             .0
             .iter()
-            .find_map(|name| found.iter().find(|row| name_of(row) == *name));
-        let missing = || {
-            Error::usage(table.with_preset_hint(
-                column,
-                format!("table {} has no column {column}", table.name()),
-            ))
+            .find_map(|name| found.iter().find(|column| column.name == *name))
+        else {
+            return Err(Error::usage(table.with_preset_hint(
+                order,
+                format!("table {} has no column {order}", table.name()),
+            )));
         };
-        let row = configured.ok_or_else(missing)?;
-        return Ok(match (is(row, 6), is(row, 7)) {
-            (true, _) => EventOrder::Unreliable(name_of(row), DEFAULT_IS_START_TIME),
-            (_, true) => EventOrder::Unreliable(name_of(row), DEFAULT_IS_RANDOM),
-            // A revision is an integer that no function generates, and that is unique only together with the key.
-            _ => EventOrder::Configured {
-                column: name_of(row),
-                is_revision: is(row, 2) && is(row, 8),
-            },
+        let column = found.name.clone();
+        return Ok(if found.is_start_time {
+            EventOrder::Unreliable(column, DEFAULT_IS_START_TIME)
+        } else if found.is_random {
+            EventOrder::Unreliable(column, DEFAULT_IS_RANDOM)
+        } else {
+            EventOrder::Configured {
+                column,
+                is_revision: found.is_integer && found.is_per_key,
+            }
         });
     }
     // Prefer a sequence, because a clock can be set back.
-    let filled = found.iter().filter(|row| is(row, 4));
-    if let Some(row) = filled.max_by_key(|row| is(row, 5)) {
-        return Ok(EventOrder::Column(name_of(row)));
+    let growing = found.iter().filter(|column| column.grows_on_insert);
+    if let Some(column) = growing.max_by_key(|column| column.has_sequence) {
+        return Ok(EventOrder::Column(column.name.clone()));
     }
     // Accept a primary key of the event's key, per-key integers, and any timestamps that
     // partitioning requires. Table-wide ids do not qualify: each application process may take its
     // own block of them (Hibernate's pooled optimizer).
-    let counts_a_key = found
-        .iter()
-        .any(|row| is(row, 1) && table.key.0.contains(&name_of(row)));
-    let primary = || {
-        found
+    let primary = found.into_iter().filter(|column| column.is_primary);
+    let (key, others): (Vec<_>, _) = primary.partition(|column| table.key.0.contains(&column.name));
+    let is_accepted = !key.is_empty()
+        && others
             .iter()
-            .filter(|row| is(row, 1) && !table.key.0.contains(&name_of(row)))
-    };
-    let numbers: Vec<String> = primary().filter(|row| is(row, 2)).map(name_of).collect();
-    if counts_a_key
-        && !numbers.is_empty()
-        && primary().all(|row| (is(row, 2) || is(row, 3)) && !is(row, 5))
-    {
+            .all(|column| (column.is_integer || column.is_time) && !column.has_sequence);
+    let numbers = Vec::from_iter(
+        others
+            .into_iter()
+            .filter_map(|column| column.is_integer.then_some(column.name)),
+    );
+    if is_accepted && !numbers.is_empty() {
         return Ok(EventOrder::PrimaryKey(numbers));
     }
     let times = "SELECT current_setting('track_commit_timestamp')::boolean AND current_setting('is_superuser')::boolean
                    AND EXISTS (SELECT FROM pg_available_extensions WHERE name = 'pageinspect')";
-    let times = client.query_one(times, &[]).await;
-    let times = times.map_err(|e| sql_error("could not read the server settings", e))?;
-    Ok(if times.get(0) {
+    let has_times = client.one("read the server settings", times, &[]).await?;
+    Ok(if has_times {
         EventOrder::CommitTimes
     } else {
         EventOrder::Unknown

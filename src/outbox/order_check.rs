@@ -1,18 +1,15 @@
 //! Checks that the stored events of each key can be read in their original order.
 
-use std::pin::pin;
+use tokio_postgres::Transaction;
 
-use tokio_postgres::{GenericClient, Transaction};
-
+use super::digest::{Digest, digest_of};
+use super::order::{EventOrder, ORDER_HINT};
+use super::reading::{self, READ_TABLE, Scan, text};
+use super::rows::StoredTable;
 use crate::config::Config;
-use crate::core::plural::counted_as;
-use crate::core::{Diagnostic, quote};
+use crate::core::{plural::counted_as, quote};
 use crate::error::{Error, Result};
-use crate::outbox::digest::{Digest, digest_of};
-use crate::outbox::order::{EventOrder, ORDER_HINT};
-use crate::outbox::reading::{next, rows, text, unreadable};
-use crate::outbox::rows::StoredTable;
-use crate::postgres::{self, sql_error};
+use crate::postgres::{self, CouldNot, Query};
 
 /// SQL for the commit timestamp of row `r`, or NULL if the row was updated or is too old. A row
 /// version that an update created keeps the `HEAP_UPDATED` bit in its header (`htup_details.h`).
@@ -34,25 +31,43 @@ impl StoredTable {
         condition: &str,
         is_wanted: impl Fn(Digest) -> bool,
     ) -> Result<()> {
-        let sort_key = match &self.order_source {
-            EventOrder::Configured { .. } => return Ok(()),
+        match &self.order_source {
+            EventOrder::Configured { .. } => Ok(()),
             // Only a warning: the application may supply better values than the default.
             EventOrder::Unreliable(..) => {
                 tracing::warn!("table {}: {}", self.name, self.order_source);
-                return Ok(());
+                Ok(())
             }
             EventOrder::Column(_) | EventOrder::PrimaryKey(_) => {
-                return self.check_columns(transaction, condition, is_wanted).await;
+                self.check_columns(transaction, condition, is_wanted).await
             }
-            EventOrder::Unknown => "NULL::text",
+            EventOrder::Unknown => {
+                self.check_sort_key(transaction, "NULL::text", condition, is_wanted)
+                    .await
+            }
+            // Row headers need `pageinspect`, which is created in a second transaction that shares
+            // the snapshot and is rolled back.
             EventOrder::CommitTimes => {
-                return self
-                    .check_times(config, transaction, condition, is_wanted)
-                    .await;
+                let snapshot: String = transaction
+                    .one(READ_TABLE, "SELECT pg_export_snapshot()", &[])
+                    .await?;
+                let mut session = postgres::connect(&config.postgres).await?;
+                let inspection = session.client.transaction().await.could_not(READ_TABLE)?;
+                let enter = format!(
+                    "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT '{snapshot}';
+                     CREATE SCHEMA IF NOT EXISTS outbox_tailer; CREATE EXTENSION IF NOT EXISTS pageinspect SCHEMA outbox_tailer"
+                );
+                inspection
+                    .script("inspect the row headers with pageinspect", &enter)
+                    .await?;
+                reading::disable_timeouts(&inspection).await?;
+                let sql = "SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'pageinspect'";
+                let schema: String = inspection.one(READ_TABLE, sql, &[]).await?;
+                let sort_key = COMMIT_TIME_SQL.replace("$SCHEMA", &schema);
+                self.check_sort_key(&inspection, &sort_key, condition, is_wanted)
+                    .await
             }
-        };
-        self.check_sort_key(transaction, sort_key, condition, is_wanted)
-            .await
+        }
     }
 
     /// Works like [`StoredTable::check_order`], but also fails if the configured `order` column has
@@ -77,68 +92,22 @@ impl StoredTable {
         condition: &str,
         is_wanted: impl Fn(Digest) -> bool,
     ) -> Result<()> {
-        if self.is_unique(transaction).await? {
+        // A unique index can guarantee that no two events of a key have the same order value.
+        let sql = "SELECT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = $1 AND i.indisunique AND i.indpred IS NULL AND i.indexprs IS NULL
+                     AND (SELECT bool_and(a.attnotnull AND a.attname::text = ANY ($2::text[])) FROM pg_attribute a
+                          WHERE a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey::int2[])))";
+        let mut columns = self.order_source.columns().to_vec();
+        columns.push(self.columns[self.key_at].name.clone());
+        if transaction
+            .one(READ_TABLE, sql, &[&self.oid, &columns])
+            .await?
+        {
             return Ok(());
         }
         let columns = self.order.join(", ");
         let sort_key = format!("CASE WHEN num_nulls({columns}) = 0 THEN ROW({columns})::text END");
         self.check_sort_key(transaction, &sort_key, condition, is_wanted)
             .await
-    }
-
-    /// Returns whether a unique index guarantees that no two events of a key have the same order
-    /// value.
-    async fn is_unique(&self, client: &impl GenericClient) -> Result<bool> {
-        let sql = "SELECT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = $1 AND i.indisunique AND i.indpred IS NULL AND i.indexprs IS NULL
-                     AND (SELECT bool_and(a.attnotnull AND a.attname::text = ANY ($2::text[])) FROM pg_attribute a
-                          WHERE a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey::int2[])))";
-        let mut columns = self.order_source.columns().to_vec();
-        columns.push(self.columns[self.key_at].name.clone());
-        Ok(client
-            .query_one(sql, &[&self.oid, &columns])
-            .await
-            .map_err(unreadable)?
-            .get(0))
-    }
-
-    /// Checks the order by commit timestamps. Row headers need `pageinspect`, which is created in a
-    /// second transaction that shares the snapshot and is rolled back.
-    async fn check_times(
-        &self,
-        config: &Config,
-        transaction: &Transaction<'_>,
-        condition: &str,
-        is_wanted: impl Fn(Digest) -> bool,
-    ) -> Result<()> {
-        let snapshot = transaction
-            .query_one("SELECT pg_export_snapshot()", &[])
-            .await
-            .map_err(unreadable)?;
-        let mut connection = postgres::connect(&config.postgres).await?;
-        let inspection = connection.client.transaction().await.map_err(unreadable)?;
-        let enter = format!(
-            "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SET TRANSACTION SNAPSHOT '{}';
-             CREATE SCHEMA IF NOT EXISTS outbox_tailer; CREATE EXTENSION IF NOT EXISTS pageinspect SCHEMA outbox_tailer",
-            snapshot.get::<_, String>(0)
-        );
-        inspection
-            .batch_execute(&enter)
-            .await
-            .map_err(|e| sql_error("could not inspect the row headers with pageinspect", e))?;
-        crate::outbox::reading::disable_timeouts(&inspection).await?;
-        let schema = "SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'pageinspect'";
-        let schema: String = inspection
-            .query_one(schema, &[])
-            .await
-            .map_err(unreadable)?
-            .get(0);
-        self.check_sort_key(
-            &inspection,
-            &COMMIT_TIME_SQL.replace("$SCHEMA", &schema),
-            condition,
-            is_wanted,
-        )
-        .await
     }
 
     /// Fails if a key has several events and their values of the SQL expression `sort_key` are
@@ -153,52 +122,44 @@ impl StoredTable {
         let digest = self.standings.event.digest();
         let columns = format!("{}, {digest}, {sort_key}", text(&self.key));
         let condition = &format!("({condition}) AND {} IS NOT NULL", self.id);
-        let mut found = pin!(rows(transaction, &self.in_order(&columns, condition)).await?);
-        let mut last: Option<(Vec<u8>, Option<String>)> = None;
-        let mut named = Vec::new();
+        let mut rows = Scan::start(transaction, &self.in_order(&columns, condition)).await?;
+        let mut previous = None::<(Vec<u8>, Option<String>)>;
+        let mut is_counted = false;
         let mut keys = 0;
-        while let Some(row) = next(&mut found).await? {
-            let key = row.get::<_, Option<&[u8]>>(0);
-            let Some(key) = key.filter(|_| is_wanted(digest_of(&row, 1))) else {
+        let mut names = Vec::new();
+        while let Some(row) = rows.next().await? {
+            let Some(key) = reading::bytes(&row, 0).filter(|_| is_wanted(digest_of(&row, 1)))
+            else {
                 continue;
             };
             let value: Option<String> = row.get(2);
-            let is_ambiguous = last.as_ref().is_some_and(|(before, at)| {
-                before == key && (at.is_none() || *at == value || value.is_none())
-            });
-            if is_ambiguous
-                && named
-                    .last()
-                    .is_none_or(|(last, _): &(Vec<u8>, String)| last != key)
-            {
-                keys += 1;
-                named.truncate(KEYS_SHOWN);
-                named.push((key.to_vec(), quote::value(&String::from_utf8_lossy(key))));
+            match previous.filter(|(previous, _)| previous == key) {
+                None => is_counted = false,
+                Some((_, before))
+                    if !is_counted && (before.is_none() || value.is_none() || before == value) =>
+                {
+                    is_counted = true;
+                    keys += 1;
+                    names.push(quote::value(&String::from_utf8_lossy(key)));
+                    names.truncate(KEYS_SHOWN);
+                }
+                Some(_) => {}
             }
-            last = Some((key.to_vec(), value));
+            previous = Some((key.to_vec(), value));
         }
         if keys == 0 {
             return Ok(());
         }
-        let names: Vec<String> = named
-            .into_iter()
-            .take(KEYS_SHOWN)
-            .map(|(_, name)| name)
-            .collect();
-        let more = if keys > names.len() { ", ..." } else { "" };
-        let message = format!(
+        let more = if keys > KEYS_SHOWN { ", ..." } else { "" };
+        let keys = counted_as(keys, "key has", "keys have");
+        Err(Error::usage(format!(
             "could not determine the order of each key's events in table {}",
             self.name
-        );
-        let keys = counted_as(keys, "key has", "keys have");
-        let detail = format!(
+        ))
+        .because(format!(
             "{keys} several events to publish ({}{more})",
             names.join(", ")
-        );
-        Err(Error::usage(
-            Diagnostic::new(message)
-                .with_detail(detail)
-                .with_hint(ORDER_HINT),
         ))
+        .with_hint(ORDER_HINT))
     }
 }

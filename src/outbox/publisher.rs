@@ -4,10 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::{Client, Row};
 
+use super::rows::StoredTable;
+use super::schemas::{Purpose, SchemaFetcher};
 use crate::config::Config;
 use crate::core::driver::{DeliveryFault, Driver, Goal, NextStep, Outcome, Report};
 use crate::core::hazards::{Hazard, Hazards};
@@ -18,30 +21,25 @@ use crate::core::router::Unpublishable;
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 use crate::core::window::WindowLimits;
-use crate::core::{Diagnostic, Sources, UnpublishableEvent, quote};
+use crate::core::{Sources, UnpublishableEvent, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::offsets::UnstoredOffsets;
-use crate::kafka::tools;
+use crate::kafka::offsets::{OffsetMark, UnstoredOffsets};
 use crate::kafka::transactions::{
     CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
 };
-use crate::kafka::{self, ClusterMetadata, Producer};
-use crate::outbox::rows::StoredTable;
-use crate::outbox::schemas::{Purpose, SchemaFetcher};
+use crate::kafka::{self, ClusterMetadata, Producer, tools};
 use crate::output::{Waiter, note};
 use crate::postgres;
-use crate::postgres::catalog::tables::topic;
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::tables::{tables, topic};
 use crate::postgres::time::{now_ms, postgres_micros};
 use crate::state::facts::identify_by_sql;
 use crate::state::parked::ParkedCopy;
-use crate::state::position;
+use crate::state::position::{self, PositionRow};
 
-mod commit_mark;
 mod resend;
 mod staging;
 
-pub(crate) use commit_mark::CommitMark;
-use commit_mark::CommitMarker;
 use resend::{QueuedRow, Resend};
 
 /// How long to wait for the brokers to learn of a newly created topic.
@@ -69,6 +67,36 @@ pub(crate) async fn producer(
         );
     }
     Producer::with_transactions(&config.kafka, &config.worker, config.topics(), id).await
+}
+
+/// The rows of a batch, numbered from 1, that are in their topics. It is written to the witness
+/// topic in the same transactions as the rows.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct CommitMark {
+    /// Keeps an aborted record from counting: see `witness::read_value`.
+    in_transaction: bool,
+    batch: String,
+    rows: u64,
+    /// The quarantined rows, which are only safe once the database has them too.
+    except: Vec<u64>,
+    /// The offsets that the topics had reached with these rows.
+    #[serde(default)]
+    pub offsets: BTreeMap<String, OffsetMark>,
+}
+
+impl CommitMark {
+    pub(crate) fn covers(&self, batch: &str, number: u64) -> bool {
+        self.batch == batch && number <= self.rows && !self.except.contains(&number)
+    }
+}
+
+/// Builds the [`CommitMark`] of each transaction of a batch.
+struct CommitMarker {
+    topic: String,
+    key: String,
+    /// The number of rows that the publisher had taken before the batch.
+    rows_before: u64,
+    mark: CommitMark,
 }
 
 /// Publishes stored rows in the order in which they are given.
@@ -102,6 +130,37 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
+    /// Creates a [`producer`] and a publisher for the tables in `now`. Also returns the id of the
+    /// cluster, and the partition counts of the configured topics.
+    pub(crate) async fn open(
+        config: &Config,
+        client: &Client,
+        purpose: &str,
+        row: Option<&PositionRow>,
+        now: &Descriptor,
+        rate: Option<u32>,
+    ) -> Result<(Self, String, BTreeMap<String, i32>)> {
+        let (producer, cluster) = producer(config, client, purpose).await?;
+        let counts = match row {
+            Some(row) => row.placement(config, &cluster)?,
+            None => kafka::check_partition_counts(None, &BTreeMap::new(), &cluster)?,
+        };
+        let sources = tables(
+            client,
+            config,
+            now,
+            &cluster,
+            &counts,
+            producer.max_message_bytes,
+        )
+        .await?;
+        Ok((
+            Self::new(config, sources, producer, rate),
+            cluster.cluster,
+            counts,
+        ))
+    }
+
     /// Creates a publisher that sends at most `rate` events per second.
     pub(crate) fn new(
         config: &Config,
@@ -150,25 +209,25 @@ impl Publisher {
         values: Vec<Option<Vec<u8>>>,
     ) -> Result<()> {
         self.keep_pace().await;
-        if !self.formats.contains_key(&table.oid) {
-            let format = self.bind(table.relation())?;
-            self.formats.insert(table.oid, Arc::new(format));
-        }
-        self.resend.pending.push_back(QueuedRow {
-            format: Arc::clone(&self.formats[&table.oid]),
-            values,
-        });
+        let format = match self.formats.get(&table.oid) {
+            Some(format) => format.clone(),
+            None => self.bind(table.relation())?,
+        };
+        self.formats
+            .entry(table.oid)
+            .or_insert_with(|| format.clone());
+        self.resend.pending.push_back(QueuedRow { format, values });
         self.send_pending(false).await
     }
 
-    fn bind(&self, relation: Relation) -> Result<RowFormat> {
+    fn bind(&self, relation: Relation) -> Result<Arc<RowFormat>> {
         let table = format!("{}.{}", relation.schema, relation.name);
         let format = self
             .driver
             .router
             .bind(relation)
             .ok_or_else(|| Error::bug(format!("{table} is not a configured outbox table")))?;
-        format.map_err(|why| {
+        format.map(Arc::new).map_err(|why| {
             Error::refusal(
                 Refusal::Columns,
                 format!("rows of {} cannot be published: {why}", quote::text(&table)),
@@ -191,10 +250,7 @@ impl Publisher {
         if result.is_ok() || self.fenced.is_none() {
             result = result.and(self.wait(Goal::Drained, witness).await);
         }
-        (
-            usize::try_from(self.acknowledged().saturating_sub(before)).unwrap_or(0),
-            result,
-        )
+        (self.acknowledged().saturating_sub(before) as usize, result)
     }
 
     async fn submit_parked(&mut self, parked: &[ParkedCopy]) -> Result<()> {
@@ -210,7 +266,7 @@ impl Publisher {
             };
             let (format, row) = match messages.find_by_id(relation.oid) {
                 Some(prefix) => messages.parked_row(&self.driver.router, prefix, new),
-                None => (Arc::new(self.bind(relation)?), new),
+                None => (self.bind(relation)?, new),
             };
             self.submit(
                 &format,
@@ -229,9 +285,12 @@ impl Publisher {
         self.marker = Some(CommitMarker {
             topic: topic.to_owned(),
             key: key.to_owned(),
-            batch,
             rows_before: self.rows,
-            quarantined: Vec::new(),
+            mark: CommitMark {
+                in_transaction: true,
+                batch,
+                ..CommitMark::default()
+            },
         });
     }
 
@@ -249,18 +308,8 @@ impl Publisher {
     /// must precede the first event.
     pub(crate) async fn fence(&mut self) -> Result<()> {
         if self.fenced == Some(false) {
-            let mut fence = std::pin::pin!(self.producer.fence());
-            while timeout(NOTE_INTERVAL, &mut fence)
-                .await
-                .ok()
-                .transpose()?
-                .is_none()
-            {
-                self.producer.check()?;
-                note(
-                    "waiting for Kafka's transaction coordinator, which does not answer; run `outbox-tailer check` to see why",
-                );
-            }
+            let subject = "Kafka's transaction coordinator, which does not answer; run `outbox-tailer check` to see why";
+            wait_for(&self.producer, self.producer.fence(), subject).await??;
             self.fenced = Some(true);
         }
         Ok(())
@@ -293,20 +342,31 @@ impl Publisher {
     }
 
     async fn commit(&mut self, witness: Option<EncodedWitness>) -> Result<()> {
-        let mark = self
-            .marker
-            .as_ref()
-            .map(|marker| marker.encode(self.rows, self.offsets().marks));
-        let mut commit = self.producer.commit(witness.or(mark));
-        let done = loop {
-            match timeout(NOTE_INTERVAL, commit.done()).await {
-                Ok(done) => break done,
-                Err(_) => {
-                    self.producer.check()?;
-                    note("waiting for Kafka to commit the transaction");
+        let mark = self.marker.as_mut().map(
+            |CommitMarker {
+                 topic,
+                 key,
+                 rows_before,
+                 mark,
+             }| {
+                mark.rows = self.rows - *rows_before;
+                mark.offsets = self.producer.offsets().unstored().marks;
+                let value =
+                    serde_json::to_vec(mark).expect("numbers and strings can be serialized");
+                EncodedWitness {
+                    topic: topic.clone(),
+                    key: key.clone(),
+                    value,
                 }
-            }
-        };
+            },
+        );
+        let mut commit = self.producer.commit(witness.or(mark));
+        let done = wait_for(
+            &self.producer,
+            commit.done(),
+            "Kafka to commit the transaction",
+        )
+        .await?;
         self.take_reports()?; // delivery reports explain a rejection better than the commit error
         if done? == CommitOutcome::NeedsNewEpoch {
             self.producer.replace_client(&self.config.kafka)?;
@@ -369,7 +429,7 @@ impl Publisher {
         };
         self.rows += 1;
         if let (Some(marker), Some(_)) = (&mut self.marker, &quarantined) {
-            marker.quarantined.push(self.rows);
+            marker.mark.except.push(self.rows - marker.rows_before);
         }
         Ok(quarantined)
     }
@@ -400,8 +460,7 @@ impl Publisher {
             let setting = format!("max.message.bytes={}", tools::limit_for(bytes));
             let raise = tools::alter_topic(&self.config.kafka, topic, setting);
             let hint = format!("raise the limit of topic {topic} with `{raise}`");
-            let hinted = error.diagnostic().with_hint(hint).suggesting(raise);
-            return Error::new(error.kind, hinted).with_detail(error.detail);
+            return error.with_hint(hint).suggesting(raise);
         }
         let mut tables = self.config.tables.iter();
         let table = tables.find(|table| table.name() == event.table);
@@ -415,7 +474,7 @@ impl Publisher {
         let hint = format!(
             "if the event fits another version of that schema, set {setting} to that version for this command"
         );
-        Error::new(error.kind, error.diagnostic().with_hint(hint)).with_detail(error.detail)
+        error.with_hint(hint)
     }
 
     /// Returns whether more events can be published, which is false after a failed delivery.
@@ -437,10 +496,9 @@ impl Publisher {
         let mut found = kafka::existing_topics(&config.kafka, topics.clone()).await?;
         let mut missing = topics.clone();
         missing.retain(|topic| !found.topics.contains_key(topic));
-        let rejected = kafka::collisions(&config.kafka, &missing).await;
-        topics.retain(|topic| !rejected.contains_key(topic));
-        missing.retain(|topic| !rejected.contains_key(topic));
-        for (topic, why) in rejected {
+        for (topic, why) in kafka::collisions(&config.kafka, &missing).await {
+            topics.retain(|other| *other != topic);
+            missing.retain(|other| *other != topic);
             self.driver.router.reject_topic(topic.clone(), why.clone());
             self.rejected_topics.push((topic, why));
         }
@@ -554,6 +612,22 @@ impl Publisher {
     }
 }
 
+/// Awaits a request, with a note whenever it takes long. Fails if the producer does.
+async fn wait_for<T>(
+    producer: &Producer,
+    request: impl Future<Output = T>,
+    subject: &str,
+) -> Result<T> {
+    let mut request = std::pin::pin!(request);
+    loop {
+        if let Ok(done) = timeout(NOTE_INTERVAL, &mut request).await {
+            return Ok(done);
+        }
+        producer.check()?;
+        note(&format!("waiting for {subject}"));
+    }
+}
+
 /// Creates a driver. Without a producer it has no in-flight limits and uses no Kafka transactions.
 fn new_driver(
     config: &Config,
@@ -608,14 +682,20 @@ async fn fetch_new_topics(config: &Config, topics: Vec<String>) -> Result<Cluste
 
 fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
     match fault {
-        DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => unpublishable_error(&poison),
+        DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => {
+            unpublishable_error(&poison)
+        }
         DeliveryFault::Batch(reason) => Error::transient(
-            Diagnostic::new("the broker rejected a batch without identifying the event at fault")
-                .with_detail(reason)
-                .with_hint("grant the DescribeConfigs ACL on the topic, so that its size limit can be read"),
+            "the broker rejected a batch without identifying the event at fault",
+        )
+        .because(reason)
+        .with_hint(
+            "grant the DescribeConfigs ACL on the topic, so that its size limit can be read",
         ),
         DeliveryFault::Delivery(why) => Error::transient(producer.diagnose(why)),
-        DeliveryFault::Unknown(seq) => Error::bug(format!("received a delivery report for event {seq}, which is not in flight")),
+        DeliveryFault::Unknown(seq) => Error::bug(format!(
+            "received a delivery report for event {seq}, which is not in flight"
+        )),
     }
 }
 

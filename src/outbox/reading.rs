@@ -6,7 +6,7 @@ use futures_util::TryStreamExt as _;
 use postgres_protocol::escape::escape_identifier;
 use serde_json::Value;
 use tokio_postgres::types::{FromSql, Type};
-use tokio_postgres::{GenericClient, Row, RowStream, Transaction};
+use tokio_postgres::{Client, IsolationLevel, Portal, Row, RowStream, Transaction};
 
 use crate::error::{Error, Result};
 use crate::postgres::{CouldNot, Query, rows_as_streamed, sql_error};
@@ -21,6 +21,16 @@ impl Scan {
     /// Runs a query without parameters.
     pub(crate) async fn start(transaction: &Transaction<'_>, sql: &str) -> Result<Self> {
         let rows = rows_as_streamed(transaction, sql).await;
+        Ok(Scan(Box::pin(rows.could_not(READ_TABLE)?)))
+    }
+
+    /// Fetches up to `limit` rows of a portal, or all if that is 0.
+    pub(crate) async fn fetch(
+        transaction: &Transaction<'_>,
+        portal: &Portal,
+        limit: i32,
+    ) -> Result<Self> {
+        let rows = transaction.query_portal_raw(portal, limit).await;
         Ok(Scan(Box::pin(rows.could_not(READ_TABLE)?)))
     }
 
@@ -49,9 +59,23 @@ pub(crate) fn unreadable(e: tokio_postgres::Error) -> Error {
     sql_error("could not read the outbox table", e)
 }
 
+/// Begins a read-only transaction with one snapshot and no timeouts.
+pub(crate) async fn snapshot(client: &mut Client) -> Result<Transaction<'_>> {
+    let builder = client
+        .build_transaction()
+        .isolation_level(IsolationLevel::RepeatableRead);
+    let snapshot = builder
+        .read_only(true)
+        .start()
+        .await
+        .could_not(READ_TABLE)?;
+    disable_timeouts(&snapshot).await?;
+    Ok(snapshot)
+}
+
 /// Disables the server's timeouts for this transaction, because rows are read only as fast as Kafka
 /// accepts them.
-pub(crate) async fn disable_timeouts(client: &impl GenericClient) -> Result<()> {
+pub(crate) async fn disable_timeouts(client: &impl Query) -> Result<()> {
     let sql = "SELECT set_config(name, '0', true) FROM pg_settings
                WHERE name IN ('statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
     client.run(READ_TABLE, sql, &[]).await.map(drop)
@@ -71,6 +95,10 @@ pub(crate) fn column(name: &str) -> String {
 /// Returns the select list for the [`text`] of these columns.
 pub(crate) fn select_list<'a>(names: impl Iterator<Item = &'a str>) -> String {
     Vec::from_iter(names.map(|name| text(&column(name)))).join(", ")
+}
+
+pub(crate) fn is_integer(kind: &Type) -> bool {
+    matches!(*kind, Type::INT2 | Type::INT4 | Type::INT8)
 }
 
 /// Returns a column's value as the server sent it in binary format, whatever its type.

@@ -11,11 +11,12 @@ use crate::core::avro::{AvroSchema, schema_id};
 use crate::core::schemas::{AvroInput, InputKind, decode_key, encode_column_key};
 use crate::core::subject::context_of;
 use crate::error::{Error, Result};
-use crate::kafka::registry::RegistryErrorKind;
-use crate::outbox::schemas::SchemaFetcher;
+use crate::outbox::schemas::{SchemaFetcher, is_gone};
+use crate::output::note;
 
 /// The ids come from records, which any producer can have written.
 const CACHE_MAX: usize = 4096;
+const NOTES_MAX: usize = 10;
 
 /// Fetches schemas by their id. Its methods block, so they are for the threads that read topics.
 pub(crate) struct RecordSchemas {
@@ -24,6 +25,7 @@ pub(crate) struct RecordSchemas {
     /// The schema contexts of the configured subjects.
     contexts: BTreeSet<String>,
     known: HashMap<u32, Arc<[Arc<AvroSchema>]>>,
+    noted: BTreeSet<u32>,
 }
 
 impl RecordSchemas {
@@ -37,6 +39,7 @@ impl RecordSchemas {
             fetcher: SchemaFetcher::new(config),
             runtime: Handle::current(),
             known: HashMap::new(),
+            noted: BTreeSet::new(),
         }
     }
 
@@ -56,18 +59,21 @@ impl RecordSchemas {
                     schemas.extend([Arc::new(schema.with_length_prefix()), schema]);
                 }
                 Ok(schema) => schemas.push(schema),
-                Err(e) => match e.kind {
-                    RegistryErrorKind::NotFound | RegistryErrorKind::Unusable => {}
-                    RegistryErrorKind::Unavailable | RegistryErrorKind::Denied => {
-                        return Err(Error::transient(*e.diagnostic));
-                    }
-                },
+                Err(e) if is_gone(&e) => {}
+                Err(e) => return Err(Error::transient(*e.diagnostic)),
             }
         }
         if self.known.len() >= CACHE_MAX {
             self.known.clear();
         }
         Ok(self.known.entry(id).or_insert(schemas.into()).clone())
+    }
+
+    /// Prints a note about the schema of a record's key or value, for each of the first few ids.
+    pub(crate) fn note_once(&mut self, part: &str, id: u32, problem: &str) {
+        if self.noted.len() < NOTES_MAX && self.noted.insert(id) {
+            note(&format!("a record's {part} has schema id {id}, {problem}"));
+        }
     }
 
     /// Returns whether the registry has the schema with this id, and `key` is valid under it.
@@ -130,9 +136,14 @@ pub(crate) struct KeyTexts {
 
 impl KeyTexts {
     pub(crate) fn new<'a>(kind: InputKind, texts: impl IntoIterator<Item = &'a [u8]>) -> Self {
-        let mut keys = KeyTexts::default();
-        texts.into_iter().for_each(|text| keys.insert(kind, text));
-        keys
+        let texts = texts
+            .into_iter()
+            .map(|text| (kind, text.to_vec()))
+            .collect();
+        KeyTexts {
+            texts,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn insert(&mut self, kind: InputKind, text: &[u8]) {

@@ -4,28 +4,22 @@
 //! published, but a consumer that deduplicates by id drops them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
-use std::pin::pin;
-use std::sync::Arc;
 use std::time::SystemTime;
 
-use postgres_protocol::escape::escape_identifier;
 use rdkafka::message::{BorrowedMessage, Message as _};
 use serde::Serialize;
 use tokio_postgres::Client;
 
+use super::digest::{Digest, digest};
+use super::gaps::{add_to_ranges, range_text};
+use super::reading::{self, Scan};
+use super::topic::{ReadStart, TopicReader, header, origin};
 use crate::config::{Config, TableConfig, WitnessConfig, qualified};
-use crate::core::convert::Format;
-use crate::core::event::Time;
 use crate::core::fork::{Fork, RowOrigin, proves};
-use crate::core::member::MemberType;
-use crate::core::quote;
-use crate::error::{Error, ErrorKind, Result};
-use crate::outbox::digest::{Digest, digest};
-use crate::outbox::reading;
-use crate::outbox::topic::{ReadStart, TopicReader, header, origin};
+use crate::core::{convert::Format, event::Time, member::MemberType, quote};
+use crate::error::{ErrorKind, Result};
 use crate::postgres::catalog::members::MemberSql;
-use crate::postgres::{self, sql_error};
+use crate::postgres::{self, Query, apply, from_row};
 use crate::state::forks::full_xid;
 
 /// At most this many rows of all tables together are compared with the topics, which bounds memory.
@@ -34,6 +28,7 @@ const ROWS_MAX: usize = 1_000_000;
 const RANGES_SHOWN: usize = 50;
 
 /// An outbox table whose ids come from a sequence, or are integers that the application counts.
+#[derive(Clone)]
 pub(crate) struct NumberedTable {
     pub table: TableConfig,
     /// The name of the id's column or member.
@@ -43,44 +38,23 @@ pub(crate) struct NumberedTable {
     sequence: Option<IdSequence>,
 }
 
-impl NumberedTable {
-    /// Returns the OID of the sequence that generates the ids.
-    pub(crate) fn sequence(&self) -> Option<u32> {
-        Some(self.sequence.as_ref()?.oid)
-    }
-}
-
-/// A row that might have been written after a fork in the database's history.
-struct NewRow {
-    xid: i64,
-    /// A hash of the key and payload, or `None` if they cannot be compared with a record.
-    content: Option<Digest>,
-}
-
-fn content(key: Option<&[u8]>, payload: Option<&[u8]>) -> Digest {
-    digest([key.or(Some(b"")), payload.or(Some(b""))])
-}
-
-/// The new rows of all tables, by id and table index.
-type NewRows = BTreeMap<(i64, usize), NewRow>;
-
-/// The result of searching the topics for the ids of one table's new rows.
-#[derive(Clone, Default)]
-struct IdScan {
-    matching: BTreeSet<i64>,
-    /// The matching ids for which a record has another key or payload than the row.
-    differing: BTreeSet<i64>,
-    /// The furthest id, in the sequence's direction, among the records published before a fork.
-    last: Option<i64>,
-    /// Why a topic could not be read.
-    error: Option<String>,
-}
-
+#[derive(Clone)]
 struct IdSequence {
     oid: u32,
     /// The sequence's name, schema-qualified and quoted.
     name: String,
     ascends: bool,
+}
+
+#[apply(from_row)]
+struct IdColumn {
+    id_column: String,
+    is_integer: bool,
+    sequence_oid: Option<u32>,
+    sequence_name: String,
+    ascends: bool,
+    /// The table's columns other than those of type `bytea`.
+    text_columns: Vec<String>,
 }
 
 /// Returns the outbox tables whose ids can recur. Reads only the system catalogs.
@@ -89,10 +63,10 @@ pub(crate) async fn numbered_tables(
     config: &Config,
 ) -> Result<Vec<NumberedTable>> {
     // The sequence of an identity column depends on the column; a default depends on the sequence that it calls (`pg_depend`).
-    let sql = "SELECT a.attname::text, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype, 'numeric'::regtype),
-                      s.seqrelid, s.name, s.seqincrement > 0,
+    let sql = "SELECT a.attname::text AS id_column, a.atttypid IN ('int2'::regtype, 'int4'::regtype, 'int8'::regtype, 'numeric'::regtype) AS is_integer,
+                      s.seqrelid AS sequence_oid, concat(s.name) AS sequence_name, (s.seqincrement > 0) IS TRUE AS ascends,
                       ARRAY(SELECT o.attname::text FROM pg_attribute o
-                            WHERE o.attrelid = c.oid AND o.attnum > 0 AND o.atttypid <> 'bytea'::regtype)
+                            WHERE o.attrelid = c.oid AND o.attnum > 0 AND o.atttypid <> 'bytea'::regtype) AS text_columns
                FROM pg_attribute a JOIN pg_class c ON c.oid = a.attrelid JOIN pg_namespace n ON n.oid = c.relnamespace
                LEFT JOIN LATERAL (
                  SELECT q.seqrelid, q.seqincrement, format('%I.%I', qn.nspname, qc.relname) AS name
@@ -117,42 +91,33 @@ pub(crate) async fn numbered_tables(
             }));
             continue;
         }
-        let row = client
-            .query_opt(sql, &[&table.schema, &table.table, &table.id.0])
-            .await;
-        let Some(row) = row.map_err(|e| {
-            sql_error(
-                "could not look up the sequence that generates the event ids",
-                e,
-            )
-        })?
-        else {
+        let what = "look up the sequence that generates the event ids";
+        let found = client
+            .optional::<IdColumn>(what, sql, &[&table.schema, &table.table, &table.id.0])
+            .await?;
+        let Some(id) = found.filter(|id| id.is_integer || id.sequence_oid.is_some()) else {
             continue;
         };
-        let sequence = row.get::<_, Option<u32>>(2).map(|oid| IdSequence {
-            oid,
-            name: row.get(3),
-            ascends: row.get(4),
+        let [key, payload] = [&table.key, &table.payload].map(|names| {
+            names
+                .0
+                .iter()
+                .find(|name| id.text_columns.contains(name))
+                .cloned()
         });
-        if sequence.is_some() || row.get(1) {
-            let columns: Vec<String> = row.get(5);
-            let [key, payload] = [&table.key, &table.payload]
-                .map(|names| names.0.iter().find(|name| columns.contains(name)).cloned());
-            let is_plain = table.key_form == Format::Text
-                && table.payload_form == Format::Text
-                && !table.uses_avro()
-                && table.envelope.is_empty();
-            let content_columns = key
-                .zip(payload)
-                .filter(|_| is_plain)
-                .map(<[String; 2]>::from);
-            numbered.push(NumberedTable {
-                table: table.clone(),
-                id_column: row.get(0),
-                content_columns,
-                sequence,
-            });
-        }
+        let is_plain = [table.key_form, table.payload_form] == [Format::Text; 2]
+            && !table.uses_avro()
+            && table.envelope.is_empty();
+        numbered.push(NumberedTable {
+            table: table.clone(),
+            id_column: id.id_column,
+            content_columns: key.zip(payload).filter(|_| is_plain).map(Into::into),
+            sequence: id.sequence_oid.map(|oid| IdSequence {
+                oid,
+                name: id.sequence_name,
+                ascends: id.ascends,
+            }),
+        });
     }
     Ok(numbered)
 }
@@ -160,32 +125,24 @@ pub(crate) async fn numbered_tables(
 /// Returns the cluster's topics that match a topic pattern with a column in it. The database does
 /// not know the topics that only the lost history used.
 pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
-    let patterns: Vec<_> = config
-        .tables
-        .iter()
-        .map(|table| &table.topic)
-        .filter(|topic| topic.fixed().is_none())
-        .collect();
+    let mut patterns = Vec::from_iter(config.tables.iter().map(|table| &table.topic));
+    patterns.retain(|pattern| pattern.fixed().is_none());
     if patterns.is_empty() {
         return Ok(BTreeSet::new());
     }
-    let kafka = config.kafka.clone();
-    let all = tokio::task::spawn_blocking(move || TopicReader::new(&kafka)?.topics()).await;
-    let is_internal = |name: &String| {
-        name.starts_with("__")
-            || matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == name)
-    };
-    let all = all.map_err(|e| Error::bug("the task that lists topics failed").with_source(e))??;
-    Ok(all
-        .into_keys()
-        .filter(|name| {
-            !is_internal(name) && patterns.iter().any(|pattern| pattern.may_route_to(name))
-        })
-        .collect())
+    let topics = TopicReader::run(&config.kafka, TopicReader::topics)
+        .await?
+        .into_keys();
+    let routed = topics.filter(|name| {
+        let is_internal = name.starts_with("__")
+            || matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == name);
+        !is_internal && patterns.iter().any(|pattern| pattern.may_route_to(name))
+    });
+    Ok(routed.collect())
 }
 
 /// The reused event ids that were found for one table.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct ReusedIds {
     pub table: String,
     /// Whether the database is known to have lost published events.
@@ -212,6 +169,14 @@ pub(crate) struct ReusedIds {
     compares_contents: bool,
 }
 
+/// The rows that might have been written after a fork, by id and table index. Each has its transaction
+/// id, and a hash of its key and payload if those can be compared with a record.
+type NewRows = BTreeMap<(i64, usize), (i64, Option<Digest>)>;
+
+fn content(key: Option<&[u8]>, payload: Option<&[u8]>) -> Digest {
+    digest([key.or(Some(b"")), payload.or(Some(b""))])
+}
+
 /// Compares the rows that are newer than a fork with the records that are older, reading each topic once. A missing privilege or
 /// an unavailable server makes a result incomplete.
 ///
@@ -223,12 +188,11 @@ pub(crate) async fn find_reused_ids(
     topics: &BTreeSet<String>,
     since: Option<SystemTime>,
 ) -> Vec<ReusedIds> {
-    let is_certain = forks.iter().any(|fork| fork.is_certain);
     let mut sql = postgres::connect(&config.postgres).await;
     let mut rows = NewRows::new();
     let mut all = Vec::new();
     for (at, table) in tables.iter().enumerate() {
-        let incomplete = match &mut sql {
+        let error = match &mut sql {
             Ok(sql) => table
                 .add_new_rows(&mut sql.client, &forks, at, &mut rows)
                 .await
@@ -236,47 +200,38 @@ pub(crate) async fn find_reused_ids(
                 .map(|e| e.line()),
             Err(e) => Some(e.line()),
         };
-        let limited =
-            (rows.len() >= ROWS_MAX).then(|| format!("only {ROWS_MAX} rows were compared"));
-        let is_truncated = limited.is_some();
-        let incomplete = incomplete.or(limited);
+        let is_truncated = rows.len() >= ROWS_MAX;
         all.push(ReusedIds {
+            table: table.name(),
+            is_certain: forks.iter().any(|fork| fork.is_certain),
+            incomplete: error
+                .or(is_truncated.then(|| format!("only {ROWS_MAX} rows were compared"))),
             is_truncated,
             compares_contents: table.content_columns.is_some(),
-            table: table.table.name(),
-            is_certain,
-            incomplete,
             ..ReusedIds::default()
         });
     }
-    let tables = Arc::new(tables);
-    let config = config.clone();
-    let scanned = Arc::clone(&tables);
-    let topics = topics.clone();
-    let scans =
-        tokio::task::spawn_blocking(move || scan(&config, &scanned, &topics, since, &forks, &rows))
-            .await;
-    let scans = scans
-        .unwrap_or_else(|e| Err(Error::bug("the task that reads topics failed").with_source(e)));
-    let scans = scans.unwrap_or_else(|e| {
-        vec![
-            IdScan {
-                error: Some(e.line()),
-                ..IdScan::default()
-            };
-            tables.len()
-        ]
-    });
-    for ((found, table), scan) in all.iter_mut().zip(&*tables).zip(scans) {
-        found.possible_ids = ranges(&scan.matching - &scan.differing);
-        found.ids = ranges(scan.differing);
-        found.last_published_id = scan.last;
-        found.incomplete = scan.error.or(found.incomplete.take());
-        found.setval = table
-            .sequence
-            .as_ref()
-            .map(|sequence| sequence.setval(scan.last));
-        if let (Some(sequence), Some(last), Ok(sql)) = (&table.sequence, scan.last, &sql) {
+    let scan = IdScan {
+        config: config.clone(),
+        tables: tables.clone(),
+        topics: topics.clone(),
+        since,
+        forks,
+        rows,
+    };
+    let found = all.clone();
+    match TopicReader::run(&config.kafka, move |reader| scan.run(reader, found)).await {
+        Ok(found) => all = found,
+        Err(e) => all
+            .iter_mut()
+            .for_each(|found| found.incomplete = Some(e.line())),
+    }
+    for (found, table) in all.iter_mut().zip(tables) {
+        let Some(sequence) = table.sequence else {
+            continue;
+        };
+        found.setval = Some(sequence.setval(found.last_published_id));
+        if let (Some(last), Ok(sql)) = (found.last_published_id, &sql) {
             found.is_sequence_behind = sequence.is_behind(&sql.client, last).await.unwrap_or(false);
         }
     }
@@ -288,8 +243,13 @@ impl NumberedTable {
         self.table.name()
     }
 
+    /// Returns the OID of the sequence that generates the ids.
+    pub(crate) fn sequence(&self) -> Option<u32> {
+        Some(self.sequence.as_ref()?.oid)
+    }
+
     pub(crate) fn sequence_oid(&self) -> Option<u32> {
-        self.sequence.as_ref().map(|sequence| sequence.oid)
+        self.sequence()
     }
 
     /// Adds the rows that might have been written after a fork to `new`. `at` is the index of this
@@ -301,46 +261,47 @@ impl NumberedTable {
         at: usize,
         new: &mut NewRows,
     ) -> Result<()> {
-        let first_new = |fork: &Fork| {
+        let firsts = forks.iter().map(|fork| {
             fork.last_update
                 .map_or(0, |last| last.xid)
                 .max(fork.shared_below_xid)
-        };
-        let first = forks.iter().map(first_new).min().unwrap_or(i64::MAX);
+        });
+        let first = firsts.min().unwrap_or(i64::MAX);
         let columns = [&self.id_column]
             .into_iter()
             .chain(self.content_columns.iter().flatten());
-        let columns: Vec<String> = columns
-            .map(|name| reading::text(&format!("r.{}", escape_identifier(name))))
-            .collect();
-        let columns = columns.join(", ");
+        let columns = reading::select_list(columns.map(String::as_str));
         let xid = full_xid("r.xmin");
-        let members = MemberSql::read(&*client, &self.table).await?;
-        let from = members.relation(&qualified(&self.table), None);
-        let limit = ROWS_MAX - new.len();
-        let query =
-            format!("SELECT {xid}, {columns} FROM {from} WHERE {xid} >= {first} LIMIT {limit}");
-        let transaction = client.transaction().await.map_err(reading::unreadable)?;
-        reading::disable_timeouts(&transaction).await?;
-        let mut rows = pin!(reading::rows(&transaction, &query).await?);
-        while let Some(row) = reading::next(&mut rows).await? {
-            let content = self
-                .content_columns
-                .is_some()
-                .then(|| content(row.get(2), row.get(3)));
-            let id = row.get::<_, Option<&[u8]>>(1).and_then(number);
-            new.extend(id.map(|id| {
-                (
-                    (id, at),
-                    NewRow {
-                        xid: row.get(0),
-                        content,
-                    },
-                )
-            }));
+        let from = MemberSql::read(&*client, &self.table)
+            .await?
+            .relation(&qualified(&self.table), None);
+        let sql = format!(
+            "SELECT {xid}, {columns} FROM {from} WHERE {xid} >= {first} LIMIT {}",
+            ROWS_MAX - new.len()
+        );
+        let snapshot = reading::snapshot(client).await?;
+        let mut rows = Scan::start(&snapshot, &sql).await?;
+        while let Some(row) = rows.next().await? {
+            if let Some(id) = reading::bytes(&row, 1).and_then(number) {
+                let content = self
+                    .content_columns
+                    .is_some()
+                    .then(|| content(row.get(2), row.get(3)));
+                new.insert((id, at), (row.get(0), content));
+            }
         }
         Ok(())
     }
+}
+
+/// The comparison of the new rows with the records that are older than a fork.
+struct IdScan {
+    config: Config,
+    tables: Vec<NumberedTable>,
+    topics: BTreeSet<String>,
+    since: Option<SystemTime>,
+    forks: Vec<Fork>,
+    rows: NewRows,
 }
 
 /// The tables that can be routed to one topic and encode their ids in the same way.
@@ -350,113 +311,111 @@ struct TableGroup<'a> {
     tables: BTreeSet<usize>,
     has_column_timestamps: bool,
     /// The lowest and the highest id of the records that are older than a fork.
-    older: Option<(i64, i64)>,
+    older: Option<[i64; 2]>,
 }
 
-/// Compares `rows` with the records that are older than a fork, and returns a result for each table. Blocks.
-fn scan(
-    config: &Config,
-    tables: &[NumberedTable],
-    topics: &BTreeSet<String>,
-    since: Option<SystemTime>,
-    forks: &[Fork],
-    rows: &NewRows,
-) -> Result<Vec<IdScan>> {
-    let mut writers: BTreeMap<&str, Vec<TableGroup<'_>>> = BTreeMap::new();
-    let mut starts = BTreeMap::new();
-    for topic in topics {
-        let has_column_timestamps = has_column_timestamps(config, topic);
-        for (at, NumberedTable { table, .. }) in tables
-            .iter()
-            .enumerate()
-            .filter(|(_, t)| t.table.topic.may_route_to(topic))
-        {
-            let groups = writers.entry(topic).or_default();
-            match groups.iter_mut().find(|w| {
-                w.first.id_header == table.id_header && w.first.header_form == table.header_form
-            }) {
-                Some(group) => drop(group.tables.insert(at)),
-                None => groups.push(TableGroup {
-                    first: table,
-                    tables: [at].into(),
-                    has_column_timestamps,
-                    older: None,
-                }),
-            }
-            starts.insert(
-                topic.clone(),
-                since
-                    .filter(|_| !has_column_timestamps)
-                    .map_or(ReadStart::Beginning, ReadStart::Time),
-            );
-        }
-    }
-    let mut scans = vec![IdScan::default(); tables.len()];
-    let take = |message: &BorrowedMessage<'_>| {
-        for group in writers.get_mut(message.topic()).into_iter().flatten() {
-            let record = origin(message, group.has_column_timestamps);
-            let id = header(message, &group.first.id_header);
-            let Some(id) = id.and_then(|id| number(&group.first.outbox.plain_header(id))) else {
-                continue;
-            };
-            if !forks.iter().all(|fork| fork.precedes(record)) {
-                group.older = Some(
-                    group
-                        .older
-                        .map_or((id, id), |(low, high)| (low.min(id), high.max(id))),
-                );
-            }
-            for ((_, at), row) in rows.range((id, 0)..=(id, usize::MAX)) {
-                if group.tables.contains(at)
-                    && !proves(
-                        forks,
-                        RowOrigin {
-                            xid: row.xid,
-                            has_random_id: false,
-                        },
-                        record,
-                    )
-                {
-                    scans[*at].matching.insert(id);
-                    if row
-                        .content
-                        .is_some_and(|row| row != content(message.key(), message.payload()))
-                    {
-                        scans[*at].differing.insert(id);
-                    }
+impl IdScan {
+    /// Completes `results`, which has one entry for each table. Blocks.
+    fn run(self, reader: &TopicReader, mut results: Vec<ReusedIds>) -> Result<Vec<ReusedIds>> {
+        let IdScan { tables, forks, .. } = &self;
+        let mut writers: BTreeMap<&str, Vec<TableGroup<'_>>> = BTreeMap::new();
+        let mut starts = BTreeMap::new();
+        for topic in &self.topics {
+            let has_column_timestamps = has_column_timestamps(&self.config, topic);
+            let start = self
+                .since
+                .filter(|_| !has_column_timestamps)
+                .map_or(ReadStart::Beginning, ReadStart::Time);
+            for (at, NumberedTable { table, .. }) in tables.iter().enumerate() {
+                if !table.topic.may_route_to(topic) {
+                    continue;
+                }
+                starts.insert(topic.clone(), start);
+                let groups = writers.entry(topic).or_default();
+                match groups.iter_mut().find(|group| {
+                    group.first.id_header == table.id_header
+                        && group.first.header_form == table.header_form
+                }) {
+                    Some(group) => _ = group.tables.insert(at),
+                    None => groups.push(TableGroup {
+                        first: table,
+                        tables: [at].into(),
+                        has_column_timestamps,
+                        older: None,
+                    }),
                 }
             }
         }
-    };
-    let mut denied = BTreeMap::new();
-    TopicReader::new(&config.kafka)?.read(&starts, take, |topic, e| {
-        denied.insert(topic.to_owned(), e.line());
-        // A pattern can match a topic of another application, which this user may not read.
-        if e.kind == ErrorKind::Usage {
-            Ok(())
-        } else {
-            Err(e)
+        // For each table index and id that an older record has, whether one has another key or payload than the row.
+        let mut differs = BTreeMap::new();
+        let take = |message: &BorrowedMessage<'_>| {
+            for group in writers.get_mut(message.topic()).into_iter().flatten() {
+                let record = origin(message, group.has_column_timestamps);
+                let Some(id) = header(message, &group.first.id_header)
+                    .and_then(|id| number(&group.first.plain_header(id)))
+                else {
+                    continue;
+                };
+                if !forks.iter().all(|fork| fork.precedes(record)) {
+                    let [low, high] = group.older.unwrap_or([id; 2]);
+                    group.older = Some([low.min(id), high.max(id)]);
+                }
+                for (&(_, at), &(xid, stored)) in self.rows.range((id, 0)..=(id, usize::MAX)) {
+                    if group.tables.contains(&at)
+                        && !proves(
+                            forks,
+                            RowOrigin {
+                                xid,
+                                has_random_id: false,
+                            },
+                            record,
+                        )
+                    {
+                        *differs.entry((at, id)).or_insert(false) |= stored.is_some_and(|stored| {
+                            stored != content(message.key(), message.payload())
+                        });
+                    }
+                }
+            }
+        };
+        let mut denied = BTreeMap::new();
+        reader.read(&starts, take, |topic, e| {
+            denied.insert(topic.to_owned(), e.line());
+            // A pattern can match a topic of another application, which this user may not read.
+            if e.kind == ErrorKind::Usage {
+                Ok(())
+            } else {
+                Err(e)
+            }
+        })?;
+        for ((at, id), differs) in differs {
+            let found = &mut results[at];
+            add_to_ranges(
+                if differs {
+                    &mut found.ids
+                } else {
+                    &mut found.possible_ids
+                },
+                id,
+            );
         }
-    })?;
-    for (topic, groups) in writers {
-        for (at, older) in groups
-            .iter()
-            .flat_map(|group| group.tables.iter().map(|at| (*at, group.older)))
-        {
-            let scan = &mut scans[at];
-            let ids = older
-                .into_iter()
-                .flat_map(<[i64; 2]>::from)
-                .chain(scan.last);
-            let ascends = tables[at]
-                .sequence
-                .as_ref()
-                .is_none_or(|sequence| sequence.ascends);
-            scan.last = if ascends { ids.max() } else { ids.min() };
-            scan.error = denied.get(topic).cloned().or(scan.error.take());
+        for (topic, groups) in writers {
+            for group in groups {
+                for at in group.tables {
+                    let found = &mut results[at];
+                    let ids = group
+                        .older
+                        .into_iter()
+                        .flatten()
+                        .chain(found.last_published_id);
+                    let ascends = tables[at].sequence.iter().all(|sequence| sequence.ascends);
+                    found.last_published_id = if ascends { ids.max() } else { ids.min() };
+                    found.incomplete = denied.get(topic).cloned().or(found.incomplete.take());
+                }
+            }
         }
+        Ok(results)
     }
-    Ok(scans)
 }
 
 /// Returns whether the timestamps of records in `topic` can come from a column.
@@ -477,15 +436,8 @@ impl IdSequence {
     }
 
     async fn is_behind(&self, client: &Client, id: i64) -> Result<bool> {
-        let row = client
-            .query_one(
-                "SELECT pg_sequence_last_value($1::oid::regclass)",
-                &[&self.oid],
-            )
-            .await;
-        let last: Option<i64> = row
-            .map_err(|e| sql_error("could not read the sequence", e))?
-            .get(0);
+        let sql = "SELECT pg_sequence_last_value($1::oid::regclass)";
+        let last: Option<i64> = client.one("read the sequence", sql, &[&self.oid]).await?;
         Ok(last.is_none_or(|last| if self.ascends { last < id } else { last > id }))
     }
 }
@@ -520,22 +472,21 @@ impl ReusedIds {
             quote::text(&self.table)
         );
         if !self.ids.is_empty() {
-            let _ = write!(text, " Reused ids: {}.", list(&self.ids));
+            text += &format!(" Reused ids: {}.", list(&self.ids));
         }
         if !self.possible_ids.is_empty() {
-            let _ = write!(
-                text,
+            text += &format!(
                 " Possibly reused ids: {}. Each of these might instead be one event that was published just before the failure.",
                 list(&self.possible_ids)
             );
         } else if self.ids.is_empty() && self.incomplete.is_none() {
-            text.push_str(" No id has been reused so far.");
+            text += " No id has been reused so far.";
         }
         if let Some(why) = &self.incomplete {
-            let _ = write!(text, " Not all reused ids can be listed: {why}.");
+            text += &format!(" Not all reused ids can be listed: {why}.");
         }
         if let Some(last) = self.last_published_id {
-            let _ = write!(text, " Ids up to {last} are in Kafka.");
+            text += &format!(" Ids up to {last} are in Kafka.");
         }
         match &self.setval {
             Some(setval) => text + " To stop further reuse, run: " + setval,
@@ -547,26 +498,10 @@ impl ReusedIds {
 }
 
 fn list(ids: &[(i64, i64)]) -> String {
-    let range = |(from, to): &(i64, i64)| {
-        if from == to {
-            from.to_string()
-        } else {
-            format!("{from} to {to}")
-        }
-    };
-    let shown = ids
-        .iter()
-        .take(RANGES_SHOWN)
-        .map(range)
-        .collect::<Vec<_>>()
-        .join(", ");
-    match ids
-        .iter()
-        .skip(RANGES_SHOWN)
-        .map(|(from, to)| to.abs_diff(*from) + 1)
-        .sum::<u64>()
-    {
-        0 => shown,
+    let (shown, hidden) = ids.split_at(ids.len().min(RANGES_SHOWN));
+    let shown = Vec::from_iter(shown.iter().map(|&(from, to)| range_text(from, to))).join(", ");
+    match hidden.iter().map(|&(from, to)| to.abs_diff(from) + 1).sum() {
+        0_u64 => shown,
         hidden => format!("{shown} and {hidden} more"),
     }
 }
@@ -578,17 +513,6 @@ fn number(id: &[u8]) -> Option<i64> {
     id.parse().or_else(|_| id[prefix.len()..].parse()).ok()
 }
 
-fn ranges(ids: BTreeSet<i64>) -> Vec<(i64, i64)> {
-    let mut ranges: Vec<(i64, i64)> = Vec::new();
-    for id in ids {
-        match ranges.last_mut() {
-            Some((_, to)) if *to + 1 == id => *to = id,
-            _ => ranges.push((id, id)),
-        }
-    }
-    ranges
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -598,9 +522,13 @@ mod tests {
         let ids = ["3", "-1", "evt-4", "5", "9", "none", ""]
             .iter()
             .filter_map(|id| number(id.as_bytes()));
+        let mut ranges = Vec::new();
+        BTreeSet::from_iter(ids)
+            .into_iter()
+            .for_each(|id| add_to_ranges(&mut ranges, id));
         let found = ReusedIds {
             is_certain: true,
-            ids: ranges(ids.collect()),
+            ids: ranges,
             ..ReusedIds::default()
         };
         assert!(

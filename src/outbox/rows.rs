@@ -6,24 +6,26 @@
 //! in-flight window bounds memory, and nothing more is sent after a failed delivery.
 
 use postgres_protocol::escape::escape_identifier;
+use serde_json::json;
 use tokio_postgres::types::Type;
-use tokio_postgres::{GenericClient, Row, Transaction};
+use tokio_postgres::{Row, Transaction};
 
-use crate::config::{TableConfig, qualified};
+use super::digest::{Digest, digest_of};
+use super::order::{EventOrder, order_of};
+use super::reading::{self, READ_TABLE, Scan, bytes, select_list, text};
+use crate::config::{Config, TableConfig, qualified};
 use crate::core::event::Header;
 use crate::core::member::MemberType;
 use crate::core::outbox::ColumnName;
+use crate::core::pgoutput::texts::{display, marked};
 use crate::core::pgoutput::{Column, Relation};
+use crate::core::quote;
 use crate::core::topics::TopicPattern;
-use crate::error::{Error, Result};
-use crate::outbox::digest::Digest;
-use crate::outbox::order::{EventOrder, order_of};
-use crate::outbox::reading::{READ_TABLE, Scan, bytes, select_list, unreadable};
-use crate::postgres::catalog::delayed::delayed_sql;
-use crate::postgres::catalog::members::MemberSql;
-use crate::postgres::catalog::row_filters::RowFilters;
-use crate::postgres::{Query, sql_error};
-use crate::state::standing::Standings;
+use crate::error::{Error, Refusal, Result};
+use crate::postgres::catalog::{delayed::delayed_sql, members::MemberSql, row_filters::RowFilters};
+use crate::postgres::encoding::{AS_STORED_SQL, Utf8Converter};
+use crate::postgres::{self, CouldNot, Query};
+use crate::state::standing::{Standing, Standings};
 
 /// An outbox table whose rows are read with SQL, with the SQL fragments for doing so.
 pub(crate) struct StoredTable {
@@ -57,20 +59,11 @@ pub(crate) struct StoredTable {
     pub unconvertible: Vec<Digest>,
 }
 
-/// A column of the table, or a member that SQL computes.
-struct StoredColumn {
-    column: Column,
-    is_unique: bool,
-}
-
-/// The type OIDs of int8, int2 and int4 (`pg_type.dat`).
-const INTEGERS: [u32; 3] = [20, 21, 23];
-
 impl StoredTable {
     /// Looks up the table's configured columns and the standings of its rows. Fails if a column
     /// does not exist.
     pub(crate) async fn read(
-        client: &impl GenericClient,
+        client: &impl Query,
         slot: &str,
         table: &TableConfig,
         oid: u32,
@@ -81,10 +74,7 @@ impl StoredTable {
     }
 
     /// Works like [`StoredTable::describe`], for the table with the configured name, if it exists.
-    pub(crate) async fn find(
-        client: &impl GenericClient,
-        table: &TableConfig,
-    ) -> Result<Option<Self>> {
+    pub(crate) async fn find(client: &impl Query, table: &TableConfig) -> Result<Option<Self>> {
         let sql = "SELECT to_regclass($1)::oid";
         match client.one(READ_TABLE, sql, &[&qualified(table)]).await? {
             Some(oid) => Self::describe(client, table, oid).await.map(Some),
@@ -95,7 +85,7 @@ impl StoredTable {
     /// Works like [`StoredTable::read`], but reads only the system catalogs, so it works before
     /// schema `outbox_tailer` exists. No event counts as skipped.
     pub(crate) async fn describe(
-        client: &impl GenericClient,
+        client: &impl Query,
         table: &TableConfig,
         oid: u32,
     ) -> Result<Self> {
@@ -103,137 +93,103 @@ impl StoredTable {
                           EXISTS (SELECT FROM pg_index i WHERE i.indrelid = a.attrelid AND i.indisunique
                                     AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum)
                    FROM pg_attribute a WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum";
-        let found = client
-            .query(sql, &[&oid])
-            .await
-            .map_err(|e| sql_error("could not read the columns of the outbox table", e))?;
+        // The name, the type and the uniqueness of each column, and of each member that SQL computes.
+        let mut found: Vec<(String, u32, bool)> = client
+            .rows("read the columns of the outbox table", sql, &[&oid])
+            .await?;
         let members = MemberSql::read(client, table).await?;
-        let found = found.iter().map(|row| StoredColumn {
-            column: Column {
-                name: row.get(0),
-                type_oid: row.get(1),
-            },
-            is_unique: row.get(2),
-        });
         let computed = table
             .members
             .iter()
-            .filter(|m| m.kind != MemberType::Base64);
-        let computed = computed.map(|member| StoredColumn {
-            column: Column {
-                name: member.name.clone(),
-                type_oid: member.kind.type_oid(),
-            },
-            is_unique: false,
-        });
-        let found = Vec::from_iter(found.chain(computed));
+            .filter(|member| member.kind != MemberType::Base64);
+        found.extend(computed.map(|member| (member.name.clone(), member.kind.type_oid(), false)));
         let name = table.name();
         let find = |column: &ColumnName| {
-            let place = |name: &String| found.iter().position(|found| found.column.name == *name);
-            let at = column.0.iter().find_map(place);
+            let at = column
+                .0
+                .iter()
+                .find_map(|name| found.iter().position(|(known, ..)| known == name));
             at.ok_or_else(|| {
                 Error::usage(
                     table.with_preset_hint(column, format!("table {name} has no column {column}")),
                 )
             })
         };
-        let quoted = |at: usize| format!("r.{}", escape_identifier(&found[at].column.name));
         // The type json has no operators, so its text is compared.
-        let comparable = |name: &str| {
-            let column = format!("r.{}", escape_identifier(name));
-            let mut found = found.iter().map(|found| &found.column);
-            if found.any(|found| found.name == name && found.type_oid == Type::JSON.oid()) {
+        let comparable = |name: &String| {
+            let column = reading::column(name);
+            let is_json = found
+                .iter()
+                .any(|(known, type_oid, _)| known == name && *type_oid == Type::JSON.oid());
+            if is_json {
                 format!("({column}::text)")
             } else {
                 column
             }
         };
-        let id = find(&table.id)?;
-        let key = find(&table.key)?;
+        let (id, key) = (find(&table.id)?, find(&table.key)?);
+        let mut wanted = std::collections::BTreeSet::from([id, key]);
+        for (column, may_miss) in table.columns() {
+            match find(&column) {
+                Err(_) if may_miss => {}
+                at => _ = wanted.insert(at?),
+            }
+        }
         // The router derives the members itself. Those that identify an event are also selected.
         let key_subject = table
             .key_schema
             .iter()
             .flat_map(|key| key.subject.columns());
-        let routing = table
-            .topic
-            .columns()
-            .chain(key_subject)
-            .map(ColumnName::new);
-        let identifying = [table.id.clone(), table.key.clone()]
-            .into_iter()
-            .chain(routing);
-        let mut wanted = table
-            .columns()
-            .chain(identifying.map(|column| (column, false)))
-            .map(|(column, may_miss)| (find(&column), may_miss))
-            .filter(|(found, may_miss)| found.is_ok() || !may_miss)
-            .map(|(found, _)| found)
-            .collect::<Result<Vec<usize>>>()?;
-        wanted.sort_unstable();
-        wanted.dedup();
-        let known_by = order_of(client, table, oid).await?;
-        let order = match &known_by {
-            EventOrder::CommitTimes => vec!["pg_xact_commit_timestamp(r.xmin)".to_owned()],
-            known_by => known_by
-                .columns()
-                .iter()
-                .map(|name| comparable(name))
-                .collect(),
-        };
+        for name in table.topic.columns().chain(key_subject) {
+            wanted.insert(find(&ColumnName::new(name))?);
+        }
+        let order_source = order_of(client, table, oid).await?;
         // A column that is unique across the table is not a per-key counter: every key would have
         // gaps.
-        let counts =
-            |at: usize| INTEGERS.contains(&found[at].column.type_oid) && !found[at].is_unique;
-        let number = table
-            .order
-            .as_ref()
-            .map(find)
-            .transpose()?
-            .filter(|at| counts(*at));
-        let number_header = number.and_then(|at| {
-            let header = table.headers.iter().find(|header| {
-                let column = if let Header::Column(_, column) = header {
-                    Some(column)
-                } else {
-                    None
-                };
-                column.is_some_and(|column| find(column).is_ok_and(|found| found == at))
-            });
-            header.map(|header| header.name().to_owned())
+        let number = table.order.as_ref().map(find).transpose()?.filter(|&at| {
+            let (_, type_oid, is_unique) = found[at];
+            !is_unique
+                && Type::from_oid(type_oid)
+                    .as_ref()
+                    .is_some_and(reading::is_integer)
         });
-        let at = |column| {
-            wanted
-                .iter()
-                .position(|at| *at == column)
-                .unwrap_or_default()
-        };
-        let is_delayed = match &table.delayed {
-            None => "false".to_owned(),
-            Some(delayed) => delayed_sql(&quoted(find(&delayed.column)?), &delayed.values),
-        };
-        let id_at = at(id);
-        let key_at = at(key);
-        let column = |at: &usize| found[*at].column.clone();
         Ok(StoredTable {
             topic: table.topic.clone(),
-            standings: Standings::without_state(client, table, oid).await?,
-            unconvertible: Vec::new(),
-            is_delayed,
             oid,
             from: members.relation(&qualified(table), None),
             members,
-            id: comparable(&found[id].column.name),
-            key: comparable(&found[key].column.name),
-            order,
-            order_source: known_by,
-            number_header,
+            id: comparable(&found[id].0),
+            key: comparable(&found[key].0),
+            order: match &order_source {
+                EventOrder::CommitTimes => vec!["pg_xact_commit_timestamp(r.xmin)".into()],
+                order => order.columns().iter().map(comparable).collect(),
+            },
+            order_source,
+            number_header: table.headers.iter().find_map(|header| match header {
+                Header::Column(name, column) if find(column).ok()? == number? => Some(name.clone()),
+                _ => None,
+            }),
             schema: table.schema.clone(),
             table: table.table.clone(),
-            columns: wanted.iter().map(column).collect(),
-            id_at,
-            key_at,
+            columns: wanted
+                .iter()
+                .map(|&at| Column {
+                    name: found[at].0.clone(),
+                    type_oid: found[at].1,
+                })
+                .collect(),
+            id_at: wanted.range(..id).count(),
+            key_at: wanted.range(..key).count(),
             extra_value: None,
+            is_delayed: match &table.delayed {
+                None => "false".into(),
+                Some(delayed) => delayed_sql(
+                    &reading::column(&found[find(&delayed.column)?].0),
+                    &delayed.values,
+                ),
+            },
+            standings: Standings::without_state(client, table, oid).await?,
+            unconvertible: Vec::new(),
             name,
         })
     }
@@ -250,22 +206,6 @@ impl StoredTable {
     /// Returns whether events of this table and of `other` can be routed to the same topic.
     pub(crate) fn may_share_topic(&self, other: &StoredTable) -> bool {
         self.topic.may_overlap(&other.topic)
-    }
-
-    /// Treats each event's id as its key, for events that have no order. The ids then track the
-    /// progress of a scan.
-    #[must_use]
-    pub(crate) fn keyless(self) -> Self {
-        StoredTable {
-            key: self.id.clone(),
-            key_at: self.id_at,
-            ..self
-        }
-    }
-
-    /// Appends `value` to every row, as an unnamed column.
-    pub(crate) fn set_extra_value(&mut self, value: String) {
-        self.extra_value = Some(value);
     }
 
     /// Returns a query for the rows that match `condition`, grouped by key and in event order.
@@ -303,32 +243,20 @@ impl StoredTable {
     /// Returns a query for `columns` of the rows that match `condition`, grouped by key and in
     /// event order.
     pub(crate) fn in_order(&self, columns: &str, condition: &str) -> String {
+        let StoredTable { from, key, id, .. } = self;
+        let order = String::from_iter(self.order.iter().map(|column| format!("{column}, ")));
         // The id makes the order deterministic if two events have the same order value.
-        let order: Vec<&str> = [&self.key]
-            .into_iter()
-            .chain(&self.order)
-            .chain([&self.id])
-            .map(String::as_str)
-            .collect();
-        format!(
-            "SELECT {columns} FROM {} WHERE {condition} ORDER BY {}",
-            self.from,
-            order.join(", ")
-        )
+        format!("SELECT {columns} FROM {from} WHERE {condition} ORDER BY {key}, {order}{id}")
     }
 
     /// Returns a checksum of the rows' ids. It is independent of row order and server, so it shows
     /// whether the table holds the same rows as at another time.
-    pub(crate) async fn checksum(&self, client: &impl GenericClient) -> Result<String> {
+    pub(crate) async fn checksum(&self, client: &impl Query) -> Result<String> {
         let sql = format!(
             "SELECT count(*) || '/' || coalesce(sum(hashtextextended(format('%s', {}), 0)), 0) FROM {}",
             self.id, self.from
         );
-        Ok(client
-            .query_one(&sql, &[])
-            .await
-            .map_err(unreadable)?
-            .get(0))
+        client.one(READ_TABLE, &sql, &[]).await
     }
 
     /// Returns a SQL condition, valid in this transaction, for the rows that an earlier checksum
@@ -353,11 +281,8 @@ impl StoredTable {
              WHERE sum = $1",
             self.id, self.from
         );
-        let found = transaction
-            .query_opt(&sql, &[&sum])
-            .await
-            .map_err(unreadable)?;
-        Ok(found.map(|row| format!("age(r.xmin) >= {}", row.get::<_, i32>(0))))
+        let age: Option<i32> = transaction.optional(READ_TABLE, &sql, &[&sum]).await?;
+        Ok(age.map(|age| format!("age(r.xmin) >= {age}")))
     }
 
     pub(crate) fn id_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {
@@ -390,6 +315,106 @@ impl StoredTable {
         columns
             .chain(self.extra_value.iter().map(|mark| Some(mark.as_bytes())))
             .collect()
+    }
+
+    /// Returns the events, among the rows that match `condition`, that cannot be converted to
+    /// UTF-8.
+    pub(crate) async fn find_unconvertible(
+        &self,
+        config: &Config,
+        encoding: &Utf8Converter,
+        condition: &str,
+    ) -> Result<Vec<UnconvertibleEvent>> {
+        let mut sql = postgres::connect(&config.postgres).await?;
+        let snapshot = reading::snapshot(&mut sql.client).await?;
+        // The statement is UTF-8, so it has to be parsed while the server still converts what it receives.
+        let query = self.select_with(&format!(", {}", self.standings.event.digest()), condition);
+        let portal = snapshot.bind(&query, &[]).await.could_not(READ_TABLE)?;
+        snapshot.script(READ_TABLE, AS_STORED_SQL).await?;
+        postgres::use_walsender_search_path(&snapshot, true)
+            .await
+            .could_not(READ_TABLE)?;
+        let mut rows = Scan::fetch(&snapshot, &portal, 0).await?;
+        let mut events = Vec::new();
+        while let Some(row) = rows.next().await? {
+            let value = |at| bytes(&row, at).unwrap_or_default();
+            for (at, column) in self.columns.iter().enumerate() {
+                if !value(at).is_ascii() && encoding.text(value(at)).await?.is_none() {
+                    let id = display_name(encoding, value(self.id_at)).await?;
+                    events.push(UnconvertibleEvent {
+                        is_id_exact: id.as_bytes() == value(self.id_at),
+                        id,
+                        digest: digest_of(&row, self.columns.len()),
+                        key: display_name(encoding, value(self.key_at)).await?,
+                        column: column.name.clone(),
+                    });
+                    break;
+                }
+            }
+        }
+        Ok(events)
+    }
+
+    /// Works like [`StoredTable::select_with`], but includes the rows that cannot be converted to UTF-8,
+    /// with their values in the database's encoding. A boolean column before `more` marks those rows.
+    pub(crate) fn select_with_unconvertible(&self, more: &str, condition: &str) -> String {
+        if self.unconvertible.is_empty() {
+            return self.select_with(&format!(", false{more}"), condition);
+        }
+        let is_unconvertible = format!("NOT ({})", self.without_unconvertible("true"));
+        let value = |column: &Column| {
+            let value = reading::column(&column.name);
+            format!(
+                "CASE WHEN NOT {is_unconvertible} THEN {} WHEN {value} IS DISTINCT FROM NULL
+                   THEN convert_to(format('%s', {value}), getdatabaseencoding()) END, ",
+                text(&value)
+            )
+        };
+        let columns = self.columns.iter().map(value).collect::<String>();
+        self.in_order(&format!("{columns}{is_unconvertible}{more}"), condition)
+    }
+
+    /// Excludes an event from later reads of the table.
+    pub(crate) fn exclude(&mut self, event: UnconvertibleEvent) {
+        self.unconvertible.push(event.digest);
+    }
+}
+
+/// Returns a stored key or id as the worker shows it, so that `skip` and `parked` name the same event.
+async fn display_name(encoding: &Utf8Converter, stored: &[u8]) -> Result<String> {
+    Ok(encoding
+        .text(stored)
+        .await?
+        .unwrap_or_else(|| display(&marked(stored)).into_owned()))
+}
+
+/// An event that is unpublishable because one of its columns cannot be converted to UTF-8.
+pub(crate) struct UnconvertibleEvent {
+    pub id: String,
+    /// Whether `id` is the text of the column, and not a name for other bytes.
+    is_id_exact: bool,
+    pub digest: Digest,
+    pub key: String,
+    column: String,
+}
+
+impl UnconvertibleEvent {
+    /// Returns why the event is skipped or quarantined, if SQL cannot tell because of its id.
+    pub(crate) fn withheld(&self, table: &StoredTable) -> Option<Standing> {
+        (table.standings.withheld(&self.id, None)).filter(|_| !self.is_id_exact)
+    }
+
+    pub(crate) fn refusal(&self, table: &str) -> Error {
+        let UnconvertibleEvent {
+            id, key, column, ..
+        } = self;
+        let text = format!(
+            "event {} of table {} (key {}) cannot be published: column {column:?} contains bytes that cannot be converted to UTF-8",
+            quote::value(id),
+            quote::text(table),
+            quote::value(key)
+        );
+        Error::refusal(Refusal::Poison, text).with_detail(json!({ "event_id": id, "table": table }))
     }
 }
 

@@ -28,6 +28,10 @@ impl FetchError {
         matches!(self, FetchError::Registry(error) if error.kind == kind)
     }
 
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(self, FetchError::Registry(error) if is_gone(error))
+    }
+
     pub(crate) fn into_error(self) -> Error {
         match self {
             FetchError::Registry(error) => Error::transient(*error.diagnostic),
@@ -38,12 +42,11 @@ impl FetchError {
     /// Converts the error. If the registry has no usable schema for this event, the error names the
     /// event, also under [`WITHOUT_SCHEMA`] in its JSON detail.
     pub(crate) fn into_error_of(self, table: &str, event_id: &str) -> Error {
-        let kinds = [RegistryErrorKind::NotFound, RegistryErrorKind::Unusable];
-        let id = quote::value(event_id);
         match self {
-            FetchError::Registry(error) if kinds.contains(&error.kind) => {
+            FetchError::Registry(error) if is_gone(&error) => {
                 let message = format!(
-                    "event {id} of table {} has no usable schema",
+                    "event {} of table {} has no usable schema",
+                    quote::value(event_id),
                     quote::text(table)
                 );
                 Error::transient(*error.within(message).diagnostic)
@@ -58,6 +61,14 @@ impl From<Error> for FetchError {
     fn from(error: Error) -> Self {
         FetchError::Other(error)
     }
+}
+
+/// Returns whether the registry has answered that it has no such Avro schema.
+pub(crate) fn is_gone(error: &RegistryError) -> bool {
+    matches!(
+        error.kind,
+        RegistryErrorKind::NotFound | RegistryErrorKind::Unusable
+    )
 }
 
 /// The purpose for which a schema is fetched.

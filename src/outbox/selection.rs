@@ -1,31 +1,54 @@
 //! Selects stored events by table, key, id, revision or time.
 
-use postgres_protocol::escape::{escape_identifier, escape_literal};
-use tokio_postgres::{Client, GenericClient};
+use postgres_protocol::escape::escape_literal;
+use tokio_postgres::Client;
+use tokio_postgres::types::Type;
 
-use crate::config::{Config, TableConfig, split_name};
-use crate::core::{Diagnostic, quote};
+use super::reading::{self, READ_TABLE};
+use super::rows::StoredTable;
+use crate::config::{Config, split_name};
+use crate::core::quote;
 use crate::error::{Error, Result};
-use crate::outbox::reading::unreadable;
-use crate::outbox::rows::StoredTable;
 use crate::output::note;
-use crate::postgres::sql_error;
+use crate::postgres::{CouldNot, Query};
 
-/// The criteria that an event must meet, as the user typed them. The default selects all events.
-#[derive(Debug, Default, serde::Serialize)]
-pub(crate) struct Selection {
+// The criteria that an event must meet, as the user typed them. The default selects all events.
+// A doc comment here would become part of `--help`.
+#[derive(Debug, Clone, Default, clap::Args, serde::Serialize)]
+pub struct Selection {
+    /// Select only events from this table [default: all]
+    #[arg(long, value_name = "NAME")]
     pub table: Option<String>,
+    /// Select only events with this key; can be repeated
+    #[arg(long, value_name = "KEY")]
     pub key: Vec<String>,
+    /// Select only keys greater than or equal to this one
+    #[arg(long, value_name = "KEY")]
     pub from_key: Option<String>,
+    /// Select only keys less than or equal to this one
+    #[arg(long, value_name = "KEY")]
     pub to_key: Option<String>,
+    /// Select only the event with this ID; can be repeated
+    #[arg(long, value_name = "EVENT_ID")]
     pub id: Vec<String>,
-    /// If not empty, the key that each of those ids must have, because ids can repeat in different keys.
+    #[arg(skip)]
     #[serde(skip)]
     pub id_keys: Vec<String>,
+    /// Select only events whose `order` column is at least this value
+    #[arg(long, value_name = "N")]
     pub from_revision: Option<String>,
+    /// Select only events whose `order` column is at most this value
+    #[arg(long, value_name = "N")]
     pub to_revision: Option<String>,
+    /// Select only events written at or after this time
+    #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
+    /// Select only events written before this time
+    #[arg(long, value_name = "TIME")]
     pub until: Option<String>,
+    /// Timestamp column for --since and --until [default: the commit time, which requires
+    /// track_commit_timestamp]
+    #[arg(long, value_name = "NAME")]
     pub time_column: Option<String>,
 }
 
@@ -42,7 +65,7 @@ impl Selection {
     /// Returns those of [`Selection::values`] that a selected row of `table` has. At least one row must match `condition`.
     pub(crate) async fn matched(
         &self,
-        client: &impl GenericClient,
+        client: &impl Query,
         table: &StoredTable,
         condition: &str,
     ) -> Result<Vec<SelectedValue>> {
@@ -69,28 +92,35 @@ impl Selection {
                 escape_literal(&array),
                 from = table.from
             );
-            for row in client.query(&sql, &[]).await.map_err(selection_error)? {
-                matched.push((option, values[row.get::<_, i64>(0) as usize - 1].clone()));
-            }
+            let numbers: Vec<i64> = client
+                .rows(READ_TABLE, &sql, &[])
+                .await
+                .map_err(selection_error)?;
+            matched.extend(
+                numbers
+                    .into_iter()
+                    .map(|n| (option, values[n as usize - 1].clone())),
+            );
         }
         Ok(matched)
     }
 
     /// Returns the name of each selected outbox whose events are not read, with the reason.
     pub(crate) fn uncovered(&self, config: &Config) -> Vec<(String, &'static str)> {
-        let prefixes = config.prefixes.iter();
-        let prefixes =
-            prefixes.map(|entry| (entry.name(), "logical decoding messages are not stored"));
-        let tables = config.matches.unstreamed.iter();
-        let tables = tables.map(|table| {
+        let prefixes = config
+            .prefixes
+            .iter()
+            .map(|entry| (entry.name(), "logical decoding messages are not stored"));
+        let tables = config.matches.unstreamed.iter().map(|table| {
             (
                 table.name(),
                 "it is not streamed until `outbox-tailer init` adds it",
             )
         });
-        let is_selected =
-            |(name, _): &(String, _)| self.table.as_ref().is_none_or(|table| table == name);
-        prefixes.chain(tables).filter(is_selected).collect()
+        prefixes
+            .chain(tables)
+            .filter(|(name, _)| self.table.iter().all(|table| table == name))
+            .collect()
     }
 
     /// Prints which selected outboxes `command` does not cover. Fails if it covers none.
@@ -109,115 +139,112 @@ impl Selection {
 
     /// Returns a copy of the configuration with only the selected table.
     pub(crate) fn restrict(&self, config: &Config) -> Result<Config> {
-        let mut config = config.clone();
-        if let Some(wanted) = &self.table {
-            if let Some((name, why)) = self.uncovered(&config).first() {
-                return Err(Error::usage(format!(
-                    "--table {} has no rows to read, because {why}",
-                    quote::text(name)
-                )));
-            }
-            let known: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
-            // Accept the name as messages print it or as the configuration file spells it.
-            let spelled = split_name(wanted).ok();
-            let is_meant = |table: &TableConfig| {
-                table.name() == *wanted
-                    || spelled.as_ref().is_some_and(|(schema, name)| {
-                        (schema, name) == (&table.schema, &table.table)
-                    })
-            };
-            config.tables.retain(is_meant);
-            if config.tables.is_empty() {
-                return Err(Error::usage(
-                    Diagnostic::new(format!("--table {wanted} is not a configured outbox table"))
-                        .with_hint(format!("use one of: {}", known.join(", "))),
-                ));
-            }
+        let mut restricted = config.clone();
+        let Some(wanted) = &self.table else {
+            return Ok(restricted);
+        };
+        if let Some((name, why)) = self.uncovered(config).first() {
+            return Err(Error::usage(format!(
+                "--table {} has no rows to read, because {why}",
+                quote::text(name)
+            )));
         }
-        Ok(config)
+        // Accept the name as messages print it or as the configuration file spells it.
+        let spelled = split_name(wanted).ok();
+        restricted.tables.retain(|table| {
+            table.name() == *wanted || spelled == Some((table.schema.clone(), table.table.clone()))
+        });
+        if restricted.tables.is_empty() {
+            let known = Vec::from_iter(config.tables.iter().map(|table| table.name())).join(", ");
+            return Err(
+                Error::usage(format!("--table {wanted} is not a configured outbox table"))
+                    .with_hint(format!("use one of: {known}")),
+            );
+        }
+        Ok(restricted)
     }
 
     /// Returns the SQL condition for the selected rows of one table. Values are compared in the
     /// column's own type.
     pub(crate) async fn condition(&self, client: &Client, table: &StoredTable) -> Result<String> {
-        let key = &table.key;
-        let id = &table.id;
-        let mut all = vec!["true".to_owned()];
-        let one_of = |column: &str, values: &[String]| {
-            let values: Vec<String> = values.iter().map(|value| escape_literal(value)).collect();
-            (!values.is_empty()).then(|| format!("{column} IN ({})", values.join(", ")))
-        };
-        let compare = |column: &str, operator: &str, value: &Option<String>| {
-            value
-                .as_ref()
-                .map(|value| format!("{column} {operator} {}", escape_literal(value)))
-        };
-        all.extend(one_of(key, &self.key));
-        all.extend(one_of(id, &self.id));
-        if !self.id_keys.is_empty() {
-            let array = |values: &[String]| {
-                Vec::from_iter(values.iter().map(|value| escape_literal(value))).join(", ")
-            };
-            all.push(format!(
-                "(format('%s', {id}), format('%s', {key})) IN (SELECT * FROM unnest(ARRAY[{}], ARRAY[{}]))",
-                array(&self.id),
-                array(&self.id_keys)
-            ));
+        let StoredTable { id, key, name, .. } = table;
+        let [keys, ids, id_keys] = [&self.key, &self.id, &self.id_keys].map(|values| {
+            Vec::from_iter(values.iter().map(|value| escape_literal(value))).join(", ")
+        });
+        let mut sql = "true".to_owned();
+        for (column, values) in [(key, &keys), (id, &ids)] {
+            if !values.is_empty() {
+                sql += &format!(" AND {column} IN ({values})");
+            }
         }
-        all.extend(compare(key, ">=", &self.from_key));
-        all.extend(compare(key, "<=", &self.to_key));
+        if !id_keys.is_empty() {
+            sql += &format!(
+                " AND (format('%s', {id}), format('%s', {key})) IN (SELECT * FROM unnest(ARRAY[{ids}], ARRAY[{id_keys}]))"
+            );
+        }
+        let mut between =
+            |column: &str, from: &Option<String>, below, to| {
+                for (operator, value) in [(">=", from), (below, to)] {
+                    sql.extend(value.iter().map(|value| {
+                        format!(" AND {column} {operator} {}", escape_literal(value))
+                    }));
+                }
+            };
+        between(key, &self.from_key, "<=", &self.to_key);
         if self.from_revision.is_some() || self.to_revision.is_some() {
             let [order] = &*table.order else {
-                return Err(Error::usage(
-                Diagnostic::new(format!("--from-revision and --to-revision need a single ordering column, and table {} has none", table.name))
-                    .with_hint("set order in the table's [[outbox]] section"),
-            ));
+                return Err(Error::usage(format!("--from-revision and --to-revision need a single ordering column, and table {name} has none"))
+                    .with_hint("set order in the table's [[outbox]] section"));
             };
-            all.extend(compare(order, ">=", &self.from_revision));
-            all.extend(compare(order, "<=", &self.to_revision));
+            between(order, &self.from_revision, "<=", &self.to_revision);
         }
         if self.since.is_some() || self.until.is_some() {
-            let written = match &self.time_column {
-                Some(column) => format!("r.{}", escape_identifier(column)),
-                None => commit_time(client).await?,
+            let is_tracked = "SELECT current_setting('track_commit_timestamp')::boolean";
+            let written = if let Some(column) = &self.time_column {
+                &reading::column(column)
+            } else if client.one(READ_TABLE, is_tracked, &[]).await? {
+                // The server might have discarded the timestamp.
+                "coalesce(pg_xact_commit_timestamp(r.xmin), '-infinity')"
+            } else {
+                return Err(Error::usage("cannot apply --since or --until")
+                    .because("the server does not record commit timestamps (track_commit_timestamp is off)")
+                    .with_hint("use --time-column to name the column that holds each event's creation time"));
             };
-            all.extend(compare(&written, ">=", &self.since));
-            all.extend(compare(&written, "<", &self.until));
+            between(written, &self.since, "<", &self.until);
         }
-        Ok(all.join(" AND "))
+        Ok(sql)
     }
 }
 
-/// Returns the SQL expression for a row's commit time. It is `-infinity` if the server has
-/// discarded the timestamp.
-async fn commit_time(client: &Client) -> Result<String> {
-    let tracked = client
-        .query_one(
-            "SELECT current_setting('track_commit_timestamp')::boolean",
-            &[],
-        )
+/// Checks a condition without reading any row, and returns the types of the select list.
+pub(crate) async fn probe(
+    client: &Client,
+    table: &StoredTable,
+    list: &str,
+    condition: &str,
+) -> Result<Vec<Type>> {
+    let statement = client
+        .prepare(&format!(
+            "SELECT {list} FROM {} WHERE {condition}",
+            table.from
+        ))
         .await;
-    if !tracked.map_err(unreadable)?.get::<_, bool>(0) {
-        return Err(Error::usage(
-            Diagnostic::new("cannot apply --since or --until")
-                .with_detail(
-                    "the server does not record commit timestamps (track_commit_timestamp is off)",
-                )
-                .with_hint(
-                    "use --time-column to name the column that holds each event's creation time",
-                ),
-        ));
-    }
-    Ok("coalesce(pg_xact_commit_timestamp(r.xmin), '-infinity')".to_owned())
+    let statement = statement.could_not(READ_TABLE).map_err(selection_error)?;
+    Ok(statement
+        .columns()
+        .iter()
+        .map(|column| column.type_().clone())
+        .collect())
 }
 
 /// Converts the error of a query with a selection. A value that its column's type rejects (SQLSTATE
 /// class 22, data exception) is a usage error.
-pub(crate) fn selection_error(e: tokio_postgres::Error) -> Error {
-    if e.code().is_some_and(|code| code.code().starts_with("22")) {
-        let hint = "if the value is meant for one of several tables, name that table with --table";
-        Error::usage(Diagnostic::new(sql_error("invalid row selection", e).line()).with_hint(hint))
-    } else {
-        unreadable(e)
+pub(crate) fn selection_error(e: Error) -> Error {
+    match (e.sqlstate(), e.diagnostic().detail()) {
+        (Some(code), Some(detail)) if code.starts_with("22") => Error::usage(format!(
+            "invalid row selection: {detail}"
+        ))
+        .with_hint("if the value is meant for one of several tables, name that table with --table"),
+        _ => e,
     }
 }

@@ -2,22 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 
+use super::records::headers_of;
 use crate::config::KafkaConfig;
-use crate::core::Diagnostic;
 use crate::core::fork::RecordOrigin;
-use crate::error::{Error, Result};
-use crate::kafka;
+use crate::error::{Error, Result, blocking};
+use crate::kafka::{self, client::REQUEST_TIMEOUT};
 use crate::output::ProgressMeter;
 
-/// The timeout of one request to the brokers.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of topics in one request. With thousands of topics, a round trip and a fetch for each
 /// would take minutes.
 const BATCH_TOPICS: usize = 100;
@@ -47,7 +45,7 @@ pub fn read_topic(
 ) -> Result<bool> {
     let read =
         TopicReader::new(kafka)?.read(&[(topic.to_owned(), start)].into(), take, |_, e| Err(e))?;
-    let missing = || Error::transient(format!("could not read topic {topic}: it does not exist"));
+    let missing = || unreadable(topic, "it does not exist");
     Ok(read.get(topic).ok_or_else(missing)?.is_complete(false))
 }
 
@@ -69,10 +67,13 @@ impl Coverage {
     }
 }
 
-/// A topic's name and its number of partitions.
-type Partitioned<'a> = (&'a str, i32);
+/// An offset for each partition, by topic. A topic that does not exist has no partitions.
+pub(crate) type Offsets = BTreeMap<String, Vec<i64>>;
 
-/// Reads many topics with one client. All methods block.
+/// A topic's name and its number of partitions.
+type Partitioned<'a> = (&'a str, usize);
+
+/// Reads many topics with one client. All methods but `run` block.
 pub(crate) struct TopicReader(kafka::PartitionReader);
 
 impl TopicReader {
@@ -95,64 +96,78 @@ impl TopicReader {
             .map(TopicReader)
     }
 
+    /// Runs `work` with a new reader, on a thread that may block.
+    pub(crate) async fn run<T: Send + 'static>(
+        kafka: &KafkaConfig,
+        work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let kafka = kafka.clone();
+        blocking("reads topics", move || work(&Self::new(&kafka)?)).await?
+    }
+
     /// Returns the offset up to which this reader can read each partition: the last stable offset, or the high watermark for
-    /// [`TopicReader::uncommitted`]. A topic that does not exist has no partitions. One whose error `on_error` accepts is left out.
+    /// [`TopicReader::uncommitted`]. A topic whose error `on_error` accepts is left out.
     pub(crate) fn end_offsets<'a>(
         &self,
         topics: impl IntoIterator<Item = &'a String>,
-        mut on_error: impl FnMut(&str, Error) -> Result<()>,
-    ) -> Result<BTreeMap<String, Vec<i64>>> {
-        let topics: Vec<&String> = topics.into_iter().collect();
-        let mut ends: BTreeMap<_, _> = topics
-            .iter()
-            .map(|topic| ((*topic).clone(), Vec::new()))
-            .collect();
-        let mut unreadable = Vec::new();
-        let request = |batch: &[Partitioned<'_>]| {
-            let names = batch.iter().map(|(topic, _)| (*topic).to_owned());
-            ends.extend(names.zip(self.offsets(batch, |_| Offset::End)?));
-            Ok(())
-        };
-        self.in_batches(&topics, request, |topic, e| {
-            unreadable.push(topic.to_owned());
-            on_error(topic, e)
-        })?;
-        unreadable.iter().for_each(|topic| drop(ends.remove(topic)));
-        Ok(ends)
+        on_error: impl FnMut(&str, Error) -> Result<()>,
+    ) -> Result<Offsets> {
+        self.in_batches(
+            Vec::from_iter(topics),
+            |batch| self.offsets(batch, |_| Offset::End),
+            on_error,
+        )
     }
 
-    /// Returns the log start offset and the end offset of each of the first `partitions` of a topic.
-    pub(crate) fn bounds(&self, topic: &str, partitions: usize) -> Result<Vec<Range<i64>>> {
-        let starts = self.topic_offsets(topic, partitions, Offset::Beginning)?;
-        let ends = self.topic_offsets(topic, partitions, Offset::End)?;
-        Ok(starts
-            .into_iter()
-            .zip(ends)
-            .map(|(start, end)| start..end)
-            .collect())
-    }
-
-    /// Returns the offset of each partition's first record with this timestamp or a later one.
-    pub(crate) fn offsets_for_time(
+    /// Works like [`TopicReader::offsets`] for one topic.
+    pub(crate) fn topic_offsets(
         &self,
         topic: &str,
         partitions: usize,
-        timestamp_ms: i64,
-    ) -> Result<Vec<Option<i64>>> {
-        let offsets = self.topic_offsets(topic, partitions, Offset::Offset(timestamp_ms.max(0)))?;
-        Ok(offsets
-            .into_iter()
-            .map(|offset| (offset >= 0).then_some(offset))
-            .collect())
+        time: Offset,
+    ) -> Result<Vec<i64>> {
+        Ok(self.offsets(&[(topic, partitions)], |_| time)?[topic].clone())
     }
 
-    fn topic_offsets(&self, topic: &str, partitions: usize, time: Offset) -> Result<Vec<i64>> {
-        if partitions == 0 {
-            return Ok(Vec::new());
+    /// Resolves a timestamp in each partition, with one request per broker and batch; -1 if no record is that new. ListOffsets takes the
+    /// values of `Offset::Beginning` and `Offset::End`, -2 and -1, as timestamps too.
+    pub(crate) fn offsets(
+        &self,
+        topics: &[Partitioned<'_>],
+        time: impl Fn(&str) -> Offset,
+    ) -> Result<Offsets> {
+        let mut offsets = Offsets::new();
+        for batch in topics.chunks(BATCH_TOPICS) {
+            let failed = |e| failed(batch[0].0, e);
+            let mut list = TopicPartitionList::new();
+            for &(topic, partitions) in batch {
+                offsets.insert(topic.into(), vec![-1; partitions]);
+                for partition in 0..partitions as i32 {
+                    list.add_partition_offset(topic, partition, time(topic))
+                        .map_err(failed)?;
+                }
+            }
+            if list.count() == 0 {
+                continue;
+            }
+            for found in self
+                .0
+                .offsets_for_times(list, REQUEST_TIMEOUT)
+                .map_err(failed)?
+                .elements()
+            {
+                found.error().map_err(failed)?;
+                let topic = found.topic();
+                match (found.offset(), time(topic), offsets.get_mut(topic)) {
+                    (Offset::Offset(offset), _, Some(all)) => {
+                        all[found.partition() as usize] = offset
+                    }
+                    (Offset::End, Offset::Offset(_), _) => {}
+                    _ => return Err(unreadable(topic, "the broker returned no offset")),
+                }
+            }
         }
-        Ok(self
-            .offsets(&[(topic, partitions as i32)], |_| time)?
-            .concat())
+        Ok(offsets)
     }
 
     /// Passes each record in these offset ranges, one for each partition, to `take` exactly once.
@@ -175,104 +190,40 @@ impl TopicReader {
         result
     }
 
-    /// Returns the log start offsets of these topics, partition by partition. Each topic comes with its number of partitions.
-    pub(crate) fn start_offsets_of<'a>(
+    /// Calls `request` for batches of the topics, and joins the results. A batch that fails is retried topic by topic, so that
+    /// `on_error` learns which topic has failed.
+    fn in_batches<T>(
         &self,
-        topics: impl Iterator<Item = (&'a str, usize)>,
-    ) -> Result<Vec<i64>> {
-        let existing = topics.filter(|(_, partitions)| *partitions > 0);
-        let existing =
-            Vec::from_iter(existing.map(|(topic, partitions)| (topic, partitions as i32)));
-        let mut starts = Vec::new();
-        for batch in existing.chunks(BATCH_TOPICS) {
-            starts.extend(self.offsets(batch, |_| Offset::Beginning)?.concat());
-        }
-        Ok(starts)
-    }
-
-    /// Calls `request` for batches of the topics that exist. A batch that fails is retried topic by topic, so that `on_error`
-    /// learns which topic has failed.
-    fn in_batches(
-        &self,
-        topics: &[&String],
-        mut request: impl FnMut(&[Partitioned<'_>]) -> Result<()>,
+        topics: Vec<&String>,
+        mut request: impl FnMut(&[Partitioned<'_>]) -> Result<BTreeMap<String, T>>,
         mut on_error: impl FnMut(&str, Error) -> Result<()>,
-    ) -> Result<()> {
+    ) -> Result<BTreeMap<String, T>> {
         let listed = if topics.len() > LIST_ALL_ABOVE {
             self.topics()?
         } else {
             BTreeMap::new()
         };
+        let mut results = BTreeMap::new();
         let mut attempt = |batch: &[&String]| {
-            let mut existing = Vec::new();
-            for topic in batch {
-                // The list also omits the topics that this user may not describe.
-                let listed = listed
-                    .get(*topic)
-                    .copied()
-                    .filter(|partitions| *partitions > 0);
-                let partitions = if listed.is_some() {
-                    listed
-                } else {
-                    self.partitions(topic)?
+            let mut partitioned = Vec::new();
+            for &topic in batch {
+                let partitions = match listed.get(topic) {
+                    Some(&partitions @ 1..) => partitions,
+                    // The list also omits the topics that this user may not describe.
+                    _ => self.partitions(topic)?.unwrap_or(0),
                 };
-                existing.extend(partitions.map(|partitions| (topic.as_str(), partitions)));
+                partitioned.push((topic.as_str(), partitions as usize));
             }
-            if existing.is_empty() {
-                Ok(())
-            } else {
-                request(&existing)
-            }
+            request(&partitioned).map(|found| results.extend(found))
         };
         for batch in topics.chunks(BATCH_TOPICS) {
             if batch.len() == 1 || attempt(batch).is_err() {
-                batch
-                    .iter()
-                    .try_for_each(|topic| attempt(&[topic]).or_else(|e| on_error(topic, e)))?;
+                for topic in batch {
+                    attempt(&[topic]).or_else(|e| on_error(topic, e))?;
+                }
             }
         }
-        Ok(())
-    }
-
-    /// Resolves a timestamp in each partition, with one request per broker; -1 if no record is that new. ListOffsets takes the
-    /// values of `Offset::Beginning` and `Offset::End`, -2 and -1, as timestamps too.
-    fn offsets(
-        &self,
-        batch: &[Partitioned<'_>],
-        time: impl Fn(&str) -> Offset,
-    ) -> Result<Vec<Vec<i64>>> {
-        let failed = |e| failed(batch[0].0, e);
-        let mut wanted = TopicPartitionList::new();
-        for &(topic, partitions) in batch {
-            for partition in 0..partitions {
-                wanted
-                    .add_partition(topic, partition)
-                    .set_offset(time(topic))
-                    .map_err(failed)?;
-            }
-        }
-        let found = self
-            .0
-            .offsets_for_times(wanted, REQUEST_TIMEOUT)
-            .map_err(failed)?;
-        let offset = |topic: &str, partition| {
-            let element = found.find_partition(topic, partition);
-            element
-                .iter()
-                .try_for_each(|element| element.error())
-                .map_err(failed)?;
-            match (element.map(|element| element.offset()), time(topic)) {
-                (Some(Offset::Offset(offset)), _) => Ok(offset),
-                (Some(Offset::End), Offset::Offset(_)) => Ok(-1),
-                _ => Err(Error::transient(format!(
-                    "could not read topic {topic}: the broker returned no offset"
-                ))),
-            }
-        };
-        batch
-            .iter()
-            .map(|&(topic, partitions)| (0..partitions).map(|n| offset(topic, n)).collect())
-            .collect()
+        Ok(results)
     }
 
     /// Returns the number of partitions of all topics that this user may describe.
@@ -280,14 +231,10 @@ impl TopicReader {
         let metadata = self.0.fetch_metadata(None, REQUEST_TIMEOUT);
         let metadata = metadata
             .map_err(|e| Error::transient("could not list the Kafka topics").with_source(e))?;
-        let topics = metadata.topics().iter();
-        Ok(topics
-            .map(|topic| {
-                (
-                    topic.name().to_owned(),
-                    topic.partitions().len().try_into().unwrap_or(0),
-                )
-            })
+        Ok(metadata
+            .topics()
+            .iter()
+            .map(|topic| (topic.name().into(), topic.partitions().len() as i32))
             .collect())
     }
 
@@ -298,15 +245,10 @@ impl TopicReader {
             .fetch_metadata(Some(topic), REQUEST_TIMEOUT)
             .map_err(|e| failed(topic, e))?;
         let found = metadata.topics().iter().find(|found| found.name() == topic);
-        let error = found
-            .and_then(|found| found.error())
-            .map(RDKafkaErrorCode::from);
-        match found.map_or(0, |found| found.partitions().len()) {
-            _ if error == Some(RDKafkaErrorCode::UnknownTopicOrPartition) => Ok(None),
-            partitions if partitions > 0 && error.is_none() => Ok(i32::try_from(partitions).ok()),
-            _ => Err(Error::transient(format!(
-                "could not read topic {topic}: Kafka returned no partitions for it"
-            ))),
+        match found.map(|found| (found.error().map(Into::into), found.partitions().len())) {
+            Some((Some(RDKafkaErrorCode::UnknownTopicOrPartition), _)) => Ok(None),
+            Some((None, partitions @ 1..)) => Ok(Some(partitions as i32)),
+            _ => Err(unreadable(topic, "Kafka returned no partitions for it")),
         }
     }
 
@@ -320,23 +262,16 @@ impl TopicReader {
     ) -> Result<BTreeMap<String, Coverage>> {
         let mut progress = ProgressMeter::new("records read from Kafka", None);
         let mut records = 0;
-        let mut read = BTreeMap::new();
-        let request = |batch: &[Partitioned<'_>]| {
-            let coverage = self.read_batch(batch, topics, |message| {
-                take(message);
-                records += 1;
-                progress.update(records);
-            })?;
-            read.extend(
-                batch
-                    .iter()
-                    .map(|(topic, _)| (*topic).to_owned())
-                    .zip(coverage),
-            );
-            Ok(())
+        let mut take = |message: &BorrowedMessage<'_>| {
+            take(message);
+            records += 1;
+            progress.update(records);
         };
-        self.in_batches(&Vec::from_iter(topics.keys()), request, on_error)?;
-        Ok(read)
+        self.in_batches(
+            topics.keys().collect(),
+            |batch| self.read_batch(batch, topics, &mut take),
+            on_error,
+        )
     }
 
     fn read_batch(
@@ -344,92 +279,91 @@ impl TopicReader {
         batch: &[Partitioned<'_>],
         starts: &BTreeMap<String, ReadStart>,
         mut take: impl FnMut(&BorrowedMessage<'_>),
-    ) -> Result<Vec<Coverage>> {
+    ) -> Result<BTreeMap<String, Coverage>> {
         let failed = |e| failed(batch[0].0, e);
         let firsts = self.offsets(batch, |topic| match starts[topic] {
-            ReadStart::Time(since) => {
-                let since = since
-                    .duration_since(SystemTime::UNIX_EPOCH)
-                    .unwrap_or_default();
-                Offset::Offset(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
-            }
+            ReadStart::Time(since) => Offset::Offset(
+                since
+                    .duration_since(UNIX_EPOCH)
+                    .unwrap_or_default()
+                    .as_millis() as i64,
+            ),
             ReadStart::Beginning | ReadStart::Last(_) => Offset::Beginning,
         })?;
         let ends = self.offsets(batch, |_| Offset::End)?;
         let mut from = TopicPartitionList::new();
         let mut assigned = Vec::new();
-        for ((&(topic, _), firsts), ends) in batch.iter().zip(&firsts).zip(&ends) {
-            for (partition, (&first, &end)) in (0..).zip(firsts.iter().zip(ends)) {
-                let first = if let ReadStart::Last(last) = starts[topic] {
-                    first.max(end - last)
-                } else {
-                    first
-                };
+        // The number of offsets for which no record has been read, by topic.
+        let mut unread = BTreeMap::new();
+        for (topic, ends) in ends.iter().filter(|(_, ends)| !ends.is_empty()) {
+            unread.insert(topic.as_str(), ends.iter().sum::<i64>());
+            for (partition, (&(mut first), &end)) in (0..).zip(firsts[topic].iter().zip(ends)) {
+                if let ReadStart::Last(last) = starts[topic] {
+                    first = first.max(end - last);
+                }
                 if (0..end).contains(&first) {
-                    from.add_partition(topic, partition)
-                        .set_offset(Offset::Offset(first))
+                    from.add_partition_offset(topic, partition, Offset::Offset(first))
                         .map_err(failed)?;
                     assigned.push((topic, partition, end));
                 }
             }
         }
-        let mut counts: BTreeMap<&str, i64> = batch.iter().map(|(topic, _)| (*topic, 0)).collect();
-        let all = self.0.read(&from, IDLE_TIMEOUT, |message| {
-            counts
-                .get_mut(message.topic())
-                .into_iter()
-                .for_each(|count| *count += 1);
+        let read = self.0.read(&from, IDLE_TIMEOUT, |message| {
+            if let Some(unread) = unread.get_mut(message.topic()) {
+                *unread -= 1;
+            }
             take(message);
             ControlFlow::Continue(())
         });
-        all.map_err(failed)?;
-        if batch.len() > 1 {
+        read.map_err(failed)?;
+        if unread.len() > 1 {
             // A partition that grows reports its end again, which can pass for the end of another topic's partition.
             let positions = self.0.position().map_err(failed)?;
-            let position = |topic, partition| {
-                positions
-                    .find_partition(topic, partition)?
-                    .offset()
-                    .to_raw()
-            };
-            if assigned
-                .iter()
-                .any(|&(topic, partition, end)| position(topic, partition) < Some(end))
-            {
-                return Err(Error::transient(
-                    "a topic partition was not read to its end offset",
-                ));
+            for (topic, partition, end) in assigned {
+                if positions
+                    .find_partition(topic, partition)
+                    .and_then(|at| at.offset().to_raw())
+                    < Some(end)
+                {
+                    return Err(Error::transient(
+                        "a topic partition was not read to its end offset",
+                    ));
+                }
             }
         }
         // Retention deletes records at the beginning, also while they are being read; compaction deletes them anywhere.
         let log_starts = self.offsets(batch, |_| Offset::Beginning)?;
-        let coverage = batch.iter().enumerate().map(|(at, (topic, _))| {
-            let is_timed = matches!(starts[*topic], ReadStart::Time(_));
-            let mut partitions = log_starts[at].iter().zip(&firsts[at]).zip(&ends[at]);
-            Coverage {
-                is_trimmed: log_starts[at].iter().any(|start| *start > 0),
-                is_dense: counts[topic] >= ends[at].iter().sum(),
+        let coverage = unread.into_iter().map(|(topic, unread)| {
+            let is_timed = matches!(starts[topic], ReadStart::Time(_));
+            let mut partitions = log_starts[topic]
+                .iter()
+                .zip(&firsts[topic])
+                .zip(&ends[topic]);
+            let coverage = Coverage {
+                is_trimmed: log_starts[topic].iter().any(|&start| start > 0),
+                is_dense: unread <= 0,
                 is_cut: partitions.any(|((&start, first), &end)| {
                     start > 0 && (start >= end || is_timed && (0..=start).contains(first))
                 }),
-            }
+            };
+            (topic.into(), coverage)
         });
         Ok(coverage.collect())
     }
 }
 
+fn unreadable(topic: &str, why: &str) -> Error {
+    Error::transient(format!("could not read topic {topic}: {why}"))
+}
+
 fn failed(topic: &str, e: KafkaError) -> Error {
     match e.rdkafka_error_code() {
-        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::usage(
-            Diagnostic::new(format!(
-                "this Kafka user is not authorized to read topic {topic}"
-            ))
-            .with_detail("the topic is read to find out which events were delivered")
-            .with_hint("grant the Read ACL on it"),
-        ),
-        Some(RDKafkaErrorCode::OperationTimedOut) => Error::transient(format!(
-            "could not read topic {topic}: Kafka does not answer"
-        )),
+        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::usage(format!(
+            "this Kafka user is not authorized to read topic {topic}"
+        ))
+        .because("the topic is read to find out which events were delivered")
+        .with_hint("grant the Read ACL on it"),
+        Some(RDKafkaErrorCode::OperationTimedOut) => unreadable(topic, "Kafka does not answer"),
         _ => Error::transient(format!("could not read topic {topic}")).with_source(e),
     }
 }
@@ -452,10 +386,5 @@ pub(crate) fn origin<'a>(
 
 /// Returns the value of a record's header.
 pub(crate) fn header<'a>(message: &'a BorrowedMessage<'_>, name: &str) -> Option<&'a [u8]> {
-    use rdkafka::message::Headers as _;
-    message
-        .headers()?
-        .iter()
-        .find(|header| header.key == name)?
-        .value
+    headers_of(message).find(|&(key, _)| key == name)?.1
 }

@@ -5,16 +5,15 @@ use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
 use postgres_protocol::escape::escape_identifier;
-use tokio_postgres::GenericClient;
-use tokio_postgres::types::ToSql;
 
+use super::reading::{READ_TABLE, select_list};
 use crate::config::{Config, TableConfig};
 use crate::core::outbox::ColumnName;
 use crate::core::plural::counted;
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Refusal, Result};
-use crate::outbox::reading::{text, unreadable};
 use crate::postgres::catalog::members::MemberSql;
+use crate::postgres::{CouldNot, Query};
 
 /// The number of rows that are sampled from each table, because an outbox can hold millions.
 const SAMPLE_ROWS: u32 = 100_000;
@@ -22,7 +21,7 @@ const SAMPLE_ROWS: u32 = 100_000;
 /// Returns the topics that a sample of the stored rows is routed to, except those that the
 /// configuration names. Rows without a valid topic are ignored.
 pub(crate) async fn topics_of_rows(
-    client: &impl GenericClient,
+    client: &impl Query,
     config: &Config,
 ) -> Result<BTreeSet<String>> {
     let named = config.topics();
@@ -32,7 +31,10 @@ pub(crate) async fn topics_of_rows(
         .iter()
         .filter(|table| table.topic.fixed().is_none())
     {
-        topics.extend(topics_of(client, table).await?);
+        let from = MemberSql::read(client, table)
+            .await?
+            .topic_sample(table, "", SAMPLE_ROWS);
+        topics.extend(distinct_topics(client, &table.topic, &from, "true", |_| Ok(())).await?);
     }
     topics.retain(|topic| !named.contains(topic));
     Ok(topics)
@@ -50,22 +52,10 @@ pub(crate) fn topic_columns(table: &TableConfig) -> String {
     Vec::from_iter(columns).join(", ")
 }
 
-async fn topics_of(client: &impl GenericClient, table: &TableConfig) -> Result<BTreeSet<String>> {
-    let members = MemberSql::read(client, table).await?;
-    let from = members.topic_sample(table, "", SAMPLE_ROWS);
-    let mut topics = BTreeSet::new();
-    for_each_topic(client, &table.topic, &from, "true", |topic| {
-        topics.insert(topic);
-        Ok(())
-    })
-    .await?;
-    Ok(topics)
-}
-
 /// Returns the topics of all rows that match `condition`. `from` is the table with the alias `r`.
 /// Returns a refusal if they exceed `kafka.topics_max`.
 pub(crate) async fn topics_of_matching_rows(
-    client: &impl GenericClient,
+    client: &impl Query,
     config: &Config,
     topic: &TopicPattern,
     from: &str,
@@ -74,38 +64,33 @@ pub(crate) async fn topics_of_matching_rows(
     if let Some(fixed) = topic.fixed() {
         return Ok([fixed.to_owned()].into());
     }
-    let mut topics = BTreeSet::new();
-    for_each_topic(client, topic, from, condition, |topic| {
-        topics.insert(topic);
-        check_topic_count(config, &topics)
+    distinct_topics(client, topic, from, condition, |topics| {
+        check_topic_count(config, topics)
     })
-    .await?;
-    Ok(topics)
+    .await
 }
 
-async fn for_each_topic(
-    client: &impl GenericClient,
-    topic: &TopicPattern,
+/// Reads the topics of the rows, and passes them to `check` after each one.
+async fn distinct_topics(
+    client: &impl Query,
+    pattern: &TopicPattern,
     from: &str,
     condition: &str,
-    mut take: impl FnMut(String) -> Result<()>,
-) -> Result<()> {
-    let columns: Vec<String> = topic
-        .columns()
-        .map(|column| text(&format!("r.{}", escape_identifier(column))))
-        .collect();
+    check: impl Fn(&BTreeSet<String>) -> Result<()>,
+) -> Result<BTreeSet<String>> {
     let sql = format!(
         "SELECT DISTINCT {} FROM {from} WHERE {condition}",
-        columns.join(", ")
+        select_list(pattern.columns())
     );
-    let none: [&(dyn ToSql + Sync); 0] = [];
-    let mut rows = pin!(client.query_raw(&sql, none).await.map_err(unreadable)?);
-    while let Some(row) = rows.try_next().await.map_err(unreadable)? {
-        if let Ok(topic) = topic.topic((0..columns.len()).map(|at| row.get(at))) {
-            take(topic.into_owned())?;
+    let mut rows = pin!(client.query_raw(&sql, [0; 0]).await.could_not(READ_TABLE)?);
+    let mut topics = BTreeSet::new();
+    while let Some(row) = rows.try_next().await.could_not(READ_TABLE)? {
+        if let Ok(topic) = pattern.topic((0..row.len()).map(|at| row.get(at))) {
+            topics.insert(topic.into_owned());
+            check(&topics)?;
         }
     }
-    Ok(())
+    Ok(topics)
 }
 
 /// Returns a refusal if the topics, not counting those that the configuration names, exceed

@@ -30,7 +30,7 @@ impl PassedWatermark {
         client: &Client,
         slot: &str,
         position: Lsn,
-        doubtful: Vec<u32>,
+        reattached: Vec<u32>,
     ) -> Result<Option<Self>> {
         let Some(watermark) = Watermark::find(client, slot, position, Duration::ZERO).await? else {
             return Ok(None);
@@ -39,12 +39,12 @@ impl PassedWatermark {
         // the first of those began, none of their events or later ones can have been published.
         let taken_at = watermark.proves_all_until(client, slot).await?;
         let since = taken_at
-            .filter(|_| doubtful.is_empty())
+            .filter(|_| reattached.is_empty())
             .map(|taken_at| taken_at - CLOCK_SKEW);
         Ok(Some(PassedWatermark {
             watermark,
             since,
-            reattached: doubtful,
+            reattached,
         }))
     }
 

@@ -10,11 +10,10 @@
 //! distinguish an event that is missing from one that is not due yet. The sorts spill to temporary
 //! files, so memory does not grow with the number of events.
 //!
-//! `comparison` runs these steps for a `scope`. [`verify`] compares a selection with its whole topics,
-//! [`pass`] the rows that are new since the last pass, and [`locate`] one event or one key.
+//! [`verify`] compares a selection with its whole topics, [`pass`] the rows that are new since the
+//! last pass, and [`locate`] one event or one key.
 
 mod avro_keys;
-mod comparison;
 mod fingerprint;
 mod history;
 pub(crate) mod locate;
@@ -22,23 +21,50 @@ mod matching;
 mod names;
 mod order;
 pub(crate) mod pass;
-mod record_entry;
 mod records;
-mod row_query;
 mod rows;
-mod scope;
 mod sorter;
 pub(crate) mod summary;
-mod topic_log;
 pub(crate) mod verdict;
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tokio::sync::oneshot;
+
+use super::reading::{self, READ_TABLE};
+use super::record_schemas::RecordSchemas;
+use super::selection::Selection;
 use crate::config::Config;
-use crate::error::Result;
-use crate::outbox::selection::Selection;
-use scope::Scope;
-use summary::Summary;
+use crate::core::Lsn;
+use crate::error::{Result, blocking};
+use crate::postgres::encoding::Utf8Converter;
+use crate::postgres::{self, CouldNot};
+use avro_keys::AvroKeyMatcher;
+use fingerprint::RecordHasher;
+use history::StreamHistory;
+use records::{RecordReader, RecordScope};
+use rows::{RowCondition, RowScan};
+use summary::{Summary, Tally};
+use verdict::Verdict;
+
+/// Which rows and which records one comparison covers.
+#[derive(Default)]
+struct Scope<'a> {
+    selection: Selection,
+    /// Narrows the selection.
+    condition: Option<RowCondition<'a>>,
+    /// An LSN before which all these rows were committed. With it, the comparison does not wait for the worker.
+    committed_before: Option<Lsn>,
+    records: RecordScope,
+    /// How long to wait for the worker to catch up, and again for open Kafka transactions.
+    wait: Duration,
+    /// The number of events that the summary names for each verdict.
+    limit: usize,
+    /// The verdicts whose events are all returned.
+    keep: Option<fn(Verdict) -> bool>,
+}
 
 /// Gives every selected event one verdict, and names up to `limit` events for each verdict.
 ///
@@ -50,10 +76,126 @@ pub(crate) async fn verify(
     limit: usize,
 ) -> Result<Summary> {
     let scope = Scope {
+        selection: selection.clone(),
+        wait,
         limit,
-        ..Scope::new(selection, wait)
+        ..Scope::default()
     };
-    let (mut summary, _) = comparison::compare(config, scope).await?;
+    let mut summary = compare(config, scope).await?.summary;
+    summary.events.sort_by_key(|event| event.verdict);
     summary.uncovered = selection.uncovered(config);
     Ok(summary)
+}
+
+/// Gives every row in the scope one verdict.
+async fn compare(config: &Config, scope: Scope<'_>) -> Result<Tally> {
+    let Scope {
+        selection, wait, ..
+    } = scope;
+    let all_tables = &config.tables;
+    let config = &selection.restrict(config)?;
+    let sql = postgres::connect(&config.postgres).await?;
+    let client = &sql.client;
+    let mut session = postgres::connect(&config.postgres).await?;
+    let snapshot = reading::snapshot(&mut session.client).await?;
+
+    let hasher = RecordHasher::new(client, config).await?;
+    // The position is read before any end offset, so that every confirmed row has its record before those.
+    let history =
+        StreamHistory::read(client, &snapshot, config, scope.committed_before, wait).await?;
+    let history = Arc::new(history);
+    let is_scanning = Arc::new(AtomicBool::new(true));
+    // A reader with a rate limit is in no hurry. Avro keys are compared under the schemas that the scan finds.
+    let may_read_ahead =
+        scope.records.rate.is_none() && all_tables.iter().all(|table| table.key_schema.is_none());
+    let reader = RecordReader {
+        kafka: config.kafka.clone(),
+        scope: scope.records,
+        wait,
+        hasher: hasher.clone(),
+        is_scanning: Arc::downgrade(&is_scanning),
+        records: Default::default(),
+        logs: Vec::new(),
+        avro_keys: AvroKeyMatcher::new(config, hasher.clone(), history.clone()),
+    };
+    // A few rows narrow down which records to read. Many do not, so the topics are then read during the scan.
+    let (on_spill, spilled) = oneshot::channel();
+    let read_ahead = async {
+        match spilled.await {
+            Ok(topics) if may_read_ahead => reader.read(topics, None).await,
+            _ => Ok(reader),
+        }
+    };
+    let scan =
+        async {
+            let mut scan = RowScan {
+                config,
+                client,
+                snapshot,
+                history: &history,
+                hasher: &hasher,
+                encoding: Utf8Converter::of(&config.postgres).await?,
+                on_spill: Some(on_spill),
+                scanned: Default::default(),
+            };
+            for table in &config.tables {
+                scan.read_table(table, Some(&selection), scope.condition)
+                    .await?;
+            }
+            for other in all_tables.iter().filter(|_| selection.table.is_some()) {
+                if config.tables.iter().any(|table| {
+                    table.name() != other.name() && table.topic.may_overlap(&other.topic)
+                }) {
+                    scan.read_table(other, None, None).await?;
+                }
+            }
+            scan.snapshot.rollback().await.could_not(READ_TABLE)?;
+            is_scanning.store(false, Ordering::Relaxed);
+            Ok(scan.scanned)
+        };
+    let (mut scanned, reader) = tokio::try_join!(scan, read_ahead)?;
+    drop((sql, session));
+    let RecordReader {
+        mut records,
+        logs,
+        avro_keys,
+        ..
+    } = reader.read_rest(&mut scanned).await?;
+
+    let mut tally = Tally {
+        summary: Summary {
+            slot: config.postgres.slot.clone(),
+            unmatched: selection
+                .values()
+                .filter(|value| !scanned.matched.contains(value))
+                .collect(),
+            selection,
+            tables: config.tables.iter().map(|table| table.name()).collect(),
+            topics: logs
+                .iter()
+                .map(|log| (log.name.clone(), log.offsets()))
+                .collect(),
+            lsn: history.wal_end.clone(),
+            position: history.position.map(|lsn| lsn.to_string()),
+            ..Summary::default()
+        },
+        scan_time: scanned.scan_time,
+        names: scanned.names,
+        limit: scope.limit,
+        keep: scope.keep,
+        kept: Default::default(),
+    };
+    let schemas = RecordSchemas::new(config);
+    blocking("compares rows with records", move || {
+        avro_keys.finish(&tally.names, &mut records)?;
+        let mut decided = scanned.decided.into_sorted()?;
+        while let Some([name, verdict]) = decided.pop()? {
+            tally.add(name, Verdict::from_stored(verdict as u8), None, false)?;
+        }
+        let ordered =
+            matching::match_records(scanned.rows, records, &logs, schemas, &hasher, &mut tally)?;
+        order::check(ordered, &mut tally)?;
+        Ok(tally)
+    })
+    .await?
 }

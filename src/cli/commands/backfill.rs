@@ -7,46 +7,37 @@
 //! resume point is stored in the audit record: a key before which every event is acknowledged.
 
 use std::collections::VecDeque;
-use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use postgres_protocol::escape::escape_literal;
 use serde_json::{Value, json};
-use tokio::time::Instant;
-use tokio_postgres::{Client, IsolationLevel, Portal, Transaction};
+use tokio_postgres::{Client, Portal, Transaction};
 
-use crate::check::Purpose;
-use crate::check::hazards;
-use crate::check::postgres::require_privileges;
+use crate::check::{Purpose, hazards, postgres::require_privileges};
 use crate::cli::args::BackfillArgs;
 use crate::config::{Config, TableConfig};
-use crate::core::Lsn;
 use crate::core::event::{Header, NullKey};
-use crate::core::outbox::ColumnName;
-use crate::core::plural::counted;
-use crate::core::quote;
-use crate::core::topics::TopicPattern;
+use crate::core::{Lsn, outbox::ColumnName, plural::counted, quote, topics::TopicPattern};
 use crate::error::{Error, Result};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::clearing::Clearing;
 use crate::outbox::omitted::{BackfillCounts, omission};
-use crate::outbox::publisher::{Publisher, producer};
-use crate::outbox::reading::{self, disable_timeouts, unreadable};
+use crate::outbox::publisher::Publisher;
+use crate::outbox::reading::{self, READ_TABLE, Scan};
 use crate::outbox::records::REPUBLISHED_HEADER as HEADER;
 use crate::outbox::rows::StoredTable;
-use crate::outbox::selection::{Selection, selection_error};
+use crate::outbox::selection::{Selection, probe};
 use crate::outbox::topics::topics_of_matching_rows;
-use crate::output::{ProgressMeter, Waiter, note, print};
-use crate::postgres::catalog::columns::check_columns;
-use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::catalog::event::output;
-use crate::postgres::catalog::row_filters::RowFilters;
-use crate::postgres::catalog::tables::tables;
+use crate::output::{ProgressMeter, Report, note, print};
+use crate::postgres::catalog::{
+    columns::check_columns, descriptor::Descriptor, event::output, row_filters::RowFilters,
+};
 use crate::postgres::encoding::Utf8Converter;
-use crate::postgres::{self, use_walsender_search_path};
+use crate::postgres::{CouldNot, Query, use_walsender_search_path};
 use crate::setup::errors::no_position_row;
 use crate::signals::interruptible;
 use crate::state::backfill::{BackfillCursor, BackfillRun};
+use crate::state::context::Context;
 use crate::state::{audit, expired, position};
 
 /// How long one snapshot is used. The limit rises to ten times the time to sort the rows, if that
@@ -64,101 +55,95 @@ pub(crate) async fn backfill(
     config: &Config,
     args: &BackfillArgs,
 ) -> Result<Vec<(String, String)>> {
-    let config = apply_table_and_topic(config, args)?;
-    let sql = postgres::connect(&config.postgres).await?;
-    let client = &sql.client;
-    let slot = &config.postgres.slot;
-    let Some(row) = position::read(client, slot).await? else {
-        return Err(no_position_row(slot));
-    };
+    args.selection.note_uncovered(config, "backfill")?;
+    let mut config = args.selection.restrict(config)?;
+    if let Some(topic) = &args.topic {
+        for table in &mut config.tables {
+            table.outbox.topic = TopicPattern::constant(topic);
+        }
+    }
+    let config = &config;
+    let ctx = &Context::open(config, &[], args.dry_run, args.wait).await?;
+    let (client, slot) = (ctx.client(), ctx.slot_name());
+    let row = position::read(client, slot)
+        .await?
+        .ok_or_else(|| no_position_row(slot))?;
     check_columns(client, &config.tables).await?;
     if !args.dry_run {
-        require_privileges(&config, Purpose::Backfill).await?;
+        require_privileges(config, Purpose::Backfill).await?;
     }
-    let now = position::describe(client, &config).await?;
-    let mut selected = select(client, &config, args, &now).await?;
-    let mut reader = postgres::connect(&config.postgres).await?;
-    let order_check = reader.client.transaction().await.map_err(unreadable)?;
-    disable_timeouts(&order_check).await?;
+    let now = ctx.describe().await?;
+    let mut selected = select(ctx, args, &now).await?;
+    let mut reader = ctx.connect().await?;
+    let snapshot = reading::snapshot(&mut reader.client).await?;
     for part in &selected {
-        part.check_order(&config, &order_check).await?;
+        part.stored
+            .check_order(config, &snapshot, &part.condition, |_| true)
+            .await?;
     }
-    order_check.rollback().await.map_err(unreadable)?;
-    check_encoding(&config, &mut selected).await?;
+    snapshot.rollback().await.could_not(READ_TABLE)?;
+    check_encoding(config, &mut selected).await?;
+    ctx.disable_statement_timeout().await?;
     let counts = count(client, args, &selected).await?;
     if args.dry_run {
         let due = |table: &TableConfig| {
             let parts = selected
                 .iter()
                 .filter(|part| part.stored.name == table.name());
-            (parts.map(|part| format!("({})", part.condition))).reduce(|a, b| a + " OR " + &b)
+            parts
+                .map(|part| format!("({})", part.condition))
+                .reduce(|a, b| a + " OR " + &b)
         };
-        hazards::warn(hazards::try_rows(&config, due).await);
-        let text = if args.json {
-            format!(
-                "{}\n",
-                json!({ "events": counts.events, "omitted": counts.omitted_json() })
-            )
-        } else {
-            format!(
-                "would publish {}\n{}",
-                counted(counts.events, "event"),
-                counts.omitted_lines()
-            )
-        };
-        return print(&text).map(|_| Vec::new());
+        hazards::warn(hazards::try_rows(config, due).await);
+        return counts.emit(args.json).map(|_| Vec::new());
     }
-    // A separate transactional id keeps this producer from fencing the running worker.
-    let (producer, facts) = producer(&config, client, "/backfill").await?;
-    let placement = row.placement(&config, &facts)?;
     let mut marked = config.clone();
-    marked.tables.iter_mut().for_each(|table| {
+    for table in &mut marked.tables {
         table
             .outbox
             .headers
-            .push(Header::Column(HEADER.to_owned(), ColumnName::new("")))
-    });
-    let bound = tables(
-        client,
+            .push(Header::Column(HEADER.into(), ColumnName::new("")));
+    }
+    // A separate transactional id keeps this producer from fencing the running worker.
+    let (mut publisher, cluster, _) = Publisher::open(
         &marked,
+        client,
+        "/backfill",
+        Some(&row),
         &now,
-        &facts,
-        &placement,
-        producer.max_message_bytes,
+        Some(args.rate),
     )
     .await?;
 
-    if !args.not_streamed {
-        lock_out_prune(client, args.wait).await?; // prune never deletes rows listed in not_streamed
+    // This lock keeps `prune` from deleting the rows, which it never does to those listed in not_streamed.
+    let lock = "SELECT pg_try_advisory_lock_shared(hashtextextended('outbox-tailer prune', 0))";
+    let waiting = ctx.waiter();
+    while !args.not_streamed && !client.one::<bool>(READ_TABLE, lock, &[]).await? {
+        let given_up =
+            "`outbox-tailer prune` is running and might delete the rows selected for this backfill";
+        waiting
+            .pause(Duration::from_millis(100), || given_up.into())
+            .await?;
     }
-    let mut run =
-        BackfillRun::begin(client, &config, &selection(&config, args), args.again).await?;
-    run.destination.cluster = facts.cluster;
+    let mut run = BackfillRun::begin(client, config, &selection(config, args), args.again).await?;
+    run.destination.cluster = cluster;
     let total = if skip_published(&run, &mut selected) {
         count(client, args, &selected).await?.events
     } else {
         counts.events
     };
-    selected
-        .iter_mut()
-        .for_each(|part| part.stored.set_extra_value(run.id.to_string()));
-    let mut publisher = Publisher::new(&config, bound, producer, Some(args.rate));
     for TableSelection {
         stored, condition, ..
-    } in &selected
+    } in &mut selected
     {
-        publisher
-            .add_topics(
-                topics_of_matching_rows(client, &config, &stored.topic, &stored.from, condition)
-                    .await?,
-            )
-            .await?;
+        stored.extra_value = Some(run.id.to_string());
+        let topics =
+            topics_of_matching_rows(client, config, &stored.topic, &stored.from, condition).await?;
+        publisher.add_topics(topics).await?;
     }
     let mut backfill = Backfill {
-        config: &config,
+        ctx,
         args,
-        slot,
-        client,
         publisher,
         keys: VecDeque::new(),
         clearing: Clearing::default(),
@@ -174,52 +159,55 @@ pub(crate) async fn backfill(
 
 /// Returns the rows of each outbox table that the command-line arguments select.
 async fn select(
-    client: &Client,
-    config: &Config,
+    ctx: &Context<'_>,
     args: &BackfillArgs,
     now: &Descriptor,
 ) -> Result<Vec<TableSelection>> {
-    let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
+    let client = ctx.client();
+    let filters = RowFilters::read(client, &[&ctx.config.postgres.publication]).await?;
     let mut selected = Vec::new();
-    for table in &config.tables {
-        let missing = || Error::usage(format!("table {} does not exist", table.name()));
-        let oid = now.table(&table.name()).ok_or_else(missing)?.oid;
-        for keyless in [false, true] {
-            // An event with a NULL key can have been published only if `null_key` is `spread`.
-            if keyless && table.null_key != NullKey::Spread {
-                continue;
-            }
-            let stored = StoredTable::read(client, &config.postgres.slot, table, oid)
+    for table in &ctx.config.tables {
+        let name = table.name();
+        let oid = now
+            .table(&name)
+            .ok_or_else(|| Error::usage(format!("table {name} does not exist")))?
+            .oid;
+        // An event with a NULL key can have been published only if `null_key` is `spread`.
+        let has_keyless = table.null_key == NullKey::Spread;
+        for keyless in [false].into_iter().chain(has_keyless.then_some(true)) {
+            let mut stored = StoredTable::read(client, ctx.slot_name(), table, oid)
                 .await?
                 .with_row_filters(&filters);
-            let mut selection = Selection::from(args.selection.clone())
-                .condition(client, &stored)
-                .await?;
-            let probe = format!("SELECT FROM {} WHERE {selection}", stored.from);
-            client.prepare(&probe).await.map_err(selection_error)?;
+            let StoredTable {
+                id,
+                key,
+                is_delayed,
+                standings,
+                ..
+            } = &stored;
+            let mut selection = args.selection.condition(client, &stored).await?;
+            probe(client, &stored, "", &selection).await?;
             if args.not_streamed {
-                selection = match &stored.standings.not_streamed {
+                selection = match &standings.not_streamed {
                     Some(entries) => format!("{selection} AND EXISTS (SELECT {})", entries.of_row),
-                    None => "false".to_owned(),
+                    None => "false".into(),
                 };
             }
-            let has_key = format!(
-                "{} IS {}NULL",
-                stored.key,
-                if keyless { "" } else { "NOT " }
-            );
+            let has_key = format!("{key} IS {}NULL", if keyless { "" } else { "NOT " });
+            let is_due = standings.any("true", |standing| {
+                omission(standing, args.include_skipped).is_none()
+            });
             // An event with a NULL id can never have been published.
-            let is_due = |standing| omission(standing, args.include_skipped).is_none();
             let condition = format!(
-                "{} IS NOT NULL AND {has_key} AND {selection} AND NOT {} AND {}",
-                stored.id,
-                stored.is_delayed,
-                stored.standings.any("true", is_due)
+                "{id} IS NOT NULL AND {has_key} AND {selection} AND NOT {is_delayed} AND {is_due}"
             );
-            if table.null_key == NullKey::Spread {
-                selection = format!("{selection} AND {has_key}");
+            if has_keyless {
+                selection += &format!(" AND {has_key}");
             }
-            let stored = if keyless { stored.keyless() } else { stored };
+            if keyless {
+                // These events have no order, so their ids track the progress.
+                (stored.key, stored.key_at) = (id.clone(), stored.id_at);
+            }
             selected.push(TableSelection {
                 stored,
                 selection,
@@ -256,17 +244,16 @@ fn skip_published(run: &BackfillRun, selected: &mut Vec<TableSelection>) -> bool
             run.id
         ));
     }
-    let Some(place) = &run.cursor else {
-        return false;
-    };
-    let is_there =
-        |part: &TableSelection| part.stored.name == place.table && part.keyless == place.keyless;
-    let Some(at) = selected.iter().position(is_there) else {
-        return false;
-    };
-    selected.drain(..at); // the interrupted run finished these
-    selected[0].from.clone_from(&place.at);
-    true
+    if let Some(cursor) = &run.cursor
+        && let Some(at) = selected
+            .iter()
+            .position(|part| part.stored.name == cursor.table && part.keyless == cursor.keyless)
+    {
+        selected.drain(..at); // the interrupted run finished these
+        selected[0].from.clone_from(&cursor.at);
+        return true;
+    }
+    false
 }
 
 /// Rejects selected rows that the server cannot convert to UTF-8. Rows that an operator has skipped
@@ -275,57 +262,23 @@ async fn check_encoding(config: &Config, selected: &mut [TableSelection]) -> Res
     let Some(encoding) = Utf8Converter::of(&config.postgres).await? else {
         return Ok(());
     };
-    for part in selected {
-        for unconvertible in part
-            .stored
-            .find_unconvertible(config, &encoding, &part.condition())
+    for TableSelection {
+        stored, condition, ..
+    } in selected
+    {
+        for event in stored
+            .find_unconvertible(config, &encoding, condition)
             .await?
         {
-            if unconvertible.withheld(&part.stored).is_none() {
-                let refusal = unconvertible.refusal(&part.stored.name);
-                return Err(Error::new(
-                    refusal.kind,
-                    refusal
-                        .diagnostic()
-                        .with_hint("correct the row, or exclude it from the backfill's selection"),
-                ));
+            if event.withheld(stored).is_none() {
+                return Err(event
+                    .refusal(&stored.name)
+                    .with_hint("correct the row, or exclude it from the backfill's selection"));
             }
-            part.stored.exclude(unconvertible);
+            stored.exclude(event);
         }
     }
     Ok(())
-}
-
-/// Takes a session-level advisory lock that keeps `prune` from deleting rows during the backfill.
-async fn lock_out_prune(client: &Client, wait: u64) -> Result<()> {
-    let waiting = Waiter::new(Duration::from_secs(wait));
-    let lock = "SELECT pg_try_advisory_lock_shared(hashtextextended('outbox-tailer prune', 0))";
-    while !client
-        .query_one(lock, &[])
-        .await
-        .map_err(unreadable)?
-        .get::<_, bool>(0)
-    {
-        let given_up = || {
-            "`outbox-tailer prune` is running and might delete the rows selected for this backfill"
-                .to_owned()
-        };
-        waiting.pause(Duration::from_millis(100), given_up).await?;
-    }
-    Ok(())
-}
-
-/// Returns a copy of the configuration with `--table` and `--topic` applied.
-fn apply_table_and_topic(config: &Config, args: &BackfillArgs) -> Result<Config> {
-    let selection = Selection::from(args.selection.clone());
-    selection.note_uncovered(config, "backfill")?;
-    let mut config = selection.restrict(config)?;
-    if let Some(topic) = &args.topic {
-        for table in &mut config.tables {
-            table.outbox.topic = TopicPattern::constant(topic);
-        }
-    }
-    Ok(config)
 }
 
 /// Returns the selection arguments as JSON. A run resumes an earlier one only if this value is
@@ -357,10 +310,6 @@ struct TableSelection {
 }
 
 impl TableSelection {
-    fn condition(&self) -> String {
-        self.remaining(&self.condition)
-    }
-
     /// Restricts a condition to the rows that an interrupted run has not published yet.
     fn remaining(&self, condition: &str) -> String {
         let key = &self.stored.key;
@@ -369,12 +318,6 @@ impl TableSelection {
             Some(from) => format!("{condition} AND {key} >= {}", escape_literal(from)),
         }
     }
-
-    async fn check_order(&self, config: &Config, transaction: &Transaction<'_>) -> Result<()> {
-        self.stored
-            .check_order(config, transaction, &self.condition(), |_| true)
-            .await
-    }
 }
 
 async fn count(
@@ -382,11 +325,7 @@ async fn count(
     args: &BackfillArgs,
     selected: &[TableSelection],
 ) -> Result<BackfillCounts> {
-    client
-        .batch_execute("SET statement_timeout = 0")
-        .await
-        .map_err(unreadable)?;
-    let mut counts = BackfillCounts::default();
+    let mut counts = BackfillCounts::new();
     for part in selected {
         counts
             .add(
@@ -401,10 +340,8 @@ async fn count(
 }
 
 struct Backfill<'a> {
-    config: &'a Config,
+    ctx: &'a Context<'a>,
     args: &'a BackfillArgs,
-    slot: &'a str,
-    client: &'a Client,
     publisher: Publisher,
     /// Keys whose events are not all acknowledged yet, each with the number of events published
     /// before it.
@@ -424,70 +361,64 @@ impl Backfill<'_> {
         reader: &mut Client,
         selected: &mut [TableSelection],
     ) -> Result<()> {
+        let Backfill { ctx, args, .. } = *self;
+        let client = ctx.client();
         let mut at = 0;
         // Tables share one snapshot, and one wait for the worker, until `SNAPSHOT_TIME` has passed.
         while at < selected.len() {
-            let transaction = reader
-                .build_transaction()
-                .isolation_level(IsolationLevel::RepeatableRead);
-            let transaction = transaction
-                .read_only(true)
-                .start()
-                .await
-                .map_err(unreadable)?;
-            disable_timeouts(&transaction).await?;
+            let snapshot = reading::snapshot(reader).await?;
             // Read after the snapshot was taken, so every row in the snapshot committed before this
             // LSN.
-            let end = transaction
-                .query_one("SELECT pg_current_wal_insert_lsn()", &[])
-                .await;
-            let end: Lsn = end.map_err(unreadable)?.get(0);
-            self.run.boundary.get_or_insert_with(|| end.to_string());
+            let end: Lsn = snapshot
+                .one(READ_TABLE, "SELECT pg_current_wal_insert_lsn()", &[])
+                .await?;
+            self.run.boundary.get_or_insert(end.to_string());
             // The worker does not publish to a separate `--topic`, so there is no order to
             // preserve.
-            if self.args.topic.is_none() {
+            if args.topic.is_none() {
                 // Publishing ahead of the worker could reorder the events of a key.
-                let wait = Duration::from_secs(self.args.wait);
-                wait_until_published(self.client, self.slot, end, wait).await?;
+                wait_until_published(client, ctx.slot_name(), end, ctx.wait).await?;
             }
             let taken = Instant::now();
-            while let Some(part) = selected.get_mut(at) {
-                part.check_order(self.config, &transaction).await?; // also covers rows added since the first check
+            while let Some(part) = selected.get_mut(at)
+                && taken.elapsed() <= SNAPSHOT_TIME
+            {
+                let table = &part.stored;
+                let condition = part.remaining(&part.condition);
+                table
+                    .check_order(ctx.config, &snapshot, &condition, |_| true)
+                    .await?; // also covers rows added since the first check
                 let mut entries = String::new();
-                if self.args.not_streamed {
-                    entries = self.clearing.begin(&transaction, &part.stored).await?;
+                if args.not_streamed {
+                    entries = self.clearing.begin(&snapshot, table).await?;
                 }
-                let statement = transaction
-                    .prepare(&part.stored.select_with(&entries, &part.condition()))
-                    .await;
-                let portal = transaction
-                    .bind(&statement.map_err(unreadable)?, &[])
+                let portal = snapshot
+                    .bind(&table.select_with(&entries, &condition), &[])
                     .await
-                    .map_err(unreadable)?;
-                use_walsender_search_path(&transaction, true)
+                    .could_not(READ_TABLE)?;
+                use_walsender_search_path(&snapshot, true)
                     .await
-                    .map_err(unreadable)?;
-                part.from = self.publish_snapshot(&transaction, &portal, part).await?;
-                use_walsender_search_path(&transaction, false)
+                    .could_not(READ_TABLE)?;
+                part.from = self.publish_snapshot(&snapshot, &portal, part).await?;
+                use_walsender_search_path(&snapshot, false)
                     .await
-                    .map_err(unreadable)?;
+                    .could_not(READ_TABLE)?;
                 if part.from.is_some() {
                     break;
                 }
                 self.publisher.flush().await?;
-                self.clear_not_streamed(&part.stored).await?;
-                if self.args.include_skipped && self.args.topic.is_none() {
+                self.clearing
+                    .clear(client, table, self.publisher.acknowledged())
+                    .await?;
+                if args.include_skipped && args.topic.is_none() {
                     self.undo_skips(part).await?;
                 }
                 self.keys.clear(); // the next table has its own keys
                 at += 1;
-                if taken.elapsed() > SNAPSHOT_TIME {
-                    break;
-                }
             }
         }
         self.run
-            .finish(self.client, self.published(), self.expired())
+            .finish(client, self.published(), self.expired())
             .await
     }
 
@@ -505,14 +436,9 @@ impl Backfill<'_> {
         let mut next = None;
         let mut until = None;
         loop {
-            let mut rows = pin!(
-                transaction
-                    .query_portal_raw(portal, FETCH)
-                    .await
-                    .map_err(unreadable)?
-            );
+            let mut rows = Scan::fetch(transaction, portal, FETCH).await?;
             let mut is_over = true;
-            while let Some(row) = reading::next(&mut rows).await? {
+            while let Some(row) = rows.next().await? {
                 is_over = false;
                 if next.is_some() {
                     continue; // discard the rest of the fetched batch
@@ -521,9 +447,9 @@ impl Backfill<'_> {
                     Instant::now() + SNAPSHOT_TIME.max(began.elapsed() * 10)
                 });
                 let found = table.key_of(&row).unwrap_or_default();
-                if key.as_ref().is_none_or(|key| key != found) {
+                if key.as_deref() != Some(found) {
                     // A key that is not valid UTF-8 cannot serve as a resume point.
-                    if let Ok(text) = std::str::from_utf8(found) {
+                    if let Ok(text) = str::from_utf8(found) {
                         if key.is_some() && Instant::now() > until {
                             next = Some(text.to_owned());
                             continue;
@@ -562,12 +488,14 @@ impl Backfill<'_> {
     /// Reports progress, and periodically stores the first key that is not fully acknowledged as
     /// the resume point.
     async fn save_resume_point(&mut self, part: &TableSelection) -> Result<()> {
-        self.progress.update(self.publisher.acknowledged());
+        let acknowledged = self.publisher.acknowledged();
+        self.progress.update(acknowledged);
         if self.saved.elapsed() < SAVE_INTERVAL {
             return Ok(());
         }
-        self.clear_not_streamed(&part.stored).await?;
-        let acknowledged = self.publisher.acknowledged();
+        self.clearing
+            .clear(self.ctx.client(), &part.stored, acknowledged)
+            .await?;
         while self
             .keys
             .get(1)
@@ -587,17 +515,12 @@ impl Backfill<'_> {
         });
         self.run
             .save(
-                self.client,
+                self.ctx.client(),
                 place.as_ref(),
                 self.published(),
                 self.expired(),
             )
             .await
-    }
-
-    async fn clear_not_streamed(&mut self, table: &StoredTable) -> Result<()> {
-        let acknowledged = self.publisher.acknowledged();
-        self.clearing.clear(self.client, table, acknowledged).await
     }
 
     /// Lets the skipped events that Kafka has acknowledged count as published.
@@ -614,31 +537,29 @@ impl Backfill<'_> {
             output(&event.key),
             part.condition,
             table.from,
-            ids.condition(self.client, table).await?
+            ids.condition(self.ctx.client(), table).await?
         );
-        audit::undo_skips(self.client, self.slot, &table.name, &rows).await
+        audit::undo_skips(self.ctx.client(), self.ctx.slot_name(), &table.name, &rows).await
     }
 
     fn report(&self, counts: &BackfillCounts) -> Result<()> {
-        let published = self.published();
-        let run = &self.run;
-        let boundary = run.boundary.as_deref().unwrap_or("the beginning");
+        let (published, expired) = (self.published(), self.expired());
+        let BackfillRun { id, boundary, .. } = &self.run;
         let text = if self.args.json {
-            let omitted = counts.omitted_json();
-            let report = json!({ "backfill": run.id, "published": published, "expired_events": self.expired(), "boundary": run.boundary, "omitted": omitted });
+            let report = json!({ "backfill": id, "published": published, "expired_events": expired, "boundary": boundary, "omitted": counts.omitted });
             format!("{report}\n")
         } else {
             let omitted = counts.omitted_lines();
-            let except = if omitted.is_empty() {
-                ""
-            } else {
-                " except for the omitted rows"
-            };
             format!(
-                "published {} from the outbox with header {HEADER}: {}; this covers every selected event committed before {boundary}{except}, and the worker streams later ones\n{omitted}{}",
+                "published {} from the outbox with header {HEADER}: {id}; this covers every selected event committed before {}{}, and the worker streams later ones\n{omitted}{}",
                 counted(published, "event"),
-                run.id,
-                expired::line(self.expired())
+                boundary.as_deref().unwrap_or("the beginning"),
+                if omitted.is_empty() {
+                    ""
+                } else {
+                    " except for the omitted rows"
+                },
+                expired::line(expired)
             )
         };
         print(&text).map(drop)

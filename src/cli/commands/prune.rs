@@ -9,10 +9,10 @@ use crate::check::Purpose;
 use crate::check::postgres::require_privileges;
 use crate::cli::args::PruneArgs;
 use crate::config::Config;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::outbox::prune::limits::PruneLimits;
 use crate::outbox::prune::{RETENTION, connect, pass};
-use crate::output::print;
+use crate::output::Report;
 use crate::state::audit::AuditAction;
 
 /// Deletes the eligible rows and prints a report.
@@ -42,13 +42,5 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
             .record(&client.client, &config.postgres.slot, &detail)
             .await?;
     }
-    let text = if args.json {
-        let json = serde_json::to_string(&report).map_err(|e| {
-            Error::bug("could not serialize the prune report as JSON").with_source(e)
-        })?;
-        format!("{json}\n")
-    } else {
-        report.text(&limits)
-    };
-    print(&text).map(drop)
+    report.emit(args.json).map(drop)
 }

@@ -4,14 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::backfill::backfill;
-use crate::cli::args::{BackfillArgs, RepairArgs, SelectionArgs};
+use crate::cli::args::{BackfillArgs, RepairArgs};
 use crate::config::Config;
-use crate::core::Diagnostic;
 use crate::core::plural::counted;
 use crate::error::{Error, Refusal, Result};
-use crate::outbox::verification;
-use crate::outbox::verification::summary::NamedEvent;
-use crate::outbox::verification::verdict::Verdict;
+use crate::outbox::verification::{self, summary::ComparedEvent, verdict::Verdict};
 use crate::output::{outln, print};
 use crate::state::not_streamed;
 
@@ -20,10 +17,9 @@ const EVENTS_MAX: usize = 100_000;
 
 pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     config.require_table("repair")?;
-    let selection = args.selection.clone().into();
     let summary = verification::verify(
         config,
-        &selection,
+        &args.selection,
         Duration::from_secs(args.wait),
         EVENTS_MAX,
     )
@@ -35,10 +31,8 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     };
     let count = summary.count(is_repaired);
     if count > EVENTS_MAX as u64 {
-        return Err(Error::usage(
-            Diagnostic::new(format!("{count} events need repair, but one run is limited to {EVENTS_MAX}"))
-                .with_hint("select fewer events with --from-key and --to-key, or republish all with `outbox-tailer backfill`"),
-        ));
+        return Err(Error::usage(format!("{count} events need repair, but one run is limited to {EVENTS_MAX}"))
+            .with_hint("select fewer events with --from-key and --to-key, or republish all with `outbox-tailer backfill`"));
     }
     let others = summary.count(|verdict| {
         !is_repaired(verdict) && (verdict.is_discrepancy() || verdict.is_inconclusive())
@@ -49,14 +43,14 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
             counted(others, "event")
         );
     }
-    if let listed @ 1.. = summary.count(|verdict| verdict == Verdict::NotStreamed) {
+    if let Some(listed) = summary.counts.get(&Verdict::NotStreamed) {
         outln!(
             "the topics lack {} that outbox_tailer.not_streamed lists; {}",
             counted(listed, "event"),
             not_streamed::HINT
         );
     }
-    print(&summary.unmatched_lines())?;
+    print(&summary.not_compared())?;
     if count == 0 {
         outln!(
             "nothing to repair among {}",
@@ -65,40 +59,33 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     }
 
     let mut events: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for (verdict, group) in summary
-        .verdicts
+    for event in summary
+        .events
         .iter()
-        .filter(|(verdict, _)| is_repaired(**verdict))
+        .filter(|event| is_repaired(event.verdict))
     {
-        for event in &group.named {
-            let late = if event.has_newer {
-                "; it will arrive after newer events with its key"
-            } else {
-                ""
-            };
-            outln!("{}: {event}{late}", verdict.class().replace('_', " "));
-            events.entry(&event.table).or_default().push(event);
-        }
+        let late = if event.has_newer {
+            "; it will arrive after newer events with its key"
+        } else {
+            ""
+        };
+        outln!("{}: {event}{late}", event.verdict.class().replace('_', " "));
+        events.entry(&event.table).or_default().push(event);
     }
-    let identity = |event: &NamedEvent| (event.id.clone(), event.key.clone().unwrap_or_default());
+    let identity =
+        |event: &ComparedEvent| (event.id.clone(), event.key.clone().unwrap_or_default());
     let mut unrepaired = 0;
     for (table, events) in events {
-        let (id, id_keys) = events.iter().copied().map(identity).unzip();
+        let mut selection = args.selection.clone();
+        selection.table = Some(table.to_owned());
+        (selection.id, selection.id_keys) = events.iter().copied().map(identity).unzip();
         let backfill_args = BackfillArgs {
-            selection: SelectionArgs {
-                table: Some(table.to_owned()),
-                id,
-                id_keys,
-                ..args.selection.clone()
-            },
-            not_streamed: false,
-            include_skipped: false,
-            topic: None,
+            selection,
             rate: args.rate,
             again: true,
             dry_run: args.dry_run,
-            json: false,
             wait: args.wait,
+            ..BackfillArgs::default()
         };
         // A count would not do: rows that share an id and a key could make up for an omitted event.
         let published = BTreeSet::from_iter(backfill(config, &backfill_args).await?);
@@ -110,10 +97,9 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         }
     }
     if unrepaired > 0 {
-        let problem = Diagnostic::new(format!("could not republish {unrepaired} of {}", counted(count, "event")))
-            .with_detail("the rows were deleted or changed after the comparison, or backfill omits them")
-            .with_hint("save the list of events above, because `outbox-tailer verify` cannot report a deleted row");
-        return Err(Error::refusal(Refusal::Gap, problem));
+        return Err(Error::refusal(Refusal::Gap, format!("could not republish {unrepaired} of {}", counted(count, "event")))
+            .because("the rows were deleted or changed after the comparison, or backfill omits them")
+            .with_hint("save the list of events above, because `outbox-tailer verify` cannot report a deleted row"));
     }
     Ok(())
 }

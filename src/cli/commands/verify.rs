@@ -5,36 +5,21 @@ use std::time::Duration;
 use crate::cli::args::VerifyArgs;
 use crate::config::Config;
 use crate::error::Result;
-use crate::outbox::selection::Selection;
-use crate::outbox::verification;
-use crate::outbox::verification::verdict::Verdict;
-use crate::output::print;
+use crate::outbox::verification::{self, verdict::Verdict};
+use crate::output::{Report, outln};
 
 /// Returns the exit code.
 pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {
-    let selection = Selection::from(args.selection.clone());
-    let summary = verification::verify(
-        config,
-        &selection,
-        Duration::from_secs(args.wait),
-        args.limit as usize,
-    )
-    .await?;
-    if args.json {
-        let mut report = summary.json();
-        report["slot"] = config.postgres.slot.clone().into();
-        report["selection"] = serde_json::json!(selection);
-        print(&format!("{report}\n"))?;
-    } else {
-        print(&summary.text())?;
-        if summary.verdicts.contains_key(&Verdict::Pending) {
-            print("if events stay pending, run `outbox-tailer status` to see why\n")?;
-        }
-        if summary.verdicts.contains_key(&Verdict::Missing) {
-            print(
-                "run `outbox-tailer repair` to publish the missing events again, before `prune` deletes their rows\n",
-            )?;
-        }
+    let wait = Duration::from_secs(args.wait);
+    let summary = verification::verify(config, &args.selection, wait, args.limit as usize).await?;
+    let exit_code = summary.emit(args.json)?;
+    if !args.json && summary.has(Verdict::Pending) {
+        outln!("if events stay pending, run `outbox-tailer status` to see why");
     }
-    Ok(summary.conclusion().exit_code())
+    if !args.json && summary.has(Verdict::Missing) {
+        outln!(
+            "run `outbox-tailer repair` to publish the missing events again, before `prune` deletes their rows"
+        );
+    }
+    Ok(exit_code)
 }

@@ -1,26 +1,19 @@
-//! The limits of a prune pass, its report, and shared SQL helpers.
+//! The limits of a prune pass, its report, and the page ranges in which tables are scanned.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
 use serde::Serialize;
-use tokio_postgres::Transaction;
-use tokio_postgres::error::SqlState;
 
 use crate::core::plural::counted;
-use crate::output::{ProgressMeter, seconds};
+use crate::output::{ProgressMeter, Report, seconds};
 use crate::state::expired;
 use crate::state::heap::Heap;
 
 /// The number of heap pages scanned per statement (8 MiB).
 pub(crate) const PAGES: u32 = 1024;
-
-/// The SQLSTATEs that mean that another session holds a conflicting lock.
-pub(crate) const LOCKED: &[SqlState] = &[
-    SqlState::LOCK_NOT_AVAILABLE,
-    SqlState::T_R_DEADLOCK_DETECTED,
-];
 
 /// The limits on which rows a prune pass deletes, how many, and how fast.
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +34,8 @@ pub(crate) struct PruneReport {
     pub before: Option<String>,
     #[serde(skip)]
     pub xid: i64,
+    #[serde(skip)]
+    pub retention: Duration,
     pub rows: u64,
     pub partitions: Vec<String>,
     /// The number of events that were ever published with a timestamp past their topic's retention.
@@ -58,63 +53,53 @@ pub(crate) struct PruneReport {
 }
 
 impl PruneReport {
-    pub(crate) fn text(&self, limits: &PruneLimits) -> String {
-        let age = seconds(limits.retention.as_secs_f64());
-        let Some(before) = &self.before else {
-            return format!(
-                "nothing to delete: no confirmed watermark is {age} old yet; a row's age counts from the first watermark after its commit, not from any of its columns, and a worker records one watermark a minute while events flow\n"
-            );
-        };
-        let would = if self.dry_run {
-            "would delete"
-        } else {
-            "deleted"
-        };
-        let mut text = format!(
-            "{would} {} committed before {before}\n",
-            counted(self.rows, "delivered event")
-        );
-        if !self.partitions.is_empty() {
-            let would = if self.dry_run {
-                "would drop"
-            } else {
-                "dropped"
-            };
-            let partitions = counted(self.partitions.len(), "partition");
-            text.push_str(&format!(
-                "{would} {partitions}: {}\n",
-                self.partitions.join(", ")
-            ));
-        }
-        if self.rows > 0 {
-            text.push_str(&expired::line(self.expired_events));
-        }
-        for left in &self.left {
-            text.push_str(&format!("not pruned in {left}\n"));
-        }
-        text
+    pub(super) fn leave(&mut self, table: &str, why: impl fmt::Display) {
+        self.left.push(format!("{table}: {why}"));
+    }
+
+    /// Works like [`PruneReport::leave`], for a reason that the worker logs.
+    pub(super) fn keep(&mut self, table: &str, why: impl fmt::Display) {
+        self.leave(table, why);
+        self.kept.extend(self.left.last().cloned());
     }
 }
 
-/// Locks a table or partition by name. Returns `false` if the name now refers to another relation,
-/// or the relation was attached or detached.
-pub(crate) async fn lock(
-    transaction: &Transaction<'_>,
-    heap: &Heap,
-    mode: &str,
-) -> Result<bool, tokio_postgres::Error> {
-    transaction
-        .batch_execute(&format!("LOCK TABLE ONLY {} IN {mode} MODE", heap.name))
-        .await?;
-    let same = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1 AND oid = to_regclass($2) AND relispartition = $3)";
-    Ok(transaction
-        .query_one(same, &[&heap.oid, &heap.name, &heap.is_partition()])
-        .await?
-        .get(0))
-}
+impl Report for PruneReport {}
 
-pub(crate) fn has_sqlstate(e: &tokio_postgres::Error, codes: &[SqlState]) -> bool {
-    e.code().is_some_and(|code| codes.contains(code))
+impl fmt::Display for PruneReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Some(before) = &self.before else {
+            return writeln!(
+                f,
+                "nothing to delete: no confirmed watermark is {} old yet; a row's age counts from the first watermark after its commit, not from any of its columns, and a worker records one watermark a minute while events flow",
+                seconds(self.retention.as_secs_f64())
+            );
+        };
+        let (deleted, dropped) = if self.dry_run {
+            ("would delete", "would drop")
+        } else {
+            ("deleted", "dropped")
+        };
+        writeln!(
+            f,
+            "{deleted} {} committed before {before}",
+            counted(self.rows, "delivered event")
+        )?;
+        if let count @ 1.. = self.partitions.len() {
+            writeln!(
+                f,
+                "{dropped} {}: {}",
+                counted(count, "partition"),
+                self.partitions.join(", ")
+            )?;
+        }
+        if self.rows > 0 {
+            f.write_str(&expired::line(self.expired_events))?;
+        }
+        self.left
+            .iter()
+            .try_for_each(|left| writeln!(f, "not pruned in {left}"))
+    }
 }
 
 pub(crate) fn on_pages(pages: &Range<u32>) -> String {
@@ -125,12 +110,16 @@ pub(crate) fn on_pages(pages: &Range<u32>) -> String {
 }
 
 /// Walks through a heap, and shows the progress. Each item is the SQL condition for [`PAGES`] pages.
-pub(crate) fn page_ranges(heap: &Heap) -> impl Iterator<Item = String> + use<> {
+pub(crate) fn page_ranges(heap: &Heap) -> impl DoubleEndedIterator<Item = String> + use<> {
     let pages = heap.pages;
-    let label = format!("pages of {} scanned", heap.name);
-    let mut progress = ProgressMeter::new(label, Some(pages.into()));
+    let mut progress = ProgressMeter::new(
+        format!("pages of {} scanned", heap.name),
+        Some(pages.into()),
+    );
+    let mut done = 0;
     (0..pages).step_by(PAGES as usize).map(move |page| {
-        progress.update(page.into());
+        progress.update(done);
+        done += u64::from(PAGES);
         on_pages(&(page..pages.min(page.saturating_add(PAGES))))
     })
 }

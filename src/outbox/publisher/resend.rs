@@ -57,7 +57,7 @@ impl Publisher {
     /// Enables each table's `on_poison` policy, starting from the quarantined events in the
     /// database. Call this before the first row.
     pub(crate) async fn apply_on_poison(&mut self) -> Result<()> {
-        self.resend.quarantined = Some(Staging::new(&self.config.postgres.slot));
+        self.resend.quarantined = Some(Staging::default());
         self.replace_driver().await
     }
 
@@ -80,7 +80,7 @@ impl Publisher {
         let events = staging.events().count() as u64;
         if events > 0 {
             staging.commit_with(transaction, slot).await?;
-            *staging = Staging::new(slot);
+            *staging = Staging::default();
         }
         Ok(events)
     }
@@ -109,8 +109,7 @@ impl Publisher {
     /// stages the quarantined ones.
     pub(super) async fn send_pending(&mut self, drains: bool) -> Result<()> {
         loop {
-            let sent = self.try_send_pending(drains).await;
-            match sent {
+            match self.try_send_pending(drains).await {
                 Err(e) if self.resend.is_needed => {
                     tracing::info!("resending with a new producer: {}", e.line());
                     let config = &self.config;
@@ -172,9 +171,9 @@ impl Publisher {
             {
                 Ok(quarantined) => {
                     // The copy is kept with its row, so the driver can free its own.
-                    quarantined
-                        .iter()
-                        .for_each(|aside| self.driver.quarantine.mark_staged(aside.place));
+                    if let Some(event) = &quarantined {
+                        self.driver.quarantine.mark_staged(event.place);
+                    }
                     self.resend.sent_bytes += row.bytes();
                     self.resend.sent.push_back((row, quarantined));
                 }
@@ -191,15 +190,13 @@ impl Publisher {
 
     fn forget_acknowledged(&mut self) {
         let unacknowledged = self.rows - self.acknowledged();
-        let Resend {
-            sent,
-            sent_bytes,
-            quarantined: staging,
-            ..
-        } = &mut self.resend;
-        for (row, quarantined) in sent.drain(..sent.len() - unacknowledged as usize) {
-            *sent_bytes -= row.bytes();
-            if let (Some(event), Some(staging)) = (quarantined, &mut *staging) {
+        let resend = &mut self.resend;
+        for (row, event) in resend
+            .sent
+            .drain(..resend.sent.len() - unacknowledged as usize)
+        {
+            resend.sent_bytes -= row.bytes();
+            if let (Some(event), Some(staging)) = (event, &mut resend.quarantined) {
                 staging.add(event);
             }
         }
@@ -265,24 +262,18 @@ impl Publisher {
             self.config.worker.quarantine_limit,
         )
         .await?;
-        for quarantined in staging.events() {
-            match quarantined.way {
-                Disposition::Parked => quarantine.record_parked(
-                    quarantined.table,
-                    quarantined.key.clone(),
-                    quarantined.bytes,
-                ),
+        for event in staging.events() {
+            match event.way {
+                Disposition::Parked => {
+                    quarantine.record_parked(event.table, event.key.clone(), event.bytes)
+                }
                 Disposition::DeadLetter => {
-                    quarantine.record_dead_letter(quarantined.commit_time_micros, quarantined.bytes)
+                    quarantine.record_dead_letter(event.commit_time_micros, event.bytes)
                 }
             }
         }
-        for unpublishable in &resend.rejected {
-            quarantine.record_rejection(
-                unpublishable.place,
-                unpublishable.event_id.clone(),
-                unpublishable.why.to_string(),
-            );
+        for event in &resend.rejected {
+            quarantine.record_rejection(event.place, event.event_id.clone(), event.why.to_string());
         }
         self.driver.quarantine = quarantine;
         Ok(())

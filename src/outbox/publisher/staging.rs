@@ -6,16 +6,15 @@ use std::sync::Arc;
 use tokio_postgres::Transaction;
 
 use crate::config::Config;
+use crate::core::EventPosition;
 use crate::core::quarantine::{Disposition, QuarantinedEvent};
-use crate::core::{Diagnostic, EventPosition, Lsn};
 use crate::error::{Error, Result};
 use crate::postgres::{self, SqlSession};
 use crate::state::quarantine;
 
 /// The parked events and dead letters among a publisher's acknowledged rows, in row order.
+#[derive(Default)]
 pub(crate) struct Staging {
-    /// The value of column `slot` in the staged rows.
-    name: String,
     sql: Option<SqlSession>,
     /// The events whose copies are no longer in memory.
     staged: Vec<Arc<QuarantinedEvent>>,
@@ -26,24 +25,13 @@ pub(crate) struct Staging {
 }
 
 impl Staging {
-    pub(super) fn new(slot: &str) -> Self {
-        Staging {
-            name: quarantine::recovery_staging_name(slot),
-            sql: None,
-            staged: Vec::new(),
-            unstaged: Vec::new(),
-            unstaged_bytes: 0,
-            dead_letter_rows: Vec::new(),
-        }
-    }
-
     pub(super) fn add(&mut self, mut event: Arc<QuarantinedEvent>) {
         if event.way == Disposition::DeadLetter {
             self.dead_letter_rows.push(event.place.commit_lsn.into());
         }
         // A row number is not an LSN, so store an event position that no streamed event can have.
         Arc::make_mut(&mut event).place = EventPosition {
-            commit_lsn: Lsn::from(0),
+            commit_lsn: 0.into(),
             ordinal: 0,
         };
         self.unstaged_bytes += event.bytes as usize;
@@ -75,7 +63,8 @@ impl Staging {
             Some(sql) => sql,
             None => postgres::connect(&config.postgres).await?,
         };
-        quarantine::insert(&self.sql.insert(sql).client, &self.name, &self.unstaged).await
+        let name = quarantine::recovery_staging_name(&config.postgres.slot);
+        quarantine::insert(&self.sql.insert(sql).client, &name, &self.unstaged).await
     }
 
     /// Frees the copies that are in memory. Unless they were written, the recovery cannot commit.
@@ -94,13 +83,11 @@ impl Staging {
         transaction: &Transaction<'_>,
         slot: &str,
     ) -> Result<()> {
-        if quarantine::adopt(transaction, &self.name, slot).await? != self.events().count() as u64 {
-            return Err(Error::transient(
-                Diagnostic::new(
-                    "quarantined events were deleted from outbox_tailer.set_aside during the recovery",
-                )
-                .with_hint("run this command again"),
-            ));
+        let name = quarantine::recovery_staging_name(slot);
+        if quarantine::adopt(transaction, &name, slot).await? != self.events().count() as u64 {
+            let message =
+                "quarantined events were deleted from outbox_tailer.set_aside during the recovery";
+            return Err(Error::transient(message).with_hint("run this command again"));
         }
         Ok(())
     }

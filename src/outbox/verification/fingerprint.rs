@@ -1,5 +1,6 @@
 //! Reduces a record to hashes, in the same way whether it was built from a row or read from Kafka.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, Hash, Hasher, RandomState};
 
 use bytemuck::{Pod, Zeroable};
@@ -7,7 +8,6 @@ use polymur_hash::PolymurHash;
 use tokio_postgres::Client;
 
 use crate::config::Config;
-use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::outbox::records::{REPUBLISHED_HEADER, RecordHeader, RecordIdentity, is_event_header};
 use crate::postgres::catalog::columns::read_columns;
@@ -23,7 +23,36 @@ pub(super) struct Fingerprint {
     pub headers: u64,
 }
 
+/// One record in a topic. Entries sort by their fingerprint, and then by their offset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+#[repr(C)]
+pub(super) struct RecordEntry {
+    pub fingerprint: Fingerprint,
+    pub offset: i64,
+    pub partition: i32,
+    pub is_republished: u32,
+    /// The id in the value's Avro header, or 0.
+    pub schema_id: u32,
+    /// [`RecordEntry::OTHER_KEY_SCHEMA`], [`RecordEntry::UNCERTAIN_KEY`], or 0.
+    pub key_match: u32,
+}
+
+impl RecordEntry {
+    /// Replaces a `schema_id` that the registry does not have.
+    pub(super) const UNKNOWN_SCHEMA: u32 = u32::MAX;
+    /// The key has another Avro schema than the row's, and is in the partition of its own bytes.
+    pub(super) const OTHER_KEY_SCHEMA: u32 = 1;
+    /// The record has the row's event id, and might have its key. Only the identity is hashed.
+    pub(super) const UNCERTAIN_KEY: u32 = 2;
+
+    /// Returns whether only the schema of its key explains why the record is not in its row's `partition`.
+    pub(super) fn is_moved_from(&self, partition: i32) -> bool {
+        self.key_match == Self::OTHER_KEY_SCHEMA && self.partition != partition
+    }
+}
+
 /// Hashes with a key that is random for each run, so that no event can be crafted to collide.
+#[derive(Clone)]
 pub(super) struct RecordHasher {
     function: PolymurHash,
     id_headers: Vec<String>,
@@ -38,21 +67,17 @@ impl RecordHasher {
             is_identified_by_value |= !table.has_ids(&read_columns(client, table).await?);
         }
         if is_identified_by_value && config.uses_avro() {
-            return Err(Error::usage(
-                Diagnostic::new("Avro records cannot be compared with their rows")
-                    .with_detail(
-                        "a table has a bytea id, of which its records contain only the length",
-                    )
+            return Err(
+                Error::usage("Avro records cannot be compared with their rows")
+                    .because("a table has a bytea id, of which its records contain only the length")
                     .with_hint("set header_format = \"text\" in [[outbox]]"),
-            ));
+            );
         }
-        let mut id_headers =
-            Vec::from_iter(config.tables.iter().map(|table| table.id_header.clone()));
-        id_headers.sort_unstable();
-        id_headers.dedup();
+        let id_headers =
+            BTreeSet::from_iter(config.tables.iter().map(|table| table.id_header.clone()));
         Ok(RecordHasher {
             function: random_function(),
-            id_headers,
+            id_headers: Vec::from_iter(id_headers),
             is_identified_by_value,
         })
     }

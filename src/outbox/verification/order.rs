@@ -2,12 +2,12 @@
 
 use bytemuck::{Pod, Zeroable};
 
+use super::fingerprint::RecordEntry;
 use super::names::NameRef;
-use super::record_entry::RecordEntry;
-use super::rows::RowEntry;
-use super::sorter::{Entry, Sorter};
+use super::records::TopicLog;
+use super::rows::{RowEntry, RowFlag};
+use super::sorter::Sorter;
 use super::summary::Tally;
-use super::topic_log::TopicLog;
 use super::verdict::Verdict;
 use crate::error::Result;
 
@@ -31,23 +31,17 @@ pub(super) struct OrderEntry {
     name: NameRef,
 }
 
-impl Entry for OrderEntry {
-    fn first_field(&self) -> u64 {
-        self.key
-    }
-}
-
 impl OrderEntry {
     /// Describes a row whose order is not checked. `other` is the record to name in the output.
     pub(super) fn unordered(row: &RowEntry, verdict: Verdict, other: Option<&RecordEntry>) -> Self {
         OrderEntry {
-            key: if row.has(RowEntry::HAS_KEY) {
+            key: if row.has(RowFlag::HasKey) {
                 row.key
             } else {
                 row.fingerprint.identity
             },
             reversed_order: row.order.map(|word| !word),
-            is_order_exact: row.has(RowEntry::EXACT_ORDER).into(),
+            is_order_exact: row.has(RowFlag::ExactOrder).into(),
             verdict: verdict as u8,
             partition: other.map_or(-1, |record| record.partition),
             first_offset: other.map_or(0, |record| record.offset),
@@ -67,7 +61,7 @@ impl OrderEntry {
             .min_by_key(preference)
             .unwrap_or(&copies[0])
             .partition;
-        let has_key = row.has(RowEntry::HAS_KEY);
+        let has_key = row.has(RowFlag::HasKey);
         let mut comparable = (copies.iter()).filter(|copy| !has_key || copy.partition == partition);
         let first = comparable.next().unwrap_or(&copies[0]);
         let is_accounted_for = Verdict::from_stored(row.if_absent).class() == "accounted_for";
@@ -79,17 +73,13 @@ impl OrderEntry {
         }
     }
 
-    fn is_tied_with(&self, other: &OrderEntry) -> bool {
+    /// Returns a value that is equal for events whose order no column decides.
+    fn rank(&self) -> impl PartialEq + use<> {
         (
             self.key,
             self.reversed_order,
             self.is_checked,
             self.partition,
-        ) == (
-            other.key,
-            other.reversed_order,
-            other.is_checked,
-            other.partition,
         )
     }
 }
@@ -102,56 +92,46 @@ struct LowestOffsets {
     last: i64,
 }
 
-/// Some events of one key.
-#[derive(Default)]
-struct KeyEvents {
-    /// There are several partitions only if the key's Avro schema has changed.
-    offsets: Vec<LowestOffsets>,
-    is_any_present: bool,
-}
-
-impl KeyEvents {
-    fn clear(&mut self) {
-        self.offsets.clear();
-        self.is_any_present = false;
-    }
-
-    fn copy_from(&mut self, other: &KeyEvents) {
-        self.offsets.clone_from(&other.offsets);
-        self.is_any_present = other.is_any_present;
-    }
-
-    fn lowest(&mut self, partition: i32) -> &mut LowestOffsets {
-        let known = (self.offsets.iter()).position(|lowest| lowest.partition == partition);
-        let at = known.unwrap_or_else(|| {
-            self.offsets.push(LowestOffsets {
-                partition,
-                first: i64::MAX,
-                last: i64::MAX,
-            });
-            self.offsets.len() - 1
+/// Finds or adds a partition of one key. There are several only if the key's Avro schema has changed.
+fn lowest(all: &mut Vec<LowestOffsets>, partition: i32) -> &mut LowestOffsets {
+    let at = all
+        .iter()
+        .take_while(|lowest| lowest.partition != partition)
+        .count();
+    if at == all.len() {
+        all.push(LowestOffsets {
+            partition,
+            first: i64::MAX,
+            last: i64::MAX,
         });
-        &mut self.offsets[at]
     }
+    &mut all[at]
 }
 
 /// Gives every event its final verdict.
 pub(super) fn check(entries: Sorter<OrderEntry>, tally: &mut Tally) -> Result<()> {
     let mut entries = entries.into_sorted()?;
-    let mut previous: Option<OrderEntry> = None;
-    let mut newer = KeyEvents::default();
-    let mut seen = KeyEvents::default();
-    while let Some(entry) = entries.pop_if(|_| true)? {
-        if previous.is_none_or(|previous| previous.key != entry.key) {
+    let mut previous = None::<OrderEntry>;
+    // The key's events so far, and those of them that are newer than the current one.
+    let (mut seen, mut newer) = (Vec::new(), Vec::new());
+    let (mut is_any_present, mut is_newer_present) = (false, false);
+    while let Some(entry) = entries.pop()? {
+        let same_key = previous.filter(|previous| previous.key == entry.key);
+        if same_key.is_none() {
             seen.clear();
-            newer.clear();
-        } else if previous.is_some_and(|previous| previous.reversed_order != entry.reversed_order) {
-            newer.copy_from(&seen);
+            is_any_present = false;
+        }
+        if same_key.is_none_or(|previous| previous.reversed_order != entry.reversed_order) {
+            newer.clone_from(&seen);
+            is_newer_present = is_any_present;
         }
         let mut verdict = Verdict::from_stored(entry.verdict);
-        seen.is_any_present |= verdict == Verdict::Present;
+        is_any_present |= verdict == Verdict::Present;
         if entry.is_checked != 0 {
-            let (newer, seen) = (newer.lowest(entry.partition), seen.lowest(entry.partition));
+            let (newer, seen) = (
+                lowest(&mut newer, entry.partition),
+                lowest(&mut seen, entry.partition),
+            );
             // If the original record might be gone, the first one left can be a duplicate from a
             // replay. That is in order if the newer events were replayed after it.
             let limit = if entry.might_have_holes != 0 {
@@ -163,7 +143,7 @@ pub(super) fn check(entries: Sorter<OrderEntry>, tally: &mut Tally) -> Result<()
             let is_tied = previous
                 .iter()
                 .chain(entries.peek())
-                .any(|other| entry.is_tied_with(other));
+                .any(|other| entry.rank() == other.rank());
             if is_late && entry.is_order_exact != 0 {
                 verdict = Verdict::OutOfOrder;
             } else if is_late || is_tied {
@@ -173,7 +153,7 @@ pub(super) fn check(entries: Sorter<OrderEntry>, tally: &mut Tally) -> Result<()
             seen.last = seen.last.min(entry.last_offset);
         }
         let record = (entry.partition >= 0).then_some((entry.partition, entry.first_offset));
-        tally.add(entry.name, verdict, record, newer.is_any_present)?;
+        tally.add(entry.name, verdict, record, is_newer_present)?;
         previous = Some(entry);
     }
     Ok(())

@@ -8,26 +8,23 @@
 //! An UPDATE gives a row a new transaction id, and a recreated topic has new offsets. Before a pass
 //! reports an event, it therefore searches the whole topic.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant};
 
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tokio_postgres::Client;
 
-use super::comparison::compare;
-use super::scope::{RecordScope, RecordSpan, Scope};
-use super::summary::{KeptEvents, Summary};
+use super::records::{RecordScope, RecordSpan};
+use super::rows::RowCondition;
+use super::summary::{ComparedEvent, Tally};
 use super::verdict::Verdict;
+use super::{Scope, compare};
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::catch_up::wait_until_published;
-use crate::outbox::offsets::EndOffsets;
 use crate::outbox::rows::StoredTable;
-use crate::outbox::selection::Selection;
 use crate::outbox::topic::TopicReader;
-use crate::postgres::{self, sql_error};
+use crate::postgres::{self, Query};
 use crate::state::unverified::{self, Recheck, UnverifiedEvent};
 use crate::state::verification::{self, FinishedPass, VerificationCursor, VerifiedTable};
 use crate::state::{position, watermark};
@@ -46,6 +43,7 @@ const XID_RANGE_MAX: i64 = 1 << 30;
 const BATCH: usize = 5_000;
 
 /// The result of a pass.
+#[derive(Default)]
 pub(crate) struct PassReport {
     pub compared_events: u64,
     /// The number of events that this pass could not verify, and the first of them.
@@ -60,8 +58,23 @@ pub(crate) async fn run(config: &Config, rate: u32) -> Result<PassReport> {
     let sql = postgres::connect(&config.postgres).await?;
     let client = &sql.client;
     let slot = &config.postgres.slot;
-    lock(client, slot).await?;
-    let passed = run_locked(config, client, rate).await;
+    let what = "start the verification pass";
+    // This session is idle while another one compares.
+    client
+        .script(
+            what,
+            "SET statement_timeout = 0; SET idle_session_timeout = 0",
+        )
+        .await?;
+    let lock = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer verify ' || $1, 0))";
+    if !client.one::<bool>(what, lock, &[slot]).await? {
+        return Err(Error::new(
+            ErrorKind::Standby,
+            "another worker is running a verification pass",
+        ));
+    }
+    client.script(what, &verification::insert_sql(slot)).await?;
+    let passed = run_locked(config, client, slot, rate).await;
     if let Err(e) = &passed {
         // The caller logs the error. It cannot be stored if it is that PostgreSQL is down.
         let _ = verification::record_failure(client, slot, &e.line()).await;
@@ -69,31 +82,7 @@ pub(crate) async fn run(config: &Config, rate: u32) -> Result<PassReport> {
     passed
 }
 
-async fn lock(client: &Client, slot: &str) -> Result<()> {
-    let failed = |e| sql_error("could not start the verification pass", e);
-    // This session is idle while another one compares.
-    let settings = "SET statement_timeout = 0; SET idle_session_timeout = 0";
-    client.batch_execute(settings).await.map_err(failed)?;
-    let sql = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer verify ' || $1, 0))";
-    if !client
-        .query_one(sql, &[&slot])
-        .await
-        .map_err(failed)?
-        .get::<_, bool>(0)
-    {
-        return Err(Error::new(
-            ErrorKind::Standby,
-            "another worker is running a verification pass",
-        ));
-    }
-    client
-        .batch_execute(&verification::insert_sql(slot))
-        .await
-        .map_err(failed)
-}
-
-async fn run_locked(config: &Config, client: &Client, rate: u32) -> Result<PassReport> {
-    let slot = &config.postgres.slot;
+async fn run_locked(config: &Config, client: &Client, slot: &str, rate: u32) -> Result<PassReport> {
     let gone = || Error::transient(format!("replication slot {slot} is no longer set up"));
     let stored = verification::read(client, slot).await?.ok_or_else(gone)?;
     let row = position::read(client, slot).await?.ok_or_else(gone)?;
@@ -102,43 +91,70 @@ async fn run_locked(config: &Config, client: &Client, rate: u32) -> Result<PassR
         .and_then(|view| view.committed_at);
     let mut tables = Vec::new();
     for table in &config.tables {
-        let recorded = row.descriptor.table(&table.name());
-        let recorded = recorded
-            .ok_or_else(|| Error::usage(format!("table {} is not set up", table.name())))?;
+        let name = table.name();
+        let recorded = row
+            .descriptor
+            .table(&name)
+            .ok_or_else(|| Error::usage(format!("table {name} is not set up")))?;
         tables.push(VerifiedTable::of(client, table, recorded.oid).await?);
     }
-    let topics = row
-        .partitions
-        .keys()
-        .cloned()
-        .chain(config.topics())
-        .collect();
-    let offsets = stable_offsets(config, topics).await?;
-    let (xmax, started_at) = next_transaction(client).await?;
+    let topics =
+        std::collections::BTreeSet::from_iter(row.partitions.into_keys().chain(config.topics()));
+    // A topic that is left out is read from its start, and its error then fails the pass.
+    let offsets = TopicReader::run(&config.kafka, move |reader| {
+        reader.end_offsets(&topics, |_, _| Ok(()))
+    })
+    .await?;
+    // No transaction with this id or a greater one has ended yet.
+    let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, now()";
+    let (xmax, started_at): (i64, _) = client.one("take a snapshot", sql, &[]).await?;
 
     let mut previous = stored.cursor;
     let age = xmax - previous.verified_before;
     if previous.system_identifier != row.system_identifier || !(0..XID_RANGE_MAX).contains(&age) {
         previous = VerificationCursor::default();
     }
-    let next = VerificationCursor {
-        system_identifier: row.system_identifier,
-        timeline: row.timeline,
-        tables,
-        verified_before: xmax,
-        offsets,
-    };
-    let pass = Pass {
+    let is_known = |table: &VerifiedTable| previous.tables.contains(table);
+    let mut pass = Pass {
         config,
         client,
+        slot,
         rate,
         committed_before: wait_for_stream(client, slot, xmax).await?,
-        previous: &previous,
-        next: &next,
+        tables: &tables,
+        new_records: if tables.iter().all(is_known) {
+            RecordSpan::From(previous.offsets)
+        } else {
+            RecordSpan::Whole
+        },
+        report: PassReport::default(),
     };
-    let report = pass.compare_and_store().await?;
+    pass.recheck().await?;
+    // `age()` counts back from one transaction id, which is fixed for the whole transaction.
+    let [newest, oldest] =
+        [xmax, previous.verified_before].map(|xid| format!("(SELECT age('{}'::xid))", xid as u32));
+    let new_rows = |stored: &StoredTable| {
+        if tables
+            .iter()
+            .any(|table| table.oid == stored.oid && is_known(table))
+        {
+            format!("age(r.xmin) > {newest} AND age(r.xmin) <= {oldest}")
+        } else {
+            // The age of a row that was frozen long ago can be negative.
+            format!("age(r.xmin) NOT BETWEEN 0 AND {newest}")
+        }
+    };
+    pass.verify(&new_rows).await?;
+
+    let report = pass.report;
     let finished = FinishedPass {
-        cursor: next,
+        cursor: VerificationCursor {
+            system_identifier: row.system_identifier,
+            timeline: row.timeline,
+            tables,
+            verified_before: xmax,
+            offsets,
+        },
         started_at,
         compared_events: report.compared_events,
         // The last event might be a logical decoding message, which never had a row.
@@ -149,221 +165,167 @@ async fn run_locked(config: &Config, client: &Client, rate: u32) -> Result<PassR
     Ok(report)
 }
 
-async fn stable_offsets(config: &Config, topics: BTreeSet<String>) -> Result<EndOffsets> {
-    let kafka = config.kafka.clone();
-    // A topic that is left out is read from its start, and its error then fails the pass.
-    let read =
-        spawn_blocking(move || TopicReader::new(&kafka)?.end_offsets(&topics, |_, _| Ok(())));
-    read.await
-        .map_err(|e| Error::bug("the task that reads end offsets failed").with_source(e))?
-}
-
-/// Returns a transaction id from which on no transaction has ended yet, and the server's time.
-async fn next_transaction(client: &Client) -> Result<(i64, SystemTime)> {
-    let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, now()";
-    let row = client.query_one(sql, &[]).await;
-    let row = row.map_err(|e| sql_error("could not take a snapshot", e))?;
-    Ok((row.get(0), row.get(1)))
-}
-
 /// Waits until the transactions before `xmax` have ended, and the worker has published their events
 /// or is idle just before their end. Returns an LSN before which they committed.
 ///
 /// There is no timeout, because a new attempt would only have later transactions to wait for.
 async fn wait_for_stream(client: &Client, slot: &str, xmax: i64) -> Result<Lsn> {
     let began = Instant::now();
-    let mut end = None;
-    loop {
-        let waiting_for = match end {
-            None => {
-                let (xmin, wal_end) = watermark::observe(client).await?;
-                if xmin >= xmax {
-                    end = Some((wal_end, Instant::now()));
-                    continue;
-                }
-                format!("waiting for transaction {xmin} to end")
-            }
-            Some((wal_end, since)) => {
-                let position = position::confirmed(client, slot).await?;
-                let position =
-                    position.ok_or_else(|| Error::transient("the position row is missing"))?;
-                let behind = u64::from(wal_end).saturating_sub(position.into());
-                if behind == 0
-                    || (behind < IDLE_BYTES && since.elapsed() >= Duration::from_millis(500))
-                {
-                    return Ok(wal_end);
-                }
-                format!("waiting for the worker to reach LSN {wal_end}")
-            }
-        };
+    let pause = async |waiting_for: String| {
         if began.elapsed() >= REPORT_WAIT_AFTER {
             verification::record_failure(client, slot, &waiting_for).await?;
         }
         sleep((began.elapsed() / 4).clamp(Duration::from_millis(50), Duration::from_secs(5))).await;
+        Ok::<_, Error>(())
+    };
+    let wal_end = loop {
+        match watermark::observe(client).await? {
+            (xmin, wal_end) if xmin >= xmax => break wal_end,
+            (xmin, _) => pause(format!("waiting for transaction {xmin} to end")).await?,
+        }
+    };
+    let since = Instant::now();
+    loop {
+        let position = position::confirmed(client, slot)
+            .await?
+            .ok_or_else(|| Error::transient("the position row is missing"))?;
+        let behind = u64::from(wal_end).saturating_sub(position.into());
+        if behind == 0 || (behind < IDLE_BYTES && since.elapsed().as_millis() >= 500) {
+            return Ok(wal_end);
+        }
+        pause(format!("waiting for the worker to reach LSN {wal_end}")).await?;
     }
 }
 
 struct Pass<'a> {
     config: &'a Config,
     client: &'a Client,
+    slot: &'a str,
     rate: u32,
     committed_before: Lsn,
-    previous: &'a VerificationCursor,
-    next: &'a VerificationCursor,
+    tables: &'a [VerifiedTable],
+    /// The records that the previous pass has not covered.
+    new_records: RecordSpan,
+    report: PassReport,
 }
 
-type RowCondition<'a> = &'a (dyn Fn(&StoredTable) -> String + Sync);
-
 impl Pass<'_> {
-    async fn compare_and_store(&self) -> Result<PassReport> {
-        let client = self.client;
-        let slot = &self.config.postgres.slot;
-        let mut report = PassReport {
-            compared_events: 0,
-            unverified_events: 0,
-            first_unverified: None,
-            scan_time: Duration::ZERO,
-        };
+    /// Compares the events again that earlier passes could not verify.
+    async fn recheck(&mut self) -> Result<()> {
+        let Pass { client, slot, .. } = *self;
         let listed = |recheck: Recheck| {
             move |table: &StoredTable| recheck.rows(slot, table.oid, &table.id, &table.key)
         };
         if Recheck::Repairable.has_any(client, slot).await? {
-            let (summary, mut found) = self
+            let found = self
                 .compare(
                     &listed(Recheck::Repairable),
-                    self.new_records(),
+                    self.new_records.clone(),
                     Verdict::has_record,
                 )
                 .await?;
-            report.scan_time += summary.scan_time;
+            let mut found = found.into_kept()?;
             while let Some(events) = self.next_batch(&mut found)? {
                 unverified::delete(client, slot, &events).await?;
             }
         }
         unverified::mark_due(client, slot).await?;
         if Recheck::Due.has_any(client, slot).await? {
-            self.verify(&listed(Recheck::Due), &mut report).await?;
+            self.verify(&listed(Recheck::Due)).await?;
             unverified::delete_due(client, slot).await?;
         }
-        self.verify(&|table| self.new_rows(table.oid), &mut report)
-            .await?;
-        Ok(report)
-    }
-
-    /// Returns the SQL condition for the rows that the previous pass has not covered.
-    fn new_rows(&self, table: u32) -> String {
-        // `age()` counts back from one transaction id, which is fixed for the whole transaction.
-        let age = |xid: i64| format!("(SELECT age('{}'::xid))", xid as u32);
-        let newest = age(self.next.verified_before);
-        let is_known =
-            |known: &VerifiedTable| known.oid == table && self.next.tables.contains(known);
-        if self.previous.tables.iter().any(is_known) {
-            format!(
-                "age(r.xmin) > {newest} AND age(r.xmin) <= {}",
-                age(self.previous.verified_before)
-            )
-        } else {
-            // The age of a row that was frozen long ago can be negative.
-            format!("age(r.xmin) NOT BETWEEN 0 AND {newest}")
-        }
-    }
-
-    fn new_records(&self) -> RecordSpan {
-        if self
-            .next
-            .tables
-            .iter()
-            .all(|table| self.previous.tables.contains(table))
-        {
-            RecordSpan::From(self.previous.offsets.clone())
-        } else {
-            RecordSpan::Whole
-        }
+        Ok(())
     }
 
     /// Compares rows until each has a final verdict, and stores those that `prune` must keep.
-    async fn verify(&self, rows: RowCondition<'_>, report: &mut PassReport) -> Result<()> {
-        let slot = &self.config.postgres.slot;
+    async fn verify(&mut self, rows: RowCondition<'_>) -> Result<()> {
         let must_keep = |verdict: Verdict| {
             verdict.needs_operator() || matches!(verdict, Verdict::Parked | Verdict::NotStreamed)
         };
-        let mut span = self.new_records();
+        let mut span = self.new_records.clone();
         let mut has_waited = false;
-        let (summary, mut kept) = loop {
-            let (summary, kept) = self.compare(rows, span.clone(), must_keep).await?;
-            report.scan_time += summary.scan_time;
-            let has = |verdict| summary.verdicts.contains_key(&verdict);
-            if has(Verdict::OpenTransaction) {
+        let mut kept = loop {
+            let tally = self.compare(rows, span.clone(), must_keep).await?;
+            let summary = &tally.summary;
+            let unverified = summary.count(Verdict::needs_operator);
+            if summary.has(Verdict::OpenTransaction) {
                 return Err(Error::transient(
                     "an open Kafka transaction hides the end of a topic",
                 ));
-            } else if has(Verdict::NotSetUp) || (has(Verdict::Pending) && has_waited) {
-                return Err(Error::transient("the position row changed during the pass"));
-            } else if has(Verdict::Pending) {
-                wait_until_published(
-                    self.client,
-                    slot,
-                    self.committed_before,
-                    WORKER_WAIT + self.config.worker.idle_interval,
-                )
-                .await?;
-                has_waited = true;
-            } else if summary.count(Verdict::needs_operator) > 0
-                && !matches!(span, RecordSpan::Whole)
+            } else if summary.has(Verdict::NotSetUp)
+                || (summary.has(Verdict::Pending) && has_waited)
             {
+                return Err(Error::transient("the position row changed during the pass"));
+            } else if summary.has(Verdict::Pending) {
+                let wait = WORKER_WAIT + self.config.worker.idle_interval;
+                wait_until_published(self.client, self.slot, self.committed_before, wait).await?;
+                has_waited = true;
+            } else if unverified > 0 && !matches!(span, RecordSpan::Whole) {
                 span = RecordSpan::Whole;
             } else {
-                break (summary, kept);
+                self.report.compared_events += summary.count(|_| true);
+                self.report.unverified_events += unverified;
+                break tally.into_kept()?;
             }
         };
-        report.compared_events += summary.count(|_| true);
-        report.unverified_events += summary.count(Verdict::needs_operator);
         while let Some(events) = self.next_batch(&mut kept)? {
-            unverified::store(self.client, slot, &events).await?;
-            let first = events
-                .into_iter()
-                .find(|event| event.verdict != Verdict::Parked.class());
-            report.first_unverified = report.first_unverified.take().or(first);
+            unverified::store(self.client, self.slot, &events).await?;
+            if self.report.first_unverified.is_none() {
+                self.report.first_unverified = events
+                    .into_iter()
+                    .find(|event| event.verdict != Verdict::Parked.class());
+            }
         }
         Ok(())
     }
 
     async fn compare(
-        &self,
+        &mut self,
         rows: RowCondition<'_>,
         span: RecordSpan,
         keep: fn(Verdict) -> bool,
-    ) -> Result<(Summary, KeptEvents)> {
-        let selection = Selection::default();
+    ) -> Result<Tally> {
         let scope = Scope {
-            condition: rows,
+            condition: Some(rows),
             committed_before: Some(self.committed_before),
             records: RecordScope {
                 span,
                 rate: Some(self.rate),
                 ..RecordScope::default()
             },
-            keep,
-            ..Scope::new(&selection, TRANSACTION_WAIT)
+            wait: TRANSACTION_WAIT,
+            keep: Some(keep),
+            ..Scope::default()
         };
-        compare(self.config, scope).await
+        let tally = compare(self.config, scope).await?;
+        self.report.scan_time += tally.scan_time;
+        Ok(tally)
     }
 
-    fn next_batch(&self, kept: &mut KeptEvents) -> Result<Option<Vec<UnverifiedEvent>>> {
+    fn next_batch(
+        &self,
+        kept: impl Iterator<Item = Result<ComparedEvent>>,
+    ) -> Result<Option<Vec<UnverifiedEvent>>> {
         let mut events = Vec::new();
-        while events.len() < BATCH
-            && let Some(event) = kept.next()?
-        {
-            let (verdict, reason, _) = event.verdict.describe();
+        for event in kept.take(BATCH) {
+            let ComparedEvent {
+                table,
+                table_index,
+                id,
+                key,
+                verdict,
+                ..
+            } = event?;
+            let (class, reason, _) = verdict.describe();
             events.push(UnverifiedEvent {
-                table_oid: self.next.tables[event.table].oid,
-                table: self.config.tables[event.table].name(),
-                id: event.id,
-                key: event.key,
-                verdict: verdict.to_owned(),
-                reason: reason.map(str::to_owned),
+                table_oid: self.tables[table_index].oid,
+                table,
+                id,
+                key: key.unwrap_or_default(),
+                verdict: class.into(),
+                reason: reason.map(Into::into),
             });
         }
-        Ok(Some(events).filter(|events| !events.is_empty()))
+        Ok((!events.is_empty()).then_some(events))
     }
 }

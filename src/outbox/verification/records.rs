@@ -1,29 +1,29 @@
-//! Reads the committed records of the topics that the selected rows are routed to.
+//! Reads the committed records of the topics that the selected rows are routed to, and decides
+//! whether Kafka can have removed a record or might be hiding it.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
+use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
+use rdkafka::Offset;
 use rdkafka::message::{BorrowedMessage, Message as _};
-use tokio::task::spawn_blocking;
 
 use super::avro_keys::AvroKeyMatcher;
-use super::fingerprint::RecordHasher;
-use super::record_entry::RecordEntry;
-use super::rows::{RowEntry, ScannedRows};
-use super::scope::{RecordScope, RecordSpan};
+use super::fingerprint::{RecordEntry, RecordHasher};
+use super::rows::{RowFlag, ScannedRows};
 use super::sorter::Sorter;
-use super::topic_log::{PartitionLog, TopicLog};
-use crate::config::{Config, KafkaConfig};
+use super::verdict::Verdict;
+use crate::config::KafkaConfig;
 use crate::core::avro::schema_id;
 use crate::error::{Error, Result};
-use crate::kafka::retention;
+use crate::kafka::retention::{self, Retention};
 use crate::outbox::offsets::{high_watermarks, wait_until_stable};
 use crate::outbox::records::headers_of;
-use crate::outbox::topic::TopicReader;
+use crate::outbox::topic::{Offsets, TopicReader};
 use crate::output::ProgressMeter;
+use crate::postgres::time::now_ms;
 
 /// More than the framing of a record and of a batch that holds only that record, and than that of one
 /// header (Kafka protocol, record batch version 2).
@@ -32,309 +32,418 @@ const HEADER_OVERHEAD: usize = 10;
 /// The number of records between two checks of the rate.
 const PAUSE_EVERY: u64 = 256;
 
+/// The allowance for a broker whose clock is ahead of the database's or of this host's.
+const CLOCK_MARGIN_MS: i64 = 60_000;
+
+/// Sees every record that is read.
+type RecordObserver = Box<dyn FnMut(&BorrowedMessage<'_>) -> Result<()> + Send>;
+
+/// The records to read. Only if that is everything can the absence of a record be trusted.
+#[derive(Default)]
+pub(super) struct RecordScope {
+    pub span: RecordSpan,
+    /// Whether to read only the partitions to which the rows are routed.
+    pub is_limited_to_expected_partitions: bool,
+    /// Topics to read even if no row is routed to them, each with its partition, or `None` for all.
+    pub further_topics: Vec<(String, Option<i32>)>,
+    /// The maximum number of records to read per second.
+    pub rate: Option<u32>,
+    pub observer: Option<RecordObserver>,
+}
+
+/// The part of each partition to read.
+#[derive(Debug, Clone, Default)]
+pub(super) enum RecordSpan {
+    #[default]
+    Whole,
+    /// From these offsets to the end. Other topics and partitions are read from their start.
+    From(Offsets),
+    /// The records between two timestamps, in milliseconds since 1970, and `further` more.
+    Between {
+        since_ms: i64,
+        until_ms: i64,
+        further: i64,
+    },
+}
+
 /// Reads the topics of one comparison, each of them once.
 pub(super) struct RecordReader {
-    kafka: KafkaConfig,
-    scope: RecordScope,
-    wait: Duration,
-    hasher: Arc<RecordHasher>,
+    pub kafka: KafkaConfig,
+    pub scope: RecordScope,
+    pub wait: Duration,
+    pub hasher: RecordHasher,
     /// Whether the rows are still being scanned. The reader stops when the comparison drops this flag.
-    is_scanning: Weak<AtomicBool>,
-    records: Sorter<RecordEntry>,
-    logs: Vec<TopicLog>,
-    avro_keys: AvroKeyMatcher,
+    pub is_scanning: Weak<AtomicBool>,
+    pub records: Sorter<RecordEntry>,
+    /// One for each of [`ScannedRows::topics`], and then for each further topic.
+    pub logs: Vec<TopicLog>,
+    pub avro_keys: AvroKeyMatcher,
 }
 
 impl RecordReader {
-    pub(super) fn new(
-        config: &Config,
-        hasher: &Arc<RecordHasher>,
-        scope: RecordScope,
-        wait: Duration,
-        is_scanning: &Arc<AtomicBool>,
-    ) -> Self {
-        RecordReader {
-            kafka: config.kafka.clone(),
-            avro_keys: AvroKeyMatcher::new(config, hasher),
-            scope,
-            wait,
-            hasher: Arc::clone(hasher),
-            is_scanning: Arc::downgrade(is_scanning),
-            records: Sorter::new(),
-            logs: Vec::new(),
+    /// Reads the topics that were not read during the scan.
+    pub(super) async fn read_rest(mut self, scanned: &mut ScannedRows) -> Result<Self> {
+        self.avro_keys
+            .set_rows(std::mem::take(&mut scanned.avro_keys));
+        let mut topics = scanned.topics.clone();
+        let further = &mut self.scope.further_topics;
+        for (topic, _) in &*further {
+            if !topics.contains(topic) {
+                topics.push(topic.clone());
+            }
         }
-    }
-
-    /// Reads the first topics of a scan that is still running. A reader with a rate limit is in no
-    /// hurry, and leaves them for later.
-    pub(super) async fn read_ahead(self, topics: Vec<String>) -> Result<Self> {
-        if self.scope.rate.is_some() {
-            return Ok(self);
+        let rows = scanned.rows.in_memory();
+        if self.scope.is_limited_to_expected_partitions {
+            let rows = rows.into_iter().flatten();
+            let places = BTreeSet::from_iter(
+                rows.map(|row| (row.topic, row.has(RowFlag::HasKey).then_some(row.partition))),
+            );
+            further.extend(
+                places
+                    .into_iter()
+                    .map(|(topic, partition)| (topics[topic as usize].clone(), partition)),
+            );
         }
-        let partitions = vec![None; topics.len()];
-        self.read(topics, partitions, None).await
-    }
-
-    /// Reads the remaining topics. Returns all records, and one description for each of
-    /// `scanned.topics` and then for each further topic.
-    pub(super) async fn finish(
-        mut self,
-        scanned: &mut ScannedRows,
-    ) -> Result<(Sorter<RecordEntry>, Vec<TopicLog>)> {
-        (self.avro_keys).set_rows(std::mem::take(&mut scanned.avro_keys));
-        let (mut topics, mut partitions) = places(scanned, &self.scope);
-        topics.drain(..self.logs.len());
-        partitions.drain(..self.logs.len());
         // With few rows, this keeps the records of a large topic from being written to temporary files.
-        let wanted = scanned
-            .rows
-            .in_memory()
-            .map(|rows| rows.iter().map(|row| row.fingerprint.identity).collect());
-        let mut reader = self.read(topics, partitions, wanted).await?;
-        let names = scanned.names.payloads()?;
-        let matched = spawn_blocking(move || {
-            reader.avro_keys.finish(&names, &mut reader.records)?;
-            Ok((reader.records, reader.logs))
-        });
-        matched
-            .await
-            .map_err(|e| Error::bug("the task that compares Avro keys failed").with_source(e))?
+        let wanted = rows.map(|rows| rows.iter().map(|row| row.fingerprint.identity).collect());
+        topics.drain(..self.logs.len());
+        self.read(topics, wanted).await
     }
 
-    async fn read(
+    /// Reads some topics. `wanted` has the identities of all rows, if they fit in memory.
+    pub(super) async fn read(
         mut self,
         topics: Vec<String>,
-        partitions: Vec<Partitions>,
         wanted: Option<HashSet<u64>>,
     ) -> Result<Self> {
         if topics.is_empty() {
             return Ok(self);
         }
-        let kafka = &self.kafka;
+        self.scope.is_limited_to_expected_partitions &= wanted.is_some();
+        let kafka = &self.kafka.clone();
         let high =
             high_watermarks(kafka, topics.iter().cloned().collect(), BTreeSet::new()).await?;
         if !self.wait.is_zero() {
             wait_until_stable(kafka, high.clone(), self.wait).await?;
         }
         // These settings explain absences, which a partial read does not establish.
-        let explained = if matches!(self.scope.span, RecordSpan::Whole) {
+        let explained = if let RecordSpan::Whole = self.scope.span {
             &topics[..]
         } else {
             &[]
         };
         let settings = retention::read(kafka, explained).await?;
-        let read = spawn_blocking(move || {
-            let reader = TopicReader::new(&self.kafka)?;
+        TopicReader::run(kafka, move |reader| {
             let stable = reader.end_offsets(&topics, |_, e| Err(e))?;
+            let existing =
+                Vec::from_iter(topics.iter().map(|topic| (&**topic, stable[topic].len())));
+            let starts = reader.offsets(&existing, |_| Offset::Beginning)?;
             let mut logs = Vec::new();
-            for (name, partitions) in topics.into_iter().zip(partitions) {
-                let ranges = ranges(&reader, &name, &stable[&name], &self.scope.span)?;
-                let log = |(range, partition): (Range<i64>, usize)| {
-                    let is_read = partitions
-                        .as_ref()
-                        .is_none_or(|read| read.contains(&(partition as i32)));
-                    PartitionLog {
-                        from: if is_read { range.start } else { range.end },
-                        end: range.end,
-                        has_open_transaction: high[&name]
-                            .get(partition)
-                            .is_some_and(|high| stable[&name][partition] < *high),
-                        ..PartitionLog::default()
-                    }
-                };
+            let mut total = 0;
+            for name in topics {
+                let mut partitions = self.scope.partitions(reader, &name, &stable[&name])?;
+                for (at, log) in partitions.iter_mut().enumerate() {
+                    log.has_open_transaction = high[&name].get(at) > Some(&stable[&name][at]);
+                    // The offsets before the log start hold no records any more.
+                    total += (log.end - log.from.max(starts[&name][at])).max(0);
+                }
                 logs.push(TopicLog {
-                    partitions: ranges.into_iter().zip(0..).map(log).collect(),
                     retention: settings.get(&name).copied(),
                     name,
+                    partitions,
                     read_at_ms: 0,
                 });
             }
-            let mut collector = RecordCollector {
-                progress: progress_meter(&reader, &logs)?,
-                owner: &mut self,
-                wanted,
-                began: Instant::now(),
-                count: 0,
-            };
-            logs.iter_mut()
-                .try_for_each(|log| collector.read_topic(&reader, log))?;
-            self.logs.extend(logs);
+            let progress = ProgressMeter::estimated("records read from Kafka", total as u64);
+            self.read_logs(reader, logs, wanted, progress)?;
             Ok(self)
-        });
-        read.await
-            .map_err(|e| Error::bug("the task that reads the topics failed").with_source(e))?
+        })
+        .await
+    }
+
+    fn read_logs(
+        &mut self,
+        reader: &TopicReader,
+        logs: Vec<TopicLog>,
+        wanted: Option<HashSet<u64>>,
+        mut progress: ProgressMeter,
+    ) -> Result<()> {
+        let began = Instant::now();
+        let mut count = 0;
+        for mut log in logs {
+            let name = &log.name;
+            let ranges = Vec::from_iter(log.partitions.iter().map(|log| log.from..log.end));
+            reader.read_ranges(name, &ranges, |message| {
+                count += 1;
+                if count % PAUSE_EVERY == 0 {
+                    let is_scanning = self
+                        .is_scanning
+                        .upgrade()
+                        .ok_or_else(|| Error::transient("the comparison was canceled"))?;
+                    // There is one line for progress, which belongs to the scan while that runs.
+                    if !is_scanning.load(Ordering::Relaxed) {
+                        progress.update(count);
+                    }
+                    if let Some(rate) = self.scope.rate {
+                        let due = Duration::from_secs(count) / rate;
+                        std::thread::sleep(due.saturating_sub(began.elapsed()));
+                    }
+                }
+                if let Some(observe) = &mut self.scope.observer {
+                    observe(message)?;
+                }
+                let entry =
+                    log.partitions[message.partition() as usize].add(&self.hasher, name, message);
+                self.avro_keys.add(message, entry)?;
+                if wanted
+                    .as_ref()
+                    .is_none_or(|wanted| wanted.contains(&entry.fingerprint.identity))
+                {
+                    self.records.push(entry)?;
+                }
+                Ok(())
+            })?;
+            let starts = reader.topic_offsets(name, ranges.len(), Offset::Beginning)?;
+            let ends = reader.topic_offsets(name, ranges.len(), Offset::End)?;
+            for (at, log) in log.partitions.iter_mut().enumerate() {
+                log.start = starts[at];
+                log.later_offsets = (ends[at] - log.end).max(0);
+            }
+            log.read_at_ms = now_ms();
+            self.logs.push(log);
+        }
+        Ok(())
     }
 }
 
-fn progress_meter(reader: &TopicReader, logs: &[TopicLog]) -> Result<ProgressMeter> {
-    // The offsets before the log start hold no records any more.
-    let starts =
-        reader.start_offsets_of(logs.iter().map(|log| (&*log.name, log.partitions.len())))?;
-    let partitions = logs.iter().flat_map(|log| &log.partitions).zip(starts);
-    let offsets =
-        partitions.map(|(partition, start)| (partition.end - partition.from.max(start)).max(0));
-    Ok(ProgressMeter::estimated(
-        "records read from Kafka",
-        offsets.sum::<i64>().unsigned_abs(),
-    ))
-}
-
-/// The partitions of a topic to read. `None` means all.
-type Partitions = Option<BTreeSet<i32>>;
-
-/// Returns the topics to read, and the partitions of each.
-fn places(scanned: &ScannedRows, scope: &RecordScope) -> (Vec<String>, Vec<Partitions>) {
-    let mut topics = scanned.topics.clone();
-    let mut partitions: Vec<Partitions> = vec![Some(BTreeSet::new()); topics.len()];
-    let rows = scanned
-        .rows
-        .in_memory()
-        .filter(|_| scope.is_limited_to_expected_partitions);
-    let mut add = |topic: &str, added: Partitions| {
-        let at = topics
-            .iter()
-            .position(|known| known == topic)
-            .unwrap_or_else(|| {
-                topics.push(topic.to_owned());
-                partitions.push(Some(BTreeSet::new()));
-                topics.len() - 1
-            });
-        partitions[at] = partitions[at]
-            .take()
-            .zip(added)
-            .map(|(known, added)| &known | &added);
-    };
-    for row in rows.unwrap_or_default() {
-        let partition = row.has(RowEntry::HAS_KEY).then(|| [row.partition].into());
-        add(&scanned.topics[row.topic as usize], partition);
-    }
-    for (topic, further) in &scope.further_topics {
-        add(topic, further.map(|partition| [partition].into()));
-    }
-    if rows.is_none() {
-        partitions.fill(None);
-    }
-    (topics, partitions)
-}
-
-/// Returns the offsets to read in each partition of a topic whose last stable offsets are `ends`.
-fn ranges(
-    reader: &TopicReader,
-    topic: &str,
-    ends: &[i64],
-    span: &RecordSpan,
-) -> Result<Vec<Range<i64>>> {
-    let mut ranges = Vec::from_iter(ends.iter().map(|end| 0..*end));
-    match span {
-        RecordSpan::Whole => {}
-        RecordSpan::From(offsets) => {
-            for (range, from) in ranges
-                .iter_mut()
-                .zip(offsets.get(topic).into_iter().flatten())
+impl RecordScope {
+    /// Returns what to read in each partition of a topic whose last stable offsets are `ends`.
+    fn partitions(
+        &self,
+        reader: &TopicReader,
+        topic: &str,
+        ends: &[i64],
+    ) -> Result<Vec<PartitionLog>> {
+        let mut logs = Vec::from_iter(ends.iter().map(|&end| PartitionLog {
+            end,
+            ..Default::default()
+        }));
+        match self.span {
+            RecordSpan::Whole => {}
+            RecordSpan::From(ref offsets) => {
+                for (log, &from) in logs
+                    .iter_mut()
+                    .zip(offsets.get(topic).into_iter().flatten())
+                {
+                    // An offset beyond the end belongs to a topic that was recreated or truncated since.
+                    log.from = if from <= log.end { from } else { 0 };
+                }
+            }
+            RecordSpan::Between {
+                since_ms,
+                until_ms,
+                further,
+            } => {
+                let [firsts, lasts] = [since_ms, until_ms]
+                    .map(|ms| reader.topic_offsets(topic, ends.len(), Offset::Offset(ms.max(0))));
+                for ((log, first), last) in logs.iter_mut().zip(firsts?).zip(lasts?) {
+                    if last >= 0 {
+                        log.end = log.end.min(last + further);
+                    }
+                    log.from = if first >= 0 {
+                        first.min(log.end)
+                    } else {
+                        log.end
+                    };
+                }
+            }
+        }
+        for (partition, log) in (0..).zip(&mut logs) {
+            let is_expected = |(name, only): &(String, Option<i32>)| {
+                name == topic && only.is_none_or(|only| only == partition)
+            };
+            if self.is_limited_to_expected_partitions
+                && !self.further_topics.iter().any(is_expected)
             {
-                // An offset beyond the end belongs to a topic that was recreated or truncated since.
-                range.start = if *from <= range.end { *from } else { 0 };
+                log.from = log.end;
             }
         }
-        RecordSpan::Between {
-            since_ms,
-            until_ms,
-            further,
-        } => {
-            let firsts = reader.offsets_for_time(topic, ends.len(), *since_ms)?;
-            let lasts = reader.offsets_for_time(topic, ends.len(), *until_ms)?;
-            for (range, (first, last)) in ranges.iter_mut().zip(firsts.into_iter().zip(lasts)) {
-                range.end = last.map_or(range.end, |last| range.end.min(last + further));
-                range.start = first.map_or(range.end, |first| first.min(range.end));
-            }
-        }
+        Ok(logs)
     }
-    Ok(ranges)
 }
 
-struct RecordCollector<'a> {
-    owner: &'a mut RecordReader,
-    /// The identities of all selected rows, if they fit in memory.
-    wanted: Option<HashSet<u64>>,
-    began: Instant,
-    count: u64,
-    progress: ProgressMeter,
+/// The part of a topic that was read. A topic that does not exist has no partitions.
+#[derive(Debug, Default)]
+pub(super) struct TopicLog {
+    pub name: String,
+    /// `None` if the topic's configuration cannot be read.
+    retention: Option<Retention>,
+    pub partitions: Vec<PartitionLog>,
+    /// When the read ended, in milliseconds since 1970.
+    read_at_ms: i64,
 }
 
-impl RecordCollector<'_> {
-    fn read_topic(&mut self, reader: &TopicReader, log: &mut TopicLog) -> Result<()> {
-        let ranges = Vec::from_iter(
-            log.partitions
-                .iter()
-                .map(|partition| partition.from..partition.end),
-        );
-        reader.read_ranges(&log.name, &ranges, |message| {
-            self.count_and_pause()?;
-            if let Some(observe) = &mut self.owner.scope.observer {
-                observe(message)?;
-            }
-            let partition = &mut log.partitions[message.partition() as usize];
-            self.add(&log.name, message, partition)
-        })?;
-        let bounds = reader.bounds(&log.name, ranges.len())?;
-        for (partition, bounds) in log.partitions.iter_mut().zip(bounds) {
-            partition.start = bounds.start;
-            partition.later_offsets = (bounds.end - partition.end).max(0);
-        }
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        log.read_at_ms = now.as_millis().try_into().unwrap_or(i64::MAX);
-        Ok(())
-    }
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct PartitionLog {
+    /// The log start offset after the read.
+    start: i64,
+    /// The offset at which the read started, or 0 if it started at the beginning.
+    from: i64,
+    /// The offset at which the read ended, which is at most the last stable offset.
+    end: i64,
+    /// The number of offsets after `end`, at the end of the read.
+    later_offsets: i64,
+    pub has_open_transaction: bool,
+    /// The number of committed records that were read.
+    records: i64,
+    /// An upper bound for the size of the records read, as the broker stores them.
+    bytes: i64,
+    largest_record_bytes: i64,
+}
 
-    fn count_and_pause(&mut self) -> Result<()> {
-        self.count += 1;
-        if !self.count.is_multiple_of(PAUSE_EVERY) {
-            return Ok(());
-        }
-        let Some(is_scanning) = self.owner.is_scanning.upgrade() else {
-            return Err(Error::transient("the comparison was canceled"));
-        };
-        // There is one line for progress, which belongs to the scan while that runs.
-        if !is_scanning.load(Ordering::Relaxed) {
-            self.progress.update(self.count);
-        }
-        if let Some(rate) = self.owner.scope.rate {
-            let due = Duration::from_secs(self.count) / rate;
-            std::thread::sleep(due.saturating_sub(self.began.elapsed()));
-        }
-        Ok(())
-    }
-
+impl PartitionLog {
+    /// Counts a record of this partition, and returns its entry.
     fn add(
         &mut self,
+        hasher: &RecordHasher,
         topic: &str,
         message: &BorrowedMessage<'_>,
-        partition: &mut PartitionLog,
-    ) -> Result<()> {
+    ) -> RecordEntry {
         let mut bytes = RECORD_OVERHEAD + message.key_len() + message.payload_len();
         let headers = headers_of(message).inspect(|(name, value)| {
-            bytes += HEADER_OVERHEAD + name.len() + value.map_or(0, <[u8]>::len);
+            bytes += HEADER_OVERHEAD + name.len() + value.unwrap_or_default().len();
         });
         let (fingerprint, is_republished) =
-            self.owner
-                .hasher
-                .fingerprint(topic, message.key(), message.payload(), headers);
-        partition.bytes += bytes as i64;
-        partition.largest_record_bytes = partition.largest_record_bytes.max(bytes as i64);
-        partition.records += 1;
-        let entry = RecordEntry {
+            hasher.fingerprint(topic, message.key(), message.payload(), headers);
+        self.bytes += bytes as i64;
+        self.largest_record_bytes = self.largest_record_bytes.max(bytes as i64);
+        self.records += 1;
+        RecordEntry {
             fingerprint,
             offset: message.offset(),
             partition: message.partition(),
             is_republished: is_republished.into(),
             schema_id: message.payload().and_then(schema_id).unwrap_or(0),
             key_match: 0,
-        };
-        self.owner.avro_keys.add(message, entry)?;
-        let is_wanted = |wanted: &HashSet<u64>| wanted.contains(&entry.fingerprint.identity);
-        if self.wanted.as_ref().is_none_or(is_wanted) {
-            self.owner.records.push(entry)?;
         }
-        Ok(())
+    }
+}
+
+impl TopicLog {
+    /// Returns the offsets that were read in each partition.
+    pub(super) fn offsets(&self) -> Vec<Range<i64>> {
+        self.partitions
+            .iter()
+            .map(|log| log.start.max(log.from)..log.end)
+            .collect()
+    }
+
+    pub(super) fn partition(&self, partition: i32) -> PartitionLog {
+        self.partitions
+            .get(partition as usize)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Returns whether retention or compaction can have removed any record of a partition.
+    pub(super) fn might_have_holes(&self, partition: i32) -> bool {
+        let log = self.partition(partition);
+        log.start > log.from || self.might_be_compacted(log)
+    }
+
+    /// Transaction markers and aborted records also take offsets, so a gap is no proof.
+    fn might_be_compacted(&self, log: PartitionLog) -> bool {
+        self.retention
+            .is_none_or(|retention| retention.is_compacted)
+            && log.records < log.end - log.from
+    }
+
+    /// Returns the verdict for a confirmed event without a record, whose timestamp would be
+    /// `earliest_ms` or later.
+    pub(super) fn explain_absence(&self, partition: i32, earliest_ms: i64) -> Verdict {
+        let log = self.partition(partition);
+        // `kafka-delete-records.sh` moves the log start offset too, so that alone explains nothing.
+        let might_have_expired = self.retention.is_none_or(|retention| {
+            let age_ms = self
+                .read_at_ms
+                .saturating_sub(earliest_ms)
+                .saturating_add(CLOCK_MARGIN_MS);
+            // A broker deletes a segment for its size only if the rest still reaches the limit
+            // (`UnifiedLog.deleteRetentionSizeBreachedSegments`).
+            let unseen = (log.end - log.start - log.records).max(0) + log.later_offsets;
+            let size = log
+                .bytes
+                .saturating_add(unseen.saturating_mul(log.largest_record_bytes));
+            retention.max_age_ms.is_some_and(|limit| age_ms > limit)
+                || retention.max_bytes.is_some_and(|limit| size >= limit)
+        });
+        if log.has_open_transaction {
+            Verdict::OpenTransaction
+        } else if log.start > 0 && might_have_expired {
+            Verdict::Retention
+        } else if self.might_be_compacted(log) {
+            Verdict::Compaction
+        } else {
+            Verdict::Missing
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: i64 = 3_600_000;
+
+    /// Explains the absence of an event from a partition that ends at 10 and holds 100 bytes.
+    fn explain(retention: Option<Retention>, start: i64, records: i64, age_ms: i64) -> Verdict {
+        let log = PartitionLog {
+            start,
+            end: 10,
+            records,
+            bytes: 100,
+            ..PartitionLog::default()
+        };
+        TopicLog {
+            retention,
+            partitions: vec![log],
+            ..TopicLog::default()
+        }
+        .explain_absence(0, -age_ms)
+    }
+
+    #[test]
+    fn retention_explains_only_what_its_limits_allow() {
+        let by_age = Some(Retention {
+            max_age_ms: Some(HOUR),
+            ..Retention::default()
+        });
+        assert_eq!(explain(by_age, 4, 6, 2 * HOUR), Verdict::Retention);
+        assert_eq!(explain(by_age, 4, 6, HOUR / 2), Verdict::Missing);
+        assert_eq!(explain(by_age, 0, 10, 2 * HOUR), Verdict::Missing);
+        let by_size = |limit| {
+            Some(Retention {
+                max_bytes: Some(limit),
+                ..Retention::default()
+            })
+        };
+        assert_eq!(explain(by_size(100), 4, 6, 0), Verdict::Retention);
+        assert_eq!(explain(by_size(101), 4, 6, 0), Verdict::Missing);
+        assert_eq!(explain(None, 4, 6, 0), Verdict::Retention);
+    }
+
+    #[test]
+    fn compaction_explains_nothing_in_a_partition_without_gaps() {
+        let compacted = Some(Retention {
+            is_compacted: true,
+            ..Retention::default()
+        });
+        assert_eq!(explain(compacted, 0, 9, 0), Verdict::Compaction);
+        assert_eq!(explain(compacted, 0, 10, 0), Verdict::Missing);
+        assert_eq!(explain(None, 0, 9, 0), Verdict::Compaction);
+        assert_eq!(
+            explain(Some(Retention::default()), 0, 9, 0),
+            Verdict::Missing
+        );
     }
 }

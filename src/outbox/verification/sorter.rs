@@ -9,7 +9,6 @@ use std::sync::mpsc::Receiver;
 
 use bytemuck::Pod;
 
-use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
 /// The memory that one sorter fills before it writes a sorted run to a temporary file.
@@ -21,48 +20,32 @@ pub(super) fn temporary_file_error(e: io::Error) -> Error {
         std::env::temp_dir().display()
     );
     let hint = "set TMPDIR to a writable directory with 400 bytes free for each event, plus the payloads that are encoded as Avro";
-    Error::transient(Diagnostic::new(message).with_detail(e).with_hint(hint))
-}
-
-/// A value that a [`Sorter`] can sort.
-pub(super) trait Entry: Pod + Ord + Send {
-    /// Returns the field that [`Ord`] compares first. Sorting is fastest if that is a hash.
-    fn first_field(&self) -> u64;
-}
-
-impl<const N: usize> Entry for [u64; N]
-where
-    Self: Pod,
-{
-    fn first_field(&self) -> u64 {
-        self[0]
-    }
+    Error::transient(message).because(e).with_hint(hint)
 }
 
 /// An external merge sort. Its files have no name, so they disappear even if the process is killed.
-pub(super) struct Sorter<T> {
+///
+/// An entry must begin with the `u64` that [`Ord`] compares first. Sorting is fastest if that is a hash.
+pub(super) struct Sorter<T, const BYTES: usize = RUN_BYTES> {
     entries: Vec<T>,
     run_len: usize,
     runs: Vec<File>,
 }
 
-impl<T: Entry> Sorter<T> {
-    pub(super) fn new() -> Self {
+/// An auxiliary sorter, which uses a quarter of the memory.
+pub(super) type SmallSorter<T> = Sorter<T, { RUN_BYTES / 4 }>;
+
+impl<T, const BYTES: usize> Default for Sorter<T, BYTES> {
+    fn default() -> Self {
         Sorter {
             entries: Vec::new(),
-            run_len: RUN_BYTES / size_of::<T>(),
+            run_len: BYTES / size_of::<T>(),
             runs: Vec::new(),
         }
     }
+}
 
-    /// Creates an auxiliary sorter, which uses a quarter of the memory.
-    pub(super) fn small() -> Self {
-        Sorter {
-            run_len: RUN_BYTES / 4 / size_of::<T>(),
-            ..Sorter::new()
-        }
-    }
-
+impl<T: Pod + Ord + Send, const BYTES: usize> Sorter<T, BYTES> {
     pub(super) fn push(&mut self, entry: T) -> Result<()> {
         if self.entries.len() == self.run_len {
             self.write_run().map_err(temporary_file_error)?;
@@ -77,7 +60,7 @@ impl<T: Entry> Sorter<T> {
     }
 
     fn write_run(&mut self) -> io::Result<()> {
-        radix::sort(&mut self.entries, T::first_field);
+        radix::sort(&mut self.entries);
         let mut file = tempfile::tempfile()?;
         file.write_all(bytemuck::cast_slice(&self.entries))?;
         file.rewind()?;
@@ -87,20 +70,20 @@ impl<T: Entry> Sorter<T> {
     }
 
     pub(super) fn into_sorted(mut self) -> Result<Sorted<T>> {
-        radix::sort(&mut self.entries, T::first_field);
-        if self.runs.is_empty() {
-            return Ok(Sorted {
-                batch: self.entries.into_iter(),
-                later: None,
-            });
-        }
-        let later = merge::spawn(self.runs, self.run_len, self.entries)
-            .map_err(|e| Error::transient("could not start a thread").with_source(e))?;
-        let mut sorted = Sorted {
-            batch: Vec::new().into_iter(),
-            later: Some(later),
+        radix::sort(&mut self.entries);
+        let mut sorted = Sorted::<T> {
+            batch: Default::default(),
+            later: None,
         };
-        sorted.receive()?;
+        if self.runs.is_empty() {
+            sorted.batch = self.entries.into_iter();
+        } else {
+            let later = merge::spawn(self.runs, self.run_len, self.entries);
+            sorted.later = Some(
+                later.map_err(|e| Error::transient("could not start a thread").with_source(e))?,
+            );
+            sorted.receive()?;
+        }
         Ok(sorted)
     }
 }
@@ -118,17 +101,20 @@ impl<T> Sorted<T> {
         self.batch.as_slice().first()
     }
 
+    pub(super) fn pop(&mut self) -> Result<Option<T>> {
+        self.pop_if(|_| true)
+    }
+
     /// Removes and returns the smallest entry if it satisfies `condition`.
     #[inline]
     pub(super) fn pop_if(&mut self, condition: impl FnOnce(&T) -> bool) -> Result<Option<T>> {
         if !self.peek().is_some_and(condition) {
             return Ok(None);
         }
-        if self.batch.len() > 1 {
-            return Ok(self.batch.next());
-        }
         let entry = self.batch.next();
-        self.receive()?;
+        if self.peek().is_none() {
+            self.receive()?;
+        }
         Ok(entry)
     }
 
@@ -157,9 +143,9 @@ mod tests {
         {
             let entry = |_| [random.u64(..distinct).reverse_bits(), random.u64(..30)];
             let mut entries = Vec::from_iter((0..count).map(entry));
-            let mut sorter = Sorter {
+            let mut sorter: Sorter<_> = Sorter {
                 run_len,
-                ..Sorter::new()
+                ..Sorter::default()
             };
             entries
                 .iter()
@@ -176,11 +162,11 @@ mod tests {
 
     #[test]
     fn a_truncated_run_is_an_error() {
-        let mut sorter = Sorter {
+        let mut sorter: Sorter<_> = Sorter {
             run_len: 7,
-            ..Sorter::new()
+            ..Sorter::default()
         };
-        (0..10).for_each(|number| sorter.push([number, 0]).unwrap());
+        (0..10).for_each(|number| sorter.push([number, 0_u64]).unwrap());
         sorter.runs[0].set_len(32).unwrap();
         assert!(sorter.into_sorted().is_err());
     }

@@ -6,14 +6,14 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use postgres_protocol::escape::escape_literal;
 use rdkafka::message::{BorrowedMessage, Message as _};
+use serde::Serialize;
 use tokio_postgres::Client;
 
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::convert::{self, Column, Format, Written};
 use crate::core::schemas::InputKind;
-use crate::core::topics::TopicPattern;
 use crate::error::{ErrorKind, Result};
-use crate::outbox::reading::{text, unreadable};
+use crate::outbox::reading::{READ_TABLE, text};
 use crate::outbox::record_schemas::{KeyTexts, RecordSchemas};
 use crate::outbox::records::{REPUBLISHED_HEADER, headers_of, is_event_header};
 use crate::outbox::rows::StoredTable;
@@ -21,100 +21,74 @@ use crate::outbox::selection::{Selection, selection_error};
 use crate::outbox::topic::header;
 use crate::outbox::verification::verdict::Verdict;
 use crate::postgres::catalog::columns::{check_columns, read_columns};
+use crate::postgres::{Query, apply, from_row};
 use crate::state::{audit, position, schema};
 
 /// An event's id and key, as its record has them. An Avro key is as its column has it.
 pub(super) type RecordIdentity = (Option<Vec<u8>>, Option<Vec<u8>>);
 
-pub(super) struct FoundRow {
+/// An event that was found as a row, as records, or both.
+#[derive(Clone, Default)]
+pub(super) struct LocatedEvent {
+    /// The index of the row's target, or else of the first one that recognizes the record.
+    pub table: usize,
     pub id: String,
     pub key: String,
     pub identity: RecordIdentity,
     /// The value of the order column.
     pub revision: Option<String>,
+    pub has_row: bool,
     pub xid: i64,
     pub committed_ms: Option<i64>,
+    /// `None` if there was no row to compare.
+    pub verdict: Option<Verdict>,
+    /// The partition and offset of the record that the comparison has attributed to the row.
+    pub compared: Option<(i32, i64)>,
+    /// A hash of the value and the event's headers in the first record.
+    pub content: Option<u64>,
+    pub records: Vec<RecordPlace>,
+    /// Whether an event without a row might have come from another table with the same topic.
+    pub is_table_unknown: bool,
+    /// The prefixes from which an event without a row might have come instead of the table.
+    pub prefixes: Vec<String>,
 }
 
-pub(super) struct FoundRecord {
-    /// The index of the first table whose pattern matches.
-    pub table: usize,
-    pub identity: RecordIdentity,
-    pub revision: Option<Vec<u8>>,
-    /// A hash of the value and the event's headers.
-    pub content: u64,
-    pub place: RecordPlace,
-}
-
-#[derive(Debug, Clone)]
+#[derive(Clone, Serialize)]
 pub(super) struct RecordPlace {
     pub topic: String,
     pub partition: i32,
     pub offset: i64,
     pub timestamp_ms: Option<i64>,
-    pub is_republished: bool,
+    pub republished: bool,
 }
 
-/// Recognizes the wanted records, whether or not their rows still exist.
+#[apply(from_row)]
+struct FoundRow {
+    found_id: Option<Vec<u8>>,
+    found_key: Option<Vec<u8>>,
+    found_revision: Option<String>,
+    found_xid: i64,
+    committed_ms: Option<i64>,
+}
+
 #[derive(Clone)]
-pub(super) struct RecordPattern {
-    topic: TopicPattern,
-    id_header: String,
+pub(super) struct Target {
+    pub table: TableConfig,
+    /// Whether its events are shown. Other tables are searched only to recognize their records.
+    pub is_selected: bool,
+    pub rows: Vec<LocatedEvent>,
     /// The header that numbers the events of a key consecutively.
     pub number_header: Option<String>,
     pub wanted: RecordIdentity,
     /// `None` unless the keys are encoded as Avro.
     avro_keys: Option<KeyTexts>,
-}
-
-impl RecordPattern {
-    pub(super) fn matches(
-        &mut self,
-        table: usize,
-        message: &BorrowedMessage<'_>,
-        schemas: &mut RecordSchemas,
-    ) -> Result<Option<FoundRecord>> {
-        let (id, wanted_key) = &self.wanted;
-        let has_id = |id: &[u8]| header(message, &self.id_header) == Some(id);
-        if !id.as_deref().is_none_or(has_id) {
-            return Ok(None);
-        }
-        let key = match (&mut self.avro_keys, message.key()) {
-            (Some(keys), Some(key)) => Some(Cow::Owned(keys.text_of(schemas, key)?)),
-            (_, key) => key.map(Cow::Borrowed),
-        };
-        let is_wanted = (wanted_key.is_none() || wanted_key.as_deref() == key.as_deref())
-            && self.topic.may_route_to(message.topic());
-        let value = |name: &str| header(message, name).map(<[u8]>::to_vec);
-        let headers = headers_of(message).filter(|(name, _)| is_event_header(name));
-        Ok(is_wanted.then(|| FoundRecord {
-            content: BuildHasherDefault::<DefaultHasher>::new()
-                .hash_one((message.payload(), Vec::from_iter(headers))),
-            table,
-            identity: (value(&self.id_header), key.map(Cow::into_owned)),
-            revision: self.number_header.as_deref().and_then(value),
-            place: RecordPlace {
-                topic: message.topic().to_owned(),
-                partition: message.partition(),
-                offset: message.offset(),
-                timestamp_ms: message.timestamp().to_millis(),
-                is_republished: value(REPUBLISHED_HEADER).is_some(),
-            },
-        }))
-    }
-}
-
-pub(super) struct Target {
-    pub table: TableConfig,
-    /// Whether its events are shown. Other tables are searched only to recognize their records.
-    pub is_selected: bool,
-    pub rows: Vec<FoundRow>,
-    pub pattern: RecordPattern,
     /// The wanted id, and why it has no record, if it was skipped or quarantined.
     pub accounted: Option<(String, Verdict)>,
     /// The topics that the worker has published to, with the partition count that it has always used.
-    partition_counts: BTreeMap<String, Option<i32>>,
+    partition_counts: PartitionCounts,
 }
+
+type PartitionCounts = BTreeMap<String, Option<i32>>;
 
 impl Target {
     /// Returns a target for each selected table whose columns can hold the wanted values, and then for
@@ -148,9 +122,9 @@ impl Target {
             partition_counts = Some(counts.collect());
         }
         let mut targets = Vec::new();
-        for (index, table) in tables.iter().enumerate() {
+        for (index, table) in tables.into_iter().enumerate() {
             let is_last_chance = targets.is_empty() && index + 1 == selected;
-            match Self::read(client, slot, table, selection, partition_counts.as_ref()).await {
+            match Self::read(client, slot, table, selection, partition_counts.clone()).await {
                 Err(e)
                     if e.kind == ErrorKind::Usage && e.sqlstate().is_none() && !is_last_chance => {}
                 target => targets.push(Target {
@@ -166,142 +140,200 @@ impl Target {
     async fn read(
         client: &Client,
         slot: &str,
-        table: &TableConfig,
+        table: TableConfig,
         selection: &Selection,
-        partition_counts: Option<&BTreeMap<String, Option<i32>>>,
+        partition_counts: Option<PartitionCounts>,
     ) -> Result<Self> {
         let oid = client
-            .query_one("SELECT $1::text::regclass::oid", &[&qualified(table)])
-            .await;
-        let mut stored =
-            StoredTable::describe(client, table, oid.map_err(unreadable)?.get(0)).await?;
+            .one(
+                READ_TABLE,
+                "SELECT $1::text::regclass::oid",
+                &[&qualified(&table)],
+            )
+            .await?;
+        let mut stored = StoredTable::describe(client, &table, oid).await?;
         if partition_counts.is_some() && !selection.id.is_empty() {
             stored
                 .standings
-                .read_withheld(client, &[slot], table)
+                .read_withheld(client, &[slot], &table)
                 .await?;
         }
-        let columns = read_columns(client, table).await?;
-        let column = |at: usize| {
-            let column = columns
-                .iter()
-                .find(|column| column.name == stored.columns[at].name);
-            column.cloned().unwrap_or_else(|| Column {
-                type_oid: stored.columns[at].type_oid, // of a member
+        let columns = read_columns(client, &table).await?;
+        let [id_column, key_column] = [stored.id_at, stored.key_at].map(|at| {
+            let wanted = &stored.columns[at];
+            let member = Column {
+                type_oid: wanted.type_oid,
                 optional: true,
                 ..Column::default()
-            })
+            };
+            columns
+                .iter()
+                .find(|column| column.name == wanted.name)
+                .unwrap_or(&member)
+                .clone()
+        });
+        let encode_id = |id: &Option<Vec<u8>>| encode(table.header_form, &id_column, id);
+        let encode_key = |key: &Option<Vec<u8>>| match table.key_schema {
+            Some(_) => key.clone(),
+            None => encode(table.key_form, &key_column, key),
         };
-        let encoder = |format: Format, at: usize| {
-            let column = column(at);
-            move |value: Option<&[u8]>| encode(format, &column, value)
-        };
-        let encode_id = encoder(table.header_form, stored.id_at);
-        let convert_key = encoder(table.key_form, stored.key_at);
-        let encode_key = |key: Option<&[u8]>| match table.key_schema {
-            Some(_) => key.map(<[u8]>::to_vec),
-            None => convert_key(key),
-        };
-        let id = canonical(client, &stored, &stored.id, selection.id.first()).await?;
-        let key = canonical(client, &stored, &stored.key, selection.key.first()).await?;
-        let wanted = (
-            id.as_deref().and_then(|id| encode_id(Some(id))),
-            key.as_deref().and_then(|key| encode_key(Some(key))),
-        );
+        let id = canonical(client, &stored, &stored.id, &selection.id).await?;
+        let key = canonical(client, &stored, &stored.key, &selection.key).await?;
 
         let revision = match (stored.order_source.columns(), &stored.order[..]) {
-            ([_], [column]) => format!("{column}::text"),
-            _ => "NULL::text".to_owned(),
+            ([_], [column]) => column,
+            _ => "NULL",
         };
         let sql = format!(
-            "SELECT {}, {}, {revision}, pg_snapshot_xmax(pg_current_snapshot())::text::bigint - age(r.xmin),
+            "SELECT {} AS found_id, {} AS found_key, {revision}::text AS found_revision,
+                    pg_snapshot_xmax(pg_current_snapshot())::text::bigint - age(r.xmin) AS found_xid,
                     CASE WHEN current_setting('track_commit_timestamp')::boolean
-                         THEN floor(extract(epoch FROM pg_xact_commit_timestamp(r.xmin)) * 1000)::bigint END
+                         THEN floor(extract(epoch FROM pg_xact_commit_timestamp(r.xmin)) * 1000)::bigint END AS committed_ms
              FROM {} WHERE {} ORDER BY {}",
             text(&stored.id),
             text(&stored.key),
             stored.from,
             selection.condition(client, &stored).await?,
-            Vec::from_iter(stored.order.iter().map(String::as_str).chain(["4"])).join(", ")
+            [&stored.order[..], &["4".into()]].concat().join(", ")
         );
-        let lossy =
-            |value: Option<&[u8]>| String::from_utf8_lossy(value.unwrap_or_default()).into_owned();
-        let found = client.query(&sql, &[]).await.map_err(selection_error)?;
-        let rows = found.iter().map(|row| FoundRow {
-            id: lossy(row.get(0)),
-            key: lossy(row.get(1)),
-            identity: (encode_id(row.get(0)), encode_key(row.get(1))),
-            revision: row.get(2),
-            xid: row.get(3),
-            committed_ms: row.get(4),
-        });
-
+        let found: Vec<FoundRow> = client
+            .rows(READ_TABLE, &sql, &[])
+            .await
+            .map_err(selection_error)?;
         let keys = found
             .iter()
-            .filter_map(|row| row.get::<_, Option<&[u8]>>(1));
-        let keys = keys.chain(key.as_deref());
+            .map(|row| &row.found_key)
+            .chain([&key])
+            .filter_map(Option::as_deref);
         let avro_keys = table
             .key_schema
             .is_some()
-            .then(|| KeyTexts::new(InputKind::of_type(column(stored.key_at).type_oid), keys));
-
-        let [id, key] = [id.as_deref(), key.as_deref()].map(|text| text.map(|_| lossy(text)));
-        let accounted = id.and_then(|id| {
-            let standing = stored.standings.withheld(&id, key.as_deref())?;
-            Some((id, standing.into()))
+            .then(|| KeyTexts::new(InputKind::of_type(key_column.type_oid), keys));
+        let rows = found.into_iter().map(|row| LocatedEvent {
+            identity: (encode_id(&row.found_id), encode_key(&row.found_key)),
+            id: lossy(row.found_id.unwrap_or_default()),
+            key: lossy(row.found_key.unwrap_or_default()),
+            revision: row.found_revision,
+            has_row: true,
+            xid: row.found_xid,
+            committed_ms: row.committed_ms,
+            ..LocatedEvent::default()
         });
         Ok(Target {
-            table: table.clone(),
             is_selected: true,
             rows: rows.collect(),
-            pattern: RecordPattern {
-                topic: table.topic.clone(),
-                id_header: table.id_header.clone(),
-                number_header: stored.number_header.clone(),
-                wanted,
-                avro_keys,
-            },
-            accounted,
-            partition_counts: partition_counts.cloned().unwrap_or_default(),
+            number_header: stored.number_header,
+            wanted: (
+                id.as_ref().and_then(|_| encode_id(&id)),
+                key.as_ref().and_then(|_| encode_key(&key)),
+            ),
+            avro_keys,
+            accounted: id.map(lossy).and_then(|id| {
+                let standing = stored.standings.withheld(&id, key.map(lossy).as_deref())?;
+                Some((id, standing.into()))
+            }),
+            partition_counts: partition_counts.unwrap_or_default(),
+            table,
         })
+    }
+
+    /// Returns the event of a wanted record, whether or not its row still exists. `index` is that of this target.
+    pub(super) fn recognize(
+        &mut self,
+        index: usize,
+        message: &BorrowedMessage<'_>,
+        schemas: &mut RecordSchemas,
+    ) -> Result<Option<LocatedEvent>> {
+        let table = &self.table;
+        let (wanted_id, wanted_key) = &self.wanted;
+        let id = header(message, &table.id_header);
+        if wanted_id.is_some() && wanted_id.as_deref() != id {
+            return Ok(None);
+        }
+        let key = match (&mut self.avro_keys, message.key()) {
+            (Some(keys), Some(key)) => Some(Cow::Owned(keys.text_of(schemas, key)?)),
+            (_, key) => key.map(Cow::Borrowed),
+        };
+        let key = key.as_deref();
+        let is_wanted = (wanted_key.is_none() || wanted_key.as_deref() == key)
+            && table.topic.may_route_to(message.topic());
+        let plain = |value| lossy(table.plain_header(value));
+        let headers = headers_of(message).filter(|(name, _)| is_event_header(name));
+        Ok(is_wanted.then(|| LocatedEvent {
+            table: index,
+            id: id.map(plain).unwrap_or_default(),
+            key: key
+                .map(|key| lossy(table.plain_key(key)))
+                .unwrap_or_default(),
+            identity: (id.map(Vec::from), key.map(Vec::from)),
+            revision: self
+                .number_header
+                .as_ref()
+                .and_then(|name| header(message, name))
+                .map(plain),
+            content: Some(
+                BuildHasherDefault::<DefaultHasher>::new()
+                    .hash_one((message.payload(), Vec::from_iter(headers))),
+            ),
+            records: vec![RecordPlace {
+                topic: message.topic().into(),
+                partition: message.partition(),
+                offset: message.offset(),
+                timestamp_ms: message.timestamp().to_millis(),
+                republished: header(message, REPUBLISHED_HEADER).is_some(),
+            }],
+            ..LocatedEvent::default()
+        }))
     }
 
     /// Returns the topics that can hold records whose rows are gone, each with the key's partition if that is known.
     pub(super) fn places(&self) -> Vec<(String, Option<i32>)> {
-        let (id, key) = &self.pattern.wanted;
-        let were_keys_moved = self.partition_counts.values().any(Option::is_none);
+        let Target {
+            table,
+            partition_counts,
+            wanted: (id, key),
+            ..
+        } = self;
+        let were_keys_moved = partition_counts.values().any(Option::is_none);
         if id.is_some() && !self.rows.is_empty() && !were_keys_moved {
             return Vec::new();
         }
-        let topic = &self.table.topic;
-        let used = self.partition_counts.keys().map(String::as_str);
-        let topics = used.chain(topic.fixed()).chain(topic.allowed());
-        let place = |name: &str| {
-            let count = self.partition_counts.get(name).copied().flatten();
-            // The partition of an Avro key depends on the schema with which it was written.
-            let is_predictable = self.table.partition.is_none() && self.table.key_schema.is_none();
-            let key = key.as_deref().filter(|_| is_predictable);
-            (
-                name.to_owned(),
-                key.zip(count)
-                    .map(|(key, count)| self.table.partitioner.partition(key, count)),
+        // The partition of an Avro key depends on the schema with which it was written.
+        let key = key
+            .as_ref()
+            .filter(|_| table.partition.is_none() && table.key_schema.is_none());
+        let partition = |name| {
+            Some(
+                table
+                    .partitioner
+                    .partition(key?, (*partition_counts.get(name)?)?),
             )
         };
+        let topic = &table.topic;
+        let topics = partition_counts
+            .keys()
+            .map(String::as_str)
+            .chain(topic.fixed())
+            .chain(topic.allowed());
         topics
             .filter(|name| topic.may_route_to(name))
-            .map(place)
+            .map(|name| (name.into(), partition(name)))
             .collect()
     }
 }
 
-/// Returns a value that the user typed as its column prints it.
+fn lossy(bytes: impl AsRef<[u8]>) -> String {
+    String::from_utf8_lossy(bytes.as_ref()).into()
+}
+
+/// Returns the value that the user typed, if any, as its column prints it.
 async fn canonical(
     client: &Client,
     table: &StoredTable,
     column: &str,
-    value: Option<&String>,
+    typed: &[String],
 ) -> Result<Option<Vec<u8>>> {
-    let Some(value) = value else {
+    let [value] = typed else {
         return Ok(None);
     };
     // UNION gives the literal the type of the column.
@@ -311,19 +343,18 @@ async fn canonical(
         table.from,
         escape_literal(value)
     );
-    Ok(client
-        .query_one(&sql, &[])
+    client
+        .one(READ_TABLE, &sql, &[])
         .await
-        .map_err(selection_error)?
-        .get(0))
+        .map_err(selection_error)
 }
 
 /// Returns a column value as a record's key or header has it. A value that cannot be converted stays as it is.
-fn encode(format: Format, column: &Column, value: Option<&[u8]>) -> Option<Vec<u8>> {
+fn encode(format: Format, column: &Column, value: &Option<Vec<u8>>) -> Option<Vec<u8>> {
     let mut encoded = Vec::new();
-    match convert::write(format, column, value, &mut encoded) {
+    match convert::write(format, column, value.as_deref(), &mut encoded) {
         Ok(Written::Appended) => Some(encoded),
         Ok(Written::Null) => None,
-        Ok(Written::AsIs) | Err(_) => value.map(<[u8]>::to_vec),
+        Ok(Written::AsIs) | Err(_) => value.clone(),
     }
 }

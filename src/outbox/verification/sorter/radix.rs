@@ -1,22 +1,25 @@
 //! Sorts in place by the leading bytes of a hash, which moves each large entry only a few times.
 
+use bytemuck::Pod;
+
 /// Slices up to this length are sorted by comparison.
 const SHORT: usize = 48;
 /// Two bytes split a run into buckets of a few entries, unless those have equal hashes.
 const LAST_SHIFT: u32 = 48;
 
-/// Sorts `entries`, whose order must agree with that of `hash`.
-pub(super) fn sort<T: Ord>(entries: &mut [T], hash: impl Fn(&T) -> u64 + Copy) {
-    sort_by_byte(entries, hash, 56);
+/// Sorts `entries`, which must begin with the `u64` that [`Ord`] compares first.
+pub(super) fn sort<T: Pod + Ord>(entries: &mut [T]) {
+    sort_by_byte(entries, 56);
 }
 
-fn sort_by_byte<T: Ord>(entries: &mut [T], hash: impl Fn(&T) -> u64 + Copy, shift: u32) {
+fn sort_by_byte<T: Pod + Ord>(entries: &mut [T], shift: u32) {
     if entries.len() <= SHORT || shift < LAST_SHIFT {
         return entries.sort_unstable();
     }
+    let hash = |entry: &T| bytemuck::pod_read_unaligned::<u64>(&bytemuck::bytes_of(entry)[..8]);
     let mut start = 0;
     for end in distribute(entries, |entry| (hash(entry) >> shift) as u8) {
-        sort_by_byte(&mut entries[start..end], hash, shift - 8);
+        sort_by_byte(&mut entries[start..end], shift - 8);
         start = end;
     }
 }

@@ -1,0 +1,410 @@
+//! Prunes one table or partition: drops it as a whole, or deletes its rows in small transactions.
+//!
+//! One undeletable row must not block the others, so the batch size is halved after a failure and
+//! doubled after a success. The extra work is proportional to the number of undeletable rows, not
+//! to the size of the table.
+
+use std::collections::BTreeMap;
+
+use tokio::time::sleep;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Transaction};
+
+use super::limits::{PruneLimits, PruneReport, page_ranges};
+use super::references::References;
+use crate::core::plural::counted;
+use crate::error::Result;
+use crate::postgres::{CouldNot, Query, SqlResult};
+use crate::state::heap::Heap;
+
+/// The lock timeout for dropping a partition. It is short because writers queue behind the lock
+/// request on the parent table.
+const PARTITION_LOCK_TIMEOUT: &str = "300ms";
+const PARTITION_TRIES: u32 = 5;
+/// The timeout for scanning a locked partition, which blocks its writers. After a timeout, its rows
+/// are deleted in batches instead.
+const PARTITION_SCAN_TIMEOUT: &str = "10s";
+/// The timeout for DETACH PARTITION, which blocks all partitions while the server checks foreign
+/// keys that reference this one.
+const DETACH_TIMEOUT: &str = "1s";
+
+/// After this many consecutive rejected deletes, the rest of the page range is left for the next
+/// pass.
+const REJECTIONS_MAX: u32 = 100;
+
+/// The SQLSTATEs that mean that another session holds a conflicting lock.
+const LOCKED: &[SqlState] = &[
+    SqlState::LOCK_NOT_AVAILABLE,
+    SqlState::T_R_DEADLOCK_DETECTED,
+];
+
+/// Errors after which a partition is kept instead of dropped: a timeout, another owner, or
+/// dependent objects or rows.
+const UNDROPPABLE: &[SqlState] = &[
+    SqlState::QUERY_CANCELED,
+    SqlState::INSUFFICIENT_PRIVILEGE,
+    SqlState::DEPENDENT_OBJECTS_STILL_EXIST,
+    SqlState::FOREIGN_KEY_VIOLATION,
+];
+
+/// `proven` is the condition for the rows that may be deleted.
+pub(super) async fn prune(
+    client: &mut Client,
+    proven: &str,
+    heap: &Heap,
+    limits: &PruneLimits,
+    report: &mut PruneReport,
+) -> Result<()> {
+    let name = &heap.name;
+    if heap.is_partition() && is_expired(client, heap, limits).await? {
+        let references = References::to(client, heap).await?;
+        for tries in 1.. {
+            match drop_partition(client, proven, heap, &references, limits).await {
+                Err(e) if has_sqlstate(&e, LOCKED) => sleep(limits.pause).await,
+                Err(e) if has_sqlstate(&e, UNDROPPABLE) => break,
+                dropped => {
+                    let Some(rows) = dropped.could_not(&format!("drop partition {name}"))? else {
+                        break;
+                    };
+                    report.rows += rows;
+                    report.partitions.push(name.clone());
+                    return Ok(());
+                }
+            }
+            if tries == PARTITION_TRIES {
+                report.leave(
+                    name,
+                    "the partition is locked by another session and could not be dropped",
+                );
+                return Ok(());
+            }
+        }
+    }
+    let references = References::to(client, heap).await?;
+    if let Some(text) = references.undetectable() {
+        report.leave(name, format!("events might be {text}, and this role cannot read that table; GRANT SELECT on it so that prune can find the unreferenced events"));
+        return Ok(());
+    }
+    let mut pruner = RowPruner {
+        client,
+        proven,
+        heap,
+        references,
+        limits,
+        size: limits.batch_rows as usize,
+        kept: BTreeMap::new(),
+        delayed: 0,
+        left: Vec::new(),
+    };
+    let mut pages = page_ranges(heap);
+    let is_backward = pruner.references.has_self_reference();
+    while report.rows < limits.rows_max
+        && !pruner.left.contains(&CHANGED)
+        && let Some(range) = if is_backward {
+            pages.next_back()
+        } else {
+            pages.next()
+        }
+    {
+        let rows = pruner.scan(&range, is_backward).await?;
+        let limit = limits.rows_max - report.rows;
+        report.rows += if limits.dry_run {
+            limit.min(rows.len() as u64)
+        } else {
+            pruner.delete_all(&rows, limit).await?
+        };
+    }
+    for text in pruner.references.hidden().filter(|_| limits.dry_run) {
+        report.leave(name, format!("any events {text}; this role cannot read that table, so the dry run counts them as deletable"));
+    }
+    let delayed = (
+        "marked as delayed, and possibly not sent",
+        pruner.delayed,
+        "event",
+    );
+    let kept = pruner
+        .kept
+        .iter()
+        .map(|(why, &rows)| (why.as_str(), rows, "delivered event"));
+    for (why, rows, noun) in [delayed].into_iter().chain(kept) {
+        if rows > 0 {
+            report.leave(name, format!("{}: {why}", counted(rows, noun)));
+            report.kept.insert(format!("{name}: {why}"));
+        }
+    }
+    pruner.left.iter().for_each(|why| report.leave(name, why));
+    Ok(())
+}
+
+/// Returns whether a partition's time range ended before the retention period began, so that it
+/// receives no more rows. One extra day allows for writers in other time zones.
+async fn is_expired(client: &Client, heap: &Heap, limits: &PruneLimits) -> Result<bool> {
+    let sql = "SELECT coalesce(CASE WHEN a.atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype)
+                 THEN (regexp_match(pg_get_expr(c.relpartbound, c.oid), 'TO \\(''([^'']+)'''))[1]::timestamptz
+                        < now() - make_interval(days => 1, secs => $2) END, false)
+               FROM pg_class c JOIN pg_inherits i ON i.inhrelid = c.oid
+               JOIN pg_partitioned_table p ON p.partrelid = i.inhparent AND p.partstrat = 'r'
+               JOIN pg_attribute a ON a.attrelid = p.partrelid AND a.attnum = p.partattrs[0]
+               WHERE c.oid = $1";
+    let found = client
+        .optional(
+            "read the partition's bounds",
+            sql,
+            &[&heap.oid, &limits.retention.as_secs_f64()],
+        )
+        .await?;
+    Ok(found == Some(true))
+}
+
+/// Returns the number of rows that were dropped, or `None` if the partition must be kept.
+async fn drop_partition(
+    client: &mut Client,
+    proven: &str,
+    heap: &Heap,
+    references: &References,
+    limits: &PruneLimits,
+) -> SqlResult<Option<u64>> {
+    let name = &heap.name;
+    let scan = format!(
+        "SELECT count(*), coalesce(bool_and({proven} AND NOT {} AND ({}) IS NULL), true) FROM ONLY {name} r",
+        heap.is_delayed(),
+        references.referencing_key_sql(),
+    );
+    let droppable = |row: tokio_postgres::Row| {
+        let (rows, are_proven): (i64, bool) = (row.get(0), row.get(1));
+        Some(rows as u64).filter(|&rows| are_proven && rows <= limits.rows_max)
+    };
+    // Check without a lock first: most partitions that must be kept contain a row that will never
+    // be proven.
+    let rows = droppable(client.query_one(&scan, &[]).await?);
+    if rows.is_none() || limits.dry_run {
+        return Ok(rows);
+    }
+    let transaction = client.transaction().await?;
+    let timeouts = format!(
+        "SET LOCAL lock_timeout = '{PARTITION_LOCK_TIMEOUT}'; SET LOCAL statement_timeout = '{PARTITION_SCAN_TIMEOUT}'"
+    );
+    transaction.batch_execute(&timeouts).await?;
+    // The SHARE lock blocks writers until the transaction ends.
+    if !lock(&transaction, heap, "SHARE").await? {
+        return Ok(None);
+    }
+    let Some(rows) = droppable(transaction.query_one(&scan, &[]).await?) else {
+        return Ok(None);
+    };
+    // Foreign keys that reference the partition would block DROP TABLE. Detaching removes them,
+    // provided that no row is referenced.
+    if !references.0.is_empty() {
+        let parent = "SELECT inhparent::regclass::text FROM pg_inherits WHERE inhrelid = $1";
+        let parent: String = transaction.query_one(parent, &[&heap.oid]).await?.get(0);
+        let detach = format!(
+            "SET LOCAL statement_timeout = '{DETACH_TIMEOUT}'; ALTER TABLE {parent} DETACH PARTITION {name}"
+        );
+        transaction.batch_execute(&detach).await?;
+    }
+    transaction
+        .batch_execute(&format!("DROP TABLE {name}"))
+        .await?;
+    transaction.commit().await?;
+    Ok(Some(rows))
+}
+
+const CHANGED: &str =
+    "the table was renamed, replaced, attached or detached while it was being pruned";
+
+/// The result of an attempt to delete one batch of rows.
+enum DeleteOutcome {
+    Deleted(u64),
+    /// At least one row could not be deleted, so none was.
+    Rejected(String),
+    /// The rest of the page range is left for the next pass.
+    Stopped(&'static str),
+}
+
+struct RowPruner<'a> {
+    client: &'a mut Client,
+    proven: &'a str,
+    heap: &'a Heap,
+    references: References,
+    limits: &'a PruneLimits,
+    /// The current batch size, in rows.
+    size: usize,
+    /// The number of rows kept, by reason.
+    kept: BTreeMap<String, u64>,
+    /// The number of rows kept because they are meant for later.
+    delayed: u64,
+    /// The reasons why some rows were not attempted.
+    left: Vec<&'static str>,
+}
+
+impl RowPruner<'_> {
+    /// Returns the ctids of the rows in `pages` that are proven to be published and that no
+    /// readable foreign key references. A delayed row is always kept, because the ownership column
+    /// does not prove that a poller has sent it.
+    async fn scan(&mut self, pages: &str, is_backward: bool) -> Result<Vec<String>> {
+        let RowPruner { heap, proven, .. } = *self;
+        let name = &heap.name;
+        let order = if is_backward { "DESC" } else { "ASC" };
+        let sql = format!(
+            "SELECT keeping, count(*), array_agg(place::text ORDER BY place {order}) FILTER (WHERE keeping IS NULL), is_delayed
+             FROM (SELECT r.ctid AS place, {} AS keeping, {} AS is_delayed FROM ONLY {name} r WHERE {pages} AND {proven}) rows
+             GROUP BY keeping, is_delayed",
+            self.references.referencing_key_sql(),
+            heap.is_delayed(),
+        );
+        let groups: Vec<(Option<i32>, i64, Option<_>, bool)> =
+            self.client.rows(&format!("scan {name}"), &sql, &[]).await?;
+        let mut rows = Vec::new();
+        for (keeping, count, places, is_delayed) in groups {
+            match keeping {
+                _ if is_delayed => self.delayed += count as u64,
+                Some(at) => self.keep(self.references.0[at as usize].text.clone(), count as u64),
+                None => rows = places.unwrap_or_default(),
+            }
+        }
+        // Start at a random row, so that the same undeletable rows do not block every pass.
+        if self.references.hidden().next().is_some() && !is_backward {
+            let start = fastrand::usize(..=rows.len());
+            rows.rotate_left(start);
+        }
+        Ok(rows)
+    }
+
+    /// Deletes up to `limit` of the rows in batches, and returns how many were deleted.
+    async fn delete_all(&mut self, mut rest: &[String], limit: u64) -> Result<u64> {
+        let PruneLimits {
+            batch_rows, pause, ..
+        } = *self.limits;
+        let name = &self.heap.name;
+        // Each row is checked again, because `VACUUM FULL` can move other rows to these ctids, and a
+        // row might have been referenced since the scan.
+        let from = format!(
+            "FROM ONLY {name} r WHERE r.ctid = ANY ($1::text[]::tid[]) AND {} AND NOT {} AND {} IS NULL",
+            self.proven,
+            self.heap.is_delayed(),
+            self.references.referencing_key_sql()
+        );
+        let mut all = 0;
+        let mut rejections = 0;
+        while !rest.is_empty() && all < limit {
+            let size = self.size.min(rest.len()).min((limit - all) as usize);
+            let (batch, next) = rest.split_at(size);
+            let outcome = if rejections == REJECTIONS_MAX {
+                DeleteOutcome::Stopped(
+                    "some rows were not tried, because the server rejected too many consecutive deletes",
+                )
+            } else {
+                self.delete(&from, batch)
+                    .await
+                    .or_else(outcome_of)
+                    .could_not(&format!("delete from {name}"))?
+            };
+            match outcome {
+                DeleteOutcome::Deleted(deleted) => {
+                    // A trigger or rule can suppress a DELETE without an error.
+                    if deleted < size as u64 {
+                        let sql = format!("SELECT count(*) {from}");
+                        let kept = self
+                            .client
+                            .one(&format!("count the rows of {name}"), &sql, &[&batch])
+                            .await?;
+                        self.keep("a trigger or rule suppresses the DELETE".into(), kept);
+                    }
+                    (rest, rejections) = (next, 0);
+                    all += deleted;
+                    self.size = (size * 2).min(batch_rows as usize);
+                    sleep(pause.mul_f64(deleted as f64 / f64::from(batch_rows))).await;
+                }
+                DeleteOutcome::Rejected(_) if size > 1 => self.size = size / 2,
+                DeleteOutcome::Rejected(why) => {
+                    self.keep(why, 1);
+                    (rest, rejections) = (next, rejections + 1);
+                }
+                DeleteOutcome::Stopped(why) => {
+                    if !self.left.contains(&why) {
+                        self.left.push(why);
+                    }
+                    break;
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    async fn delete(&mut self, from: &str, rows: &[String]) -> SqlResult<DeleteOutcome> {
+        let transaction = self.client.transaction().await?;
+        if !lock(&transaction, self.heap, "ROW EXCLUSIVE").await? {
+            return Ok(DeleteOutcome::Stopped(CHANGED));
+        }
+        let before = self.references.changes(&transaction).await?;
+        let deleted = transaction
+            .execute(&format!("DELETE {from}"), &[&rows])
+            .await?;
+        let after = self.references.changes(&transaction).await?;
+        if let Some(((text, _), _)) = before
+            .into_iter()
+            .zip(after)
+            .find(|(before, after)| before != after)
+        {
+            transaction.rollback().await?;
+            return Ok(DeleteOutcome::Rejected(text.into()));
+        }
+        transaction.commit().await?;
+        Ok(DeleteOutcome::Deleted(deleted))
+    }
+
+    fn keep(&mut self, why: String, rows: u64) {
+        *self.kept.entry(why).or_default() += rows;
+    }
+}
+
+/// Returns the outcome of a failed DELETE, or the error if it is not specific to a row or a lock.
+fn outcome_of(e: tokio_postgres::Error) -> SqlResult<DeleteOutcome> {
+    let Some(error) = e.as_db_error() else {
+        return Err(e);
+    };
+    let code = error.code().code();
+    if has_sqlstate(&e, LOCKED) {
+        return Ok(DeleteOutcome::Stopped(
+            "some rows were locked by other sessions",
+        ));
+    }
+    // Since PostgreSQL 18, RESTRICT has its own SQLSTATE.
+    if has_sqlstate(
+        &e,
+        &[
+            SqlState::FOREIGN_KEY_VIOLATION,
+            SqlState::RESTRICT_VIOLATION,
+        ],
+    ) {
+        let table = Vec::from_iter(error.schema().into_iter().chain(error.table())).join(".");
+        return Ok(DeleteOutcome::Rejected(format!(
+            "referenced by table {table}"
+        )));
+    }
+    // Classes of the manual's appendix "PostgreSQL Error Codes": triggered action, data exception, integrity
+    // constraint, triggered data change, external routine, PL/pgSQL.
+    match code.get(..2) {
+        Some("09" | "22" | "23" | "27" | "38" | "39" | "P0") => Ok(DeleteOutcome::Rejected(
+            format!("{} (SQLSTATE {code})", error.message()),
+        )),
+        _ => Err(e),
+    }
+}
+
+/// Locks a table or partition by name. Returns `false` if the name now refers to another relation,
+/// or the relation was attached or detached.
+async fn lock(transaction: &Transaction<'_>, heap: &Heap, mode: &str) -> SqlResult<bool> {
+    transaction
+        .batch_execute(&format!("LOCK TABLE ONLY {} IN {mode} MODE", heap.name))
+        .await?;
+    let same = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1 AND oid = to_regclass($2) AND relispartition = $3)";
+    Ok(transaction
+        .query_one(same, &[&heap.oid, &heap.name, &heap.is_partition()])
+        .await?
+        .get(0))
+}
+
+fn has_sqlstate(e: &tokio_postgres::Error, codes: &[SqlState]) -> bool {
+    e.code().is_some_and(|code| codes.contains(code))
+}
