@@ -378,7 +378,6 @@ pub struct HandbackArgs {
     pub wait: u64,
 }
 
-
 #[derive(Debug, Args)]
 pub struct VerifyArgs {
     #[command(flatten)]
