@@ -212,13 +212,15 @@ impl BrokerErrors {
     }
 
     /// Records quota throttling from librdkafka's statistics (STATISTICS.md: `throttle`, in
-    /// milliseconds).
+    /// milliseconds). Only the client that publishes events is subject to the quota that the hint names.
     pub(crate) fn statistics(&self, statistics: &Statistics) {
         let throttles = statistics
             .brokers
             .values()
             .filter_map(|broker| broker.throttle.as_ref());
-        if let Some(ms @ 1..) = throttles.map(|throttle| throttle.max).max() {
+        if let Some(ms @ 1..) = throttles.map(|throttle| throttle.max).max()
+            && self.warns.load(Ordering::Relaxed)
+        {
             *self.throttle.lock() = Some((Instant::now(), Duration::from_millis(ms as u64)));
         }
     }

@@ -9,13 +9,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rdkafka::Statistics;
-use rdkafka::config::ClientConfig;
 
 use crate::error::{Error, Result};
 
-const INTERVAL: &str = "statistics.interval.ms";
 /// The longest statistics interval, which bounds how long the loss of all brokers goes undetected.
-const INTERVAL_MS: u32 = 5000;
+pub(super) const STATISTICS_INTERVAL_MS: u32 = 5000;
 
 /// Tracks whether a Kafka client has any broker left. Only librdkafka's statistics show this.
 #[derive(Debug, Default)]
@@ -26,14 +24,6 @@ pub(crate) struct BrokerLoss {
 }
 
 impl BrokerLoss {
-    /// Enables librdkafka's statistics. A configured interval is kept if it is shorter than ours.
-    pub(super) fn enable_statistics(config: &mut ClientConfig) {
-        let given = config.get(INTERVAL).and_then(|given| given.parse().ok());
-        if !given.is_some_and(|given: u32| (1..=INTERVAL_MS).contains(&given)) {
-            config.set(INTERVAL, INTERVAL_MS.to_string());
-        }
-    }
-
     pub(super) fn update(&self, statistics: &Statistics) {
         // A transactional producer always lists its coordinator, as a "logical" broker that only borrows the address of a real
         // one (librdkafka, `rd_kafka_txns_init` and `rd_kafka_broker_add_logical`).

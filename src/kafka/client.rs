@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rdkafka::client::OAuthToken;
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::consumer::ConsumerContext;
@@ -13,7 +14,7 @@ use rdkafka::producer::{DeliveryResult, ProducerContext};
 use rdkafka::{ClientContext, Statistics};
 
 use super::broker_errors::{BrokerErrors, is_login_rejected};
-use super::broker_loss::BrokerLoss;
+use super::{broker_loss::BrokerLoss, end_txn::EndTxnCounter, statistics::ProducerStatistics};
 use crate::config::KafkaConfig;
 use crate::config::token::TokenProvider;
 use crate::error::{Error, Result};
@@ -98,37 +99,34 @@ pub(crate) fn property_error(e: KafkaError) -> Error {
     })
 }
 
-/// The context of a Kafka client whose caller reports failures. It records errors, and logs them
-/// only at debug level.
-pub(crate) struct ErrorContext {
+/// The context of a Kafka client: what its callbacks have learned from errors and statistics. `D`
+/// receives a producer's delivery reports.
+pub(crate) struct ErrorContext<D = ()> {
     pub broker_errors: BrokerErrors,
     pub broker_loss: Arc<BrokerLoss>,
-    /// Whether the statistics of an idempotent producer have shown that it has a producer id.
+    /// Whether an idempotent producer has obtained a producer id.
     pub has_producer_id: AtomicBool,
+    pub(super) end_txn: EndTxnCounter,
+    pub(super) statistics: Mutex<ProducerStatistics>,
+    pub(super) deliveries: D,
     tokens: Option<Arc<TokenProvider>>,
 }
 
-impl ErrorContext {
+impl<D: Default> ErrorContext<D> {
     pub(crate) fn new(kafka: &KafkaConfig) -> Self {
         ErrorContext {
             broker_errors: BrokerErrors::new(kafka),
             broker_loss: Arc::default(),
             has_producer_id: false.into(),
+            end_txn: EndTxnCounter::new(),
+            statistics: Mutex::default(),
+            deliveries: D::default(),
             tokens: kafka.tokens.clone(),
         }
     }
-
-    /// Fetches an OAuth token. librdkafka asks for one when most of the previous token's lifetime
-    /// has passed.
-    pub(crate) fn token(&self) -> TokenResult {
-        let none = "no OAuth token source is configured; set kafka.oauth_token_file, kafka.oauth_token_command or sasl.oauthbearer.method = \"oidc\"";
-        Ok(self.tokens.as_ref().ok_or(none)?.token()?)
-    }
 }
 
-pub(super) type TokenResult = Result<OAuthToken, Box<dyn std::error::Error>>;
-
-impl ClientContext for ErrorContext {
+impl<D: Send + Sync> ClientContext for ErrorContext<D> {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
@@ -137,6 +135,9 @@ impl ClientContext for ErrorContext {
 
     fn stats(&self, statistics: Statistics) {
         self.broker_loss.update(&statistics);
+        self.broker_errors.statistics(&statistics);
+        self.end_txn.statistics(&statistics);
+        *self.statistics.lock() = ProducerStatistics::of(&statistics);
         if statistics
             .eos
             .is_some_and(|eos| eos.idemp_state == "Assigned")
@@ -149,8 +150,13 @@ impl ClientContext for ErrorContext {
         self.broker_errors.error(&error, reason);
     }
 
-    fn generate_oauth_token(&self, _: Option<&str>) -> TokenResult {
-        self.token()
+    /// librdkafka asks for a token when most of the previous token's lifetime has passed.
+    fn generate_oauth_token(
+        &self,
+        _: Option<&str>,
+    ) -> Result<OAuthToken, Box<dyn std::error::Error>> {
+        let none = "no OAuth token source is configured; set kafka.oauth_token_file, kafka.oauth_token_command or sasl.oauthbearer.method = \"oidc\"";
+        Ok(self.tokens.as_ref().ok_or(none)?.token()?)
     }
 }
 

@@ -18,8 +18,7 @@ use rdkafka::config::ClientConfig;
 const BACKOFF: [&str; 2] = ["retry.backoff.ms", "retry.backoff.max.ms"];
 /// librdkafka's default. With less, every commit would have to wait for the statistics.
 const BACKOFF_MIN_MS: u64 = 100;
-const INTERVAL: &str = "statistics.interval.ms";
-const INTERVAL_MAX_MS: u64 = 1000;
+const INTERVAL_MAX_MS: u32 = 1000;
 
 fn configured(config: &ClientConfig, name: &str) -> Option<u64> {
     config.get(name).map(|text| text.parse().unwrap_or(0))
@@ -27,9 +26,7 @@ fn configured(config: &ClientConfig, name: &str) -> Option<u64> {
 
 /// Adjusts the configuration of a transactional producer.
 pub(super) fn configure(config: &mut ClientConfig) {
-    if !configured(config, INTERVAL).is_some_and(|ms| (1..=INTERVAL_MAX_MS).contains(&ms)) {
-        config.set(INTERVAL, INTERVAL_MAX_MS.to_string());
-    }
+    super::statistics::enable(config, INTERVAL_MAX_MS);
     for name in BACKOFF {
         if configured(config, name).is_some_and(|ms| ms < BACKOFF_MIN_MS) {
             config.set(name, BACKOFF_MIN_MS.to_string());

@@ -58,7 +58,7 @@ pub(crate) struct KafkaHealth {
 
 impl KafkaHealth {
     fn probe(client: &PolledProducer, topics: BTreeMap<String, bool>) -> Self {
-        let errors = &client.errors().broker_errors;
+        let errors = &client.context().broker_errors;
         let mut health = KafkaHealth {
             throttle_time: errors.throttle_time(),
             ..KafkaHealth::default()
@@ -158,7 +158,7 @@ impl Producer {
     /// Returns a transient error if the client has permanently lost its brokers and must be
     /// replaced.
     pub(crate) fn check(&self) -> Result<()> {
-        self.client.errors().broker_loss.check()
+        self.client.context().broker_loss.check()
     }
 
     /// Returns a transient error if a batch waits for a topic that does not exist; the topic must
@@ -187,7 +187,7 @@ impl Producer {
                 topic.as_deref(),
                 fenced::TIMEOUT,
             ) {
-                client.errors().broker_loss.mark_lost();
+                client.context().broker_loss.mark_lost();
             }
         });
     }
@@ -208,7 +208,7 @@ impl Producer {
                 match client.upgrade() {
                     None => return,
                     Some(client) if is_stranded(&client) => {
-                        return client.errors().broker_loss.mark_lost();
+                        return client.context().broker_loss.mark_lost();
                     }
                     Some(_) => {}
                 }
@@ -224,7 +224,7 @@ impl Producer {
 
     /// Returns librdkafka's latest statistics, which are a few seconds old.
     pub(crate) fn statistics(&self) -> ProducerStatistics {
-        *self.client.queue().statistics.lock()
+        *self.client.context().statistics.lock()
     }
 
     /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
@@ -240,7 +240,7 @@ impl Producer {
 fn is_stranded(client: &PolledProducer) -> bool {
     let is_answered =
         |client: &PolledProducer| metadata::fetch(client, None, REQUEST_TIMEOUT).is_ok();
-    let is_cut_off = || client.errors().broker_loss.is_disconnected() && !is_answered(client);
+    let is_cut_off = || client.context().broker_loss.is_disconnected() && !is_answered(client);
     // The second attempt gives the client time to reconnect after an outage that has just ended.
     is_cut_off()
         && metadata::connect(&client.kafka).is_ok_and(|new| is_answered(&new))

@@ -35,7 +35,7 @@ pub(super) fn fetch(
 }
 
 fn no_answer(client: &PolledProducer, has_metadata: bool) -> Error {
-    let cause = client.errors().broker_errors.cause(has_metadata);
+    let cause = client.context().broker_errors.cause(has_metadata);
     cause.into_error(format!("no answer from Kafka at {}", client.kafka.brokers))
 }
 

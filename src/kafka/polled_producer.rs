@@ -7,19 +7,16 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rdkafka::client::Client;
-use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
+use rdkafka::config::ClientConfig;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message as _;
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
-use rdkafka::{ClientContext, Statistics};
 use tokio::sync::Notify;
 
-use super::client::{Detached, ErrorContext, TokenResult};
+use super::client::{Detached, ErrorContext};
 use super::delivery_errors::RejectionContext;
-use super::end_txn::EndTxnCounter;
 use super::offsets::AcknowledgedOffsets;
 use super::rejections::TimestampAge;
-use super::statistics::ProducerStatistics;
 use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
 use crate::core::session_state::{DeliveryError, Report};
@@ -34,11 +31,12 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 
+type ProducerCallbacks = ErrorContext<ReportQueue>;
 type ProducerRecord<'a> = BaseRecord<'a, [u8], [u8], usize>;
 
 /// librdkafka's producer, with a background thread that polls it to run its callbacks.
 pub(super) struct PolledProducer {
-    pub inner: Detached<BaseProducer<ReportQueue>>,
+    pub inner: Detached<BaseProducer<ProducerCallbacks>>,
     pub kafka: KafkaConfig,
     /// Whether the session polls instead of the background thread. That saves a wake-up, and memory
     /// is freed by the thread that allocates the next record.
@@ -50,19 +48,8 @@ pub(super) struct PolledProducer {
 
 impl PolledProducer {
     pub(super) fn start(config: &ClientConfig, kafka: &KafkaConfig) -> Result<Arc<Self>> {
-        let queue = ReportQueue {
-            errors: ErrorContext::new(kafka),
-            end_txn: EndTxnCounter::new(),
-            reports: Mutex::default(),
-            ready: Notify::new(),
-            consequence: Mutex::default(),
-            without_offset: OnceLock::new(),
-            rejections: OnceLock::new(),
-            offsets: Arc::default(),
-            statistics: Mutex::default(),
-        };
         let producer = Arc::new(PolledProducer {
-            inner: Detached::new(config.create_with_context(queue))?,
+            inner: Detached::new(config.create_with_context(ErrorContext::new(kafka)))?,
             kafka: kafka.clone(),
             caller_polls: false.into(),
             has_sent: false.into(),
@@ -90,16 +77,16 @@ impl PolledProducer {
         Ok(producer)
     }
 
-    pub(super) fn client(&self) -> &Client<ReportQueue> {
+    pub(super) fn client(&self) -> &Client<ProducerCallbacks> {
         self.inner.client()
     }
 
     pub(super) fn queue(&self) -> &ReportQueue {
-        self.inner.context()
+        &self.context().deliveries
     }
 
-    pub(super) fn errors(&self) -> &ErrorContext {
-        &self.queue().errors
+    pub(super) fn context(&self) -> &ProducerCallbacks {
+        self.inner.context()
     }
 
     /// Enqueues a record in librdkafka, and retries briefly if its queue is full. The queue holds
@@ -147,7 +134,8 @@ impl PolledProducer {
     }
 }
 
-/// Carries delivery reports and statistics from librdkafka's callbacks to the streaming session.
+/// Carries delivery reports from librdkafka's callback to the streaming session.
+#[derive(Default)]
 pub(super) struct ReportQueue {
     reports: Mutex<Vec<Report>>,
     pub ready: Notify,
@@ -157,9 +145,6 @@ pub(super) struct ReportQueue {
     pub without_offset: OnceLock<String>,
     pub rejections: OnceLock<RejectionContext>,
     pub offsets: Arc<AcknowledgedOffsets>,
-    pub end_txn: EndTxnCounter,
-    pub statistics: Mutex<ProducerStatistics>,
-    errors: ErrorContext,
 }
 
 impl ReportQueue {
@@ -193,16 +178,17 @@ impl ReportQueue {
     }
 }
 
-impl ProducerContext for ReportQueue {
+impl ProducerContext for ProducerCallbacks {
     type DeliveryOpaque = usize;
 
     fn delivery(&self, result: &DeliveryResult<'_>, opaque: usize) {
+        let queue = &self.deliveries;
         // librdkafka numbers the records of a batch without an offset from -1, so all but the first
         // seem to have one.
         if let Ok(message) = result
             && !is_acknowledgement(message.offset())
         {
-            self.without_offset.get_or_init(|| {
+            queue.without_offset.get_or_init(|| {
                 format!(
                     "a record for topic {}, partition {}, was reported as delivered without an offset; it might not have been written and will be sent again",
                     message.topic(),
@@ -218,43 +204,21 @@ impl ProducerContext for ReportQueue {
             seq,
             why: Box::new(why),
         };
-        match (result, self.without_offset.get()) {
+        match (result, queue.without_offset.get()) {
             (Ok(message), None) => {
-                self.offsets
+                queue
+                    .offsets
                     .acknowledged(message.topic(), message.partition(), message.offset());
-                self.push(Report::Acked(seq));
+                queue.push(Report::Acked(seq));
             }
-            (Ok(_), Some(why)) => self.push(failed(DeliveryError::Other(why.clone()))),
+            (Ok(_), Some(why)) => queue.push(failed(DeliveryError::Other(why.clone()))),
             (Err((error, message)), _) => {
-                let report = failed(self.rejections().describe(error, message, age));
+                let report = failed(queue.rejections().describe(error, message, age));
                 match error.rdkafka_error_code() {
-                    Some(RDKafkaErrorCode::PurgeQueue) => self.push_consequence(report),
-                    _ => self.push(report),
+                    Some(RDKafkaErrorCode::PurgeQueue) => queue.push_consequence(report),
+                    _ => queue.push(report),
                 }
             }
         }
-    }
-}
-
-impl ClientContext for ReportQueue {
-    const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
-
-    fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
-        self.errors.log(level, facility, message);
-    }
-
-    fn stats(&self, statistics: Statistics) {
-        self.errors.broker_loss.update(&statistics);
-        self.errors.broker_errors.statistics(&statistics);
-        self.end_txn.statistics(&statistics);
-        *self.statistics.lock() = ProducerStatistics::of(&statistics);
-    }
-
-    fn error(&self, error: KafkaError, reason: &str) {
-        self.errors.error(error, reason);
-    }
-
-    fn generate_oauth_token(&self, _: Option<&str>) -> TokenResult {
-        self.errors.token()
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use rdkafka::config::ClientConfig;
 
 use super::batcher::Batcher;
-use super::broker_loss::BrokerLoss;
+use super::broker_loss::STATISTICS_INTERVAL_MS;
 use super::client::{RECOVERY_STRATEGY, REQUEST_TIMEOUT, with_properties};
 use super::cluster::Cluster;
 use super::delivery_errors::RejectionContext;
@@ -14,7 +14,7 @@ use super::offsets::HIGH_WATERMARK;
 use super::polled_producer::PolledProducer;
 use super::producer::{FIXED_PROPERTIES, Producer};
 use super::topics::{ClusterMetadata, TopicDescription};
-use super::{end_txn, metadata, tools};
+use super::{end_txn, metadata, statistics, tools};
 use crate::config::{KafkaConfig, WorkerConfig};
 use crate::core::batches::BatchLimits;
 use crate::core::router::TopicMetadata;
@@ -146,7 +146,7 @@ impl Producer {
     }
 
     fn enable_diagnostics(&self, topics: BTreeMap<String, TopicDescription>) {
-        self.client.errors().broker_errors.enable_warnings();
+        self.client.context().broker_errors.enable_warnings();
         let _ = self.client.queue().rejections.set(RejectionContext {
             topics,
             allow: tools::allow(&self.client.kafka, &["Write"]),
@@ -267,7 +267,7 @@ fn producer_config(
     for (name, value) in FIXED_PROPERTIES.into_iter().chain([HIGH_WATERMARK]) {
         config.set(name, value);
     }
-    BrokerLoss::enable_statistics(&mut config);
+    statistics::enable(&mut config, STATISTICS_INTERVAL_MS);
     if let Some(id) = transactional_id {
         end_txn::configure(config.set("transactional.id", id));
     }

@@ -1,6 +1,15 @@
-//! The producer statistics that are exported as metrics.
+//! Enables librdkafka's statistics, and summarizes those that are exported as metrics.
 
-use rdkafka::Statistics;
+use rdkafka::{ClientConfig, Statistics};
+
+/// Enables the statistics. A configured interval is kept if it is shorter than `interval_ms`.
+pub(super) fn enable(config: &mut ClientConfig, interval_ms: u32) {
+    let name = "statistics.interval.ms";
+    let given = config.get(name).and_then(|given| given.parse().ok());
+    if !(1..=interval_ms).contains(&given.unwrap_or(0)) {
+        config.set(name, interval_ms.to_string());
+    }
+}
 
 /// A summary of librdkafka's statistics (see its STATISTICS.md).
 #[derive(Debug, Default, Clone, Copy)]

@@ -3,8 +3,7 @@
 //! `init_transactions` ends any transaction that an earlier producer with the same
 //! `transactional.id` has left open, and fences that producer (Kafka, KIP-98).
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rdkafka::error::RDKafkaErrorCode::{
@@ -13,7 +12,7 @@ use rdkafka::error::RDKafkaErrorCode::{
 };
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::producer::{BaseRecord, Producer as _};
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
 
 use super::end_txn;
 use super::polled_producer::{NO_EVENT, PolledProducer};
@@ -56,32 +55,26 @@ pub(crate) enum CommitOutcome {
 
 /// A Kafka commit, or another transaction call, that is running on a blocking thread. Dropping it
 /// cancels further retries.
-pub(crate) struct PendingCommit<T = CommitOutcome> {
-    done: JoinHandle<Result<T>>,
-    wanted: Arc<AtomicBool>,
-}
+pub(crate) struct PendingCommit<T = CommitOutcome>(oneshot::Receiver<Result<T>>);
+
+/// Returns whether the call's [`PendingCommit`] was dropped.
+type IsCancelled<'a> = &'a dyn Fn() -> bool;
 
 impl<T> PendingCommit<T> {
     /// Waits for the result. After an error, it is unknown whether the transaction was committed.
     /// Cancel-safe.
     pub(crate) async fn done(&mut self) -> Result<T> {
         let ended = |_| Error::bug("the Kafka transaction task ended without a result");
-        (&mut self.done).await.map_err(ended)?
-    }
-}
-
-impl<T> Drop for PendingCommit<T> {
-    fn drop(&mut self) {
-        self.wanted.store(false, Ordering::Relaxed);
+        (&mut self.0).await.map_err(ended)?
     }
 }
 
 impl Producer {
     /// Fences any other producer with this `transactional.id`, and begins the first transaction.
     pub(crate) async fn fence(&self) -> Result<()> {
-        self.in_thread(|producer, wanted| {
+        self.in_thread(|producer, is_cancelled| {
             let failure = "could not fence the previous transactional Kafka producer";
-            retry(wanted, failure, || {
+            retry(is_cancelled, failure, || {
                 producer.inner.init_transactions(CALL_TIMEOUT)
             })?;
             begin(producer)
@@ -95,7 +88,7 @@ impl Producer {
     pub(crate) fn commit(&self, witness: Option<EncodedWitness>) -> PendingCommit {
         self.batcher.lock().is_opening = true;
         let retry_backoff = end_txn::retry_backoff(&self.config);
-        self.in_thread(move |producer, wanted| {
+        self.in_thread(move |producer, is_cancelled| {
             if let Some(EncodedWitness { topic, key, value }) = &witness {
                 let record = BaseRecord::with_opaque_to(topic, NO_EVENT)
                     .partition(0)
@@ -106,7 +99,7 @@ impl Producer {
                     failed(&format!("could not write to witness topic {topic}"), &e)
                 })?;
             }
-            wait_for(wanted, || {
+            wait_for(is_cancelled, || {
                 (producer.inner.in_flight_count() <= 0).then_some(())
             })?;
             if let Some(why) = producer.queue().without_offset.get() {
@@ -114,15 +107,17 @@ impl Producer {
             }
             let began = Instant::now();
             let failure = "could not commit the Kafka transaction";
-            retry(wanted, failure, || {
+            retry(is_cancelled, failure, || {
                 producer.inner.commit_transaction(CALL_TIMEOUT)
             })?;
             let ended = Instant::now();
-            let counter = &producer.queue().end_txn;
+            let counter = &producer.context().end_txn;
             if producer.has_sent.swap(false, Ordering::Relaxed) {
                 counter.committed();
             }
-            if ended - began >= retry_backoff && wait_for(wanted, || counter.was_repeated(ended))? {
+            if ended - began >= retry_backoff
+                && wait_for(is_cancelled, || counter.was_repeated(ended))?
+            {
                 return Ok(CommitOutcome::NeedsNewEpoch);
             }
             begin(producer).map(|()| CommitOutcome::Continued)
@@ -143,12 +138,14 @@ impl Producer {
 
     fn in_thread<T: Send + 'static>(
         &self,
-        act: impl FnOnce(&PolledProducer, &AtomicBool) -> Result<T> + Send + 'static,
+        act: impl FnOnce(&PolledProducer, IsCancelled) -> Result<T> + Send + 'static,
     ) -> PendingCommit<T> {
-        let wanted = Arc::new(AtomicBool::new(true));
-        let (client, still_wanted) = (self.client.clone(), wanted.clone());
-        let done = tokio::task::spawn_blocking(move || act(&client, &still_wanted));
-        PendingCommit { done, wanted }
+        let (client, (result, receiver)) = (self.client.clone(), oneshot::channel());
+        tokio::task::spawn_blocking(move || {
+            let outcome = act(&client, &|| result.is_closed());
+            let _ = result.send(outcome);
+        });
+        PendingCommit(receiver)
     }
 }
 
@@ -162,9 +159,9 @@ pub(crate) struct EncodedWitness {
 /// Polls `condition` until it holds or the commit is cancelled. The `rdkafka` crate's flush is
 /// avoided because it waits for the next event, which another thread may have taken; that costs 0.1
 /// s each time.
-fn wait_for<T>(wanted: &AtomicBool, condition: impl Fn() -> Option<T>) -> Result<T> {
+fn wait_for<T>(is_cancelled: IsCancelled, condition: impl Fn() -> Option<T>) -> Result<T> {
     let began = Instant::now();
-    while wanted.load(Ordering::Relaxed) {
+    while !is_cancelled() {
         if let Some(value) = condition() {
             return Ok(value);
         }
@@ -184,7 +181,11 @@ fn begin(producer: &PolledProducer) -> Result<()> {
 
 /// Repeats a call until it succeeds, fails permanently or is cancelled. Each call resumes the same
 /// operation (librdkafka, `rd_kafka_commit_transaction`).
-fn retry(wanted: &AtomicBool, failure: &str, call: impl Fn() -> KafkaResult<()>) -> Result<()> {
+fn retry(
+    is_cancelled: IsCancelled,
+    failure: &str,
+    call: impl Fn() -> KafkaResult<()>,
+) -> Result<()> {
     while let Err(e) = call() {
         let is_retriable = match &e {
             KafkaError::Transaction(e) => {
@@ -192,7 +193,7 @@ fn retry(wanted: &AtomicBool, failure: &str, call: impl Fn() -> KafkaResult<()>)
             }
             other => matches!(other, KafkaError::Flush(OperationTimedOut)),
         };
-        if !is_retriable || !wanted.load(Ordering::Relaxed) {
+        if !is_retriable || is_cancelled() {
             return Err(failed(failure, &e));
         }
     }

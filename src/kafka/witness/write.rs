@@ -15,8 +15,8 @@ use crate::core::Lsn;
 use crate::core::batches::is_acknowledgement;
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result, blocking};
-use crate::kafka::broker_loss::BrokerLoss;
 use crate::kafka::client::{Detached, ErrorContext, with_properties};
+use crate::kafka::{broker_loss::STATISTICS_INTERVAL_MS, statistics};
 
 /// The timeout of a command's witness write. A Kafka cluster can take half a minute to elect a
 /// leader.
@@ -43,7 +43,7 @@ impl WitnessSink {
             .set("acks", "all")
             .set("linger.ms", "0")
             .set("compression.type", "none");
-        BrokerLoss::enable_statistics(&mut client);
+        statistics::enable(&mut client, STATISTICS_INTERVAL_MS);
         let context = ErrorContext::new(&config.kafka);
         Ok(Some(WitnessSink::Kafka(Arc::new(WitnessClient {
             broker_loss: context.broker_loss.clone(),
