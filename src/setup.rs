@@ -20,5 +20,3 @@ pub(crate) mod publication;
 mod sources;
 pub(crate) mod trigger;
 pub(crate) mod verification;
-
-pub(crate) use {position as first_position, publication as teardown};

@@ -16,16 +16,24 @@ use Purpose::{Backfill, Cutover, Init, Prune, Recover, Run, Skip, Verify};
 /// A command with its own set of required privileges. `status` and `peek` need those of `run`.
 /// `handback`, `accept-gap`, `adopt` and `handover` need those of `cutover`. `drop` needs those
 /// of `init`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::VariantArray)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::VariantArray, clap::ValueEnum,
+)]
 #[strum(serialize_all = "lowercase")]
 pub enum Purpose {
+    #[value(alias = "drop")]
     Init,
+    #[value(aliases = ["status", "peek"])]
     Run,
+    #[value(aliases = ["parked", "unverified"])]
     Skip,
     Prune,
+    #[value(alias = "locate")]
     Verify,
+    #[value(alias = "repair")]
     Backfill,
     Recover,
+    #[value(aliases = ["handback", "accept-gap", "adopt", "handover"])]
     Cutover,
 }
 

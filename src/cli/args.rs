@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::{PossibleValue, PossibleValuesParser};
+use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 
 use crate::check::Purpose;
@@ -249,37 +249,6 @@ pub struct CheckArgs {
     /// Report transactions that have been open for at least this many seconds
     #[arg(long, default_value_t = OLD_TRANSACTION_SECONDS, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     pub old_transaction: u64,
-}
-
-impl clap::ValueEnum for Purpose {
-    fn value_variants<'a>() -> &'a [Self] {
-        &[
-            Self::Init,
-            Self::Run,
-            Self::Skip,
-            Self::Prune,
-            Self::Verify,
-            Self::Backfill,
-            Self::Recover,
-            Self::Cutover,
-        ]
-    }
-
-    fn to_possible_value(&self) -> Option<PossibleValue> {
-        let named = PossibleValue::new;
-        Some(match self {
-            Self::Init => named("init").alias("drop"),
-            Self::Run => named("run").aliases(["status", "peek"]),
-            Self::Skip => named("skip").aliases(["parked", "unverified"]),
-            Self::Prune => named("prune"),
-            Self::Verify => named("verify").alias("locate"),
-            Self::Backfill => named("backfill").alias("repair"),
-            Self::Recover => named("recover"),
-            Self::Cutover => {
-                named("cutover").aliases(["handback", "accept-gap", "adopt", "handover"])
-            }
-        })
-    }
 }
 
 #[derive(Debug, Args)]

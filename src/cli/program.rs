@@ -74,21 +74,20 @@ async fn command(cli: Cli) -> Result<u8> {
     if changes_something(&cli.command) {
         signals::install_handlers()?;
     }
-    if let Command::Demo(args) = &cli.command {
-        return demo::demo(&cli.common, args, stop_on_signals()?)
-            .await
-            .map(|()| 0);
-    }
-    if let Command::Adopt(args) = &cli.command {
-        return adopt::adopt(&cli.common, args).await.map(|()| 0);
-    }
-    if let Command::Manual(args) = &cli.command {
-        return manual::manual(args).map(|()| 0);
-    }
     let mut overrides = cli.common.overrides();
-    if let Command::Run(args) = &cli.command {
-        signals::handle_hangups()?;
-        overrides.exit_on_refusal = args.exit_on_refusal;
+    match &cli.command {
+        Command::Demo(args) => {
+            return demo::demo(&cli.common, args, stop_on_signals()?)
+                .await
+                .map(|()| 0);
+        }
+        Command::Adopt(args) => return adopt::adopt(&cli.common, args).await.map(|()| 0),
+        Command::Manual(args) => return manual::manual(args).map(|()| 0),
+        Command::Run(args) => {
+            signals::handle_hangups()?;
+            overrides.exit_on_refusal = args.exit_on_refusal;
+        }
+        _ => {}
     }
     let file = configuration_file(&cli, &overrides)?;
     let config: Config = config::load(file.as_deref(), config::environment(), &overrides)?;
@@ -101,37 +100,34 @@ async fn command(cli: Cli) -> Result<u8> {
         Command::Skip(args) => skip::skip(&config, &args).await?,
         Command::Check(args) => return check::check(&config, &args).await,
         Command::Status(args) => return status::status(&config, &args).await,
-        Command::Verify(args) => {
-            let run = async |config: &Config| verify::verify(config, &args).await;
-            return with_expanded(&config, Scope::Streamed, run).await;
-        }
-        Command::Locate(args) => {
-            let run = async |config: &Config| locate::locate(config, &args).await;
-            return with_expanded(&config, Scope::Streamed, run).await;
-        }
+        Command::Verify(args) => return restarting(&config, &*args, verify::verify).await,
+        Command::Locate(args) => return restarting(&config, &args, locate::locate).await,
         Command::Unverified(args) => unverified::unverified(&expanded().await?, &args).await?,
-        Command::Repair(args) => {
-            let run = async |config: &Config| repair::repair(config, &args).await;
-            with_expanded(&config, Scope::Streamed, run).await?;
-        }
+        Command::Repair(args) => restarting(&config, &*args, repair::repair).await?,
         Command::Peek(args) => peek::peek(&expanded().await?, &args).await?,
         Command::Cutover(args) => cutover::cutover(&expanded().await?, &args).await?,
         Command::Handback(args) => handback::handback(&expanded().await?, &args).await?,
-        Command::Recover(args) => {
-            let run = async |config: &Config| recover::recover(config, &args).await;
-            with_expanded(&config, Scope::Streamed, run).await?;
-        }
+        Command::Recover(args) => restarting(&config, &args, recover::recover).await?,
         Command::Backfill(args) => _ = backfill::backfill(&expanded().await?, &args).await?,
-        Command::Prune(args) => {
-            let run = async |config: &Config| prune::prune(config, &args).await;
-            with_expanded(&config, Scope::Streamed, run).await?;
-        }
+        Command::Prune(args) => restarting(&config, &args, prune::prune).await?,
         Command::AcceptGap(args) => accept_gap::accept_gap(&expanded().await?, &args).await?,
         Command::Drop(args) => drop::drop_slot(&expanded().await?, &args).await?,
         Command::Handover(args) => handover::handover(&expanded().await?, &args).await?,
         Command::Demo(_) | Command::Adopt(_) | Command::Manual(_) => unreachable!("handled above"),
     }
     Ok(0)
+}
+
+/// Runs a command that starts again if a table that matched a pattern is dropped meanwhile.
+async fn restarting<A, T>(
+    config: &Config,
+    args: &A,
+    command: impl AsyncFn(&Config, &A) -> Result<T>,
+) -> Result<T> {
+    with_expanded(config, Scope::Streamed, async |config| {
+        command(config, args).await
+    })
+    .await
 }
 
 /// Makes suggested commands address the same stream. `--database-url` is left out, because it can
@@ -165,8 +161,8 @@ fn changes_something(command: &Command) -> bool {
 /// Returns the file that `--config` names, else the one in the current directory, else the one
 /// in `/etc/outbox-tailer`.
 fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf>> {
-    if let Some(named) = &cli.common.config {
-        return Ok(Some(named.clone()));
+    if cli.common.config.is_some() {
+        return Ok(cli.common.config.clone());
     }
     let environment: Vec<_> = config::environment().collect();
     let found = config::find_config_file(&config::SEARCH_DIRECTORIES, &environment, overrides)?;

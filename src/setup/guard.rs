@@ -16,7 +16,7 @@ use crate::outbox::reading::disable_timeouts;
 use crate::outbox::slot_changes;
 use crate::output::outln;
 use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::{self, Query, sql_error};
+use crate::postgres::{self, Query};
 use crate::setup::errors::no_position_row;
 use crate::setup::locks::lock_out_writers;
 use crate::setup::open_transactions::wait_for_emitters;
@@ -174,11 +174,6 @@ impl<'a> Cleared<'a> {
         }
     }
 
-    /// Returns the session that holds the locks.
-    pub(crate) fn client(&self) -> &'a Client {
-        self.client
-    }
-
     /// Drops the slot, and returns whether it existed. A rollback does not undo this.
     pub(crate) async fn drop_slot(&self) -> Result<bool> {
         let what = format!("drop replication slot {}", self.slot);
@@ -202,13 +197,11 @@ impl<'a> Cleared<'a> {
     }
 
     /// Runs `statements`, commits, and so releases the locks. The proof outlasts them only if the
-    /// statements keep workers from streaming.
+    /// statements keep workers from streaming. `what` is as for [`Query`].
     pub(crate) async fn commit(&self, what: &str, statements: &str) -> Result<()> {
-        let committed = self
-            .client
-            .batch_execute(&format!("{statements}; COMMIT"))
-            .await;
-        committed.map_err(|e| sql_error(what, e))
+        self.client
+            .script(what, &format!("{statements}; COMMIT"))
+            .await
     }
 }
 

@@ -228,9 +228,7 @@ async fn start_over(
             .await?
             .map_err(|_| Error::bug("abandoned events were counted"))?;
         cleared.drop_slot().await?;
-        cleared
-            .commit("could not delete the position row", &forget)
-            .await?;
+        cleared.commit("delete the position row", &forget).await?;
     }
     outln!(
         "starting over: events after {} that have not been streamed yet will never be streamed",

@@ -250,9 +250,7 @@ pub(super) async fn remove(
         }
     };
     store_descriptor(client, slot, &rest, action, &detail).await?;
-    cleared
-        .commit(&format!("could not remove {what}"), &alter)
-        .await?;
+    cleared.commit(&format!("remove {what}"), &alter).await?;
     if alter.is_empty() {
         outln!("removed {what}: its events are ignored from now on");
     } else {

@@ -130,6 +130,7 @@ impl FlagColumn {
 /// An outbox table that has passed the checks for the cutover trigger.
 #[derive(Debug, Clone)]
 pub(crate) struct CutoverTable {
+    pub config: TableConfig,
     pub oid: u32,
     /// The table's qualified name, quoted for SQL.
     pub table: String,
@@ -181,6 +182,7 @@ impl CutoverTable {
                 .unwrap_or_else(|| installed_delayed.clone());
             let is_constrained = !delayed.is_empty() && is_constrained(client, oid, column).await?;
             all.push(CutoverTable {
+                config: table.clone(),
                 oid,
                 table: qualified(table),
                 column: OwnerColumn::new(column),

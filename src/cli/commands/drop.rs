@@ -131,9 +131,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
         }
     }
     cleared.forget(publication).await?;
-    cleared
-        .commit("could not delete the position row", "")
-        .await?;
+    cleared.commit("delete the position row", "").await?;
     match publication {
         _ if args.keep_slot => outln!(
             "deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}"

@@ -28,7 +28,7 @@ use crate::output::{Waiter, note, out_sql, outln, visible};
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
 use crate::setup::guard::{self, Cleared, Step, Undelivered};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, alter_tables, execute_with_retry, lock_command};
-use crate::setup::teardown::unneeded_publication;
+use crate::setup::publication::unneeded_publication;
 use crate::setup::trigger::{TriggerMode, drop_trigger_sql};
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
@@ -208,7 +208,7 @@ async fn run_steps(
     ];
     cleared
         .commit(
-            "could not signal the worker to release the replication slot",
+            "signal the worker to release the replication slot",
             &leave.join(";"),
         )
         .await?;
