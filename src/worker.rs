@@ -2,10 +2,9 @@
 //!
 //! - [`run`] is the main loop. `recovery` replaces a lost slot, and `refused` waits for an operator
 //!   after the worker has halted.
-//! - `start` prepares a session. `publication` and `missed_rows` check for publication changes,
-//!   `destination` creates the producer, `parked` and `retried` retry parked events, `standby` checks
-//!   that a standby worker could take over, and `reused_ids` warns when a sequence repeats published
-//!   ids.
+//! - `start` prepares a session. `publication` checks for publication changes, `destination` creates
+//!   the producer, `parked` retries parked events, and `reused_ids` warns when a sequence repeats
+//!   published ids.
 //! - `session` streams. `position_writer` stores its position, `new_topic` and `schemas` fetch what
 //!   an event waits for, and `carry_over` keeps state between sessions.
 //! - [`observe`] serves the metrics, the health checks and the status page.
@@ -13,7 +12,6 @@
 
 mod carry_over;
 mod destination;
-mod missed_rows;
 mod new_topic;
 pub(crate) mod observe;
 mod parked;
@@ -21,13 +19,11 @@ mod position_writer;
 mod publication;
 mod recovery;
 mod refused;
-mod retried;
 mod reused_ids;
 pub(crate) mod run;
 mod schemas;
 mod session;
 mod size_limits;
-mod standby;
 mod start;
 mod task;
 mod verifier;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -11,9 +12,12 @@ use crate::core::schemas::SchemaCache;
 use crate::core::startup::Startup;
 use crate::core::{Diagnostic, EventPosition};
 use crate::error::Error;
-use crate::worker::observe::status::SharedStatus;
-use crate::worker::reused_ids::ReusedIdsCheck;
-use crate::worker::standby::StandbyCheck;
+use super::observe::status::SharedStatus;
+use super::reused_ids::ReusedIdsCheck;
+
+
+/// How long a successful takeover check stays valid.
+const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct CarryOver {
     pub status: SharedStatus,
@@ -35,7 +39,8 @@ pub(super) struct CarryOver {
     /// value to UTF-8.
     pub uses_database_encoding: bool,
     pub fallback: Fallback,
-    pub standby: StandbyCheck,
+    /// When this worker last found that it could take over from the one that has the slot.
+pub standby_checked: Option<Instant>,
     pub reused_ids: ReusedIdsCheck,
     /// The schemas that this process has fetched.
     pub schemas: Arc<Mutex<SchemaCache>>,
@@ -55,13 +60,17 @@ impl CarryOver {
             silences: 0,
             uses_database_encoding: false,
             fallback: Fallback::default(),
-            standby: StandbyCheck::default(),
+            standby_checked: None,
             reused_ids: ReusedIdsCheck::default(),
             schemas: Arc::default(),
         }
     }
 
-    /// Logs why a session could not hold a streamed transaction, and begins a fallback.
+    pub(super) fn is_checked_standby(&self) -> bool {
+    self.standby_checked.is_some_and(|at| at.elapsed() < STANDBY_CHECK_INTERVAL)
+}
+
+/// Logs why a session could not hold a streamed transaction, and begins a fallback.
     pub(super) fn fall_back(&mut self, doubt: Doubt) {
         let why = match doubt.reason {
             FallbackReason::Memory => "its outbox rows exceed worker.streaming_buffer_bytes",

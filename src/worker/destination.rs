@@ -1,21 +1,21 @@
 //! Creates a session's Kafka producer, and fixes the partition count that the partitioner uses for
 //! each topic.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tokio_postgres::Client;
 
 use crate::config::Config;
-use crate::core::routing::RouterOptions;
-use crate::core::{EventPosition, Relay, Sources};
+
+use crate::core::Sources;
 use crate::error::Result;
 use crate::kafka::{ClusterMetadata, Producer, WatchedTopics};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{add_unstored, tables};
-use crate::state::ownership::Ownership;
+
 use crate::state::position;
-use crate::worker::observe::status::PartitionCounts;
-use crate::worker::task::{AbortOnDrop, spawn};
+use super::observe::status::PartitionCounts;
+use super::task::{AbortOnDrop, spawn};
 
 /// A background task that creates a producer and fetches the cluster's metadata.
 pub(crate) type PendingProducer = AbortOnDrop<Result<(Producer, ClusterMetadata)>>;
@@ -107,32 +107,6 @@ impl Destination {
         .await?;
         add_unstored(&mut sources, config);
         Ok(sources)
-    }
-
-    /// Creates the relay that turns the replication stream into records. `check_text` means that
-    /// text arrives in the database's encoding and must be validated.
-    pub(crate) async fn relay(
-        &self,
-        client: &Client,
-        config: &Config,
-        accepted: &Descriptor,
-        ownership: Option<&Ownership>,
-        skips: BTreeSet<(EventPosition, String)>,
-        check_text: bool,
-    ) -> Result<Relay> {
-        let mut tables = self.sources(client, config, accepted).await?;
-        if let Some(ownership) = ownership {
-            ownership.apply(&mut tables.tables);
-        }
-        Ok(Relay::with_options(
-            tables,
-            RouterOptions {
-                skips,
-                check_text,
-                apply_on_poison: true,
-            },
-            true,
-        ))
     }
 
     /// Returns the topics whose metadata is polled during the session.

@@ -15,15 +15,15 @@ use crate::config::Config;
 use crate::core::router::TopicMetadata;
 use crate::core::routing::Router;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::{self, MetadataClient, Producer, TopicDescription, WatchedTopics};
+use crate::kafka::{self, Cluster, Producer, TopicDescription, WatchedTopics};
 use crate::outbox::topics::topics_of_rows;
 use crate::output::{Throttle, bytes, seconds};
 use crate::postgres::catalog::slot::unconfirmed_bytes;
 use crate::postgres::catalog::tables::topic;
 use crate::postgres::{self, SqlSession};
 use crate::state::position;
-use crate::worker::observe::status::{PartitionCounts, SharedStatus};
-use crate::worker::task::{AbortOnDrop, spawn};
+use super::observe::status::{PartitionCounts, SharedStatus};
+use super::task::{AbortOnDrop, spawn};
 
 /// How often Kafka is polled for a missing topic.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ struct Context {
 
 #[derive(Default)]
 struct Connections {
-    kafka: Option<MetadataClient>,
+    kafka: Option<Cluster>,
     sql: Option<SqlSession>,
 }
 
@@ -312,7 +312,7 @@ impl Connections {
         let client = self
             .kafka
             .take()
-            .map_or_else(|| MetadataClient::new(&config.kafka), Ok)?;
+            .unwrap_or_else(|| Cluster::new(&config.kafka));
         let mut found = client.preflight(vec![name.to_owned()]).await?;
         self.kafka = Some(client);
         (found.topics.remove(name))

@@ -2,13 +2,15 @@
 //! event of a key overtakes them.
 
 use std::pin::pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tokio::sync::watch;
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::json;
 use tokio::time::{interval, timeout};
 use tokio_postgres::Client;
 
-use crate::config::Config;
+use crate::config::{Config, WitnessConfig};
 use crate::core::hazards::Hazard;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
@@ -16,10 +18,14 @@ use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::outbox::publisher::{Publisher, producer};
 use crate::postgres::replication::ReplicationStream;
 use crate::state::expired;
-use crate::state::parked::{self, ParkedCopy, ParkedKey, ParkedStore};
+use crate::state::parked::{self, ParkedCopy, ParkedKey, ParkedStore, RetryMark};
 use crate::state::quarantine::{self, batch_len};
-use crate::worker::observe::status::{SharedStatus, WorkerState};
-use crate::worker::retried::RetryRecord;
+use super::observe::status::{SharedStatus, WorkerState};
+use crate::kafka::transactions::EncodedWitness;
+use crate::kafka::{self, witness};
+use crate::postgres::time::postgres_micros;
+use crate::state::snapshot::identify_by_sql;
+use super::task::Stopwatch;
 
 const BATCH_EVENTS_MAX: usize = 500;
 /// The worker is not ready once no batch has finished for this long.
@@ -27,6 +33,9 @@ const STUCK_AFTER: Duration = Duration::from_secs(8);
 const STUCK: &str = "Kafka is not acknowledging the parked events that are being retried";
 /// The total time for which failures that are not an event's own fault may delay the stream.
 const FAILURE_BUDGET: Duration = Duration::from_secs(60);
+
+/// The retry record covers at most this many keys, because every transaction writes all of it.
+const KEYS_MAX: usize = 200;
 
 pub(crate) async fn has_request(client: &Client, config: &Config) -> Result<bool> {
     Ok(quarantine::table_exists(client).await?
@@ -43,21 +52,10 @@ pub(crate) async fn deliver(
     stream: &mut ReplicationStream,
     status: &SharedStatus,
 ) -> Result<()> {
-    let progress = watch::Sender::new(Instant::now());
-    let on_batch = || {
-        progress.send_replace(Instant::now());
-        status.set_state(WorkerState::CatchingUp, "");
-    };
-    let mut retry = ParkedRetry {
-        store,
-        config,
-        sources,
-        status,
-        budget: FAILURE_BUDGET,
-        output: None,
-    };
-    let mut work = pin!(retry.run(on_batch));
-    let mut ticks = interval(Duration::from_secs(1));
+    let last_batch = &Mutex::default();
+let mut retry = ParkedRetry { store, config, sources, status, last_batch, budget: FAILURE_BUDGET, output: None };
+let mut work = pin!(retry.run());
+let mut ticks = interval(Duration::from_secs(1));
     loop {
         tokio::select! {
             result = &mut work => return result,
@@ -66,7 +64,7 @@ pub(crate) async fn deliver(
         // This confirms nothing, because the witness record does not have the position yet.
         stream.status(Lsn::from(0), Lsn::from(0), false).await?;
         stream.read_while_paused().await?;
-        if progress.borrow().elapsed() >= STUCK_AFTER {
+        if last_batch.lock().elapsed() >= STUCK_AFTER {
             status.set_state(WorkerState::Blocked, STUCK);
         }
     }
@@ -77,7 +75,8 @@ struct ParkedRetry<'a> {
     config: &'a Config,
     sources: Sources,
     status: &'a SharedStatus,
-    /// The remaining part of [`FAILURE_BUDGET`].
+    last_batch: &'a Mutex<Stopwatch>,
+/// The remaining part of [`FAILURE_BUDGET`].
     budget: Duration,
     /// The publisher, which is replaced after a failed delivery, and with `delivery =
     /// "exactly_once"` the retry record.
@@ -85,7 +84,7 @@ struct ParkedRetry<'a> {
 }
 
 impl ParkedRetry<'_> {
-    async fn run(&mut self, on_batch: impl Fn()) -> Result<()> {
+    async fn run(&mut self) -> Result<()> {
         self.store.extend_requests().await?;
         if self.config.kafka.exactly_once {
             // Connect first, because the retry record might name an event that was skipped since
@@ -95,7 +94,7 @@ impl ParkedRetry<'_> {
         self.store.delete_skipped().await?;
         for key in self.store.requested().await? {
             let key_text = key.key.as_deref().map(texts::display);
-            match self.publish_key(&key, &on_batch).await? {
+            match self.publish_key(&key).await? {
                 None => tracing::info!(
                     key = key_text.as_deref(),
                     delivered = key.ids.len(),
@@ -118,71 +117,42 @@ impl ParkedRetry<'_> {
     ///
     /// Batches start with one event and double. After a failure the size returns to one, which
     /// isolates the event at fault.
-    async fn publish_key(
-        &mut self,
-        key: &ParkedKey,
-        on_batch: impl Fn(),
-    ) -> Result<Option<(usize, String)>> {
-        let Some(source) = self
-            .sources
-            .tables
-            .iter()
-            .find(|table| table.oid == key.table)
-        else {
-            return Ok(Some((
-                0,
-                "the event's table is no longer configured; restore its [[outbox]] section"
-                    .to_owned(),
-            )));
+    async fn publish_key(&mut self, key: &ParkedKey) -> Result<Option<(usize, String)>> {
+        let Some(source) = self.sources.tables.iter().find(|table| table.oid == key.table) else {
+            let why = "the event's table is no longer configured; restore its [[outbox]] section";
+            return Ok(Some((0, why.into())));
         };
-        let outbox = source.outbox.clone();
         // A batch is one Kafka transaction, so it must fit into the in-flight window.
-        let (window_events, _) = crate::kafka::window(&self.config.kafka, &self.config.worker);
-        let mut next = 0;
-        let mut limit = 1;
+        let (window_events, _) = kafka::window(&self.config.kafka, &self.config.worker);
+        let (mut next, mut limit) = (0, 1);
         while next < key.ids.len() {
             if self.budget.is_zero() {
-                return Ok(Some((
-                    next,
-                    "the event was not retried, because failures of an earlier key used up the time for retries".to_owned(),
-                )));
+                let why = "the event was not retried, because failures of an earlier key used up the time for retries";
+                return Ok(Some((next, why.into())));
             }
             let (mut publisher, mut record) = match self.output.take() {
                 Some(output) => output,
                 None => self.connect().await?,
             };
-            let count = batch_len(
-                key.sizes[next..]
-                    .iter()
-                    .take(limit)
-                    .map(|size| size.unsigned_abs()),
-            );
-            let events = self
-                .store
-                .read(key, &key.ids[next..next + count], &outbox)
-                .await?;
-            let (began, before) = (Instant::now(), publisher.hazards.clone());
-            let (delivered, result) = publish(&mut publisher, record.as_mut(), key, &events).await;
+            let count = batch_len(key.sizes[next..].iter().take(limit).map(|size| size.unsigned_abs()));
+            let events = self.store.read(key, &key.ids[next..next + count], &source.outbox).await?;
+            let (began, before) = (Stopwatch::default(), publisher.hazards.clone());
+            let (delivered, result) = publish(&mut publisher, &mut record, key, &events).await;
             // This must precede the next Kafka transaction, and any new producer, which could fence
             // that of a newer worker.
             self.store.delete(&events[..delivered]).await?;
             if let events @ 1.. = publisher.expired() - before.count(Hazard::ExpiredTimestamp) {
                 expired::add_streamed(self.store.client, self.store.slot, events).await?;
             }
-            self.status
-                .lock()
-                .hazards
-                .add(publisher.hazards.since(&before));
-            let is_poison = result
-                .as_ref()
-                .is_err_and(|e| e.kind == ErrorKind::Refusal(Refusal::Poison));
-            if result.is_ok() || is_poison {
-                on_batch();
-            } else {
+            self.status.lock().hazards.add(publisher.hazards.since(&before));
+            if (result.as_ref()).is_err_and(|e| e.kind != ErrorKind::Refusal(Refusal::Poison)) {
                 self.budget = self.budget.saturating_sub(began.elapsed());
-            }
-            if result.is_ok() || (is_poison && events.len() == 1 && publisher.is_usable()) {
-                self.output = Some((publisher, record));
+            } else {
+                self.last_batch.lock().restart();
+                self.status.set_state(WorkerState::CatchingUp, "");
+                if result.is_ok() || (events.len() == 1 && publisher.is_usable()) {
+                    self.output = Some((publisher, record));
+                }
             }
             let Err(error) = result else {
                 next += count;
@@ -198,14 +168,14 @@ impl ParkedRetry<'_> {
         Ok(None)
     }
 
-    /// Creates a publisher. With transactions, also deletes the events that Kafka has committed and the database still holds.
+/// Creates a publisher. With transactions, also deletes the events that Kafka has committed and the database still holds.
     async fn connect(&self) -> Result<(Publisher, Option<RetryRecord>)> {
         let (producer, _) = producer(self.config, self.store.client, "/parked").await?;
         let mut publisher = Publisher::new(self.config, self.sources.clone(), producer, None);
         publisher.fence().await?; // the retry record cannot change after this
         let record = RetryRecord::read(self.config, self.store.client).await?;
         if let Some(record) = &record {
-            let events = self.store.delete_up_to(record.marks()).await?;
+            let events = self.store.delete_up_to(&record.marks).await?;
             if events > 0 {
                 tracing::info!(
                     events,
@@ -230,31 +200,69 @@ fn reason(event: &ParkedCopy, error: &Error) -> String {
 
 /// Publishes a batch, in one Kafka transaction if there is a retry record. Returns how many events
 /// were delivered, even on failure.
-async fn publish(
-    publisher: &mut Publisher,
-    record: Option<&mut RetryRecord>,
-    key: &ParkedKey,
-    events: &[ParkedCopy],
-) -> (usize, Result<()>) {
+async fn publish(publisher: &mut Publisher, record: &mut Option<RetryRecord>, key: &ParkedKey, events: &[ParkedCopy]) -> (usize, Result<()>) {
     if events.is_empty() {
         return (0, Ok(()));
     }
-    let updated = record.as_ref().map(|record| record.with(key, events));
-    let published = publisher.publish_parked(events, updated.as_ref().map(RetryRecord::encode));
-    let timed_out = |_| {
-        (
-            0,
-            Err(Error::transient(format!(
-                "Kafka did not acknowledge the event within {} s",
-                FAILURE_BUDGET.as_secs()
-            ))),
-        )
+    let mut updated = record.clone();
+    let published = publisher.publish_parked(events, updated.as_mut().map(|record| record.add(key, events)));
+    let Ok((delivered, result)) = timeout(FAILURE_BUDGET, published).await else {
+        let why = format!("Kafka did not acknowledge the event within {} s", FAILURE_BUDGET.as_secs());
+        return (0, Err(Error::transient(why)));
     };
-    let (delivered, result) = timeout(FAILURE_BUDGET, published)
-        .await
-        .unwrap_or_else(timed_out);
-    if let (Some(record), Some(updated), Ok(())) = (record, updated, &result) {
+    if result.is_ok() {
         *record = updated;
     }
     (delivered, result)
+}
+
+/// Lists the parked events that were published with `delivery = "exactly_once"`.
+///
+/// It is written to the witness topic in the same Kafka transaction as the events. That prevents
+/// duplicates if the database still has them after a crash, or has them again after a failover to a
+/// lagging standby server.
+#[derive(Clone)]
+struct RetryRecord {
+    topic: String,
+    key: String,
+    /// The last published event of each key, oldest first.
+    marks: Vec<RetryMark>,
+}
+
+#[derive(Default, Deserialize)]
+struct StoredRetryRecord {
+    /// The id and commit time of each event of the last transaction. Older releases know only this field.
+    delivered: Vec<(i64, i64)>,
+    #[serde(default)]
+    marks: Vec<RetryMark>,
+}
+
+impl RetryRecord {
+    /// Returns `None` unless events are published in transactions.
+    async fn read(config: &Config, client: &Client) -> Result<Option<Self>> {
+        let (WitnessConfig::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once) else {
+            return Ok(None);
+        };
+        let server = identify_by_sql(client).await?;
+        let key = witness::WitnessRecord::key(&config.postgres.slot, &server.system.identifier) + "/parked";
+        let value = witness::read_value(config, &key).await?.unwrap_or_default();
+        let StoredRetryRecord { delivered, mut marks } = serde_json::from_slice(&value).unwrap_or_default();
+        if let ([], [.., (id, time)]) = (&marks[..], &delivered[..]) {
+            marks.push(RetryMark(*id, *time, None));
+        }
+        Ok(Some(RetryRecord { topic: topic.clone(), key, marks }))
+    }
+
+    /// Adds events of a key, and returns the record for the transaction that publishes them.
+    fn add(&mut self, key: &ParkedKey, events: &[ParkedCopy]) -> EncodedWitness {
+        let time = |event: &ParkedCopy| postgres_micros(event.committed_at);
+        let delivered = Vec::from_iter(events.iter().map(|event| (event.id, time(event))));
+        let marks = &mut self.marks;
+        marks.retain(|mark| key.ids.binary_search(&mark.0).is_err());
+        marks.extend(events.last().map(|last| RetryMark(last.id, time(last), Some(last.ordinal))));
+        marks.drain(..marks.len().saturating_sub(KEYS_MAX));
+        // `in_transaction` keeps an aborted record from counting: see `witness::read_value`.
+        let value = json!({ "in_transaction": true, "delivered": delivered, "marks": marks });
+        EncodedWitness { topic: self.topic.clone(), key: self.key.clone(), value: value.to_string().into() }
+    }
 }

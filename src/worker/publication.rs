@@ -1,16 +1,26 @@
-//! Compares the publication with its recorded definition before a session starts.
+//! Compares the publication with its recorded definition before a session starts, and checks in
+//! the WAL whether a change excluded any row from the stream.
+//!
+//! Operators and their tools often reapply the same settings. The catalogs then show a change, but
+//! not whether rows were missed. `test_decoding` ignores publications, so a copy of the slot with
+//! that plugin returns every insert since the position, and pgoutput must return as many.
 
+use std::time::Duration;
+
+use tokio::time::sleep;
 use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
 
 use crate::config::Config;
 use crate::core::fallback::{Doubt, FallbackReason};
 use crate::error::{Error, Result};
-use crate::postgres::CouldNot;
+use crate::postgres::{CouldNot, Query};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::state::problem::StartProblem;
 use crate::state::{diagnosis, position, tables};
-use crate::worker::carry_over::CarryOver;
-use crate::worker::missed_rows::accept_if_none_missed;
+use super::carry_over::CarryOver;
+use crate::output::Waiter;
+use crate::postgres::catalog::slot::with_slot_copy;
 
 /// Returns the publication definition to stream with. Fails with a refusal if a change might have
 /// excluded rows from the stream.
@@ -73,4 +83,163 @@ pub(super) async fn check(
         tracing::warn!(publication, "{risk}");
     }
     Ok(accepted)
+}
+
+/// Returns the number of inserts that pgoutput omits, whether an unknown table was written to, and
+/// the number of open writers.
+///
+/// `$1` is the slot, `$2` its copy, `$3` the publication, `$4` the OIDs of the outbox tables, `$5`
+/// those with their partitions, and `$6` the writers that might have ended.
+///
+/// Rows of one statement can share an LSN, so they are counted. A relation that was renamed or
+/// dropped might have been an outbox table. Names are compared with the catalogs, because
+/// `to_regclass` fails for a schema on which the role has no USAGE.
+const MISSED_SQL: &str = r#"
+WITH upto AS MATERIALIZED (SELECT pg_current_wal_insert_lsn() AS lsn),
+logged AS MATERIALIZED (
+  SELECT lsn, xid, data = 'COMMIT' AS ends, (regexp_match(data, '^table ((?:"(?:[^"]|"")*"|[^".]+)\.(?:"(?:[^"]|"")*"|[^":]+)): INSERT: '))[1] AS name
+  FROM pg_logical_slot_peek_changes($2::text::name, (SELECT lsn FROM upto), NULL, 'include-xids', '0', 'skip-empty-xacts', '1')),
+streamed AS MATERIALIZED (
+  SELECT lsn, xid, count(*) AS rows
+  FROM pg_logical_slot_peek_binary_changes($1::text::name, (SELECT lsn FROM upto), NULL,
+         'proto_version', '1', 'publication_names', quote_ident($3))
+  WHERE get_byte(data, 0) = 73 AND substring(data FROM 2 FOR 4) IN (SELECT int4send(oid::bigint::int) FROM unnest($4::oid[]) oid)
+  GROUP BY 1, 2),
+written AS (
+  SELECT lsn, xid, count(*) AS rows
+  FROM logged JOIN pg_class c ON c.oid = ANY ($5::oid[]) JOIN pg_namespace n ON n.oid = c.relnamespace
+  WHERE name = quote_ident(n.nspname) || '.' || quote_ident(c.relname) GROUP BY 1, 2)
+SELECT (SELECT coalesce(sum(w.rows - coalesce(s.rows, 0)), 0)::bigint FROM written w LEFT JOIN streamed s USING (lsn, xid)
+        WHERE w.rows <> coalesce(s.rows, 0)),
+       EXISTS (SELECT name FROM logged WHERE name IS NOT NULL
+               EXCEPT SELECT quote_ident(n.nspname) || '.' || quote_ident(c.relname)
+                      FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace),
+       (SELECT count(*) FROM unnest($6::text[]) writer WHERE NOT EXISTS (SELECT FROM logged WHERE ends AND xid::text = writer))"#;
+
+/// Lists the transactions, including prepared ones, that have written and hold a write lock on an
+/// outbox table or partition in `$1`. The oldest xid of each is its own; the others belong to its
+/// subtransactions.
+const WRITERS_SQL: &str = "
+SELECT (array_agg(own.transactionid::text ORDER BY age(own.transactionid) DESC))[1]
+FROM (SELECT DISTINCT virtualtransaction FROM pg_locks
+      WHERE locktype = 'relation' AND granted AND relation = ANY ($1::oid[]) AND mode NOT IN ('AccessShareLock', 'RowShareLock')
+        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
+        AND pid IS DISTINCT FROM pg_backend_pid()) writing
+JOIN pg_locks own USING (virtualtransaction)
+WHERE own.locktype = 'transactionid' AND own.mode = 'ExclusiveLock' AND own.granted GROUP BY virtualtransaction";
+
+/// How long to wait for open writers to finish.
+const WRITERS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Limits the time, and thereby the amount of WAL, that the check may take.
+const SET_SCAN_LIMIT: &str = "SET statement_timeout = '120s'; SET client_encoding = 'SQL_ASCII'"; // the query returns no text
+const RESET_SCAN_LIMIT: &str = "RESET statement_timeout; SET client_encoding = 'UTF8'";
+
+/// Records the new publication definition, in the position row and in `accepted`, if the change
+/// excluded no row. Returns whether it did.
+///
+/// Fails with a transient error if the slot is in use, or if an earlier writer to the outbox is
+/// still open, because its rows can be decoded only after it commits.
+async fn accept_if_none_missed(
+    client: &Client,
+    config: &Config,
+    accepted: &mut Descriptor,
+    now: &Descriptor,
+) -> Result<bool> {
+    match missed(client, config, accepted, now).await {
+        Ok((0, 0)) => {
+            accepted.publication = now.publication.clone();
+            accepted.tables.extend(now.tables.clone()); // dropped tables stay until they are forgotten
+            let recorded =
+                position::accept_same_tables(client, &config.postgres.slot, accepted).await;
+            if recorded
+                .could_not("record the changed publication definition in the position row")?
+            {
+                return Ok(true);
+            }
+            return Err(Error::transient(
+                "the outbox tables changed while this worker was checking the WAL",
+            ));
+        }
+        Ok((0, _)) => {
+            return Err(Error::transient(
+                "the publication was changed, and a transaction that wrote to the outbox table before the change is still open",
+            ));
+        }
+        Ok((rows, _)) => tracing::warn!(
+            rows,
+            "the publication change excluded outbox rows from the replication stream"
+        ),
+        // Another worker has the slot.
+        Err(e) if e.sqlstate() == Some(SqlState::OBJECT_IN_USE.code()) => return Err(e),
+        Err(e) => tracing::warn!(
+            "could not determine whether the publication change excluded rows from the stream: {}",
+            e.line()
+        ),
+    }
+    Ok(false)
+}
+
+/// Returns the number of inserts that pgoutput does not return, and the number of writers whose
+/// commit is not in the WAL yet.
+async fn missed(
+    client: &Client,
+    config: &Config,
+    accepted: &Descriptor,
+    now: &Descriptor,
+) -> Result<(i64, i64)> {
+    let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
+    let tables = now.table_oids();
+    let mut heaps = tables.clone();
+    // A partition might have been detached since.
+    for descriptor in [accepted, now] {
+        heaps.extend(
+            now.tables
+                .keys()
+                .flat_map(|table| descriptor.partitions_of(table))
+                .map(|(oid, ..)| oid),
+        );
+    }
+    let writers = wait_for_writers(client, &heaps).await?;
+    let what = "inspect the WAL";
+    // An asynchronous commit can be decoded only after the WAL is flushed.
+    position::flush_wal(client, slot).await.could_not(what)?;
+    let (rows, has_unknown_table, open) = with_slot_copy(client, what, slot, |copy| async move {
+        client.script(what, SET_SCAN_LIMIT).await?;
+        let scanned = client
+            .one(
+                what,
+                MISSED_SQL,
+                &[slot, &copy, publication, &tables, &heaps, &writers],
+            )
+            .await;
+        client.script(what, RESET_SCAN_LIMIT).await?;
+        scanned
+    })
+    .await?;
+    if has_unknown_table {
+        return Err(Error::transient(
+            "the WAL contains inserts into a table that has since been dropped or renamed",
+        ));
+    }
+    Ok((rows, open))
+}
+
+/// Waits briefly for the outbox's current writers. Returns those that are still open, or are
+/// committed but wait for synchronous replication, possibly for this worker.
+///
+/// They matter because their rows are decoded with the old catalogs, whenever they commit.
+async fn wait_for_writers(client: &Client, heaps: &[u32]) -> Result<Vec<String>> {
+    let writers = || async {
+        client
+            .rows::<String>("read pg_locks", WRITERS_SQL, &[&heaps])
+            .await
+    };
+    let mut open = writers().await?;
+    let waiting = Waiter::new(WRITERS_TIMEOUT);
+    while !open.is_empty() && !waiting.has_timed_out() {
+        sleep(Duration::from_millis(50)).await;
+        let now = writers().await?;
+        open.retain(|xid| now.contains(xid));
+    }
+    Ok(open)
 }

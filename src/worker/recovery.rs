@@ -16,9 +16,9 @@ use crate::error::{DECLINE_REASON, DECLINED, Error, ErrorKind, Result};
 use crate::recovery::{AdmittedRecovery, RecoveryReport};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting};
-use crate::worker::carry_over::CarryOver;
-use crate::worker::observe::status::WorkerState;
-use crate::worker::task::back_off;
+use super::carry_over::CarryOver;
+use super::observe::status::WorkerState;
+use super::task::back_off;
 
 /// How long a recovery may clean up after the worker was asked to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
@@ -28,20 +28,12 @@ const PRECONDITION_POLL: Duration = Duration::from_secs(5);
 /// The name of that decline.
 const PRECONDITION: &str = "precondition";
 
-/// Runs the automatic recoveries of one worker.
-#[derive(Default)]
-pub(crate) struct AutomaticRecovery {
-    /// The number of attempts that have failed since a recovery last completed.
-    failures: u32,
-}
-
-impl AutomaticRecovery {
-    /// Tries once to repair `gap`. After `Ok`, the worker runs its start check again or stops.
+/// Tries once to repair `gap`. After `Ok`, the worker runs its start check again or stops.
     ///
     /// Returns a standby error while another process has the lock, or else `gap` with the reason
-    /// why an operator must recover.
-    pub(crate) async fn repair(
-        &mut self,
+    /// why an operator must recover. `failures` counts the attempts that have failed since a recovery
+/// last completed.
+pub(super) async fn repair(failures: &mut u32,
         config: &Config,
         carry: &CarryOver,
         gap: Error,
@@ -55,7 +47,7 @@ impl AutomaticRecovery {
         };
         let pause = match result {
             Ok(Some(report)) => {
-                self.failures = 0;
+                *failures = 0;
                 log(&report);
                 let mut status = status.lock();
                 status.hazards.add(report.hazards);
@@ -71,8 +63,8 @@ impl AutomaticRecovery {
                 return Err(with_decline(&gap, &e));
             }
             Err(e) => {
-                let pause = retry_delay(self.failures);
-                self.failures = self.failures.saturating_add(1);
+                let pause = retry_delay(*failures);
+                *failures += 1;
                 // The hints of transient errors are for the operator of a command.
                 let why = if e.kind == ErrorKind::Usage {
                     e.line()
@@ -89,7 +81,6 @@ impl AutomaticRecovery {
         };
         back_off(pause, stop).await;
         Ok(())
-    }
 }
 
 /// Returns `None` if there might be no gap any more.
@@ -178,20 +169,16 @@ fn with_decline(gap: &Error, decline: &Error) -> Error {
             .into_iter()
             .chain(found.hint());
         diagnostic = hints.fold(diagnostic, Diagnostic::with_hint);
-        diagnostic = found
-            .commands()
-            .iter()
-            .cloned()
-            .fold(diagnostic, Diagnostic::suggesting);
+diagnostic = found.commands().iter().cloned().fold(diagnostic, Diagnostic::suggesting);
     }
-    let mut detail = gap.detail.as_object().cloned().unwrap_or_default();
+    let mut detail = gap.detail.clone();
     let name = name.unwrap_or(match decline.kind {
         ErrorKind::Refusal(refusal) => refusal.name(),
         _ => "",
     });
-    detail.insert(DECLINED.to_owned(), name.into());
-    detail.insert(DECLINE_REASON.to_owned(), reason.into());
-    Error::new(gap.kind, diagnostic).with_detail(detail.into())
+    detail[DECLINED] = name.into();
+    detail[DECLINE_REASON] = reason.into();
+    Error::new(gap.kind, diagnostic).with_detail(detail)
 }
 
 fn log(report: &RecoveryReport) {

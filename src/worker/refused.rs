@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
 use crate::state::{audit, position, refusal};
-use crate::worker::parked;
+use super::parked;
 
 /// How often a halted worker checks whether an operator has run a command.
 const DECISION_POLL: Duration = Duration::from_secs(2);

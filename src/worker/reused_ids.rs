@@ -15,7 +15,7 @@ use crate::outbox::reused_ids::{find_reused_ids, numbered_tables, routed_topics}
 use crate::outbox::unproven::PassedWatermark;
 use crate::state::forks::Forks;
 use crate::state::position::PositionRow;
-use crate::worker::task::{AbortOnDrop, spawn};
+use super::task::{AbortOnDrop, spawn};
 
 /// The longest that one request to Kafka may delay a start.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(5);

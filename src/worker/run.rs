@@ -11,16 +11,16 @@ use crate::outbox::prune;
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::signals;
-use crate::worker::carry_over::CarryOver;
-use crate::worker::observe::status::{SharedStatus, WorkerState};
-use crate::worker::recovery::{AutomaticRecovery, preconditions_met};
-use crate::worker::refused::Halt;
-use crate::worker::schemas::new_version_registered;
-use crate::worker::session::outcome::SessionOutcome;
-use crate::worker::size_limits::{batches_may_grow, limit_raised};
-use crate::worker::start::start;
-use crate::worker::task::{back_off, spawn};
-use crate::worker::{observe, verifier};
+use super::carry_over::CarryOver;
+use super::observe::status::{SharedStatus, WorkerState};
+use super::recovery::{preconditions_met, repair};
+use super::refused::Halt;
+use super::schemas::new_version_registered;
+use super::session::outcome::SessionOutcome;
+use super::size_limits::{batches_may_grow, limit_raised};
+use super::start::start;
+use super::task::{back_off, spawn};
+use super::{observe, verifier};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 
@@ -42,7 +42,7 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
     // to be watching.
     let mut has_started = false;
     let mut backoff = BACKOFF_MIN;
-    let mut recovery = AutomaticRecovery::default();
+    let mut failed_recoveries = 0;
     let mut wait_log = Throttle::default();
     while !*stop.borrow() {
         let mut error = match run_session(config, &mut carry, &mut stop).await {
@@ -76,7 +76,7 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
         };
         if config.recover.automatic && error.kind == ErrorKind::Refusal(Refusal::Gap) {
             has_started = true;
-            match recovery.repair(config, &carry, error, &mut stop).await {
+            match repair(&mut failed_recoveries, config, &carry, error, &mut stop).await {
                 Ok(()) => continue,
                 Err(unrepaired) => error = unrepaired,
             }
@@ -118,7 +118,7 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
                 wait_log.reset();
                 backoff = BACKOFF_MIN;
             }
-            ErrorKind::Usage | ErrorKind::Transient | ErrorKind::Standby | ErrorKind::Bug => {
+            _ => {
                 if wait_log.allows(&error.line()) {
                     tracing::warn!(
                         ready = false,

@@ -18,8 +18,8 @@ use crate::error::{Error, Result, poison_error};
 use crate::kafka::registry::RegistryErrorKind;
 use crate::outbox::schemas::{FetchError, Purpose, SchemaFetcher};
 use crate::output::{Throttle, seconds};
-use crate::worker::observe::status::SharedStatus;
-use crate::worker::task::{AbortOnDrop, spawn};
+use super::observe::status::SharedStatus;
+use super::task::{AbortOnDrop, spawn};
 
 /// How often a schema is requested while an event waits for it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,13 +72,9 @@ pub(crate) async fn new_version_registered(config: &Config, refusal: &Error) {
     }
 }
 
-/// A schema for the router.
-struct FetchedSchema {
-    name: SchemaName,
-    schema: SchemaVersion,
-    /// The commit LSN in the request, or `None` for a new version that polling has found.
-    requested_at: Option<Lsn>,
-}
+/// A schema for the router, and the commit LSN in its request. That is `None` for a new version that
+/// polling has found.
+type FetchedSchema = (SchemaName, SchemaVersion, Option<Lsn>);
 
 /// The session's end of the task that talks to the registry.
 pub(crate) struct SchemaResolver {
@@ -109,12 +105,9 @@ impl SchemaResolver {
                 status: status.clone(),
                 results: outgoing,
                 failure: report,
-                interval: registry.refresh_interval,
-                next_round: Instant::now(),
-                due: Vec::new(),
-                refresh_log: Throttle::default(),
+                ,
             };
-            spawn(task.run(incoming))
+            spawn(task.run(incoming, registry.refresh_interval))
         });
         SchemaResolver {
             requests,
@@ -147,33 +140,25 @@ impl SchemaResolver {
     /// Returns why the stream is waiting for a schema, unless that is merely a request in progress.
     pub(crate) fn wait_reason(&self) -> Option<String> {
         let (name, since) = self.awaited.as_ref()?;
-        let slow = || {
-            (since.elapsed() >= SLOW_AFTER)
-                .then(|| "the schema registry does not answer".to_owned())
-        };
-        let why = self.failure.borrow().clone().or_else(slow)?;
-        let waited = seconds(since.elapsed().as_secs_f64());
+        let slow = (since.elapsed() >= SLOW_AFTER).then_some("the schema registry does not answer");
+let failure = self.failure.borrow();
+let why = failure.as_deref().or(slow)?;
+let waited = seconds(since.elapsed().as_secs_f64());
         Some(format!(
             "{why}; an event has been waiting for {name} for {waited}"
         ))
     }
 
     /// Waits for the requested schema or for a new version of a known one, and adds it to `schemas`.
-    /// This is cancel-safe.
-    pub(crate) async fn resolve(&mut self, schemas: &mut SchemaCache) -> Result<()> {
-        if self.task.is_none() {
-            return std::future::pending().await;
-        }
-        let fetched = self.results.recv().await;
-        let fetched = fetched
-            .ok_or_else(|| Error::bug("the task that fetches schemas ended unexpectedly"))?;
-        self.awaited.take_if(|_| fetched.requested_at.is_some());
-        schemas.add(
-            fetched.name,
-            fetched.schema,
-            fetched.requested_at.unwrap_or(Lsn::from(0)),
-        );
-        Ok(())
+    /// Returns `None` at once if no table uses Avro. This is cancel-safe.
+    pub(crate) async fn resolve(&mut self, schemas: &mut SchemaCache) -> Option<Result<()>> {
+        self.task.as_ref()?;
+        let Some((name, schema, requested_at)) = self.results.recv().await else {
+            return Some(Err(Error::bug("the task that fetches schemas ended unexpectedly")));
+        };
+        self.awaited.take_if(|_| requested_at.is_some());
+        schemas.add(name, schema, requested_at.unwrap_or(Lsn::from(0)));
+        Some(Ok(()))
     }
 }
 
@@ -184,25 +169,42 @@ struct SchemaTask {
     status: SharedStatus,
     results: mpsc::UnboundedSender<FetchedSchema>,
     failure: watch::Sender<Option<String>>,
-    interval: Duration,
-    next_round: Instant,
-    /// The schemas that the current round of polling has yet to refresh.
-    due: Vec<(SchemaName, SchemaVersion)>,
-    refresh_log: Throttle,
-}
+    }
 
 impl SchemaTask {
-    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<SchemaRequest>) {
+    /// Answers requests, and in between checks the cached schemas for new versions and deletions.
+    async fn run(self, mut requests: mpsc::UnboundedReceiver<SchemaRequest>, interval: Duration) {
+        let mut due: Vec<(SchemaName, SchemaVersion)> = Vec::new();
+        let mut next_round = Instant::now();
+        let mut log = Throttle::default();
         loop {
+            let refresh_next = async {
+                let (name, schema) = due.last()?;
+                Some((name.clone(), self.refresh(name, schema).await))
+            };
             tokio::select! {
                 biased;
                 request = requests.recv() => {
                     let Some(request) = request else { return };
                     let schema = self.wait_for(&request.name).await;
-                    self.due.retain(|(name, _)| *name != request.name);
+                    due.retain(|(name, _)| *name != request.name);
                     self.deliver(request.name, schema, Some(request.commit_lsn));
                 }
-                () = self.refresh_next() => {}
+                () = sleep_until(next_round), if due.is_empty() => {
+                    next_round = Instant::now() + interval;
+                    due.extend(self.cache.lock().iter().map(|(name, of)| (name.clone(), of.clone())));
+                }
+                Some((name, refreshed)) = refresh_next => {
+                    due.pop();
+                    let Err(error) = refreshed else { continue };
+                    if error.is(RegistryErrorKind::Unavailable) || error.is(RegistryErrorKind::Denied) {
+                        due.clear();
+                    }
+                    let why = self.count_failure(error);
+                    if log.allows("") {
+                        tracing::warn!("{why}; the cached schema of {name} stays in use");
+                    }
+                }
             }
         }
     }
@@ -231,28 +233,6 @@ impl SchemaTask {
                 }
             }
             sleep(RETRY_INTERVAL).await;
-        }
-    }
-
-    /// Checks one cached schema for a new version or a deletion when that is due. This is cancel-safe.
-    async fn refresh_next(&mut self) {
-        let Some((name, schema)) = self.due.last().cloned() else {
-            sleep_until(self.next_round).await;
-            self.next_round = Instant::now() + self.interval;
-            let cache = self.cache.lock();
-            self.due = Vec::from_iter(cache.iter().map(|(name, of)| (name.clone(), of.clone())));
-            return;
-        };
-        let refreshed = self.refresh(&name, &schema).await;
-        self.due.pop();
-        if let Err(error) = refreshed {
-            if error.is(RegistryErrorKind::Unavailable) || error.is(RegistryErrorKind::Denied) {
-                self.due.clear();
-            }
-            let why = self.count_failure(error);
-            if self.refresh_log.allows("") {
-                tracing::warn!("{why}; the cached schema of {name} stays in use");
-            }
         }
     }
 
@@ -303,11 +283,7 @@ impl SchemaTask {
             );
         }
         if is_new || requested_at.is_some() {
-            let _ = self.results.send(FetchedSchema {
-                name,
-                schema,
-                requested_at,
-            });
+            let _ = self.results.send((name, schema, requested_at));
         }
     }
 }

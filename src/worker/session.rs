@@ -32,10 +32,10 @@ use crate::core::session_state::{SessionAction, SessionState, SessionTimeout};
 use crate::error::{Error, Result};
 use crate::kafka::transactions::CommitOutcome;
 use crate::kafka::witness::WitnessWriter;
-use crate::worker::carry_over::CarryOver;
-use crate::worker::observe::status::WorkerState;
-use crate::worker::position_writer::tables::is_table_change;
-use crate::worker::position_writer::{PositionWriter, Request, WriterEvent};
+use super::carry_over::CarryOver;
+use super::observe::status::WorkerState;
+use super::position_writer::tables::is_table_change;
+use super::position_writer::{PositionWriter, Request, WriterEvent};
 use health::Health;
 use outcome::{SessionOutcome, is_refusal};
 use publish::Pipeline;
@@ -185,7 +185,7 @@ impl Session {
                 }
                 event = position_writer.next_event(), if state.moves_position() => self.on_writer_event(event, carry)?,
                 Some(resolution) = pipeline.topics.resolved() => pipeline.on_topics_resolved(state, resolution)?,
-                fetched = pipeline.schemas.resolve(&mut state.relay.driver.router.schemas) => fetched?,
+                Some(fetched) = pipeline.schemas.resolve(&mut state.relay.driver.router.schemas) => fetched?,
                 Some(written) = async { Some(witness_writer.as_mut()?.results.recv().await) } => {
                     carry.witness_failed = !matches!(written, Some(Ok(_)));
                     state.witnessed(written.ok_or_else(|| Error::bug("the witness writer task ended unexpectedly"))??);

@@ -10,7 +10,7 @@ use crate::core::UnpublishableEvent;
 use crate::core::router::Unpublishable;
 use crate::error::{Error, poison_error};
 use crate::kafka::tools;
-use crate::kafka::topics::current_settings;
+use crate::kafka::cluster::current_settings;
 
 /// A key in a refusal's detail: the topic that is too small for the event, with its limit.
 const SMALL_TOPIC: &str = "small_topic";

@@ -22,19 +22,19 @@ use crate::output::Throttle;
 use crate::postgres;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::tables::{self, Scope};
-use crate::worker::carry_over::CarryOver;
-use crate::worker::destination::connect;
-use crate::worker::new_topic::TopicResolver;
-use crate::worker::position_writer::PositionWriter;
-use crate::worker::position_writer::notes::NoteWriter;
-use crate::worker::schemas::SchemaResolver;
-use crate::worker::session::Session;
-use crate::worker::session::counters::Counters;
-use crate::worker::session::health::Health;
-use crate::worker::session::outcome::SessionOutcome;
-use crate::worker::session::publish::Pipeline;
-use crate::worker::session::streaming::Source;
-use crate::worker::session::transactions::Transactions;
+use super::carry_over::CarryOver;
+use super::destination::connect;
+use super::new_topic::TopicResolver;
+use super::position_writer::PositionWriter;
+use super::position_writer::notes::NoteWriter;
+use super::schemas::SchemaResolver;
+use super::session::Session;
+use super::session::counters::Counters;
+use super::session::health::Health;
+use super::session::outcome::SessionOutcome;
+use super::session::publish::Pipeline;
+use super::session::streaming::Source;
+use super::session::transactions::Transactions;
 use steps::Steps;
 
 /// The time limit for one startup step. It is generous, and only keeps a dead connection from
@@ -57,7 +57,7 @@ pub(super) async fn start(
     // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby
     // worker will probably not need a producer, and a transactional.id needs the server's system
     // identifier first.
-    let is_early = !carry.standby.is_fresh() && !config.kafka.exactly_once;
+    let is_early = !carry.is_checked_standby() && !config.kafka.exactly_once;
     let connecting = is_early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
     let config = &in_time(tables::expand(&sql.client, config, Scope::Streamed)).await?;
@@ -69,18 +69,9 @@ pub(super) async fn start(
     let ownership = in_time(steps.check_allowed(row.as_ref())).await?;
     let mut replication = in_time(steps.identify_server()).await?;
     let row = in_time(steps.check_start(Step::Publication, row, Some(&mut replication))).await?;
-    let (accepted, skips) = in_time(steps.check_publication(&row)).await?;
-    let (destination, encoding) = in_time(steps.connect_kafka(&row)).await?;
-    let relay = destination.relay(
-        &sql.client,
-        config,
-        &accepted,
-        ownership.as_ref(),
-        skips,
-        encoding.is_some(),
-    );
-    let mut relay = in_time(relay).await?;
-    // With `exactly_once`, only the second read, after fencing, has to be exact.
+    let accepted = in_time(steps.check_publication(&row)).await?;
+let (destination, mut relay, encoding) = in_time(steps.connect_kafka(&row, &accepted, ownership.as_ref())).await?;
+// With `exactly_once`, only the second read, after fencing, has to be exact.
     in_time(steps.read_witness(!config.kafka.exactly_once)).await?;
     let row = in_time(steps.read_row()).await?;
     in_time(steps.identify_system(&mut replication)).await?;

@@ -13,7 +13,7 @@ use crate::output::Throttle;
 use crate::postgres;
 use crate::state::tables::{self, Scope};
 use crate::state::{position, verification};
-use crate::worker::observe::status::SharedStatus;
+use super::observe::status::SharedStatus;
 
 /// How often the verifier checks the worker's state.
 const TICK: Duration = Duration::from_millis(250);
@@ -98,14 +98,14 @@ async fn time_to_next_pass(config: &Config, interval: Duration) -> Result<Durati
     let slot = &config.postgres.slot;
     let row = position::read(&sql.client, slot).await?;
     let stored = verification::read(&sql.client, slot).await?;
-    let finished_at = row.zip(stored).and_then(|(row, stored)| {
-        let is_same_server = row.system_identifier == stored.cursor.system_identifier
-            && row.timeline == stored.cursor.timeline;
-        stored.finished_at.filter(|_| is_same_server)
-    });
-    Ok(finished_at.map_or(Duration::ZERO, |at| {
-        interval.saturating_sub(at.elapsed().unwrap_or_default())
-    }))
+    if let Some((row, stored)) = row.zip(stored)
+        && row.system_identifier == stored.cursor.system_identifier
+        && row.timeline == stored.cursor.timeline
+        && let Some(at) = stored.finished_at
+    {
+        return Ok(interval.saturating_sub(at.elapsed().unwrap_or_default()));
+    }
+    Ok(Duration::ZERO)
 }
 
 fn log(report: &PassReport) {

@@ -272,14 +272,12 @@ impl WalHistory {
     /// there, and `None` if that was before the oldest sample.
     pub(crate) fn since(&self, position: Lsn, now: SystemTime) -> Option<Duration> {
         let position = u64::from(position);
-        let next = self.samples.iter().position(|(_, end)| *end > position);
-        let Some(next) = next else {
-            return Some(Duration::ZERO);
-        };
-        let (from, start) = self.samples.get(next.checked_sub(1)?)?;
-        let (to, end) = self.samples.get(next)?;
-        let part = (position - start) as f64 / (end - start) as f64;
-        let then = *from + to.duration_since(*from).unwrap_or_default().mul_f64(part);
+        let Some(next) = self.samples.iter().position(|(_, end)| *end > position) else {
+    return Some(Duration::ZERO);
+};
+let ((from, start), (to, end)) = (self.samples[next.checked_sub(1)?], self.samples[next]);
+let part = (position - start) as f64 / (end - start) as f64;
+        let then = from + to.duration_since(from).unwrap_or_default().mul_f64(part);
         Some(now.duration_since(then).unwrap_or_default())
     }
 
@@ -301,11 +299,7 @@ pub(crate) fn until_lost(
         return Some(Duration::ZERO);
     }
     let rate = grown_bytes as f64 / within.as_secs_f64();
-    if rate > 0.0 {
-        Duration::try_from_secs_f64(headroom as f64 / rate).ok()
-    } else {
-        None
-    }
+    Duration::try_from_secs_f64(headroom as f64 / rate).ok() // fails if it is negative or infinite
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! The I/O of each startup [`Step`].
 
-use std::collections::BTreeSet;
+
 use std::time::{Duration, Instant};
 
 use tokio_postgres::Client;
@@ -11,7 +11,8 @@ use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::start_check::{Checkpoint, Server, Slot, StartError};
 use crate::core::startup::{Claim, Step};
 use crate::core::streaming::StreamMode;
-use crate::core::{EventPosition, Lsn};
+use crate::core::{Lsn, Relay};
+use crate::core::routing::RouterOptions;
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::Producer;
 use crate::kafka::previous_prefix::PreviousPrefix;
@@ -37,7 +38,8 @@ use crate::state::{
 use crate::worker::carry_over::CarryOver;
 use crate::worker::destination::{Destination, PendingProducer, connect};
 use crate::worker::observe::status::WorkerState;
-use crate::worker::{parked, publication, standby};
+use crate::worker::{parked, publication};
+use crate::state::snapshot::StateSnapshot;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without a producer id for its transactions, the worker reports that it is blocked.
@@ -92,22 +94,22 @@ impl<'a> Steps<'a> {
         let why = match self.carry.startup.next_step() {
             Ok(next) => {
                 assert_eq!(next, step);
-                return row.ok_or_else(|| {
-                    Error::bug("the start check passed although the position row is missing")
-                });
+                return checked(row);
             }
             Err(why) => why,
         };
         match (&why, &row, replication) {
             (StartError::InUse(_), _, Some(replication)) => {
-                let check = standby::check(
-                    self.config,
-                    self.client,
-                    replication,
-                    self.connecting.take(),
-                );
-                self.carry.standby.evaluate(check).await?;
-                return Err(StartProblem::from(why).error());
+                if !self.carry.is_checked_standby() {
+    self.check_takeover(replication).await.map_err(|e| match e.kind {
+        // Only the active worker halts and waits for an operator. A standby worker keeps
+        // retrying.
+        ErrorKind::Refusal(_) => Error::transient(format!("this standby worker would not be able to take over: {}", e.line())),
+        _ => e,
+    })?;
+    self.carry.standby_checked = Some(Instant::now());
+}
+return Err(StartProblem::from(why).error());
             }
             (StartError::Gap(_) | StartError::Ahead(_), Some(row), _) => {
                 self.check_reused_ids(row, false).await
@@ -125,7 +127,23 @@ impl<'a> Steps<'a> {
         .error())
     }
 
-    fn server(&self) -> &Server {
+    /// Runs the read-only startup checks of a standby worker, so that a wrong password, a missing
+/// topic or a restored database is reported before the active worker fails.
+async fn check_takeover(&mut self, replication: &mut ReplicationSession) -> Result<()> {
+    let (config, client) = (self.config, self.client);
+    check_columns(client, &config.tables).await?;
+    row_filters::check_keys(client, config).await?;
+    let kafka = self.connecting.take().unwrap_or_else(|| connect(config, None)).join().await?.1;
+    let snapshot = StateSnapshot::of(client, config, Some(replication)).await?.require_witness()?;
+    for problem in snapshot.problems() {
+        if !matches!(problem, StartProblem::PublicationAltered(_) | StartProblem::Recorded(_)) {
+            return Err(problem.error());
+        }
+    }
+    checked(snapshot.row)?.placement(config, &kafka).map(drop)
+}
+
+fn server(&self) -> &Server {
         self.carry.startup.observed_server()
     }
 
@@ -210,12 +228,9 @@ impl<'a> Steps<'a> {
         Ok(replication)
     }
 
-    /// Returns the publication definition to stream with, and the events that an operator has skipped.
-    pub(super) async fn check_publication(
-        &mut self,
-        row: &PositionRow,
-    ) -> Result<(Descriptor, BTreeSet<(EventPosition, String)>)> {
-        let (config, client) = (self.config, self.client);
+    /// Returns the publication definition to stream with.
+pub(super) async fn check_publication(&mut self, row: &PositionRow) -> Result<Descriptor> {
+let (config, client) = (self.config, self.client);
         let accepted = publication::check(client, config, row, self.carry).await?;
         check_columns(client, &config.tables).await?;
         row_filters::check_keys(client, config).await?;
@@ -224,16 +239,15 @@ impl<'a> Steps<'a> {
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        Ok((accepted, audit::skips(client, self.slot_name).await?))
+        Ok(accepted)
     }
 
-    pub(super) async fn connect_kafka(
-        &mut self,
-        row: &PositionRow,
-    ) -> Result<(Destination, Option<Utf8Converter>)> {
-        self.expect(Step::Kafka);
-        let config = self.config;
-        let id = (config.kafka.exactly_once).then(|| {
+    /// Also creates the relay, which turns the stream into records, and the converter for its text.
+pub(super) async fn connect_kafka(&mut self, row: &PositionRow, accepted: &Descriptor, ownership: Option<&Ownership>) -> Result<(Destination, Relay, Option<Utf8Converter>)> {
+    self.expect(Step::Kafka);
+    let config = self.config;
+    let skips = audit::skips(self.client, self.slot_name).await?;
+let id = (config.kafka.exactly_once).then(|| {
             transactional_id(
                 &config.kafka.transactional_id_prefix,
                 &self.server().system.identifier,
@@ -249,7 +263,10 @@ impl<'a> Steps<'a> {
         if self.carry.uses_database_encoding {
             encoding = Utf8Converter::of(&config.postgres).await?;
         }
-        Ok((destination, encoding))
+        let mut sources = destination.sources(self.client, config, accepted).await?;
+if let Some(ownership) = ownership { ownership.apply(&mut sources.tables); }
+let options = RouterOptions { skips, check_text: encoding.is_some(), apply_on_poison: true };
+Ok((destination, Relay::with_options(sources, options, true), encoding))
     }
 
     pub(super) async fn read_witness(&mut self, is_final: bool) -> Result<()> {
@@ -501,4 +518,9 @@ impl<'a> Steps<'a> {
         )
         .await
     }
+}
+
+/// Returns the position row after the start check has passed.
+fn checked(row: Option<PositionRow>) -> Result<PositionRow> {
+    row.ok_or_else(|| Error::bug("the start check passed although the position row is missing"))
 }
