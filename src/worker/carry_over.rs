@@ -6,15 +6,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::observe::status::SharedStatus;
+use super::reused_ids::ReusedIdsCheck;
 use crate::config::{Config, WitnessConfig};
 use crate::core::fallback::{Doubt, Fallback, FallbackReason};
 use crate::core::schemas::SchemaCache;
 use crate::core::startup::Startup;
 use crate::core::{Diagnostic, EventPosition};
 use crate::error::Error;
-use super::observe::status::SharedStatus;
-use super::reused_ids::ReusedIdsCheck;
-
 
 /// How long a successful takeover check stays valid.
 const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -40,7 +39,7 @@ pub(super) struct CarryOver {
     pub uses_database_encoding: bool,
     pub fallback: Fallback,
     /// When this worker last found that it could take over from the one that has the slot.
-pub standby_checked: Option<Instant>,
+    pub standby_checked: Option<Instant>,
     pub reused_ids: ReusedIdsCheck,
     /// The schemas that this process has fetched.
     pub schemas: Arc<Mutex<SchemaCache>>,
@@ -67,10 +66,11 @@ impl CarryOver {
     }
 
     pub(super) fn is_checked_standby(&self) -> bool {
-    self.standby_checked.is_some_and(|at| at.elapsed() < STANDBY_CHECK_INTERVAL)
-}
+        self.standby_checked
+            .is_some_and(|at| at.elapsed() < STANDBY_CHECK_INTERVAL)
+    }
 
-/// Logs why a session could not hold a streamed transaction, and begins a fallback.
+    /// Logs why a session could not hold a streamed transaction, and begins a fallback.
     pub(super) fn fall_back(&mut self, doubt: Doubt) {
         let why = match doubt.reason {
             FallbackReason::Memory => "its outbox rows exceed worker.streaming_buffer_bytes",

@@ -13,9 +13,9 @@ use crate::kafka::{ClusterMetadata, Producer, WatchedTopics};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{add_unstored, tables};
 
-use crate::state::position;
 use super::observe::status::PartitionCounts;
 use super::task::{AbortOnDrop, spawn};
+use crate::state::position;
 
 /// A background task that creates a producer and fetches the cluster's metadata.
 pub(crate) type PendingProducer = AbortOnDrop<Result<(Producer, ClusterMetadata)>>;

@@ -11,6 +11,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::Client;
 
+use super::observe::status::{PartitionCounts, SharedStatus};
+use super::task::{AbortOnDrop, spawn};
 use crate::config::Config;
 use crate::core::router::TopicMetadata;
 use crate::core::routing::Router;
@@ -22,8 +24,6 @@ use crate::postgres::catalog::slot::unconfirmed_bytes;
 use crate::postgres::catalog::tables::topic;
 use crate::postgres::{self, SqlSession};
 use crate::state::position;
-use super::observe::status::{PartitionCounts, SharedStatus};
-use super::task::{AbortOnDrop, spawn};
 
 /// How often Kafka is polled for a missing topic.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -10,22 +10,22 @@ use serde_json::json;
 use tokio::time::{interval, timeout};
 use tokio_postgres::Client;
 
+use super::observe::status::{SharedStatus, WorkerState};
+use super::task::Stopwatch;
 use crate::config::{Config, WitnessConfig};
 use crate::core::hazards::Hazard;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
 use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::kafka::transactions::EncodedWitness;
+use crate::kafka::{self, witness};
 use crate::outbox::publisher::{Publisher, producer};
 use crate::postgres::replication::ReplicationStream;
+use crate::postgres::time::postgres_micros;
 use crate::state::expired;
 use crate::state::parked::{self, ParkedCopy, ParkedKey, ParkedStore, RetryMark};
 use crate::state::quarantine::{self, batch_len};
-use super::observe::status::{SharedStatus, WorkerState};
-use crate::kafka::transactions::EncodedWitness;
-use crate::kafka::{self, witness};
-use crate::postgres::time::postgres_micros;
 use crate::state::snapshot::identify_by_sql;
-use super::task::Stopwatch;
 
 const BATCH_EVENTS_MAX: usize = 500;
 /// The worker is not ready once no batch has finished for this long.
@@ -53,9 +53,17 @@ pub(crate) async fn deliver(
     status: &SharedStatus,
 ) -> Result<()> {
     let last_batch = &Mutex::default();
-let mut retry = ParkedRetry { store, config, sources, status, last_batch, budget: FAILURE_BUDGET, output: None };
-let mut work = pin!(retry.run());
-let mut ticks = interval(Duration::from_secs(1));
+    let mut retry = ParkedRetry {
+        store,
+        config,
+        sources,
+        status,
+        last_batch,
+        budget: FAILURE_BUDGET,
+        output: None,
+    };
+    let mut work = pin!(retry.run());
+    let mut ticks = interval(Duration::from_secs(1));
     loop {
         tokio::select! {
             result = &mut work => return result,
@@ -76,7 +84,7 @@ struct ParkedRetry<'a> {
     sources: Sources,
     status: &'a SharedStatus,
     last_batch: &'a Mutex<Stopwatch>,
-/// The remaining part of [`FAILURE_BUDGET`].
+    /// The remaining part of [`FAILURE_BUDGET`].
     budget: Duration,
     /// The publisher, which is replaced after a failed delivery, and with `delivery =
     /// "exactly_once"` the retry record.
@@ -118,7 +126,12 @@ impl ParkedRetry<'_> {
     /// Batches start with one event and double. After a failure the size returns to one, which
     /// isolates the event at fault.
     async fn publish_key(&mut self, key: &ParkedKey) -> Result<Option<(usize, String)>> {
-        let Some(source) = self.sources.tables.iter().find(|table| table.oid == key.table) else {
+        let Some(source) = self
+            .sources
+            .tables
+            .iter()
+            .find(|table| table.oid == key.table)
+        else {
             let why = "the event's table is no longer configured; restore its [[outbox]] section";
             return Ok(Some((0, why.into())));
         };
@@ -134,8 +147,16 @@ impl ParkedRetry<'_> {
                 Some(output) => output,
                 None => self.connect().await?,
             };
-            let count = batch_len(key.sizes[next..].iter().take(limit).map(|size| size.unsigned_abs()));
-            let events = self.store.read(key, &key.ids[next..next + count], &source.outbox).await?;
+            let count = batch_len(
+                key.sizes[next..]
+                    .iter()
+                    .take(limit)
+                    .map(|size| size.unsigned_abs()),
+            );
+            let events = self
+                .store
+                .read(key, &key.ids[next..next + count], &source.outbox)
+                .await?;
             let (began, before) = (Stopwatch::default(), publisher.hazards.clone());
             let (delivered, result) = publish(&mut publisher, &mut record, key, &events).await;
             // This must precede the next Kafka transaction, and any new producer, which could fence
@@ -144,7 +165,10 @@ impl ParkedRetry<'_> {
             if let events @ 1.. = publisher.expired() - before.count(Hazard::ExpiredTimestamp) {
                 expired::add_streamed(self.store.client, self.store.slot, events).await?;
             }
-            self.status.lock().hazards.add(publisher.hazards.since(&before));
+            self.status
+                .lock()
+                .hazards
+                .add(publisher.hazards.since(&before));
             if (result.as_ref()).is_err_and(|e| e.kind != ErrorKind::Refusal(Refusal::Poison)) {
                 self.budget = self.budget.saturating_sub(began.elapsed());
             } else {
@@ -168,7 +192,7 @@ impl ParkedRetry<'_> {
         Ok(None)
     }
 
-/// Creates a publisher. With transactions, also deletes the events that Kafka has committed and the database still holds.
+    /// Creates a publisher. With transactions, also deletes the events that Kafka has committed and the database still holds.
     async fn connect(&self) -> Result<(Publisher, Option<RetryRecord>)> {
         let (producer, _) = producer(self.config, self.store.client, "/parked").await?;
         let mut publisher = Publisher::new(self.config, self.sources.clone(), producer, None);
@@ -200,14 +224,25 @@ fn reason(event: &ParkedCopy, error: &Error) -> String {
 
 /// Publishes a batch, in one Kafka transaction if there is a retry record. Returns how many events
 /// were delivered, even on failure.
-async fn publish(publisher: &mut Publisher, record: &mut Option<RetryRecord>, key: &ParkedKey, events: &[ParkedCopy]) -> (usize, Result<()>) {
+async fn publish(
+    publisher: &mut Publisher,
+    record: &mut Option<RetryRecord>,
+    key: &ParkedKey,
+    events: &[ParkedCopy],
+) -> (usize, Result<()>) {
     if events.is_empty() {
         return (0, Ok(()));
     }
     let mut updated = record.clone();
-    let published = publisher.publish_parked(events, updated.as_mut().map(|record| record.add(key, events)));
+    let published = publisher.publish_parked(
+        events,
+        updated.as_mut().map(|record| record.add(key, events)),
+    );
     let Ok((delivered, result)) = timeout(FAILURE_BUDGET, published).await else {
-        let why = format!("Kafka did not acknowledge the event within {} s", FAILURE_BUDGET.as_secs());
+        let why = format!(
+            "Kafka did not acknowledge the event within {} s",
+            FAILURE_BUDGET.as_secs()
+        );
         return (0, Err(Error::transient(why)));
     };
     if result.is_ok() {
@@ -240,17 +275,26 @@ struct StoredRetryRecord {
 impl RetryRecord {
     /// Returns `None` unless events are published in transactions.
     async fn read(config: &Config, client: &Client) -> Result<Option<Self>> {
-        let (WitnessConfig::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once) else {
+        let (WitnessConfig::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once)
+        else {
             return Ok(None);
         };
         let server = identify_by_sql(client).await?;
-        let key = witness::WitnessRecord::key(&config.postgres.slot, &server.system.identifier) + "/parked";
+        let key = witness::WitnessRecord::key(&config.postgres.slot, &server.system.identifier)
+            + "/parked";
         let value = witness::read_value(config, &key).await?.unwrap_or_default();
-        let StoredRetryRecord { delivered, mut marks } = serde_json::from_slice(&value).unwrap_or_default();
+        let StoredRetryRecord {
+            delivered,
+            mut marks,
+        } = serde_json::from_slice(&value).unwrap_or_default();
         if let ([], [.., (id, time)]) = (&marks[..], &delivered[..]) {
             marks.push(RetryMark(*id, *time, None));
         }
-        Ok(Some(RetryRecord { topic: topic.clone(), key, marks }))
+        Ok(Some(RetryRecord {
+            topic: topic.clone(),
+            key,
+            marks,
+        }))
     }
 
     /// Adds events of a key, and returns the record for the transaction that publishes them.
@@ -259,10 +303,18 @@ impl RetryRecord {
         let delivered = Vec::from_iter(events.iter().map(|event| (event.id, time(event))));
         let marks = &mut self.marks;
         marks.retain(|mark| key.ids.binary_search(&mark.0).is_err());
-        marks.extend(events.last().map(|last| RetryMark(last.id, time(last), Some(last.ordinal))));
+        marks.extend(
+            events
+                .last()
+                .map(|last| RetryMark(last.id, time(last), Some(last.ordinal))),
+        );
         marks.drain(..marks.len().saturating_sub(KEYS_MAX));
         // `in_transaction` keeps an aborted record from counting: see `witness::read_value`.
         let value = json!({ "in_transaction": true, "delivered": delivered, "marks": marks });
-        EncodedWitness { topic: self.topic.clone(), key: self.key.clone(), value: value.to_string().into() }
+        EncodedWitness {
+            topic: self.topic.clone(),
+            key: self.key.clone(),
+            value: value.to_string().into(),
+        }
     }
 }

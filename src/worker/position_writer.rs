@@ -6,6 +6,7 @@
 mod advance;
 mod connection;
 pub(super) mod notes;
+mod observed_row;
 mod publication_change;
 mod staging;
 pub(super) mod tables;
@@ -28,7 +29,7 @@ use crate::error::{Error, Result};
 use crate::postgres::SqlSession;
 use crate::state::parked;
 use advance::PositionStore;
-use connection::Connection;
+use connection::{Connection, is_busy};
 use notes::NoteWriter;
 use watermarks::Watermarks;
 
@@ -237,20 +238,27 @@ impl WriterTask {
     async fn poll(&mut self) -> Result<Option<WriterEvent>> {
         let (connection, store) = (&self.connection, &mut self.store);
         if self.has_pollers {
-            store.check_epoch(connection).await?;
+            observed_row::check_epoch(connection, store.epoch).await?;
         }
-        let parked_request = parked::has_request(connection.client(), &connection.slot);
-        Ok(
-            if connection.in_time(self.notes.refresh(connection)).await? {
-                Some(WriterEvent::Skipped)
-            } else if store.forget_dropped(connection).await? {
-                Some(WriterEvent::TablesForgotten)
-            } else if store.has_quarantine() && connection.in_time(parked_request).await?? {
-                Some(WriterEvent::ParkedRequest)
-            } else {
-                None
-            },
-        )
+        if connection.in_time(self.notes.refresh(connection)).await? {
+            return Ok(Some(WriterEvent::Skipped));
+        }
+        let has_quarantine = store.has_quarantine();
+        let db = connection.to("forget a dropped outbox table");
+        match store
+            .tables
+            .forget_dropped(db, store.epoch, store.confirmed, has_quarantine)
+            .await
+        {
+            Ok(true) => return Ok(Some(WriterEvent::TablesForgotten)),
+            Err(e) if !is_busy(&e) => return Err(e),
+            _ => {}
+        }
+        let is_requested = has_quarantine
+            && connection
+                .in_time(parked::has_request(db.client, db.slot))
+                .await??;
+        Ok(is_requested.then_some(WriterEvent::ParkedRequest))
     }
 }
 

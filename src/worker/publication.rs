@@ -11,16 +11,16 @@ use tokio::time::sleep;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
+use super::carry_over::CarryOver;
 use crate::config::Config;
 use crate::core::fallback::{Doubt, FallbackReason};
 use crate::error::{Error, Result};
-use crate::postgres::{CouldNot, Query};
+use crate::output::Waiter;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
+use crate::postgres::catalog::slot::with_slot_copy;
+use crate::postgres::{CouldNot, Query};
 use crate::state::problem::StartProblem;
 use crate::state::{diagnosis, position, tables};
-use super::carry_over::CarryOver;
-use crate::output::Waiter;
-use crate::postgres::catalog::slot::with_slot_copy;
 
 /// Returns the publication definition to stream with. Fails with a refusal if a change might have
 /// excluded rows from the stream.

@@ -6,6 +6,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::carry_over::CarryOver;
+use super::observe::status::WorkerState;
+use super::task::back_off;
 use crate::check::Purpose;
 use crate::check::postgres::{require_privileges, require_replication};
 use crate::config::Config;
@@ -16,9 +19,6 @@ use crate::error::{DECLINE_REASON, DECLINED, Error, ErrorKind, Result};
 use crate::recovery::{AdmittedRecovery, RecoveryReport};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting};
-use super::carry_over::CarryOver;
-use super::observe::status::WorkerState;
-use super::task::back_off;
 
 /// How long a recovery may clean up after the worker was asked to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(6);
@@ -29,58 +29,59 @@ const PRECONDITION_POLL: Duration = Duration::from_secs(5);
 const PRECONDITION: &str = "precondition";
 
 /// Tries once to repair `gap`. After `Ok`, the worker runs its start check again or stops.
-    ///
-    /// Returns a standby error while another process has the lock, or else `gap` with the reason
-    /// why an operator must recover. `failures` counts the attempts that have failed since a recovery
+///
+/// Returns a standby error while another process has the lock, or else `gap` with the reason
+/// why an operator must recover. `failures` counts the attempts that have failed since a recovery
 /// last completed.
-pub(super) async fn repair(failures: &mut u32,
-        config: &Config,
-        carry: &CarryOver,
-        gap: Error,
-        stop: &mut watch::Receiver<bool>,
-    ) -> Result<()> {
-        let status = &carry.status;
-        let attempt = Box::pin(attempt(config, carry, &gap));
-        let Some(result) = until_stopped(attempt, stop).await else {
-            tracing::info!("stopped before the recovery was complete; the next worker resumes it");
+pub(super) async fn repair(
+    failures: &mut u32,
+    config: &Config,
+    carry: &CarryOver,
+    gap: Error,
+    stop: &mut watch::Receiver<bool>,
+) -> Result<()> {
+    let status = &carry.status;
+    let attempt = Box::pin(attempt(config, carry, &gap));
+    let Some(result) = until_stopped(attempt, stop).await else {
+        tracing::info!("stopped before the recovery was complete; the next worker resumes it");
+        return Ok(());
+    };
+    let pause = match result {
+        Ok(Some(report)) => {
+            *failures = 0;
+            log(&report);
+            let mut status = status.lock();
+            status.hazards.add(report.hazards);
+            status.recoveries.completed += 1;
+            status.recoveries.published += report.published;
+            status.set_state(WorkerState::Starting, "");
             return Ok(());
-        };
-        let pause = match result {
-            Ok(Some(report)) => {
-                *failures = 0;
-                log(&report);
-                let mut status = status.lock();
-                status.hazards.add(report.hazards);
-                status.recoveries.completed += 1;
-                status.recoveries.published += report.published;
-                status.set_state(WorkerState::Starting, "");
-                return Ok(());
-            }
-            Ok(None) => retry_delay(0),
-            Err(e) if e.kind == ErrorKind::Standby => return Err(e),
-            Err(e) if matches!(e.kind, ErrorKind::Refusal(_)) => {
-                status.lock().recoveries.declined += 1;
-                return Err(with_decline(&gap, &e));
-            }
-            Err(e) => {
-                let pause = retry_delay(*failures);
-                *failures += 1;
-                // The hints of transient errors are for the operator of a command.
-                let why = if e.kind == ErrorKind::Usage {
-                    e.line()
-                } else {
-                    e.cause()
-                };
-                let failed = Diagnostic::new("automatic recovery has failed and will be retried")
-                    .with_detail(why);
-                tracing::warn!(ready = false, retry_ms = pause.as_millis(), "{failed}");
-                status.lock().recoveries.failed += 1;
-                status.set_state(WorkerState::Disconnected, failed);
-                pause
-            }
-        };
-        back_off(pause, stop).await;
-        Ok(())
+        }
+        Ok(None) => retry_delay(0),
+        Err(e) if e.kind == ErrorKind::Standby => return Err(e),
+        Err(e) if matches!(e.kind, ErrorKind::Refusal(_)) => {
+            status.lock().recoveries.declined += 1;
+            return Err(with_decline(&gap, &e));
+        }
+        Err(e) => {
+            let pause = retry_delay(*failures);
+            *failures += 1;
+            // The hints of transient errors are for the operator of a command.
+            let why = if e.kind == ErrorKind::Usage {
+                e.line()
+            } else {
+                e.cause()
+            };
+            let failed = Diagnostic::new("automatic recovery has failed and will be retried")
+                .with_detail(why);
+            tracing::warn!(ready = false, retry_ms = pause.as_millis(), "{failed}");
+            status.lock().recoveries.failed += 1;
+            status.set_state(WorkerState::Disconnected, failed);
+            pause
+        }
+    };
+    back_off(pause, stop).await;
+    Ok(())
 }
 
 /// Returns `None` if there might be no gap any more.
@@ -169,7 +170,11 @@ fn with_decline(gap: &Error, decline: &Error) -> Error {
             .into_iter()
             .chain(found.hint());
         diagnostic = hints.fold(diagnostic, Diagnostic::with_hint);
-diagnostic = found.commands().iter().cloned().fold(diagnostic, Diagnostic::suggesting);
+        diagnostic = found
+            .commands()
+            .iter()
+            .cloned()
+            .fold(diagnostic, Diagnostic::suggesting);
     }
     let mut detail = gap.detail.clone();
     let name = name.unwrap_or(match decline.kind {

@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::parked;
 use crate::config::Config;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
 use crate::state::{audit, position, refusal};
-use super::parked;
 
 /// How often a halted worker checks whether an operator has run a command.
 const DECISION_POLL: Duration = Duration::from_secs(2);

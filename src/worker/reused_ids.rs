@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
+use super::task::{AbortOnDrop, spawn};
 use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::Server;
 use crate::error::{Error, Result};
@@ -15,7 +16,6 @@ use crate::outbox::reused_ids::{find_reused_ids, numbered_tables, routed_topics}
 use crate::outbox::unproven::PassedWatermark;
 use crate::state::forks::Forks;
 use crate::state::position::PositionRow;
-use super::task::{AbortOnDrop, spawn};
 
 /// The longest that one request to Kafka may delay a start.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(5);

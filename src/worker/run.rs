@@ -5,12 +5,6 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::config::{Config, WitnessConfig};
-use crate::error::{ErrorKind, Refusal, Result};
-use crate::outbox::prune;
-use crate::output::Throttle;
-use crate::postgres::{self, tls};
-use crate::signals;
 use super::carry_over::CarryOver;
 use super::observe::status::{SharedStatus, WorkerState};
 use super::recovery::{preconditions_met, repair};
@@ -21,6 +15,12 @@ use super::size_limits::{batches_may_grow, limit_raised};
 use super::start::start;
 use super::task::{back_off, spawn};
 use super::{observe, verifier};
+use crate::config::{Config, WitnessConfig};
+use crate::error::{ErrorKind, Refusal, Result};
+use crate::outbox::prune;
+use crate::output::Throttle;
+use crate::postgres::{self, tls};
+use crate::signals;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 

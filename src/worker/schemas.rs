@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::observe::status::SharedStatus;
+use super::task::{AbortOnDrop, spawn};
 use crate::check::schemas::warnings;
 use crate::config::Config;
 use crate::core::schemas::{SchemaCache, SchemaName, SchemaRequest, SchemaVersion, UnfitSchema};
@@ -18,8 +20,6 @@ use crate::error::{Error, Result, poison_error};
 use crate::kafka::registry::RegistryErrorKind;
 use crate::outbox::schemas::{FetchError, Purpose, SchemaFetcher};
 use crate::output::{Throttle, seconds};
-use super::observe::status::SharedStatus;
-use super::task::{AbortOnDrop, spawn};
 
 /// How often a schema is requested while an event waits for it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -105,7 +105,6 @@ impl SchemaResolver {
                 status: status.clone(),
                 results: outgoing,
                 failure: report,
-                ,
             };
             spawn(task.run(incoming, registry.refresh_interval))
         });
@@ -141,9 +140,9 @@ impl SchemaResolver {
     pub(crate) fn wait_reason(&self) -> Option<String> {
         let (name, since) = self.awaited.as_ref()?;
         let slow = (since.elapsed() >= SLOW_AFTER).then_some("the schema registry does not answer");
-let failure = self.failure.borrow();
-let why = failure.as_deref().or(slow)?;
-let waited = seconds(since.elapsed().as_secs_f64());
+        let failure = self.failure.borrow();
+        let why = failure.as_deref().or(slow)?;
+        let waited = seconds(since.elapsed().as_secs_f64());
         Some(format!(
             "{why}; an event has been waiting for {name} for {waited}"
         ))
@@ -154,7 +153,9 @@ let waited = seconds(since.elapsed().as_secs_f64());
     pub(crate) async fn resolve(&mut self, schemas: &mut SchemaCache) -> Option<Result<()>> {
         self.task.as_ref()?;
         let Some((name, schema, requested_at)) = self.results.recv().await else {
-            return Some(Err(Error::bug("the task that fetches schemas ended unexpectedly")));
+            return Some(Err(Error::bug(
+                "the task that fetches schemas ended unexpectedly",
+            )));
         };
         self.awaited.take_if(|_| requested_at.is_some());
         schemas.add(name, schema, requested_at.unwrap_or(Lsn::from(0)));
@@ -169,7 +170,7 @@ struct SchemaTask {
     status: SharedStatus,
     results: mpsc::UnboundedSender<FetchedSchema>,
     failure: watch::Sender<Option<String>>,
-    }
+}
 
 impl SchemaTask {
     /// Answers requests, and in between checks the cached schemas for new versions and deletions.

@@ -28,14 +28,14 @@ use tokio::sync::watch;
 use tokio::task::yield_now;
 use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 
-use crate::core::session_state::{SessionAction, SessionState, SessionTimeout};
-use crate::error::{Error, Result};
-use crate::kafka::transactions::CommitOutcome;
-use crate::kafka::witness::WitnessWriter;
 use super::carry_over::CarryOver;
 use super::observe::status::WorkerState;
 use super::position_writer::tables::is_table_change;
 use super::position_writer::{PositionWriter, Request, WriterEvent};
+use crate::core::session_state::{SessionAction, SessionState, SessionTimeout};
+use crate::error::{Error, Result};
+use crate::kafka::transactions::CommitOutcome;
+use crate::kafka::witness::WitnessWriter;
 use health::Health;
 use outcome::{SessionOutcome, is_refusal};
 use publish::Pipeline;

@@ -9,8 +9,8 @@ use crate::config::KafkaConfig;
 use crate::core::UnpublishableEvent;
 use crate::core::router::Unpublishable;
 use crate::error::{Error, poison_error};
-use crate::kafka::tools;
 use crate::kafka::cluster::current_settings;
+use crate::kafka::tools;
 
 /// A key in a refusal's detail: the topic that is too small for the event, with its limit.
 const SMALL_TOPIC: &str = "small_topic";

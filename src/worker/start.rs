@@ -10,18 +10,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::config::Config;
-use crate::core::session_state::SessionLimits;
-use crate::core::startup::Step;
-use crate::core::streaming::StreamedTransactions;
-use crate::error::{Error, Result};
-use crate::kafka::transactions::TRANSACTION_MAX;
-use crate::kafka::witness::{self, WitnessRecord, WitnessSink, WitnessWriter};
-use crate::kafka::{self, Producer};
-use crate::output::Throttle;
-use crate::postgres;
-use crate::state::lost_topics::TopicNotes;
-use crate::state::tables::{self, Scope};
 use super::carry_over::CarryOver;
 use super::destination::connect;
 use super::new_topic::TopicResolver;
@@ -35,6 +23,18 @@ use super::session::outcome::SessionOutcome;
 use super::session::publish::Pipeline;
 use super::session::streaming::Source;
 use super::session::transactions::Transactions;
+use crate::config::Config;
+use crate::core::session_state::SessionLimits;
+use crate::core::startup::Step;
+use crate::core::streaming::StreamedTransactions;
+use crate::error::{Error, Result};
+use crate::kafka::transactions::TRANSACTION_MAX;
+use crate::kafka::witness::{self, WitnessRecord, WitnessSink, WitnessWriter};
+use crate::kafka::{self, Producer};
+use crate::output::Throttle;
+use crate::postgres;
+use crate::state::lost_topics::TopicNotes;
+use crate::state::tables::{self, Scope};
 use steps::Steps;
 
 /// The time limit for one startup step. It is generous, and only keeps a dead connection from
@@ -70,8 +70,9 @@ pub(super) async fn start(
     let mut replication = in_time(steps.identify_server()).await?;
     let row = in_time(steps.check_start(Step::Publication, row, Some(&mut replication))).await?;
     let accepted = in_time(steps.check_publication(&row)).await?;
-let (destination, mut relay, encoding) = in_time(steps.connect_kafka(&row, &accepted, ownership.as_ref())).await?;
-// With `exactly_once`, only the second read, after fencing, has to be exact.
+    let (destination, mut relay, encoding) =
+        in_time(steps.connect_kafka(&row, &accepted, ownership.as_ref())).await?;
+    // With `exactly_once`, only the second read, after fencing, has to be exact.
     in_time(steps.read_witness(!config.kafka.exactly_once)).await?;
     let row = in_time(steps.read_row()).await?;
     in_time(steps.identify_system(&mut replication)).await?;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::observe::status::SharedStatus;
 use crate::config::{Config, VerifyConfig};
 use crate::core::plural::counted;
 use crate::core::quote;
@@ -13,7 +14,6 @@ use crate::output::Throttle;
 use crate::postgres;
 use crate::state::tables::{self, Scope};
 use crate::state::{position, verification};
-use super::observe::status::SharedStatus;
 
 /// How often the verifier checks the worker's state.
 const TICK: Duration = Duration::from_millis(250);

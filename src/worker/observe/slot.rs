@@ -273,10 +273,10 @@ impl WalHistory {
     pub(crate) fn since(&self, position: Lsn, now: SystemTime) -> Option<Duration> {
         let position = u64::from(position);
         let Some(next) = self.samples.iter().position(|(_, end)| *end > position) else {
-    return Some(Duration::ZERO);
-};
-let ((from, start), (to, end)) = (self.samples[next.checked_sub(1)?], self.samples[next]);
-let part = (position - start) as f64 / (end - start) as f64;
+            return Some(Duration::ZERO);
+        };
+        let ((from, start), (to, end)) = (self.samples[next.checked_sub(1)?], self.samples[next]);
+        let part = (position - start) as f64 / (end - start) as f64;
         let then = from + to.duration_since(from).unwrap_or_default().mul_f64(part);
         Some(now.duration_since(then).unwrap_or_default())
     }

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use tokio_postgres::types::{Json, ToSql};
+use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Statement};
 
 use super::connection::{Connection, Operation, is_busy};
+use super::observed_row::{ObservedRow, observe_sql};
 use super::publication_change::PublicationChange;
 use super::staging::{Staging, log_committed};
 use super::tables::SessionTables;
@@ -15,20 +16,14 @@ use crate::core::Lsn;
 use crate::core::quarantine::QuarantinedEvent;
 use crate::core::session_state::Advance;
 use crate::error::{Error, Result};
-use crate::postgres::catalog::descriptor::{
-    DDL_IN_PROGRESS_SQL, Descriptor, descriptor_with_prefixes_sql,
-};
+use crate::postgres::catalog::descriptor::DDL_IN_PROGRESS_SQL;
 use crate::postgres::time::system_time;
-use crate::postgres::{CouldNot, Query, apply, from_row};
-use crate::state::position::{FROM_SQL, HAS_EPOCH_SQL, MOVE_SQL};
-use crate::state::problem::StartProblem;
+use crate::postgres::{CouldNot, Query};
+use crate::state::position::MOVE_SQL;
 use crate::state::quarantine::{self, ADOPT_SQL};
 
-const TAKEN_OVER: &str =
-    "another worker or a command has taken over the position of replication slot";
-
 pub(super) struct PositionStore {
-    epoch: i64,
+    pub epoch: i64,
     /// The position that is committed in the row.
     pub confirmed: Lsn,
     /// The end of the WAL at the last query.
@@ -45,19 +40,6 @@ pub(super) struct PositionStore {
     advance_with_quarantine: Option<Statement>,
 }
 
-/// The position row and the current publication definition, as one statement read them. The
-/// definitions are large if there are many tables, so they are left out if the position has moved.
-#[apply(from_row)]
-struct ObservedRow {
-    is_moved: bool,
-    definition: Option<Json<Descriptor>>,
-    accepted: Option<Json<Descriptor>>,
-    epoch: Option<i64>,
-    confirmed_lsn: Option<Lsn>,
-    standby_names: String,
-    wal_end: Lsn,
-}
-
 impl PositionStore {
     pub(super) async fn new(
         client: &Client,
@@ -65,20 +47,12 @@ impl PositionStore {
         epoch: i64,
         confirmed: Lsn,
     ) -> Result<Self> {
-        let descriptor = descriptor_with_prefixes_sql(config);
-        let observe = |changes: &str, is_moved: &str| {
-            format!(
-                "WITH now AS MATERIALIZED (SELECT {descriptor} AS descriptor){changes}
-                 SELECT {is_moved} AS is_moved, CASE WHEN NOT {is_moved} THEN now.descriptor END AS definition,
-                        CASE WHEN NOT {is_moved} THEN p.descriptor END AS accepted, p.epoch, p.confirmed_lsn,
-                        current_setting('synchronous_standby_names') AS standby_names, pg_current_wal_flush_lsn() AS wal_end {FROM_SQL}"
-            )
-        };
         // One statement compares the publication definition and moves the position, so both use one
         // snapshot. That rules out visible changes, and the preceding `ddl_in_progress` query rules
         // out changes that are not visible yet.
         let advance = |besides| {
-            observe(
+            observe_sql(
+                config,
                 &format!(", moved AS ({MOVE_SQL}){besides}"),
                 "EXISTS (SELECT FROM moved)",
             )
@@ -104,7 +78,7 @@ impl PositionStore {
                 .one(what, "SELECT pg_current_wal_flush_lsn()", &[])
                 .await?,
             ddl_in_progress: prepare(DDL_IN_PROGRESS_SQL.into()).await?,
-            check: prepare(observe("", "false")).await?,
+            check: prepare(observe_sql(config, "", "false")).await?,
             advance: prepare(advance("")).await?,
             advance_with_quarantine,
             staging,
@@ -229,8 +203,10 @@ impl PositionStore {
         if !is_changing {
             self.change.none_in_progress();
         } else if !self.waiters.is_standby {
-            let sql = "SELECT current_setting('synchronous_standby_names')";
-            self.waiters.set_standby_names(db.one(sql, &[]).await?);
+            let names: String = db
+                .one("SELECT current_setting('synchronous_standby_names')", &[])
+                .await?;
+            self.waiters.set_standby_names(&names);
         }
         Ok(is_changing)
     }
@@ -238,55 +214,13 @@ impl PositionStore {
     /// Returns whether the statement has moved the position, or fails with the reason why it must
     /// not move. After `false` the caller can try again.
     async fn evaluate(&mut self, db: Operation<'_>, row: ObservedRow) -> Result<bool> {
-        self.waiters.set_standby_names(row.standby_names);
+        self.waiters.set_standby_names(&row.standby_names);
         self.wal_end = row.wal_end;
         if row.is_moved {
             return Ok(true);
         }
-        let slot = db.slot;
-        let (Some(epoch), Some(confirmed), Some(Json(accepted)), Some(Json(now))) =
-            (row.epoch, row.confirmed_lsn, row.accepted, row.definition)
-        else {
-            let what = format!("the position row of replication slot {slot} was deleted");
-            return Err(StartProblem::Gap(what).error());
-        };
-        if epoch != self.epoch {
-            return Err(Error::transient(format!(
-                "{TAKEN_OVER} {slot} (its epoch is now {epoch}, this worker's is {})",
-                self.epoch
-            )));
-        }
-        if confirmed != self.confirmed {
-            let what = format!(
-                "the position row of replication slot {slot} was modified externally, from {} to {confirmed}",
-                self.confirmed
-            );
-            return Err(StartProblem::ModifiedExternally(what).error());
-        }
+        let (accepted, now) = row.require_unchanged(db.slot, self.epoch, self.confirmed)?;
         self.tables.compare(db, accepted, now).await?;
         Ok(false)
-    }
-
-    /// Fails if another worker or a command has taken over the position row.
-    pub(super) async fn check_epoch(&self, connection: &Connection) -> Result<()> {
-        let db = connection.to("read the position row");
-        if db.one(HAS_EPOCH_SQL, &[&db.slot, &self.epoch]).await? {
-            return Ok(());
-        }
-        Err(Error::transient(format!("{TAKEN_OVER} {}", db.slot)))
-    }
-
-    /// Forgets the dropped tables that have no event left. Returns whether there were any.
-    pub(super) async fn forget_dropped(&mut self, connection: &Connection) -> Result<bool> {
-        let db = connection.to("forget a dropped outbox table");
-        let has_quarantine = self.has_quarantine();
-        match self
-            .tables
-            .forget_dropped(db, self.epoch, self.confirmed, has_quarantine)
-            .await
-        {
-            Err(e) if is_busy(&e) => Ok(false),
-            result => result,
-        }
     }
 }

@@ -27,8 +27,8 @@ pub(super) struct Waiters {
 }
 
 impl Waiters {
-    pub(super) fn set_standby_names(&mut self, names: String) {
-        let was_standby = std::mem::replace(&mut self.is_standby, matches_worker(&names));
+    pub(super) fn set_standby_names(&mut self, names: &str) {
+        let was_standby = std::mem::replace(&mut self.is_standby, matches_worker(names));
         if self.is_standby && !was_standby {
             tracing::warn!("{SYNC_STANDBY_WARNING}");
         }

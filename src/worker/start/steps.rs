@@ -1,18 +1,17 @@
 //! The I/O of each startup [`Step`].
 
-
 use std::time::{Duration, Instant};
 
 use tokio_postgres::Client;
 
 use crate::config::{Config, WitnessConfig};
 use crate::core::quarantine::Quarantine;
+use crate::core::routing::RouterOptions;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
 use crate::core::start_check::{Checkpoint, Server, Slot, StartError};
 use crate::core::startup::{Claim, Step};
 use crate::core::streaming::StreamMode;
 use crate::core::{Lsn, Relay};
-use crate::core::routing::RouterOptions;
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::Producer;
 use crate::kafka::previous_prefix::PreviousPrefix;
@@ -32,6 +31,7 @@ use crate::state::ownership::{HELD_BACK, Ownership, OwnershipPhase};
 use crate::state::parked::ParkedStore;
 use crate::state::position::PositionRow;
 use crate::state::problem::StartProblem;
+use crate::state::snapshot::StateSnapshot;
 use crate::state::{
     audit, diagnosis, facts, position, quarantine, recovery, refusal, verification,
 };
@@ -39,7 +39,6 @@ use crate::worker::carry_over::CarryOver;
 use crate::worker::destination::{Destination, PendingProducer, connect};
 use crate::worker::observe::status::WorkerState;
 use crate::worker::{parked, publication};
-use crate::state::snapshot::StateSnapshot;
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without a producer id for its transactions, the worker reports that it is blocked.
@@ -101,15 +100,20 @@ impl<'a> Steps<'a> {
         match (&why, &row, replication) {
             (StartError::InUse(_), _, Some(replication)) => {
                 if !self.carry.is_checked_standby() {
-    self.check_takeover(replication).await.map_err(|e| match e.kind {
-        // Only the active worker halts and waits for an operator. A standby worker keeps
-        // retrying.
-        ErrorKind::Refusal(_) => Error::transient(format!("this standby worker would not be able to take over: {}", e.line())),
-        _ => e,
-    })?;
-    self.carry.standby_checked = Some(Instant::now());
-}
-return Err(StartProblem::from(why).error());
+                    self.check_takeover(replication)
+                        .await
+                        .map_err(|e| match e.kind {
+                            // Only the active worker halts and waits for an operator. A standby worker keeps
+                            // retrying.
+                            ErrorKind::Refusal(_) => Error::transient(format!(
+                                "this standby worker would not be able to take over: {}",
+                                e.line()
+                            )),
+                            _ => e,
+                        })?;
+                    self.carry.standby_checked = Some(Instant::now());
+                }
+                return Err(StartProblem::from(why).error());
             }
             (StartError::Gap(_) | StartError::Ahead(_), Some(row), _) => {
                 self.check_reused_ids(row, false).await
@@ -128,22 +132,33 @@ return Err(StartProblem::from(why).error());
     }
 
     /// Runs the read-only startup checks of a standby worker, so that a wrong password, a missing
-/// topic or a restored database is reported before the active worker fails.
-async fn check_takeover(&mut self, replication: &mut ReplicationSession) -> Result<()> {
-    let (config, client) = (self.config, self.client);
-    check_columns(client, &config.tables).await?;
-    row_filters::check_keys(client, config).await?;
-    let kafka = self.connecting.take().unwrap_or_else(|| connect(config, None)).join().await?.1;
-    let snapshot = StateSnapshot::of(client, config, Some(replication)).await?.require_witness()?;
-    for problem in snapshot.problems() {
-        if !matches!(problem, StartProblem::PublicationAltered(_) | StartProblem::Recorded(_)) {
-            return Err(problem.error());
+    /// topic or a restored database is reported before the active worker fails.
+    async fn check_takeover(&mut self, replication: &mut ReplicationSession) -> Result<()> {
+        let (config, client) = (self.config, self.client);
+        check_columns(client, &config.tables).await?;
+        row_filters::check_keys(client, config).await?;
+        let kafka = self
+            .connecting
+            .take()
+            .unwrap_or_else(|| connect(config, None))
+            .join()
+            .await?
+            .1;
+        let snapshot = StateSnapshot::of(client, config, Some(replication))
+            .await?
+            .require_witness()?;
+        for problem in snapshot.problems() {
+            if !matches!(
+                problem,
+                StartProblem::PublicationAltered(_) | StartProblem::Recorded(_)
+            ) {
+                return Err(problem.error());
+            }
         }
+        checked(snapshot.row)?.placement(config, &kafka).map(drop)
     }
-    checked(snapshot.row)?.placement(config, &kafka).map(drop)
-}
 
-fn server(&self) -> &Server {
+    fn server(&self) -> &Server {
         self.carry.startup.observed_server()
     }
 
@@ -229,8 +244,8 @@ fn server(&self) -> &Server {
     }
 
     /// Returns the publication definition to stream with.
-pub(super) async fn check_publication(&mut self, row: &PositionRow) -> Result<Descriptor> {
-let (config, client) = (self.config, self.client);
+    pub(super) async fn check_publication(&mut self, row: &PositionRow) -> Result<Descriptor> {
+        let (config, client) = (self.config, self.client);
         let accepted = publication::check(client, config, row, self.carry).await?;
         check_columns(client, &config.tables).await?;
         row_filters::check_keys(client, config).await?;
@@ -243,11 +258,16 @@ let (config, client) = (self.config, self.client);
     }
 
     /// Also creates the relay, which turns the stream into records, and the converter for its text.
-pub(super) async fn connect_kafka(&mut self, row: &PositionRow, accepted: &Descriptor, ownership: Option<&Ownership>) -> Result<(Destination, Relay, Option<Utf8Converter>)> {
-    self.expect(Step::Kafka);
-    let config = self.config;
-    let skips = audit::skips(self.client, self.slot_name).await?;
-let id = (config.kafka.exactly_once).then(|| {
+    pub(super) async fn connect_kafka(
+        &mut self,
+        row: &PositionRow,
+        accepted: &Descriptor,
+        ownership: Option<&Ownership>,
+    ) -> Result<(Destination, Relay, Option<Utf8Converter>)> {
+        self.expect(Step::Kafka);
+        let config = self.config;
+        let skips = audit::skips(self.client, self.slot_name).await?;
+        let id = (config.kafka.exactly_once).then(|| {
             transactional_id(
                 &config.kafka.transactional_id_prefix,
                 &self.server().system.identifier,
@@ -264,9 +284,19 @@ let id = (config.kafka.exactly_once).then(|| {
             encoding = Utf8Converter::of(&config.postgres).await?;
         }
         let mut sources = destination.sources(self.client, config, accepted).await?;
-if let Some(ownership) = ownership { ownership.apply(&mut sources.tables); }
-let options = RouterOptions { skips, check_text: encoding.is_some(), apply_on_poison: true };
-Ok((destination, Relay::with_options(sources, options, true), encoding))
+        if let Some(ownership) = ownership {
+            ownership.apply(&mut sources.tables);
+        }
+        let options = RouterOptions {
+            skips,
+            check_text: encoding.is_some(),
+            apply_on_poison: true,
+        };
+        Ok((
+            destination,
+            Relay::with_options(sources, options, true),
+            encoding,
+        ))
     }
 
     pub(super) async fn read_witness(&mut self, is_final: bool) -> Result<()> {
