@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{Producer, ThreadedProducer};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use super::finding::{Finding, Findings};
-use super::{grants::Purpose, kinds::Fault};
+use super::kinds::Fault;
 use crate::config::{Config, TableConfig, WitnessConfig};
 use crate::error::{Result, blocking};
 use crate::kafka::broker_errors::ConnectionFailure;
 use crate::kafka::broker_errors::ConnectionFailureKind::{Login, Protocol, Tls};
-use crate::kafka::client::{ErrorContext, REQUEST_TIMEOUT, property_error, with_properties};
+use crate::kafka::client::{Detached, ErrorContext, REQUEST_TIMEOUT, with_properties};
 use crate::kafka::metadata::{find_topic, has_unreachable_leader};
 use crate::kafka::{ClusterMetadata, TopicDescription, tools, witness};
 use crate::kafka::{previous_prefix::PreviousPrefix, transactions::transactional_id};
@@ -35,6 +35,7 @@ const TOO_LONG_MS: &str = "2147483647";
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The metadata that later checks need from the brokers.
+#[derive(Default)]
 pub(super) struct Brokers {
     /// The cluster id and the existing topics, including the witness topic.
     pub current: ClusterMetadata,
@@ -54,14 +55,6 @@ pub(super) struct KafkaCheck {
 }
 
 impl KafkaCheck {
-    pub(super) fn new(config: &Config, purpose: Option<Purpose>) -> Self {
-        KafkaCheck {
-            config: config.clone(),
-            findings: Findings::default(),
-            reads: matches!(purpose, Some(Purpose::Cutover | Purpose::Recover)),
-        }
-    }
-
     pub(super) fn witness_topic(&self) -> Option<&str> {
         match &self.config.witness {
             WitnessConfig::Kafka { topic } => Some(topic),
@@ -101,14 +94,12 @@ impl KafkaCheck {
     ) -> Result<Brokers, ConnectionFailure> {
         let client = producer.client();
         let broker_errors = &producer.context().broker_errors;
-        let (mut topics, mut replicas) = (BTreeMap::new(), BTreeMap::new());
-        let (mut missing, mut failed) = (Vec::new(), Vec::new());
-        let mut leaders = BTreeSet::new();
-        let mut count = 0;
+        let (mut brokers, mut failed, mut leaders) =
+            (Brokers::default(), Vec::new(), BTreeSet::new());
         for name in names {
             let metadata = client.fetch_metadata(Some(&name), REQUEST_TIMEOUT);
             let metadata = metadata.map_err(|_| broker_errors.cause(false))?;
-            count = metadata.brokers().len();
+            brokers.count = metadata.brokers().len();
             match find_topic(&metadata, &name) {
                 Ok(topic)
                     if has_unreachable_leader(client, topic, &mut leaders, REQUEST_TIMEOUT) =>
@@ -126,17 +117,17 @@ impl KafkaCheck {
                         });
                     }
                     let partitions = topic.partitions().len() as i32;
-                    topics.insert(
+                    brokers.current.topics.insert(
                         name.clone(),
                         TopicDescription {
                             partitions,
                             ..TopicDescription::default()
                         },
                     );
-                    replicas.insert(name, (all, in_sync));
+                    brokers.replicas.insert(name, (all, in_sync));
                 }
                 // How serious this is depends on whether `init` has been run, which is not known yet.
-                Err(RDKafkaErrorCode::UnknownTopicOrPartition) => missing.push(name),
+                Err(RDKafkaErrorCode::UnknownTopicOrPartition) => brokers.missing.push(name),
                 Err(code) => failed.push((name, code)),
             }
         }
@@ -156,17 +147,15 @@ impl KafkaCheck {
                 ),
             }
         }
-        let cluster = client.fetch_cluster_id(REQUEST_TIMEOUT).unwrap_or_default();
+        brokers.current.cluster = client.fetch_cluster_id(REQUEST_TIMEOUT).unwrap_or_default();
         let until = Instant::now() + PRODUCER_ID_TIMEOUT;
         while !producer.context().has_producer_id.load(Ordering::Relaxed) {
             // An authorization failure for the producer id is a fatal error (librdkafka,
             // `rd_kafka_idemp_check_error`).
             if let Some((_, why)) = client.fatal_error() {
-                let found =
-                    format!("the Kafka user is not authorized to write to any topic: {why}");
                 self.findings.add(
                     Fault::KafkaWrite,
-                    found,
+                    format!("the Kafka user is not authorized to write to any topic: {why}"),
                     "the Write ACL on the topics",
                     self.allow_all(),
                 );
@@ -178,12 +167,7 @@ impl KafkaCheck {
             }
             std::thread::sleep(Duration::from_millis(20));
         }
-        Ok(Brokers {
-            current: ClusterMetadata { cluster, topics },
-            replicas,
-            missing,
-            count,
-        })
+        Ok(brokers)
     }
 
     /// Reports a failed request, distinguishing a rejected connection from an unreachable broker.
@@ -195,11 +179,15 @@ impl KafkaCheck {
                 "brokers that are reachable at their bootstrap and advertised addresses",
             ),
         };
-        let found = format!(
-            "no answer from Kafka at {}: {}",
-            self.config.kafka.brokers, cause.description
+        self.findings.add(
+            kind,
+            format!(
+                "no answer from Kafka at {}: {}",
+                self.config.kafka.brokers, cause.description
+            ),
+            needed,
+            cause.hint,
         );
-        self.findings.add(kind, found, needed, cause.hint);
     }
 
     /// Returns the shell command that adds the ACLs for a topic.
@@ -298,15 +286,8 @@ impl KafkaCheck {
             client.set(name, value);
         }
         let context = ErrorContext::new(&self.config.kafka);
-        let producer: Probe = client
-            .create_with_context(context)
-            .map_err(property_error)?;
-        let work = move || {
-            let result = work(&producer);
-            spawn_blocking(move || drop(producer)); // destroying a client blocks
-            result
-        };
-        blocking("queries the brokers", work).await
+        let producer = Detached::new(client.create_with_context(context))?;
+        blocking("queries the brokers", move || work(&producer)).await
     }
 }
 

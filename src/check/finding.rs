@@ -49,37 +49,29 @@ pub enum Severity {
 }
 
 /// The severity and the name of a finding: an entry of [`super::kinds`].
-pub(crate) trait Kind {
-    fn entry(self) -> (Severity, &'static str);
-}
+pub(crate) type Kind = (Severity, &'static str);
 
-impl Kind for (Severity, &'static str) {
-    fn entry(self) -> Self {
-        self
+impl From<Fault> for Kind {
+    fn from(name: Fault) -> Self {
+        (Severity::Fault, name.into())
     }
 }
 
-impl Kind for Fault {
-    fn entry(self) -> (Severity, &'static str) {
-        (Severity::Fault, self.into())
+impl From<Warning> for Kind {
+    fn from(name: Warning) -> Self {
+        (Severity::Warning, name.into())
     }
 }
 
-impl Kind for Warning {
-    fn entry(self) -> (Severity, &'static str) {
-        (Severity::Warning, self.into())
-    }
-}
-
-impl Kind for Note {
-    fn entry(self) -> (Severity, &'static str) {
-        (Severity::Note, self.into())
+impl From<Note> for Kind {
+    fn from(name: Note) -> Self {
+        (Severity::Note, name.into())
     }
 }
 
 impl Warning {
     /// Returns the fault of the same name if `is_fault`, and otherwise this warning.
-    pub(super) fn fault_if(self, is_fault: bool) -> (Severity, &'static str) {
+    pub(super) fn fault_if(self, is_fault: bool) -> Kind {
         (
             if is_fault {
                 Severity::Fault
@@ -91,7 +83,7 @@ impl Warning {
     }
 
     /// Returns the note of the same name if `is_note`, and otherwise this warning.
-    pub(super) fn note_if(self, is_note: bool) -> (Severity, &'static str) {
+    pub(super) fn note_if(self, is_note: bool) -> Kind {
         (
             if is_note {
                 Severity::Note
@@ -122,12 +114,12 @@ pub struct Finding {
 
 impl Finding {
     pub(crate) fn new(
-        kind: impl Kind,
+        kind: impl Into<Kind>,
         found: impl Display,
         needed: &str,
         fix: impl Display,
     ) -> Self {
-        let (severity, name) = kind.entry();
+        let (severity, name) = kind.into();
         Finding {
             severity,
             name,
@@ -140,7 +132,7 @@ impl Finding {
     }
 
     /// Reports the diagnostic's cause as what was found, and its hint as the fix.
-    pub(super) fn of(kind: impl Kind, diagnostic: &Diagnostic, needed: &str) -> Self {
+    pub(super) fn of(kind: impl Into<Kind>, diagnostic: &Diagnostic, needed: &str) -> Self {
         let diagnostic = without_advice_to_run("check", diagnostic.clone());
         let fix = diagnostic
             .hint()
@@ -151,8 +143,8 @@ impl Finding {
         }
     }
 
-    pub(crate) fn is(&self, kind: impl Kind) -> bool {
-        (self.severity, self.name) == kind.entry()
+    pub(crate) fn is(&self, kind: impl Into<Kind>) -> bool {
+        (self.severity, self.name) == kind.into()
     }
 
     pub(crate) fn is_fault(&self) -> bool {
@@ -199,7 +191,7 @@ pub(crate) struct Findings(Arc<Mutex<Vec<Finding>>>);
 impl Findings {
     pub(super) fn add(
         &self,
-        kind: impl Kind,
+        kind: impl Into<Kind>,
         found: impl Display,
         needed: &str,
         fix: impl Display,
@@ -208,7 +200,7 @@ impl Findings {
     }
 
     /// Adds the finding that [`Finding::of`] creates.
-    pub(super) fn explain(&self, kind: impl Kind, diagnostic: &Diagnostic, needed: &str) {
+    pub(super) fn explain(&self, kind: impl Into<Kind>, diagnostic: &Diagnostic, needed: &str) {
         self.list().push(Finding::of(kind, diagnostic, needed));
     }
 

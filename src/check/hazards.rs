@@ -66,10 +66,13 @@ pub(crate) async fn check(
 pub(crate) async fn check_stream(config: &Config, row: Option<&PositionRow>) -> Vec<Finding> {
     let backlog = async {
         let row = row.filter(|_| config.tables.iter().any(has_time_column))?;
-        let sql = postgres::connect(&config.postgres).await.ok()?;
-        let (client, slot) = (&sql.client, &config.postgres.slot);
-        let found = read_slot(client, slot).await.ok()?;
-        if found.is_some_and(|slot| slot.active_pid.is_some()) {
+        let client = &postgres::connect(&config.postgres).await.ok()?.client;
+        let slot = &config.postgres.slot;
+        if read_slot(client, slot)
+            .await
+            .ok()?
+            .is_some_and(|slot| slot.active_pid.is_some())
+        {
             return None;
         }
         let found = Watermark::find(client, slot, row.confirmed, Duration::ZERO).await;
@@ -78,8 +81,8 @@ pub(crate) async fn check_stream(config: &Config, row: Option<&PositionRow>) -> 
             // No worker has run since the last command, so take the rows that are newer than that.
             None => audit::IS_NEWER_SQL.to_owned(),
         })
-    };
-    let backlog = backlog.await;
+    }
+    .await;
     let due = |table: &TableConfig| match row.and_then(|row| row.descriptor.table(&table.name())) {
         Some(_) => backlog.clone(),
         None => Some("true".to_owned()),
@@ -108,22 +111,23 @@ pub(crate) async fn try_rows(
     if trials.is_empty() {
         return Vec::new();
     }
-    let mut trial = Trial {
-        config,
-        retention_ms: BTreeMap::new(),
-        found: Hazards::default(),
-    };
+    let (mut retention_ms, mut hazards) = (BTreeMap::new(), Hazards::default());
     let tried = Box::pin(async {
         let mut sql = postgres::connect(&config.postgres).await?;
         let limit = format!("SET statement_timeout = {}", TIME_LIMIT.as_millis());
         sql.client.script(READ_TABLE, &limit).await?;
         let mut result = Ok(());
         for (table, hazard, condition) in &trials {
-            result = result.and(
-                trial
-                    .table(&mut sql.client, table, *hazard, condition)
-                    .await,
-            );
+            let tried = try_table(
+                config,
+                &mut sql.client,
+                table,
+                *hazard,
+                condition,
+                &mut retention_ms,
+            )
+            .await;
+            result = result.and(tried.map(|found| drop(hazards.add(found))));
         }
         result
     });
@@ -136,7 +140,7 @@ pub(crate) async fn try_rows(
         )
     });
     let found = Hazard::ALL.into_iter().filter_map(|hazard| {
-        let summary = trial.found.summary(hazard)?;
+        let summary = hazards.summary(hazard)?;
         Some(finding(
             hazard,
             format!("in a sample of the stored rows, {summary}"),
@@ -156,81 +160,77 @@ pub(super) async fn failure(
     }
 }
 
-struct Trial<'a> {
-    config: &'a Config,
-    /// The retention of the topics that Kafka has been asked about.
-    retention_ms: BTreeMap<String, Option<i64>>,
-    found: Hazards,
-}
-
-impl Trial<'_> {
-    async fn table(
-        &mut self,
-        client: &mut Client,
-        table: &TableConfig,
-        hazard: Hazard,
-        condition: &str,
-    ) -> Result<()> {
-        let config = self.config;
-        let client = &client.transaction().await.could_not(READ_TABLE)?;
-        let Some(mut stored) = StoredTable::find(client, table).await? else {
-            return Ok(()); // other checks report that
-        };
-        if config.postgres.row_filter {
-            stored = stored.with_row_filters(
-                &RowFilters::read(client, &[&config.postgres.publication]).await?,
+/// Returns the occurrences of `hazard` in a sample of the rows that match `condition`. `retention_ms`
+/// caches the retention of the topics that Kafka has been asked about.
+async fn try_table(
+    config: &Config,
+    client: &mut Client,
+    table: &TableConfig,
+    hazard: Hazard,
+    condition: &str,
+    retention_ms: &mut BTreeMap<String, Option<i64>>,
+) -> Result<Hazards> {
+    let client = &client.transaction().await.could_not(READ_TABLE)?;
+    let Some(mut stored) = StoredTable::find(client, table).await? else {
+        return Ok(Hazards::default()); // other checks report that
+    };
+    if config.postgres.row_filter {
+        stored = stored
+            .with_row_filters(&RowFilters::read(client, &[&config.postgres.publication]).await?);
+    }
+    let relation = stored.relation();
+    stored.from = format!(
+        "(SELECT r.* FROM {} WHERE {condition} LIMIT {ROWS}) r",
+        stored.from
+    );
+    stored.order.clear();
+    let mut source = Source::new(table.outbox.clone(), relation.oid);
+    source.columns = read_columns(client, table).await?;
+    (source.outbox.key_schema, source.outbox.payload_schema) = (None, None);
+    let mut sources = Sources::new(vec![source], Vec::new());
+    if hazard == Hazard::ExpiredTimestamp {
+        let mut topics =
+            topics_of_matching_rows(client, config, &stored.topic, &stored.from, "true").await?;
+        topics.retain(|topic| !retention_ms.contains_key(topic));
+        if !topics.is_empty() {
+            retention_ms.extend(
+                existing_topics(&config.kafka, Vec::from_iter(topics))
+                    .await?
+                    .retention_ms(),
             );
         }
-        let relation = stored.relation();
-        let from = &stored.from;
-        stored.from = format!("(SELECT r.* FROM {from} WHERE {condition} LIMIT {ROWS}) r");
-        stored.order.clear();
-        let mut source = Source::new(table.outbox.clone(), relation.oid);
-        source.columns = read_columns(client, table).await?;
-        (source.outbox.key_schema, source.outbox.payload_schema) = (None, None);
-        let mut sources = Sources::new(vec![source], Vec::new());
-        if hazard == Hazard::ExpiredTimestamp {
-            let topics =
-                topics_of_matching_rows(client, config, &stored.topic, &stored.from, "true");
-            let mut topics = Vec::from_iter(topics.await?);
-            topics.retain(|topic| !self.retention_ms.contains_key(topic));
-            if !topics.is_empty() {
-                let found = existing_topics(&config.kafka, topics).await?;
-                self.retention_ms.extend(found.retention_ms());
-            }
-            sources.retention_ms.clone_from(&self.retention_ms);
-        }
-        let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
-        driver.clock_ms = now_ms();
-        let Some(Ok(format)) = driver.router.bind(relation) else {
-            return Ok(());
-        };
-        let mut has_payload = false;
-        let mut rows = stored.scan(client, "true").await?;
-        let mut number = 0;
-        while let Some(row) = rows.next().await? {
-            number += 1;
-            let values = stored.values(&row);
-            let origin = EventOrigin::stored(number, postgres_micros(SystemTime::now()));
-            let Some(event) = Event::new(&format, RawRow::Values(&values), origin) else {
-                continue;
-            };
-            let missing = driver.hazards.count(Hazard::MissingPayload);
-            let has_value = loop {
-                match driver.submit(&event, Duration::ZERO) {
-                    Outcome::NeedsTopic(name) => {
-                        driver.router.add_topic(unlimited_topic(name, i32::MAX))
-                    }
-                    Outcome::Publish { record, .. } => break record.value.is_some(),
-                    _ => break false,
-                }
-            };
-            has_payload |= has_value && driver.hazards.count(Hazard::MissingPayload) == missing;
-        }
-        // If other rows have the member, its name is right.
-        if hazard == Hazard::ExpiredTimestamp || !has_payload {
-            self.found.add(driver.hazards.only(hazard));
-        }
-        Ok(())
+        sources.retention_ms.clone_from(retention_ms);
     }
+    let mut driver = Driver::new(Router::new(sources, RouterOptions::default()), None);
+    driver.clock_ms = now_ms();
+    let Some(Ok(format)) = driver.router.bind(relation) else {
+        return Ok(Hazards::default());
+    };
+    let mut has_payload = false;
+    let mut rows = stored.scan(client, "true").await?;
+    let mut number = 0;
+    while let Some(row) = rows.next().await? {
+        number += 1;
+        let values = stored.values(&row);
+        let origin = EventOrigin::stored(number, postgres_micros(SystemTime::now()));
+        let Some(event) = Event::new(&format, RawRow::Values(&values), origin) else {
+            continue;
+        };
+        let missing = driver.hazards.count(Hazard::MissingPayload);
+        let has_value = loop {
+            match driver.submit(&event, Duration::ZERO) {
+                Outcome::NeedsTopic(name) => {
+                    driver.router.add_topic(unlimited_topic(name, i32::MAX))
+                }
+                Outcome::Publish { record, .. } => break record.value.is_some(),
+                _ => break false,
+            }
+        };
+        has_payload |= has_value && driver.hazards.count(Hazard::MissingPayload) == missing;
+    }
+    // If other rows have the member, its name is right.
+    Ok(match hazard {
+        Hazard::MissingPayload if has_payload => Hazards::default(),
+        _ => driver.hazards.only(hazard),
+    })
 }

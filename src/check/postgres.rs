@@ -8,7 +8,7 @@ use super::finding::{Finding, Findings, Severity, error_text};
 use super::grants::{Purpose, RolePrivileges};
 use super::kinds::{Fault, Warning};
 use super::server::{Server, connect_to_all, unreachable};
-use super::{pollers, publication, settings, slot, tables, undelivered, worker_role};
+use super::{publication, settings, slot, tables, undelivered, worker_role};
 use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::Slot;
 use crate::error::{Error, ErrorKind, Refusal, Result};
@@ -141,7 +141,7 @@ async fn run_checks(
         .await?;
     let has_privileges = findings.faults() == other_faults;
     if has_privileges {
-        pollers::check(
+        tables::cutover_trigger(
             server,
             now,
             has_slot,
@@ -184,8 +184,12 @@ async fn run_checks(
                     ErrorKind::Usage => "run `outbox-tailer init`",
                     _ => "install the version of outbox-tailer that created schema outbox_tailer",
                 };
-                let needed = "a schema outbox_tailer that matches this version of the program";
-                findings.add(Fault::SchemaVersion, error_text(&e), needed, fix);
+                findings.add(
+                    Fault::SchemaVersion,
+                    error_text(&e),
+                    "a schema outbox_tailer that matches this version of the program",
+                    fix,
+                );
             }
             return Ok(None);
         }

@@ -9,9 +9,7 @@ use crate::config::{PostgresConfig, TableConfig, qualified};
 use crate::core::{plural::counted, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::postgres::catalog::descriptor::{
-    Descriptor, PublicationMember, PublicationProblem, table_parameters,
-};
+use crate::postgres::catalog::descriptor::{Descriptor, PublicationProblem, table_parameters};
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::setup::{existing_rows::is_matched, publication::publication_may_be_newer};
 use crate::state::ownership::{Ownership, OwnershipPhase};
@@ -35,10 +33,9 @@ pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Opti
     if let Some(publication) = &mut now.publication
         && !publication.insert
     {
-        let found = format!("publication {name} does not publish inserts");
         server.report(
             Fault::PublicationWithoutInserts,
-            found,
+            format!("publication {name} does not publish inserts"),
             "publish = 'insert'",
             publish_inserts,
         );
@@ -104,15 +101,12 @@ fn table_fault(
         return Some(Finding::new(Fault::TableKind, problem, logged, fix));
     }
     let published = now.publication.as_ref()?;
-    let mut alone = now.clone();
-    alone.tables.retain(|other, _| *other == name);
-    alone
-        .leaves
-        .retain(|leaf, _| leaf.starts_with(&format!("{name}/")));
-    let PublicationProblem { what, fix } = alone.problem(publication)?;
+    let PublicationProblem { what, fix } =
+        now.without(|other| other != name).problem(publication)?;
     let mut fix = fix
         .as_deref()
         .unwrap_or("run ALTER TABLE ... SET LOGGED on that partition");
+    let has_filter = found.filter().is_some();
     let (kind, needed) = match &found.member {
         Some(member) if member.excluded => {
             fix = "remove the table from the publication's EXCEPT list";
@@ -127,13 +121,11 @@ fn table_fault(
             Fault::PublicationWithoutTable,
             "every outbox table in the publication",
         ),
-        Some(PublicationMember {
-            filter: Some(_), ..
-        }) if !now.filtered => (
+        _ if has_filter && !now.filtered => (
             Fault::PublicationFilter,
             "a publication without a row filter",
         ),
-        None | Some(PublicationMember { filter: None, .. }) if now.filtered => {
+        _ if !has_filter && now.filtered => {
             (Fault::PublicationFilter, "a publication with a row filter")
         }
         Some(member) if member.columns.is_some() => (
@@ -194,9 +186,9 @@ pub(super) async fn replica_identity(server: &Server) -> Result<()> {
 pub(crate) async fn subscription(client: &Client, now: &Descriptor) -> Result<Option<String>> {
     let sql = "SELECT s.subname::text FROM pg_subscription s JOIN pg_subscription_rel r ON r.srsubid = s.oid
                WHERE s.subenabled AND r.srrelid = ANY ($1::oid[]) LIMIT 1";
-    let tables = Vec::from_iter(now.tables.values().flatten().map(|table| table.oid));
+
     client
-        .optional("read the subscriptions", sql, &[&tables])
+        .optional("read the subscriptions", sql, &[&now.table_oids()])
         .await
 }
 

@@ -8,7 +8,7 @@ use tokio_postgres::{Client, error::SqlState};
 
 use super::finding::{Finding, Findings};
 use super::kinds::{Fault, Note, Warning};
-use super::{hazards::failure, routed_topics::RoutedTopics};
+use super::{hazards::failure, topics::RoutedTopics};
 use crate::config::{Config, TableConfig};
 use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::{Diagnostic, avro::schema_id, plural::counted, quote, row::EventOrigin};
@@ -128,14 +128,16 @@ fn known_names(config: &Config, routed: &RoutedTopics) -> Vec<SchemaName> {
         let named = table.topic.fixed().into_iter().chain(table.topic.allowed());
         for topic in named.chain(stored.filter(is_only_source)) {
             for (choice, is_key) in [(&table.key_schema, true), (&table.payload_schema, false)] {
-                names.extend(choice.as_ref().and_then(|choice| {
-                    Some(SchemaName {
-                        subject: choice.subject.of_topic(topic)?,
+                if let Some(choice) = choice
+                    && let Some(subject) = choice.subject.of_topic(topic)
+                {
+                    names.push(SchemaName {
+                        subject,
                         version: choice.version,
                         is_key,
                         is_record_named: !is_key && table.payload_record.is_some(),
-                    })
-                }));
+                    });
+                }
             }
         }
     }
@@ -182,9 +184,8 @@ impl SchemaCheck<'_> {
             && let Ok(Some(recorded)) = self.fetcher.recorded(&name.subject).await
         {
             if let Some(change) = key_change(&name.subject, recorded, &schema) {
-                let fix = "keep the earlier key_schema_version and key_length_prefix; or stop the worker, let the consumers catch up, and start it with the new setting";
                 self.findings
-                    .add(Warning::KeySchema, change.cause(), SAME_KEY_SCHEMA, fix);
+                    .add(Warning::KeySchema, change.cause(), SAME_KEY_SCHEMA, "keep the earlier key_schema_version and key_length_prefix; or stop the worker, let the consumers catch up, and start it with the new setting");
             } else if let Ok(registry) = self.fetcher.registry()
                 && let Ok(latest) = registry.by_subject(&name.subject, None).await
                 && name.version.is_none()
@@ -224,9 +225,12 @@ impl SchemaCheck<'_> {
                 "register another version, or choose one in [[outbox]]",
             ),
         };
-        let fix = error.diagnostic.hint().unwrap_or(fix);
-        self.findings
-            .add(kind, error.diagnostic.cause(), needed, fix);
+        self.findings.add(
+            kind,
+            error.diagnostic.cause(),
+            needed,
+            error.diagnostic.hint().unwrap_or(fix),
+        );
         self.has_given_up =
             self.findings.faults() >= FAULTS_MAX || matches!(error.kind, Unavailable | Denied);
     }

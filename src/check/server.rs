@@ -1,4 +1,5 @@
-//! Connects to the hosts of `postgres.url`, and holds the connection that the PostgreSQL checks share.
+//! Connects to the hosts of `postgres.url`, recognizes what manages the primary, and holds the
+//! connection that the PostgreSQL checks share.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -8,13 +9,13 @@ use tokio_postgres::error::SqlState;
 
 use super::finding::{Findings, Kind, error_text};
 use super::kinds::{Fault, Note, Warning};
-use super::platform::Platform;
 use crate::config::{Config, PostgresConfig, TableConfig};
 use crate::core::quote::quoted_identifier;
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::{self, Endpoint, Query, SqlSession, credentials, tls};
 use crate::postgres::{catalog::descriptor::Descriptor, replication::ReplicationSession};
 use crate::state::facts;
+use Platform::{Azure, CloudNativePg, CloudSql, Neon, Other, Patroni, Rds, SelfManaged, Supabase};
 
 /// REPLICATION and SUPERUSER are role attributes, so GRANT cannot give them.
 pub(super) const REPLICATION_ADVICE: &str = "requires a superuser or the managed service's admin role; on RDS and Aurora, GRANT rds_replication to the role instead";
@@ -65,7 +66,7 @@ impl Server {
 
     pub(super) fn report(
         &self,
-        kind: impl Kind,
+        kind: impl Into<Kind>,
         found: impl Display,
         needed: &str,
         fix: impl Display,
@@ -101,8 +102,7 @@ impl Server {
     /// role may have one. Unless it `is_needed`, a role without REPLICATION is not reported.
     pub(super) async fn replicate(&self, is_needed: bool) -> Option<ReplicationSession> {
         self.try_replicate(is_needed).await.unwrap_or_else(|e| {
-            let fix = "allow the role in the server's pg_hba.conf, and connect without a connection pooler";
-            self.report(Fault::ReplicationConnection, error_text(&e), "a replication connection", fix);
+            self.report(Fault::ReplicationConnection, error_text(&e), "a replication connection", "allow the role in the server's pg_hba.conf, and connect without a connection pooler");
             None
         })
     }
@@ -129,12 +129,11 @@ impl Server {
                 {
                     return Err(e);
                 } else if is_needed {
-                    let fix = format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}");
                     self.report(
                         Fault::RoleReplication,
                         error_text(&e),
                         "a role with REPLICATION",
-                        fix,
+                        format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}"),
                     );
                 }
                 return Ok(None);
@@ -275,11 +274,10 @@ fn login_failure(
         Some(_) => "correct postgres.url and the password, or the server's pg_hba.conf",
         None => "correct that setting in [postgres], or the file that it refers to",
     };
-    let needed = format!("a successful login at {endpoint}");
     findings.add(
         Warning::PostgresRefused.fault_if(is_fault),
         e.line(),
-        &needed,
+        &format!("a successful login at {endpoint}"),
         fix,
     );
 }
@@ -306,4 +304,122 @@ fn pooler(findings: &Findings, is_fault: bool, found: &str) {
         "a direct connection: a connection pooler does not preserve startup parameters, session state or replication connections",
         postgres::CONNECT_DIRECTLY,
     );
+}
+
+/// What manages a server's settings.
+///
+/// `ALTER SYSTEM` is the wrong advice under a cluster manager: it changes one member only, Patroni overrides
+/// `wal_level` and other settings on the command line ("PostgreSQL parameters controlled by Patroni" in its manual), and
+/// CloudNativePG disables the statement by default. Hosted services give no user the superuser that it requires.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Platform {
+    SelfManaged,
+    Patroni,
+    CloudNativePg,
+    Rds,
+    CloudSql,
+    Azure,
+    Neon,
+    Supabase,
+    /// Something else that has turned `allow_alter_system` off.
+    Other,
+}
+
+/// Each platform, the condition that identifies it, and where its settings are changed. Any role may evaluate the
+/// conditions. The first match counts: a cluster manager comes before the administrative role of a hosted service, which
+/// a dump can carry to another server.
+#[rustfmt::skip]
+const MANAGED: [(Platform, &str, &str); 8] = [
+    // `CNPGConfigSha256` in pkg/postgres/configuration.go.
+    (CloudNativePg, "current_setting('cnpg.config_sha256', true) <> ''", "under spec.postgresql.parameters of the Cluster"),
+    // Patroni keeps a connection to each member (patroni/postgresql/connection.py).
+    (Patroni,  "EXISTS (SELECT FROM pg_stat_activity WHERE application_name IN ('Patroni', 'Patroni heartbeat'))",
+               "under postgresql.parameters with `patronictl edit-config`"),
+    (Rds,      "to_regrole('rds_superuser') IS NOT NULL",     "in the parameter group"),
+    (CloudSql, "to_regrole('cloudsqlsuperuser') IS NOT NULL", "in the instance's database flags"),
+    (Azure,    "to_regrole('azure_pg_admin') IS NOT NULL",    "in the server parameters"),
+    (Neon,     "to_regrole('neon_superuser') IS NOT NULL",    "through Neon's support"),
+    (Supabase, "to_regrole('supabase_admin') IS NOT NULL",    "with `supabase postgres-config update`"),
+    (Other,    "current_setting('allow_alter_system', true) = 'off'", "with the tool that manages this server's configuration"),
+];
+
+impl Platform {
+    /// Returns the server's platform. It only selects advice, so a server that rejects the query counts as self-managed.
+    pub(super) async fn of(sql: &SqlSession) -> Self {
+        let conditions = MANAGED.map(|(_, condition, _)| condition).join(", ");
+        let query = format!("SELECT array_position(ARRAY[{conditions}], true)");
+        match sql
+            .client
+            .one::<Option<i32>>("identify the platform", &query, &[])
+            .await
+        {
+            Ok(Some(position)) => MANAGED[position as usize - 1].0,
+            _ => SelfManaged,
+        }
+    }
+
+    /// Returns the advice for changing settings that take effect at a reload, each given as a name and an SQL value,
+    /// followed by `remark` unless that is empty. For a self-managed server, the advice can be run in psql.
+    pub(super) fn reload_with(self, settings: &[(&str, &str)], remark: &str) -> String {
+        let steps = Vec::from_iter(settings.iter().map(|(name, value)| self.step(name, value)));
+        match self {
+            SelfManaged => with_remark(
+                steps.join(" ") + " SELECT pg_reload_conf();",
+                " -- ",
+                remark,
+            ),
+            _ => with_remark(steps.join("; "), "; ", remark),
+        }
+    }
+
+    /// Works like [`Self::reload_with`], for a setting that takes effect at a restart.
+    pub(super) fn restart_with(self, name: &str, value: impl Display, remark: &str) -> String {
+        let restart = match self {
+            SelfManaged => " -- then restart the server",
+            _ => ", which takes effect at a restart",
+        };
+        with_remark(self.step(name, value) + restart, "; ", remark)
+    }
+
+    fn step(self, name: &str, value: impl Display) -> String {
+        let Some((_, _, place)) = MANAGED.iter().find(|managed| managed.0 == self) else {
+            return format!("ALTER SYSTEM SET {name} = {value};");
+        };
+        // The platform derives these settings from other ones.
+        let indirect = match (self, name) {
+            (Rds, "wal_level") => "set rds.logical_replication = 1 in the parameter group",
+            (CloudSql, "wal_level") => {
+                "set cloudsql.logical_decoding = on in the instance's database flags"
+            }
+            (Neon, "wal_level") => "enable logical replication in the project's settings",
+            (Patroni, "synchronous_standby_names") => {
+                "set synchronous_mode with `patronictl edit-config`, and keep a standby server running: without one, synchronous_mode_strict uses *"
+            }
+            (Patroni, "primary_slot_name") => {
+                "set postgresql.use_slots = true with `patronictl edit-config`"
+            }
+            (Patroni, "primary_conninfo") => {
+                "upgrade to Patroni 4.1 or later, which adds dbname to primary_conninfo"
+            }
+            (CloudNativePg, "synchronous_standby_names") => {
+                "list only real standby servers under spec.postgresql.synchronous of the Cluster"
+            }
+            (CloudNativePg, "synchronized_standby_slots") => {
+                "remove the missing instance from the Cluster"
+            }
+            (CloudNativePg, "primary_slot_name" | "primary_conninfo") => {
+                "set enabled and synchronizeLogicalDecoding under spec.replicationSlots.highAvailability of the Cluster"
+            }
+            _ => return format!("set {name} = {value} {place}"),
+        };
+        indirect.to_owned()
+    }
+}
+
+fn with_remark(advice: String, separator: &str, remark: &str) -> String {
+    if remark.is_empty() {
+        advice
+    } else {
+        advice + separator + remark
+    }
 }

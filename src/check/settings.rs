@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::grants::Purpose;
 use super::kinds::{Fault, Note, Warning};
-use super::{platform::Platform, server::Server};
+use super::server::{Platform, Server};
 use crate::core::plural::counted_as;
 use crate::error::Result;
 use crate::postgres::{Query, catalog::synchronous_standby::matches_worker};
@@ -64,14 +64,13 @@ pub(super) fn wal_level(server: &Server) {
         _ => "",
     };
     if level != "logical" {
-        let fix = server
-            .platform
-            .restart_with("wal_level", "'logical'", remark);
         server.report(
             Fault::WalLevel,
             format!("wal_level is {level}"),
             "logical",
-            fix,
+            server
+                .platform
+                .restart_with("wal_level", "'logical'", remark),
         );
     }
 }
@@ -92,25 +91,21 @@ pub(super) fn failover_slots(server: &Server) {
 
 async fn wal_limit(server: &Server) -> Result<()> {
     let setting = "max_slot_wal_keep_size";
-    let (kind, found, needed, checkpoint) = match server
-        .number(setting)
-        .zip(server.number("max_wal_size"))
-    {
-        Some((..0, checkpoint)) if server.config.observe.wal_budget_bytes.is_none() => (
+    let checkpoint = server.number("max_wal_size").unwrap_or(0);
+    let (kind, found, needed) = match server.number(setting) {
+        Some(..0) if server.config.observe.wal_budget_bytes.is_none() => (
             Warning::WalUnlimited,
             format!(
                 "{setting} is -1: while no worker is running, WAL accumulates until the disk is full"
             ),
             "a limit on retained WAL, or observe.wal_budget_bytes as a threshold for alerts",
-            checkpoint,
         ),
-        Some((limit @ 0.., checkpoint)) if limit < checkpoint => (
+        Some(limit @ 0..) if limit < checkpoint => (
             Warning::WalLimit,
             format!(
                 "{setting} ({limit} MB) is below max_wal_size ({checkpoint} MB): the slot can be invalidated if the worker is down for a single checkpoint cycle"
             ),
             "a limit above the amount of WAL written between two checkpoints",
-            checkpoint,
         ),
         _ => return Ok(()),
     };
@@ -123,10 +118,14 @@ async fn wal_limit(server: &Server) -> Result<()> {
         .await?;
     let limit = checkpoint.max(retained).saturating_mul(2).max(51_200);
     let remark = format!("or as much as the disk can spare; {retained} MB are currently retained");
-    let fix = server
-        .platform
-        .reload_with(&[(setting, &format!("'{limit}MB'"))], &remark);
-    server.report(kind, found, needed, fix);
+    server.report(
+        kind,
+        found,
+        needed,
+        server
+            .platform
+            .reload_with(&[(setting, &format!("'{limit}MB'"))], &remark),
+    );
     Ok(())
 }
 
@@ -239,11 +238,10 @@ pub(super) async fn open_transactions(
         } else {
             (Warning::OldTransaction, "")
         };
-        let found = open.description
-            + ": until it ends, PostgreSQL retains all WAL since it began and cannot create a logical replication slot";
         server.report(
             kind,
-            found,
+            open.description
+            + ": until it ends, PostgreSQL retains all WAL since it began and cannot create a logical replication slot",
             "no long-running transactions",
             open.end + alternative,
         );

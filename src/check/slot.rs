@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::kinds::{Fault, Note, Warning};
-use super::{platform::Platform, server::Server};
+use super::server::{Platform, Server};
 use crate::config::PostgresConfig;
 use crate::core::quote::{Command, quoted_identifier};
 use crate::core::start_check::Slot;
@@ -42,7 +42,7 @@ pub(super) async fn check(server: &Server, slot: &Slot) -> Result<()> {
             format!("start the worker, or raise the limit: {raise}"),
         );
     }
-    if failover_option(server, "read the replication slot").await? == Some(false) {
+    if failover_option(server).await? == Some(false) {
         let database = conninfo_value(&server.database);
         let psql = Command::new("psql").operand(format!("dbname={database} replication=database"));
         server.report(
@@ -56,10 +56,14 @@ pub(super) async fn check(server: &Server, slot: &Slot) -> Result<()> {
 }
 
 /// Returns the slot's `failover` option, or `None` if it has none or the configuration wants none.
-async fn failover_option(server: &Server, what: &str) -> Result<Option<bool>> {
+async fn failover_option(server: &Server) -> Result<Option<bool>> {
     let settings = &server.config.postgres;
     let sql = "SELECT (SELECT (to_jsonb(s)->>'failover')::boolean FROM pg_replication_slots s WHERE slot_name = $1)";
-    let option: Option<bool> = server.sql.client.one(what, sql, &[&settings.slot]).await?;
+    let option: Option<bool> = server
+        .sql
+        .client
+        .one("read the replication slots", sql, &[&settings.slot])
+        .await?;
     Ok(option.filter(|_| settings.failover != Some(false)))
 }
 
@@ -80,24 +84,13 @@ pub(crate) struct FailoverRisk {
     pub fix: String,
 }
 
-/// Reads whether the standby's copy of the slot is synchronized (NULL if there is none), temporary or
-/// invalidated, and whether each of [`SYNC_SETTINGS`] is right (NULL if the role may not see it).
-const STANDBY_SQL: &str = r"
-SELECT (to_jsonb(s)->>'synced')::boolean, s.temporary IS TRUE, to_jsonb(s)->>'invalidation_reason', ARRAY[
-       (SELECT setting = 'on' FROM pg_settings WHERE name = 'sync_replication_slots'),
-       (SELECT setting = 'on' FROM pg_settings WHERE name = 'hot_standby_feedback'),
-       (SELECT setting <> '' FROM pg_settings WHERE name = 'primary_slot_name'),
-       (SELECT setting ~ '(^|\s)dbname\s*=|^postgres(ql)?://[^/]*/[^?]' FROM pg_settings WHERE name = 'primary_conninfo')]
-FROM (VALUES ($1::text)) wanted(name) LEFT JOIN pg_replication_slots s ON s.slot_name = wanted.name";
-
-const SYNC_SETTINGS: [(&str, &str); 4] = [
-    ("sync_replication_slots", "on"),
-    ("hot_standby_feedback", "on"),
-    ("primary_slot_name", "'<its slot on the primary>'"),
-    (
-        "primary_conninfo",
-        "'<current value, plus dbname=postgres>'",
-    ),
+/// The settings with which a standby synchronizes slots: the name, the condition on its value, and the value to suggest.
+#[rustfmt::skip]
+const SYNC_SETTINGS: [(&str, &str, &str); 4] = [
+    ("sync_replication_slots", "= 'on'", "on"),
+    ("hot_standby_feedback",   "= 'on'", "on"),
+    ("primary_slot_name",      "<> ''",  "'<its slot on the primary>'"),
+    ("primary_conninfo", r"~ '(^|\s)dbname\s*=|^postgres(ql)?://[^/]*/[^?]'", "'<current value, plus dbname=postgres>'"),
 ];
 
 /// Returns the risk on one standby, or `None` if it has a synchronized slot or its version cannot
@@ -106,37 +99,37 @@ async fn failover_risk(standby: &SqlSession, slot: &str) -> Result<Option<Failov
     if standby.version < SLOT_SYNC_VERSION {
         return Ok(None);
     }
-    let (synced, temporary, invalidation, are_right): (
-        Option<bool>,
-        bool,
-        Option<String>,
-        Vec<Option<bool>>,
-    ) = standby
-        .client
-        .one(READ_STANDBY, STANDBY_SQL, &[&slot])
-        .await?;
+    let sql = "SELECT (to_jsonb(s)->>'synced')::boolean IS TRUE, temporary, to_jsonb(s)->>'invalidation_reason'
+               FROM pg_replication_slots s WHERE slot_name = $1";
+    let copy: Option<(bool, bool, Option<String>)> =
+        standby.client.optional(READ_STANDBY, sql, &[&slot]).await?;
     let mut steps = Vec::new();
-    let state = match (synced, invalidation) {
-        (Some(false), _) => {
+    let state = match copy {
+        Some((false, ..)) => {
             steps.push(format!(
                 "SELECT pg_drop_replication_slot({});",
                 escape_literal(slot)
             ));
             "on this standby is left over from before a switchover and is not synchronized: the next failover may lose events"
         }
-        (None, _) => "does not exist on this standby: a failover would lose it",
-        (_, Some(reason)) => {
+        None => "does not exist on this standby: a failover would lose it",
+        Some((.., Some(reason))) => {
             &format!("is invalidated on this standby ({reason}): a failover would lose it")
         }
-        _ if temporary => {
+        Some((_, true, _)) => {
             "is not fully synchronized to this standby yet: a failover now would lose it"
         }
         _ => return Ok(None),
     };
     let found = format!("replication slot {slot} {state}");
-    let settings = SYNC_SETTINGS.into_iter().zip(are_right);
-    let wrong =
-        Vec::from_iter(settings.filter_map(|(setting, is_right)| (!is_right?).then_some(setting)));
+    let mut wrong = Vec::new();
+    for (name, condition, value) in SYNC_SETTINGS {
+        // A setting that the role may not see has no row.
+        let sql = format!("SELECT setting {condition} FROM pg_settings WHERE name = '{name}'");
+        if let Some(Some(false)) = standby.client.optional(READ_STANDBY, &sql, &[]).await? {
+            wrong.push((name, value));
+        }
+    }
     if !wrong.is_empty() {
         steps.push(Platform::of(standby).await.reload_with(&wrong, ""));
     }
@@ -183,14 +176,13 @@ pub(super) async fn check_failover(
 ) -> Result<()> {
     let slot = &server.config.postgres.slot;
     // Another check reports a slot without the failover option.
-    if failover_option(server, "read the replication slots").await? == Some(true) {
+    if failover_option(server).await? == Some(true) {
         for standby in standbys {
             if let Some(FailoverRisk { host, found, fix }) = failover_risk(standby, slot).await? {
-                let needed = "a slot that the standby synchronizes from the primary";
                 server.report(
                     Warning::StandbySlot,
                     format!("standby {host}: {found}"),
-                    needed,
+                    "a slot that the standby synchronizes from the primary",
                     fix,
                 );
             }

@@ -1,27 +1,141 @@
-//! Checks the topics: their settings, whether `init` or the worker can create those that are missing,
-//! and whether they have lost acknowledged events.
+//! Checks the topics: which ones column values select, their settings, whether `init` or the worker
+//! can create those that are missing, and whether they have lost acknowledged events.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use rdkafka::admin::ConfigResource;
 use tokio::time::timeout;
+use tokio_postgres::{Client, error::SqlState};
 
 use super::brokers::{Brokers, KafkaCheck};
-use super::kinds::{Fault, Warning};
-use super::routed_topics::RoutedTopics;
-use crate::config::TableConfig;
+use super::finding::Findings;
+use super::kinds::{Fault, Note, Warning};
+use crate::config::{Config, TableConfig, qualified};
 use crate::core::event::{OnPoison, Time};
-use crate::core::plural::counted;
+use crate::core::{plural::counted, quote};
 use crate::error::{ErrorKind, Result};
 use crate::kafka::{self, Cluster, tools, witness};
 use crate::kafka::{client::REQUEST_TIMEOUT, cluster::TopicConfigs};
-use crate::postgres;
+use crate::outbox::topics::{
+    too_many_topics, topic_columns, topics_of_matching_rows, topics_of_rows,
+};
+use crate::postgres::catalog::{columns::read_columns, members::MemberSql};
+use crate::postgres::{self, Query};
 use crate::state::lost_topics::{self, TopicNotes};
+use crate::state::{audit, position};
 
 /// The broker default of `max.message.bytes`.
 const DEFAULT_LIMIT_BYTES: usize = 1_048_588;
 const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
-const OFFSETS_TIME_LIMIT: Duration = Duration::from_secs(10);
+/// The time limit for finding the routed topics, and for comparing offsets.
+const TIME_LIMIT: Duration = Duration::from_secs(10);
+/// The number of rows sampled from each table, as in `outbox::topics`.
+const ROWS: u32 = 100_000;
+
+#[derive(Default)]
+pub(super) struct RoutedTopics {
+    /// The topics of the rows that are stored in the outbox.
+    pub stored: BTreeSet<String>,
+    /// Those, and the topics that events have already been published to.
+    pub all: BTreeSet<String>,
+}
+
+/// Returns the topics that column values select. Connection errors are ignored, because other
+/// checks report them.
+pub(super) async fn routed(config: &Config, findings: &Findings) -> RoutedTopics {
+    if config.kafka.has_dynamic_topics
+        && let Ok(Some(routed)) = timeout(TIME_LIMIT, query_routed(config, findings)).await
+    {
+        if routed.all.len() <= config.kafka.topics_max {
+            return routed;
+        }
+        findings.add(
+            Fault::TopicsMax,
+            too_many_topics(config, routed.all.len()),
+            &format!("at most {}", counted(config.kafka.topics_max, "topic")),
+            "correct `topic` in [[outbox]], or raise kafka.topics_max",
+        );
+    }
+    RoutedTopics::default()
+}
+
+async fn query_routed(config: &Config, findings: &Findings) -> Option<RoutedTopics> {
+    let client = &postgres::connect(&config.postgres).await.ok()?.client;
+    let stored = topics_of_rows(client, config).await;
+    // This is not a fault, because the worker does not read the table.
+    if let Err(e) = &stored
+        && e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code())
+        && let Ok(role) = client
+            .one::<String>(
+                "read the current role",
+                "SELECT quote_ident(current_user)",
+                &[],
+            )
+            .await
+    {
+        let grants = routing_tables(config).map(|table| {
+            quote::sql(&format!(
+                "GRANT USAGE ON SCHEMA {} TO {role}; GRANT SELECT ({}) ON {} TO {role};",
+                escape_identifier(&table.schema),
+                topic_columns(table),
+                qualified(table)
+            ))
+        });
+        findings.add(
+            Note::TopicsUnchecked,
+            format!("role {role} cannot read the columns that determine the topic: topics that have not received an event yet are not checked"),
+            "the SELECT privilege on these columns, or the login of the table's owner",
+            Vec::from_iter(grants).join(" "),
+        );
+    }
+    let mut stored = stored.unwrap_or_default();
+    // A role that cannot read the ids gets the topics of all rows.
+    if let Some(needed) = topics_of_unskipped_rows(client, config).await {
+        stored.retain(|topic| needed.contains(topic));
+    }
+    let mut all = stored.clone();
+    if let Ok(Some(row)) = position::read(client, &config.postgres.slot).await {
+        all.extend(row.discovered_topics(config));
+    }
+    Some(RoutedTopics { stored, all })
+}
+
+fn routing_tables(config: &Config) -> impl Iterator<Item = &TableConfig> {
+    config
+        .tables
+        .iter()
+        .filter(|table| table.topic.fixed().is_none())
+}
+
+/// Returns the topics of the stored rows that no operator has skipped, or `None` if no event was ever
+/// skipped or the rows cannot be read.
+async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Option<BTreeSet<String>> {
+    let slot = &config.postgres.slot;
+    if audit::skips(client, slot).await.ok()?.is_empty() {
+        return None;
+    }
+    let unskipped = format!(
+        "NOT {}",
+        audit::is_skipped(&escape_literal(slot), "r.outbox_tailer_id")
+    );
+    let mut topics = BTreeSet::new();
+    for table in routing_tables(config) {
+        let columns = read_columns(client, table).await.ok()?;
+        let is_member = table.member(&table.id).is_some();
+        let exists = |id: &&String| is_member || columns.iter().any(|column| column.name == **id);
+        let id = table.id.0.iter().find(exists)?;
+        let members = MemberSql::read(client, table).await.ok()?;
+        let id = format!(", {} AS outbox_tailer_id", members.value(id));
+        let from = members.topic_sample(table, &id, ROWS);
+        topics.extend(
+            topics_of_matching_rows(client, config, &table.topic, &from, &unskipped)
+                .await
+                .ok()?,
+        );
+    }
+    Some(topics)
+}
 
 /// Reads and checks the settings of the existing topics.
 pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
@@ -99,11 +213,10 @@ fn topic_settings(
         text("min.insync.replicas").parse().ok(),
     );
     if text("unclean.leader.election.enable") == "true" {
-        let found = format!(
-            "topic {name} allows an out-of-sync replica to become leader: acknowledged events can be lost"
-        );
         let needed = "unclean.leader.election.enable=false";
-        findings.add(Warning::UncleanElection, found, needed, alter(needed));
+        findings.add(Warning::UncleanElection, format!(
+            "topic {name} allows an out-of-sync replica to become leader: acknowledged events can be lost"
+        ), needed, alter(needed));
     }
     let policy = text("cleanup.policy");
     let is_compacted = policy.contains("compact");
@@ -114,17 +227,20 @@ fn topic_settings(
             (_, true) => &format!("has cleanup.policy={policy}"),
             _ => return,
         };
-        let found = format!(
-            "witness topic {name} {state}: its last record can expire, and a restored database then goes unnoticed"
-        );
         let needed = "cleanup.policy=compact";
-        return findings.add(Warning::WitnessTopic, found, needed, alter(needed));
+        return findings.add(Warning::WitnessTopic, format!(
+            "witness topic {name} {state}: its last record can expire, and a restored database then goes unnoticed"
+        ), needed, alter(needed));
     }
     if is_compacted {
-        let found = format!("topic {name} is compacted: only the last event of each key is kept");
         let needed = "cleanup.policy=delete";
         let fix = format!("{}  # events then expire after retention.ms", alter(needed));
-        findings.add(Warning::TopicCompacted, found, needed, fix);
+        findings.add(
+            Warning::TopicCompacted,
+            format!("topic {name} is compacted: only the last event of each key is kept"),
+            needed,
+            fix,
+        );
     }
     if config.dead_letter_topics().any(|topic| topic == name)
         && let Some(limit) = ["retention.ms", "retention.bytes"]
@@ -196,12 +312,11 @@ fn replication(
         config, findings, ..
     } = check;
     let set_min = |found, needed, min: usize| {
-        let fix = tools::alter_topic(&config.kafka, name, format!("min.insync.replicas={min}"));
         findings.add(
             Warning::MinInsyncReplicas,
             format!("topic {name} {found}"),
             needed,
-            fix,
+            tools::alter_topic(&config.kafka, name, format!("min.insync.replicas={min}")),
         );
     };
     let usual = "min.insync.replicas 2 with replication factor 3";
@@ -291,11 +406,10 @@ pub(super) async fn missing(
         let is_configured = !routed.all.contains(topic);
         if check.witness_topic() == Some(topic) {
             if is_set_up {
-                let needed = "the witness topic, where the worker keeps a copy of its position";
                 findings.add(
                     Fault::WitnessTopic,
                     format!("witness {absent}"),
-                    needed,
+                    "the witness topic, where the worker keeps a copy of its position",
                     "run `outbox-tailer init`",
                 );
             } else if kafka.tokens.is_none() // the admin client cannot use these tokens, which `init` reports
@@ -330,9 +444,12 @@ pub(super) async fn missing(
             let tried = kafka::validate_topic(kafka, topic).await;
             created_by_init(topic, tried, is_set_up && is_configured, by_hand(6));
         } else if is_configured {
-            let needed =
-                "every configured topic; topics are created only if kafka.new_topics is set";
-            findings.add(Fault::TopicMissing, absent, needed, by_hand(6));
+            findings.add(
+                Fault::TopicMissing,
+                absent,
+                "every configured topic; topics are created only if kafka.new_topics is set",
+                by_hand(6),
+            );
         } else {
             let source = if is_stored {
                 "rows in the outbox are routed to it"
@@ -351,11 +468,10 @@ pub(super) async fn missing(
         && let Err(why) = kafka::validate_new_topics(kafka).await
         && why.kind == ErrorKind::Usage
     {
-        let needed = "settings with which Kafka can create a topic";
         findings.add(
             Fault::NewTopics,
             why.cause(),
-            needed,
+            "settings with which Kafka can create a topic",
             "correct kafka.new_topics",
         );
     }
@@ -368,13 +484,14 @@ pub(super) async fn lost(check: &KafkaCheck) {
         let sql = postgres::connect(&config.postgres).await?;
         TopicNotes::read(&sql.client, config, &config.postgres.slot).await
     };
-    if let Ok(Ok(notes)) = timeout(OFFSETS_TIME_LIMIT, read).await {
-        for topic in notes.compare(config, OFFSETS_TIME_LIMIT).await.lost {
+    if let Ok(Ok(notes)) = timeout(TIME_LIMIT, read).await {
+        for topic in notes.compare(config, TIME_LIMIT).await.lost {
             let loss = lost_topics::describe(&Vec::from_iter(config.outboxes().cloned()), &topic);
-            let needed = "a topic that still contains the events it has acknowledged";
-            check
-                .findings
-                .explain(Warning::TopicLostEvents, &loss, needed);
+            check.findings.explain(
+                Warning::TopicLostEvents,
+                &loss,
+                "a topic that still contains the events it has acknowledged",
+            );
         }
     }
 }

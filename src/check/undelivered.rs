@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::kinds::{Fault, Note, Warning};
 use super::{grants::Purpose, server::Server};
-use crate::config::{Config, WitnessConfig};
+use crate::config::WitnessConfig;
 use crate::core::plural::counted_as;
 use crate::error::{ErrorKind, Result, blocking};
 use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
@@ -56,13 +56,20 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
                 ". For an exact count: GRANT SELECT ON outbox_tailer.not_streamed TO {role};"
             );
         }
-        let needed = "nothing, if these events were delivered in another way or are not wanted";
-        findings.add(Note::NotStreamed, count, needed, hint);
+        findings.add(
+            Note::NotStreamed,
+            count,
+            "nothing, if these events were delivered in another way or are not wanted",
+            hint,
+        );
     }
 
     if let Err(missing) = verification::check(client, config).await {
-        let needed = "the tables in which continuous verification stores its result";
-        findings.explain(Fault::VerificationMissing, &missing.diagnostic(), needed);
+        findings.explain(
+            Fault::VerificationMissing,
+            &missing.diagnostic(),
+            "the tables in which continuous verification stores its result",
+        );
     } else if let Some(row) = verification::read(client, slot).await? {
         if config.verify.is_none() && purpose == Purpose::Run {
             findings.add(
@@ -73,8 +80,11 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
             );
         }
         if let Some(problem) = row.status.problem() {
-            let needed = "a record in Kafka for each event, or an operator's decision";
-            findings.explain(Warning::UnverifiedEvents, &problem, needed);
+            findings.explain(
+                Warning::UnverifiedEvents,
+                &problem,
+                "a record in Kafka for each event, or an operator's decision",
+            );
         }
         if let Some(failure) = row.status.failure {
             findings.add(
@@ -140,10 +150,9 @@ pub(super) async fn automatic_recovery(
         }
     }
     if let Some(tables) = some_of(&unordered) {
-        let found = format!(
+        findings.add(Warning::RecoveryOrder, format!(
             "no column reliably orders the events of each key in {tables}: automatic recovery declines if a key has several missing events"
-        );
-        findings.add(Warning::RecoveryOrder, found, needed, ORDER_HINT);
+        ), needed, ORDER_HINT);
     }
     let facts = match row {
         Some(_) => Some(RecoveryFacts::read(client, config).await?),
@@ -192,9 +201,16 @@ pub(super) async fn automatic_recovery(
             "remove kind = \"none\" from [witness], and run `outbox-tailer init`",
         );
     }
-    // The Kafka checks report any other failure.
+    // Only a fetch shows that the Read ACL is missing, so an empty topic passes. The Kafka checks report
+    // any other failure.
+    let topics = config.tables.iter().filter_map(|table| table.topic.fixed());
+    let starts = topics
+        .map(|topic| (topic.to_owned(), ReadStart::Last(1)))
+        .collect();
+    let kafka = config.kafka.clone();
+    let read = move || TopicReader::new(&kafka)?.read(&starts, |_| {}, |_, e| Err(e));
     if has_kafka
-        && let Ok(Err(e)) = timeout(READ_TIMEOUT, read_topics(config)).await
+        && let Ok(Ok(Err(e))) = timeout(READ_TIMEOUT, blocking("reads the topics", read)).await
         && e.kind == ErrorKind::Usage
     {
         findings.explain(Warning::RecoveryRead, &e.diagnostic(), needed);
@@ -215,18 +231,6 @@ pub(super) async fn automatic_recovery(
         );
     }
     Ok(())
-}
-
-/// Reads the last record of each partition. Only a fetch shows that the Read ACL is missing, so an
-/// empty topic passes.
-async fn read_topics(config: &Config) -> Result<()> {
-    let topics = config.tables.iter().filter_map(|table| table.topic.fixed());
-    let starts = topics
-        .map(|topic| (topic.to_owned(), ReadStart::Last(1)))
-        .collect();
-    let kafka = config.kafka.clone();
-    let read = move || TopicReader::new(&kafka)?.read(&starts, |_| {}, |_, e| Err(e));
-    blocking("reads the topics", read).await?.map(drop)
 }
 
 fn some_of(tables: &[String]) -> Option<String> {

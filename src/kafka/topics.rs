@@ -61,7 +61,7 @@ impl TopicDescription {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ClusterMetadata {
     /// The cluster id. It is empty if the brokers report none, and is then neither recorded nor
     /// compared.

@@ -18,6 +18,8 @@ pub(crate) mod slot;
 pub(super) mod status;
 pub(crate) mod trend;
 
+pub(crate) use status::unix_seconds;
+
 use std::net::TcpListener;
 use std::time::Duration;
 

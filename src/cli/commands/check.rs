@@ -4,7 +4,7 @@ use serde_json::json;
 use strum::VariantArray as _;
 
 use crate::check::kinds::{Fault, Warning};
-use crate::check::{Finding, Severity, all, postgres::CheckScope};
+use crate::check::{self, Finding, Severity, postgres::CheckScope};
 use crate::cli::args::CheckArgs;
 use crate::config::Config;
 use crate::core::{plural::counted, quote};
@@ -42,7 +42,7 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         flag: args.flag.to_flag(),
         old_transaction: args.old_transaction,
     };
-    let mut all = all::run(config, scope).await;
+    let mut all = check::run(config, scope).await;
     for finding in &mut all {
         // Some names are also those of faults, which cannot be accepted.
         finding.accepted = finding.severity == Severity::Warning

@@ -5,7 +5,7 @@
 //! worker. PostgreSQL drops the copy when the connection ends. The real slot and the position row
 //! do not change, so a running worker is unaffected.
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{fmt, time::Duration};
 
 use postgres_protocol::escape::escape_literal;
 use serde::{Serialize, Serializer};
@@ -164,23 +164,19 @@ async fn bind(
                     "using the recorded partition counts and not checking record sizes: {}",
                     e.line()
                 ));
-                (
-                    row.partitions.clone(),
-                    ClusterMetadata {
-                        cluster: String::new(),
-                        topics: BTreeMap::new(),
-                    },
-                )
+                (row.partitions.clone(), ClusterMetadata::default())
             }
             placed => placed?,
         };
     // This includes the topics that column values have selected so far.
     for (topic, &partitions) in &row.partitions {
-        let recorded = TopicDescription {
-            partitions,
-            ..TopicDescription::default()
-        };
-        kafka.topics.entry(topic.clone()).or_insert(recorded);
+        kafka
+            .topics
+            .entry(topic.clone())
+            .or_insert(TopicDescription {
+                partitions,
+                ..TopicDescription::default()
+            });
     }
     let limit_bytes = kafka::max_message_bytes(&config.kafka, &config.worker, &kafka.topics)?;
     tables(
@@ -272,11 +268,9 @@ impl Preview<'_> {
                             data = encoding.utf8(data).await?;
                         }
                         if let Some(record) = self.record(&data).await? {
-                            if !print(&record.render(self.args.json)?)? {
-                                return Ok(true);
-                            }
-                            self.shown += 1;
-                            if self.shown >= self.args.limit {
+                            let is_open = print(&record.render(self.args.json)?)?;
+                            self.shown += u64::from(is_open);
+                            if !is_open || self.shown >= self.args.limit {
                                 return Ok(true);
                             }
                         }

@@ -3,19 +3,17 @@
 //! It queries PostgreSQL, Kafka and the worker concurrently and changes nothing. Each has a short
 //! timeout, after which it is reported as unreachable.
 
-mod progress;
 mod query;
 mod screen;
 
 use std::{collections::BTreeSet, io::IsTerminal as _, time::Duration};
 
 use StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Unreachable, Waiting};
-use progress::SlotProgress;
-use query::{PostgresStatus, duration};
+use query::{PostgresStatus, SlotProgress, duration};
 
 use crate::check::slot::{FailoverRisk, failover_risks};
-use crate::check::worker::document::{SlotMetrics, WorkerState, WorkerStatus};
-use crate::check::{without_advice_to_run, worker::fetch_status};
+use crate::check::without_advice_to_run;
+use crate::check::worker::{SlotMetrics, WorkerState, WorkerStatus, fetch_status};
 use crate::cli::args::StatusArgs;
 use crate::config::Config;
 use crate::core::{Diagnostic, plural::counted_as, quote};
@@ -176,7 +174,7 @@ impl<'a> StatusReport<'a> {
             && !report.is_stopped(server)
             && server.phase != Some(Draining)
         {
-            report.progress = progress::probe(config, &server.sample).await;
+            report.progress = query::probe(config, &server.sample).await;
         }
         report
     }
@@ -518,7 +516,7 @@ impl<'a> StatusReport<'a> {
                 "the cutover is waiting for the pollers to deliver the remaining poller-owned rows".to_owned()
             }
             _ if is_inactive => format!("no worker has been connected to the slot for {}", server.inactivity()),
-            (_, Some(state @ (WorkerState::Starting | WorkerState::Stopping))) => format!("the worker is {}", state.name()),
+            (_, Some(state @ (WorkerState::Starting | WorkerState::Stopping))) => format!("the worker is {state}"),
             (Ok(SlotProgress::Advancing), _) => return None,
             _ if self.worker_is_frozen => "the worker accepts HTTP connections but does not respond".to_owned(),
             (Ok(SlotProgress::Pending(age)), _) if *age >= intervals.position_interval + STALLED_AFTER => {

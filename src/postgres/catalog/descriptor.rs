@@ -265,7 +265,7 @@ impl Descriptor {
 }
 
 impl TableDefinition {
-    fn filter(&self) -> Option<&String> {
+    pub(crate) fn filter(&self) -> Option<&String> {
         self.member.as_ref()?.filter.as_ref()
     }
 }

@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use super::latency::LatencyHistogram;
 use super::sampler::Sampler;
 use super::status::{SharedStatus, WorkerState};
-use crate::check::worker::document::{Quantiles, StagePositions, WorkerStatus};
+use crate::check::worker::{Quantiles, StagePositions, WorkerStatus};
 use crate::config::Config;
 use crate::core::hazards::Hazard;
 use crate::core::{Lsn, quote};
@@ -134,7 +134,7 @@ async fn readyz(sampler: State<Arc<Sampler>>, RawQuery(query): RawQuery) -> impl
         } else {
             StatusCode::SERVICE_UNAVAILABLE
         };
-    let state = status.state.name();
+    let state = <&str>::from(status.state);
     let text = match status.reason.message() {
         "" => format!("{state}\n"),
         _ => format!("{state}: {}\n", quote::visible(&status.reason.to_string())),

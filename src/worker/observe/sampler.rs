@@ -11,7 +11,7 @@ use super::latency::LatencyHistogram;
 use super::slot::{self, IDLE_BYTES, SlotSample, WalHistory, until_lost};
 use super::status::{EventCounts, SharedStatus, Status, WorkerState, unix_seconds};
 use super::trend::steady_rate;
-use crate::check::worker::document::{HistoryPoint, SlotMetrics};
+use crate::check::worker::{HistoryPoint, SlotMetrics};
 use crate::check::{self, Finding};
 use crate::config::Config;
 use crate::error::{Error, Result};

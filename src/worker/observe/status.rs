@@ -10,8 +10,8 @@ use serde::Serialize;
 
 use super::latency::LatencyHistogram;
 use crate::check::Finding;
-use crate::check::worker::document::RecoveryCounts;
-pub(crate) use crate::check::worker::document::WorkerState;
+use crate::check::worker::RecoveryCounts;
+pub(crate) use crate::check::worker::WorkerState;
 use crate::config::Config;
 use crate::core::convert::unexpanded::UnexpandedCounts;
 use crate::core::fallback::FallbackReason;
@@ -265,7 +265,7 @@ impl Status {
     }
 }
 
-pub(super) fn unix_seconds(at: SystemTime) -> f64 {
+pub(crate) fn unix_seconds(at: SystemTime) -> f64 {
     at.duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs_f64()

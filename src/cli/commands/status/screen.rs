@@ -11,11 +11,12 @@ use serde_json::{Value, json};
 use super::StatusLevel::{Fine, Incomplete, Lagging, Waiting};
 use super::StatusReport;
 use super::query::{PostgresStatus, duration};
-use crate::check::worker::document::{Quantiles, WorkerStatus};
+use crate::check::worker::{Quantiles, WorkerStatus};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind};
 use crate::output::{bytes, seconds, visible};
 use crate::state::{lost_topics, not_streamed, tables, verification::VerificationStatus};
+use crate::worker::observe::unix_seconds;
 
 /// A topic's current partition count, and the count that the partitioner uses.
 #[derive(Serialize)]
@@ -313,7 +314,7 @@ fn show_verification(status: &VerificationStatus, screen: &mut Screen) {
 }
 
 fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
-    let state = worker.state.name().replace('_', " ");
+    let state = worker.state.to_string().replace('_', " ");
     screen.line(
         "worker",
         format!(
@@ -381,12 +382,6 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     if !worker.findings.is_empty() {
         screen.more("the worker has found problems; run `outbox-tailer check` for details");
     }
-}
-
-fn unix_seconds(time: SystemTime) -> f64 {
-    time.duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
-        .as_secs_f64()
 }
 
 struct Screen(String);
