@@ -2,7 +2,7 @@
 //!
 //! The delivery path, in reading order:
 //!
-//! - [`producer`]: the idempotent producer.
+//! - `producer`: the idempotent producer.
 //! - `batcher`, `pause`: keep at most one unacknowledged batch per partition.
 //! - `polled_producer`: librdkafka's producer, and the callback that turns its answers into reports.
 //! - `rejections`: classifies failed deliveries.
@@ -22,8 +22,8 @@
 //! - [`client`]: the configuration and callbacks that all clients share.
 //! - [`broker_errors`]: reduces librdkafka's connection errors to one cause and a hint.
 //! - [`cluster`]: the handle for metadata and administration. [`metadata`]: its blocking requests.
-//! - [`topics`], [`retention`]: what the brokers report about topics. `topic_creation`: creates them.
-//! - `reader`: reads topics from given offsets. [`groups`]: reads the offsets of consumer groups.
+//! - [`topics`]: what the brokers report about topics. `topic_creation`: creates them.
+//! - [`reader`]: reads topics from given offsets, and the offsets of consumer groups.
 //! - [`registry`]: the client of the schema registry, and the parser of its Avro schemas.
 //! - [`tools`]: builds the commands for Kafka's own tools that hints suggest.
 
@@ -36,7 +36,6 @@ mod delivery_errors;
 pub(crate) mod describe_configs;
 mod end_txn;
 mod fenced;
-pub(crate) mod groups;
 mod health;
 pub(crate) mod metadata;
 pub(crate) mod offsets;
@@ -45,10 +44,9 @@ mod polled_producer;
 pub(crate) mod previous_prefix;
 mod producer;
 mod producer_setup;
-mod reader;
+pub(crate) mod reader;
 pub(crate) mod registry;
 mod rejections;
-pub(crate) mod retention;
 pub(crate) mod statistics;
 pub(crate) mod tools;
 mod topic_creation;

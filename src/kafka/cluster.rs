@@ -13,7 +13,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use super::client::{Detached, REQUEST_TIMEOUT, with_properties};
 use super::metadata;
 use super::polled_producer::PolledProducer;
-use super::topics::{ClusterMetadata, TopicDescription};
+use super::topics::{ClusterMetadata, Retention, TopicDescription};
 use crate::config::KafkaConfig;
 use crate::core::quote::Command;
 use crate::error::{Error, Result, blocking};
@@ -52,6 +52,34 @@ pub(crate) async fn current_settings(
         Some((topic, TopicDescription::parse(&described.ok()?)?))
     };
     described.into_iter().filter_map(parse).collect()
+}
+
+/// Returns the cleanup settings of those topics that exist and whose configuration this user may read.
+pub(crate) async fn retention(
+    kafka: &KafkaConfig,
+    topics: &[String],
+) -> Result<BTreeMap<String, Retention>> {
+    static UNKNOWN: Once = Once::new();
+    if !kafka.brokers_report_limits {
+        return Ok(BTreeMap::new());
+    }
+    let failure = "could not read the retention settings of the topics";
+    let described = Cluster::new(kafka)
+        .describe_configs(topics, 4 * REQUEST_TIMEOUT, failure)
+        .await?;
+    let TopicConfigs::Described(described) = described else {
+        UNKNOWN.call_once(|| {
+            tracing::warn!(
+                "the topics' retention settings are unknown, because DescribeConfigs is not available: an absent record is not reported as missing if retention or compaction might have removed it"
+            );
+        });
+        return Ok(BTreeMap::new());
+    };
+    let settings = topics
+        .iter()
+        .zip(described)
+        .filter_map(|(topic, resource)| Some((topic.clone(), Retention::parse(&resource.ok()?)?)));
+    Ok(settings.collect())
 }
 
 /// A connection to a Kafka cluster. Its clients are created at their first request and then reused,

@@ -137,9 +137,9 @@ impl Producer {
 
     /// Replaces the client of a producer that has nothing in flight. Call [`Producer::fence`] again
     /// before the next transaction.
-    pub(crate) fn replace_client(&mut self, kafka: &KafkaConfig) -> Result<()> {
+    pub(crate) fn replace_client(&mut self) -> Result<()> {
         let topics = self.client.queue().rejections().topics.clone();
-        self.client = PolledProducer::start(&self.config, kafka)?;
+        self.client = PolledProducer::start(&self.config, &self.client.kafka)?;
         self.enable_diagnostics(topics);
         self.batcher.get_mut().batches.forget_acknowledgements();
         Ok(())
@@ -164,7 +164,6 @@ impl Producer {
     /// Fetches the metadata of further topics, omitting those that do not exist.
     pub(crate) async fn fetch_topics(
         &self,
-        _: &KafkaConfig,
         topics: Vec<String>,
     ) -> Result<BTreeMap<String, TopicDescription>> {
         Ok(Cluster::through(&self.client)

@@ -1,5 +1,6 @@
-//! Reads topics from given offsets, without committing offsets to a consumer group.
+//! Reads topics from given offsets, and the offsets of consumer groups. It never commits an offset.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Deref, Range};
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,8 @@ use super::broker_errors::ConnectionFailure;
 use super::client::{ErrorContext, property_error, with_properties};
 use super::fenced;
 use crate::config::KafkaConfig;
-use crate::error::Result;
+use crate::core::quote;
+use crate::error::{Error, Result};
 
 const IGNORED: [RDKafkaErrorCode; 5] = [
     GroupAuthorizationFailed,
@@ -25,6 +27,7 @@ const IGNORED: [RDKafkaErrorCode; 5] = [
     OperationTimedOut,
     Resolve,
 ];
+const GROUP_TIMEOUT: Duration = Duration::from_secs(30);
 const TIMED_OUT: KafkaError = KafkaError::MessageConsumption(OperationTimedOut);
 
 /// A Kafka consumer with manually assigned partitions. It returns errors instead of logging them.
@@ -197,4 +200,51 @@ pub(crate) fn consumer(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result
     // Polling runs the OAuth token callback; without a token, no request would be answered.
     let _ = consumer.poll(Duration::ZERO);
     Ok(PartitionReader(consumer))
+}
+
+/// The offset of the next record that a group will consume, by topic and partition.
+pub(crate) type CommittedOffsets = BTreeMap<(String, i32), i64>;
+
+/// Returns the offsets of those partitions in which the group has committed one. Blocks. It only
+/// sends OffsetFetch, so it neither joins the group nor causes a rebalance.
+pub(crate) fn committed_offsets(
+    kafka: &KafkaConfig,
+    group: &str,
+    partitions: &BTreeSet<(String, i32)>,
+) -> Result<CommittedOffsets> {
+    if partitions.is_empty() {
+        return Ok(CommittedOffsets::new());
+    }
+    let is_denied = |e: &KafkaError| e.rdkafka_error_code() == Some(GroupAuthorizationFailed);
+    let failed = |e| {
+        let message = format!(
+            "could not read the offsets of consumer group {}",
+            quote::value(group)
+        );
+        if is_denied(&e) {
+            Error::usage(message).with_hint("grant this Kafka user the Describe ACL on the group")
+        } else {
+            Error::transient(message).with_source(e)
+        }
+    };
+    let mut wanted = TopicPartitionList::new();
+    for (topic, partition) in partitions {
+        wanted.add_partition(topic, *partition);
+    }
+    let reader = consumer(kafka, &[("group.id", group)])?;
+    let found = reader
+        .committed_offsets(wanted, GROUP_TIMEOUT)
+        .map_err(|e| {
+            // librdkafka reports a denied FindCoordinator through the queue, and lets the request time out.
+            let queued = std::iter::from_fn(|| reader.0.poll(Duration::ZERO)?.err());
+            failed(queued.take(100).find(is_denied).unwrap_or(e))
+        })?;
+    let mut offsets = CommittedOffsets::new();
+    for element in found.elements() {
+        element.error().map_err(failed)?;
+        if let Offset::Offset(offset) = element.offset() {
+            offsets.insert((element.topic().to_owned(), element.partition()), offset);
+        }
+    }
+    Ok(offsets)
 }

@@ -27,6 +27,28 @@ pub(crate) struct TopicDescription {
     pub retention_ms: Option<i64>,
 }
 
+/// A topic's cleanup settings. A limit is `None` if it does not apply.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Retention {
+    pub is_compacted: bool,
+    pub max_age_ms: Option<i64>,
+    pub max_bytes: Option<i64>,
+}
+
+impl Retention {
+    pub(super) fn parse(resource: &ConfigResource) -> Option<Self> {
+        let policy: String = setting(resource, "cleanup.policy")?;
+        // Kafka's manual, topic configs: -1 means no limit, and both apply only to the `delete` policy.
+        let limit =
+            |name| setting(resource, name).filter(|limit| *limit >= 0 && policy.contains("delete"));
+        Some(Retention {
+            is_compacted: policy.contains("compact"),
+            max_age_ms: limit("retention.ms"),
+            max_bytes: limit("retention.bytes"),
+        })
+    }
+}
+
 /// Returns the value of a setting in a DescribeConfigs result.
 pub(crate) fn setting<T: FromStr>(resource: &ConfigResource, name: &str) -> Option<T> {
     resource.get(name)?.value.as_ref()?.parse().ok()
@@ -36,18 +58,19 @@ impl TopicDescription {
     /// Parses a DescribeConfigs result. Returns `None` if it has no entries, which is what a user
     /// without the DescribeConfigs ACL gets: the `rdkafka` crate drops the accompanying error.
     pub(super) fn parse(resource: &ConfigResource) -> Option<Self> {
-        let text = |name| setting::<String>(resource, name).unwrap_or_default();
-        let policy = text("cleanup.policy");
-        let expires =
-            policy.contains("delete") && text("message.timestamp.type") != "LogAppendTime";
+        let is =
+            |name, value| setting::<String>(resource, name).is_some_and(|found| found == value);
+        let retention = Retention::parse(resource).unwrap_or_default();
         (!resource.entries.is_empty()).then(|| TopicDescription {
             partitions: 0,
             max_message_bytes: setting(resource, "max.message.bytes"),
             segment_bytes: setting(resource, "segment.bytes"),
             before_max_ms: setting(resource, "message.timestamp.before.max.ms"),
             after_max_ms: setting(resource, "message.timestamp.after.max.ms"),
-            is_uncompacted: policy == "delete",
-            retention_ms: setting(resource, "retention.ms").filter(|ms| expires && *ms >= 0),
+            is_uncompacted: is("cleanup.policy", "delete"),
+            retention_ms: retention
+                .max_age_ms
+                .filter(|_| !is("message.timestamp.type", "LogAppendTime")),
         })
     }
 

@@ -369,7 +369,7 @@ impl Publisher {
         .await?;
         self.take_reports()?; // delivery reports explain a rejection better than the commit error
         if done? == CommitOutcome::NeedsNewEpoch {
-            self.producer.replace_client(&self.config.kafka)?;
+            self.producer.replace_client()?;
             self.fenced = Some(false);
         }
         self.driver.window.committed();

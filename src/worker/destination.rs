@@ -56,7 +56,7 @@ impl Destination {
         if !discovered.is_empty() {
             kafka
                 .topics
-                .extend(producer.fetch_topics(&config.kafka, discovered).await?);
+                .extend(producer.fetch_topics(discovered).await?);
         }
         let placement = row.placement(config, &kafka)?;
         let recorded = &row.partitions;

@@ -149,7 +149,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         init::validate(ctx, setup).await?;
     }
     for table in tables.iter().filter(|_| args.drain) {
-        preflight::stored_events(ctx, table.config, &table.is_pending()).await?;
+        preflight::stored_events(ctx, &table.config, &table.is_pending()).await?;
     }
     if needs_slot && ctx.dry_run {
         preflight::witness(ctx).await?;
@@ -185,11 +185,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
 /// Returns whether no row is pending, so that the cutover is complete. The cutover LSN must not
 /// move under a running worker: that would end its streaming session and duplicate the events in
 /// flight.
-async fn is_done(
-    ctx: &Context<'_>,
-    ownership: &Ownership,
-    tables: &[PolledTable<'_>],
-) -> Result<bool> {
+async fn is_done(ctx: &Context<'_>, ownership: &Ownership, tables: &[PolledTable]) -> Result<bool> {
     match (
         ownership.pending(ctx.client()).await?,
         active_pid(ctx).await?,
@@ -216,7 +212,7 @@ async fn is_done(
 
 /// Sets the ownership column of rows that pollers have marked as delivered only with a flag or a
 /// status. After the cutover, that column alone determines whether a row is delivered.
-async fn set_timestamps(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> Result<()> {
+async fn set_timestamps(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
     for (table, which) in flagged_rows(tables) {
         table.mark_delivered(ctx, &which).await?;
     }
@@ -228,9 +224,7 @@ async fn set_timestamps(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> Result
 
 /// Returns each table whose pollers use a flag, with the condition for the delivered rows that lack
 /// a timestamp.
-fn flagged_rows<'a>(
-    tables: &'a [PolledTable],
-) -> impl Iterator<Item = (&'a PolledTable<'a>, String)> {
+fn flagged_rows(tables: &[PolledTable]) -> impl Iterator<Item = (&PolledTable, String)> {
     tables
         .iter()
         .filter_map(|table| Some((table, table.only_flagged()?)))
@@ -239,7 +233,7 @@ fn flagged_rows<'a>(
 /// Creates or recreates the cutover trigger, and records the cutover LSN in the same transaction.
 async fn install_trigger(
     ctx: &Context<'_>,
-    tables: &[PolledTable<'_>],
+    tables: &[PolledTable],
     column: String,
     keys_move: bool,
 ) -> Result<()> {
@@ -274,7 +268,7 @@ async fn install_trigger(
 }
 
 /// Settles the poller-owned rows, once the trigger exists, and lets streaming start.
-async fn take_over(ctx: &mut Context<'_>, tables: &[PolledTable<'_>], drain: bool) -> Result<()> {
+async fn take_over(ctx: &mut Context<'_>, tables: &[PolledTable], drain: bool) -> Result<()> {
     let ownership = Ownership::read(ctx.client(), ctx.slot_name()).await?;
     let mut ownership = ownership.ok_or_else(|| Error::bug(NO_OWNERSHIP))?;
     // The pollers delivered these rows between `set_timestamps` and the creation of the trigger,
@@ -315,7 +309,7 @@ async fn take_over(ctx: &mut Context<'_>, tables: &[PolledTable<'_>], drain: boo
 async fn finish_pollers(
     ctx: &mut Context<'_>,
     ownership: &Ownership,
-    tables: &[PolledTable<'_>],
+    tables: &[PolledTable],
     drain: bool,
 ) -> Result<()> {
     let all = ownership.pending(ctx.client()).await?;
@@ -381,7 +375,7 @@ fn has_delayed(tables: &[PolledTable]) -> bool {
 async fn boundary(
     ctx: &Context<'_>,
     ownership: &Ownership,
-    tables: &[PolledTable<'_>],
+    tables: &[PolledTable],
 ) -> Result<String> {
     let ours = ownership.stream_owned(ctx.client()).await?;
     let lsn = ownership
@@ -402,7 +396,7 @@ async fn boundary(
     ))
 }
 
-async fn print_plan(ctx: &Context<'_>, tables: &[PolledTable<'_>], drain: bool) -> Result<()> {
+async fn print_plan(ctx: &Context<'_>, tables: &[PolledTable], drain: bool) -> Result<()> {
     for (table, which) in flagged_rows(tables) {
         let update = table.update_sql(&table.table, "now()", &which);
         out_sql!(

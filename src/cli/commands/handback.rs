@@ -118,11 +118,11 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
 /// Warns of delayed rows that were skipped or given up. The handback marks them as delivered.
 async fn warn_of_delayed_rows(
     ctx: &Context<'_>,
-    table: &PolledTable<'_>,
+    table: &PolledTable,
     now: &Descriptor,
 ) -> Result<()> {
     let mut rows = 0;
-    for heap in Heap::of(ctx.client(), table.config, now).await? {
+    for heap in Heap::of(ctx.client(), &table.config, now).await? {
         let count = format!(
             "SELECT count(*) FROM ONLY {} r WHERE {} AND {}",
             heap.name,
@@ -145,7 +145,7 @@ async fn warn_of_delayed_rows(
 /// set while new events are held back, which an error must mention.
 async fn run_steps(
     ctx: &Context<'_>,
-    tables: &[PolledTable<'_>],
+    tables: &[PolledTable],
     mut ownership: Ownership,
     holds_events: &mut bool,
 ) -> Result<()> {
@@ -256,10 +256,10 @@ async fn run_steps(
 
 /// Fails if stream-owned rows are listed in `outbox_tailer.not_streamed`, as after `accept-gap`. The
 /// handback would mark them as delivered although they were never published.
-async fn check_not_streamed(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> Result<()> {
+async fn check_not_streamed(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
     let (client, slot) = (ctx.client(), ctx.slot_name());
     for table in tables {
-        let standings = Standings::read(client, &[slot], table.config, table.oid).await?;
+        let standings = Standings::read(client, &[slot], &table.config, table.oid).await?;
         let Some(entries) = &standings.not_streamed else {
             continue;
         };
@@ -360,11 +360,7 @@ async fn wait_for_stream(ctx: &Context<'_>) -> Result<Lsn> {
 
 /// Replaces the stream-owned marker with the current time, for jobs that delete rows by age and for
 /// a later cutover. Then removes the trigger, the publication and the position row.
-async fn clean_up(
-    ctx: &Context<'_>,
-    tables: &[PolledTable<'_>],
-    cleared: &Cleared<'_>,
-) -> Result<()> {
+async fn clean_up(ctx: &Context<'_>, tables: &[PolledTable], cleared: &Cleared<'_>) -> Result<()> {
     let mut marked = 0;
     for table in tables {
         marked += table
@@ -411,7 +407,7 @@ fn reset_to_pending_sql(tables: &[PolledTable], which: fn(&OwnerColumn) -> Strin
 async fn print_plan(
     ctx: &Context<'_>,
     ownership: &Ownership,
-    tables: &[PolledTable<'_>],
+    tables: &[PolledTable],
 ) -> Result<()> {
     let (slot, lock) = (ctx.slot_name(), lock_command(&ctx.config.tables));
     if ownership.phase == Streaming && active_pid(ctx).await?.is_none() {

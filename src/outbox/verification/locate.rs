@@ -16,7 +16,7 @@ use super::verdict::Verdict;
 use super::{Scope, compare};
 use crate::config::Config;
 use crate::error::{Error, Result, blocking};
-use crate::kafka::groups;
+use crate::kafka::reader::committed_offsets;
 use crate::outbox::record_schemas::RecordSchemas;
 use crate::outbox::selection::Selection;
 use crate::output::Report;
@@ -132,8 +132,7 @@ pub(crate) async fn locate(config: &Config, args: &LocateArgs) -> Result<u8> {
             .map(|place| (place.topic.clone(), place.partition))
             .collect();
         let read = move || {
-            groups::committed_offsets(&config.kafka, &group, &partitions)
-                .map(|offsets| (group, offsets))
+            committed_offsets(&config.kafka, &group, &partitions).map(|offsets| (group, offsets))
         };
         story.group = Some(blocking("reads committed offsets", read).await??);
     }

@@ -18,7 +18,7 @@ use super::verdict::Verdict;
 use crate::config::KafkaConfig;
 use crate::core::avro::schema_id;
 use crate::error::{Error, Result};
-use crate::kafka::retention::{self, Retention};
+use crate::kafka::{cluster::retention, topics::Retention};
 use crate::outbox::offsets::{high_watermarks, wait_until_stable};
 use crate::outbox::records::headers_of;
 use crate::outbox::topic::{Offsets, TopicReader};
@@ -132,7 +132,7 @@ impl RecordReader {
         } else {
             &[]
         };
-        let settings = retention::read(kafka, explained).await?;
+        let settings = retention(kafka, explained).await?;
         TopicReader::run(kafka, move |reader| {
             let stable = reader.end_offsets(&topics, |_, e| Err(e))?;
             let existing =

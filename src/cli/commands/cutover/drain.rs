@@ -32,7 +32,7 @@ const POLLER_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns a refusal for an unpublishable event, and a usage error if a poller is still running.
 pub(super) async fn deliver(
     ctx: &mut Context<'_>,
-    tables: &[PolledTable<'_>],
+    tables: &[PolledTable],
     ownership: &Ownership,
     total: u64,
 ) -> Result<u64> {
@@ -59,7 +59,7 @@ pub(super) async fn deliver(
     let mut publisher = Publisher::new(config, sources, producer, None);
     let mut checked = Vec::new();
     for table in tables {
-        let stored = StoredTable::read(client, slot, table.config, table.oid).await?;
+        let stored = StoredTable::read(client, slot, &table.config, table.oid).await?;
         let pending = table.column.is_pending();
         let transaction = begin(client).await?;
         stored
@@ -139,7 +139,7 @@ async fn deliver_batch(
     transaction: Transaction<'_>,
     publisher: &mut Publisher,
     stored: &StoredTable,
-    table: &PolledTable<'_>,
+    table: &PolledTable,
 ) -> Result<u64> {
     // An id need not be unique, so the rows are marked by their location, which the lock keeps fixed.
     let select = stored.select_with(", r.tableoid, r.ctid::text", &table.column.is_pending());

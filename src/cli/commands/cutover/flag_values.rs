@@ -22,7 +22,7 @@ const QUERY_TABLE: &str = "query the outbox table";
 /// contain. `is_unspecified`: neither `--flag` nor `--no-flag` was given.
 pub(super) async fn check(
     ctx: &Context<'_>,
-    tables: &[PolledTable<'_>],
+    tables: &[PolledTable],
     is_unspecified: bool,
 ) -> Result<()> {
     let client = ctx.client();
@@ -89,7 +89,7 @@ pub(super) fn warn_of_delayed(table: &PolledTable) {
     let names_values = table
         .flag
         .iter()
-        .any(|flag| !flag.delayed_values(table.config).is_empty());
+        .any(|flag| !flag.delayed_values(&table.config).is_empty());
     if table.config.delayed.is_some() && !names_values {
         warn(format!(
             "the cutover trigger will hide the delayed rows of table {name} from the pollers, and the worker cannot publish them, so nothing will; only rows whose --flag value is named in delayed are left to the pollers"
@@ -112,7 +112,7 @@ pub(super) fn warn_of_delayed(table: &PolledTable) {
 /// `r`.
 pub(super) struct FlagValues<'a> {
     ctx: &'a Context<'a>,
-    target: &'a PolledTable<'a>,
+    target: &'a PolledTable,
     name: &'a String,
     flag: String,
     time: String,

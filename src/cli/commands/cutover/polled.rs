@@ -17,12 +17,12 @@ use crate::state::position::{self, PositionRow};
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// A table that has or gets the cutover trigger, with its configuration.
-pub(crate) struct PolledTable<'a> {
-    pub config: &'a TableConfig,
+pub(crate) struct PolledTable {
+    pub config: TableConfig,
     trigger: CutoverTable,
 }
 
-impl Deref for PolledTable<'_> {
+impl Deref for PolledTable {
     type Target = CutoverTable;
 
     fn deref(&self) -> &CutoverTable {
@@ -30,17 +30,17 @@ impl Deref for PolledTable<'_> {
     }
 }
 
-impl<'a> PolledTable<'a> {
+impl PolledTable {
     /// Describes each configured table, whose ownership column is `column`.
     pub(crate) async fn all(
-        ctx: &Context<'a>,
+        ctx: &Context<'_>,
         now: &Descriptor,
         column: &str,
         flag: Option<&FlagColumn>,
     ) -> Result<Vec<Self>> {
         let triggers =
             CutoverTable::all(ctx.client(), &ctx.config.tables, now, column, flag).await?;
-        let pairs = ctx.config.tables.iter().zip(triggers);
+        let pairs = ctx.config.tables.iter().cloned().zip(triggers);
         Ok(pairs
             .map(|(config, trigger)| PolledTable { config, trigger })
             .collect())
@@ -59,7 +59,7 @@ impl<'a> PolledTable<'a> {
     /// It updates a range of pages at a time, so that the application and the pollers can keep running.
     pub(crate) async fn mark_delivered(&self, ctx: &Context<'_>, which: &str) -> Result<u64> {
         let mut marked = 0;
-        for heap in Heap::of(ctx.client(), self.config, &ctx.describe().await?).await? {
+        for heap in Heap::of(ctx.client(), &self.config, &ctx.describe().await?).await? {
             for pages in page_ranges(&heap) {
                 let update = self.update_sql(
                     &format!("ONLY {}", heap.name),

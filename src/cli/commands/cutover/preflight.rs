@@ -5,10 +5,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::drain::begin;
 use crate::check::partitioner::KeySample;
-use crate::config::{KafkaConfig, TableConfig, WitnessConfig, qualified};
+use crate::config::{TableConfig, WitnessConfig, qualified};
 use crate::core::quote::{self, Command};
-use crate::core::{plural::counted, row::EventOrigin};
-use crate::error::{Error, Refusal, Result, blocking};
+use crate::core::{plural::counted, router::Partitioner, row::EventOrigin};
+use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
 use crate::outbox::topic::{ReadStart, TopicReader};
@@ -181,12 +181,14 @@ pub(super) async fn keys_move(ctx: &Context<'_>) -> Result<bool> {
     for table in &config.tables {
         topics.retain(|topic| table.partition.is_none() || !table.topic.may_route_to(topic));
     }
-    let kafka = config.kafka.clone();
-    blocking("samples the topics", move || sample_keys(&kafka, &topics)).await?
+    let partitioner = config.kafka.partitioner;
+    TopicReader::run(&config.kafka, move |reader| {
+        Ok(sample_keys(reader, partitioner, &topics))
+    })
+    .await
 }
 
-fn sample_keys(kafka: &KafkaConfig, topics: &BTreeSet<String>) -> Result<bool> {
-    let reader = TopicReader::new(kafka)?;
+fn sample_keys(reader: &TopicReader, partitioner: Partitioner, topics: &BTreeSet<String>) -> bool {
     let disagreement = |topic: &String| -> Result<_> {
         let Some(partitions) = reader.partitions(topic)? else {
             note(&format!(
@@ -194,7 +196,7 @@ fn sample_keys(kafka: &KafkaConfig, topics: &BTreeSet<String>) -> Result<bool> {
             ));
             return Ok(None);
         };
-        let mut sample = KeySample::new(partitions, vec![kafka.partitioner]);
+        let mut sample = KeySample::new(partitions, vec![partitioner]);
         let starts = [(topic.clone(), ReadStart::Last(SAMPLE))].into();
         reader.read(&starts, |record| sample.add(record), |_, e| Err(e))?;
         Ok(sample.disagreement())
@@ -223,5 +225,5 @@ fn sample_keys(kafka: &KafkaConfig, topics: &BTreeSet<String>) -> Result<bool> {
             )),
         }
     }
-    Ok(keys_move)
+    keys_move
 }

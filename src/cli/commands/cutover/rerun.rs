@@ -30,7 +30,7 @@ pub(super) async fn recorded_column(ctx: &Context<'_>) -> Result<String> {
 /// rules out a cutover.
 pub(super) async fn earlier_cutover(
     ctx: &Context<'_>,
-    tables: &[PolledTable<'_>],
+    tables: &[PolledTable],
 ) -> Result<Option<Ownership>> {
     let (client, name) = (ctx.client(), ctx.slot_name());
     let row = ctx.row().await?;
@@ -94,10 +94,7 @@ fn was_bypassed(row: &PositionRow) -> bool {
 
 /// Returns whether the cutover trigger is enabled on every table and no row is known to have
 /// bypassed it.
-pub(super) async fn is_trigger_intact(
-    ctx: &Context<'_>,
-    tables: &[PolledTable<'_>],
-) -> Result<bool> {
+pub(super) async fn is_trigger_intact(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<bool> {
     // Even if a poller has since delivered the row that bypassed the trigger, the worker needs a
     // new cutover LSN to get past it.
     let mut is_intact = !ctx.row().await?.iter().any(was_bypassed);
@@ -109,7 +106,7 @@ pub(super) async fn is_trigger_intact(
 
 /// Replaces the triggers that were created with other `delayed` values. No row bypasses the trigger
 /// meanwhile, so the cutover LSN stays.
-pub(super) async fn update_triggers(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> Result<()> {
+pub(super) async fn update_triggers(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
     for table in tables
         .iter()
         .filter(|table| table.installed_delayed != table.delayed)
@@ -158,7 +155,7 @@ pub(super) async fn require_stream_caught_up(ctx: &Context<'_>) -> Result<()> {
 /// Fails if a stream-owned event that is still in the slot precedes a pending row with the same
 /// key. This happens if the trigger was disabled twice, and then neither group can be published
 /// first.
-pub(super) async fn check_order(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> Result<()> {
+pub(super) async fn check_order(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
     let Some(row) = position::read(ctx.client(), ctx.slot_name()).await? else {
         return Ok(());
     };
@@ -182,7 +179,7 @@ pub(super) async fn check_order(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -
             order,
             from,
             ..
-        } = StoredTable::read(&transaction, ctx.slot_name(), table.config, table.oid).await?;
+        } = StoredTable::read(&transaction, ctx.slot_name(), &table.config, table.oid).await?;
         let pending = table.column.is_pending();
         // Without an ordering column, any stream-owned event of the key might precede the pending
         // row.

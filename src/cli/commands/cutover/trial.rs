@@ -30,7 +30,7 @@ const SEARCH_TIMEOUT_MS: u32 = 200;
 const TEST_TRIGGER: &str = "test the cutover trigger";
 
 /// Creates and tests the triggers in a transaction that is rolled back. A dry run asks for the table lock only once.
-pub(super) async fn rehearse(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> Result<()> {
+pub(super) async fn rehearse(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
     let client = ctx.client();
     for table in tables {
         try_update(client, table).await?;
@@ -75,7 +75,7 @@ pub(super) async fn rehearse(ctx: &Context<'_>, tables: &[PolledTable<'_>]) -> R
 /// must not commit after an error. Returns the tables that could not be tested.
 pub(super) async fn create_triggers<'a>(
     client: &Client,
-    tables: &'a [PolledTable<'_>],
+    tables: &'a [PolledTable],
 ) -> Result<Vec<&'a CutoverTable>> {
     let mut trials = Vec::new();
     for table in tables {

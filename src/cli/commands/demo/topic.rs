@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 use crate::kafka::{self, Cluster};
-use crate::outbox::records::headers_of;
+use crate::outbox::topic::header;
 
 /// The name of the demo's consumer group, database, replication slot and publication.
 pub(super) const NAME: &str = "outbox_tailer_demo";
@@ -43,9 +43,7 @@ pub(super) fn consume(kafka: &KafkaConfig) -> Result<mpsc::Receiver<ConsumedEven
             let text = |bytes: Option<&[u8]>| {
                 String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned()
             };
-            let header = |name| {
-                text(headers_of(&message).find_map(|(key, value)| value.filter(|_| key == name)))
-            };
+            let header = |name| text(header(&message, name));
             let key = text(message.key());
             let _ = sender.blocking_send(ConsumedEvent {
                 id: header("id"),

@@ -13,7 +13,7 @@ use crate::config::TableConfig;
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::Result;
-use crate::kafka::groups::CommittedOffsets;
+use crate::kafka::reader::CommittedOffsets;
 use crate::outbox::gaps::range_text;
 use crate::outbox::verification::summary::{Conclusion, ReadOffsets, Tally};
 use crate::outbox::verification::verdict::Verdict;
