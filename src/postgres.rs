@@ -17,6 +17,3 @@ pub(crate) use errors::{setting_up, sql_error};
 pub(crate) use macro_rules_attribute::apply;
 pub(crate) use query::{CouldNot, FromRow, Query, SqlResult, from_row};
 pub(crate) use sql::*;
-
-// A former path, until its user has moved.
-pub(crate) use login as credentials;

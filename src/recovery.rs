@@ -347,15 +347,14 @@ impl<'a> Recovery<'a> {
         {
             // On the same database the watermarks stay valid, and the next recovery needs them.
             if !position::skip_gap(&transaction, slot, row, point, system.timeline, &descriptor)
-                .await
-                .could_not(what)?
+                .await?
             {
                 return Err(Error::transient(
                     "another worker or a command changed the position row during the recovery",
                 ));
             }
         } else {
-            position::delete(&transaction, slot).await.could_not(what)?;
+            position::delete(&transaction, slot).await?;
             if plan.args.accept_identity {
                 if let Some(row) = old
                     && row.seal.is_some()
@@ -396,17 +395,13 @@ impl<'a> Recovery<'a> {
             // The parked events of dropped tables can still be retried, and the worker then forgets them.
             descriptor.keep_from(&row.descriptor, |name| config.is_dropped(name));
         }
-        position::accept(&transaction, slot, &descriptor)
-            .await
-            .could_not(what)?;
+        position::accept(&transaction, slot, &descriptor).await?;
         // On another server, an OID might be that of an unrelated table.
         if let Some(row) = old
             && !config.patterns.is_empty()
             && row.system_identifier == system.identifier
         {
-            position::keep_former_partitions(&transaction, slot, &row.descriptor)
-                .await
-                .could_not(what)?;
+            position::keep_former_partitions(&transaction, slot, &row.descriptor).await?;
         }
         if let Some(quarantined) = publisher.quarantined() {
             quarantined.commit_with(&transaction, slot).await?;

@@ -24,14 +24,3 @@ pub(crate) mod tables;
 pub(crate) mod unverified;
 pub(crate) mod verification;
 pub(crate) mod watermark;
-
-// Former paths, until their users have moved.
-pub(crate) use {
-    acknowledged as heap, acknowledged as slot_state, audit as backfill, diagnosis as problem,
-    notes as blocked, position as prefixes, snapshot as facts,
-};
-pub(crate) mod key_schemas {
-    pub(crate) use crate::state::notes::{
-        KeySchema, key_schema as read, replace_key_schema as replace,
-    };
-}

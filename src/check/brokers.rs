@@ -20,7 +20,7 @@ use crate::kafka::metadata::{find_topic, has_unreachable_leader};
 use crate::kafka::{ClusterMetadata, TopicDescription, tools, witness};
 use crate::kafka::{previous_prefix::PreviousPrefix, transactions::transactional_id};
 use crate::postgres::{self, replication::ReplicationSession};
-use crate::state::facts::identify_by_sql;
+use crate::state::snapshot::identify_by_sql;
 
 /// How long to wait for a producer id. librdkafka normally obtains one in half a second.
 const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(3);

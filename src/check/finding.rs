@@ -10,7 +10,7 @@ use super::kinds::{Fault, Note, Warning};
 use crate::core::{Diagnostic, quote::Command};
 use crate::error::Error;
 use crate::output::visible;
-use crate::state::problem::StartProblem;
+use crate::state::diagnosis::StartProblem;
 
 /// Removes the hint if it advises running `subcommand`, so that a command does not recommend
 /// itself.

@@ -14,11 +14,11 @@ use crate::core::start_check::Slot;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::postgres::{catalog::slot::read_slot, replication::ReplicationSession};
 use crate::setup::trigger::FlagColumn;
+use crate::state::diagnosis::{self, NOT_SET_UP, StartProblem};
 use crate::state::ownership::{self, OwnershipPhase};
 use crate::state::position::{self, PositionRow};
-use crate::state::problem::{NOT_SET_UP, StartProblem};
 use crate::state::snapshot::{SnapshotScope, StateSnapshot};
-use crate::state::{diagnosis, tables::expand_for_check};
+use crate::state::tables::expand_for_check;
 
 /// The default age above which an open transaction is reported. It leaves room for batch jobs.
 pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;

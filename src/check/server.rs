@@ -12,9 +12,9 @@ use super::kinds::{Fault, Note, Warning};
 use crate::config::{Config, PostgresConfig, TableConfig};
 use crate::core::quote::quoted_identifier;
 use crate::error::{Error, ErrorKind, Result};
-use crate::postgres::{self, Endpoint, Query, SqlSession, credentials, tls};
+use crate::postgres::{self, Endpoint, Query, SqlSession, login, tls};
 use crate::postgres::{catalog::descriptor::Descriptor, replication::ReplicationSession};
-use crate::state::facts;
+use crate::state::snapshot;
 use Platform::{Azure, CloudNativePg, CloudSql, Neon, Other, Patroni, Rds, SelfManaged, Supabase};
 
 /// REPLICATION and SUPERUSER are role attributes, so GRANT cannot give them.
@@ -165,8 +165,8 @@ impl Server {
             return Ok(None);
         }
         // Later checks report a server that cannot be identified.
-        if let Ok(server) = facts::identify(&mut session, String::new()).await
-            && let Some(found) = facts::missing_history(&server)
+        if let Ok(server) = snapshot::identify(&mut session, String::new()).await
+            && let Some(found) = snapshot::missing_history(&server)
         {
             self.report(
                 Warning::TimelineHistory,
@@ -254,7 +254,7 @@ fn login_failure(
     if is_pooler(e) {
         return pooler(findings, is_fault, &e.cause());
     }
-    if credentials::are_unavailable(e) && e.kind == ErrorKind::Transient {
+    if login::are_unavailable(e) && e.kind == ErrorKind::Transient {
         return findings.add(
             Warning::PostgresCredentials.fault_if(is_fault),
             e.line(),

@@ -13,7 +13,7 @@ use crate::error::{ErrorKind, Result, blocking};
 use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
 use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::outbox::{deletes::unexplained_deletes, reused_ids::numbered_tables};
-use crate::postgres::{CouldNot, catalog::descriptor::Descriptor};
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::state::{
     not_streamed, position::PositionRow, quarantine, recovery::RecoveryFacts, verification,
 };
@@ -46,9 +46,7 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
     }
 
     // This is only a note: an operator has chosen to leave these events out, or Debezium has published them.
-    let count = not_streamed::count(client, slot)
-        .await
-        .could_not("count the events in outbox_tailer.not_streamed")?;
+    let count = not_streamed::count(client, slot).await?;
     if count.events > 0 {
         let mut hint = not_streamed::HINT.to_owned();
         if !count.is_readable {

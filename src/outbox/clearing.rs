@@ -9,7 +9,7 @@ use tokio_postgres::{Client, Row, Transaction};
 use super::reading::READ_TABLE;
 use super::rows::StoredTable;
 use crate::error::Result;
-use crate::postgres::{CouldNot, Query};
+use crate::postgres::Query;
 use crate::state::not_streamed::Entry;
 
 /// Where a row is stored. An update changes that, and then the entry stays.
@@ -73,10 +73,7 @@ impl Clearing {
         }
         let entries = table.standings.not_streamed.as_ref();
         if let Some(entries) = entries.filter(|_| !cleared.is_empty()) {
-            entries
-                .delete(client, &cleared)
-                .await
-                .could_not("remove the published events from outbox_tailer.not_streamed")?;
+            entries.delete(client, &cleared).await?;
         }
         Ok(())
     }

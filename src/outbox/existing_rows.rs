@@ -26,8 +26,8 @@ use crate::postgres::catalog::descriptor::{Descriptor, describe};
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, CouldNot, Query, SqlSession};
-use crate::state::facts::identify_by_sql;
 use crate::state::not_streamed::published_rows;
+use crate::state::snapshot::identify_by_sql;
 use crate::state::watermark::{self, Watermark};
 use crate::state::{position, quarantine};
 

@@ -33,9 +33,9 @@ use crate::postgres;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{tables, topic};
 use crate::postgres::time::{now_ms, postgres_micros};
-use crate::state::facts::identify_by_sql;
 use crate::state::parked::ParkedCopy;
 use crate::state::position::{self, PositionRow};
+use crate::state::snapshot::identify_by_sql;
 
 mod resend;
 mod staging;

@@ -11,7 +11,7 @@ use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
 use crate::kafka::registry::{RegistryClient, RegistryError, RegistryErrorKind};
 use crate::postgres;
-use crate::state::key_schemas::{self, KeySchema};
+use crate::state::notes::{self, KeySchema};
 
 /// A key in an error's detail: the table and the id of an event for which the registry has no schema.
 pub(crate) const WITHOUT_SCHEMA: &str = "without_schema";
@@ -209,7 +209,7 @@ impl SchemaFetcher {
         let (slot, subject) = (&self.postgres.slot, &name.subject);
         let mut sql = postgres::connect(&self.postgres).await?;
         loop {
-            let recorded = key_schemas::read(&sql.client, slot, subject).await?;
+            let recorded = notes::key_schema(&sql.client, slot, subject).await?;
             let schema = self.fetch_key(name, recorded).await?;
             let used = KeySchema {
                 version: schema.version,
@@ -225,7 +225,7 @@ impl SchemaFetcher {
                 }
                 return Ok(schema);
             }
-            match key_schemas::replace(&mut sql.client, slot, subject, recorded, used).await {
+            match notes::replace_key_schema(&mut sql.client, slot, subject, recorded, used).await {
                 Ok(true) => {}
                 Ok(false) => continue,
                 // The role of a command need not write notes. The worker records the schema at its first key.
@@ -247,7 +247,7 @@ impl SchemaFetcher {
     /// Returns the schema with which the slot has published the keys of a subject.
     pub(crate) async fn recorded(&self, subject: &str) -> Result<Option<KeySchema>> {
         let sql = postgres::connect(&self.postgres).await?;
-        key_schemas::read(&sql.client, &self.postgres.slot, subject).await
+        notes::key_schema(&sql.client, &self.postgres.slot, subject).await
     }
 
     /// Fetches a version of a subject, or the latest one.

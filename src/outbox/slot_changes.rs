@@ -19,11 +19,9 @@ use crate::postgres::catalog::event::{EventSql, output};
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::encoding::AS_STORED_SQL;
 use crate::postgres::{CouldNot, Query};
-use crate::state::acknowledged::DeliveryProof;
-use crate::state::consistent_point;
-use crate::state::heap::Heap;
+use crate::state::acknowledged::{DeliveryProof, Heap};
 use crate::state::standing::{Standing, Standings};
-use crate::state::{not_streamed, position, schema};
+use crate::state::{consistent_point, not_streamed, position, schema};
 
 /// The number of pgoutput messages that are fetched at a time.
 const FETCH_SIZE: i32 = 10_000;
@@ -103,7 +101,7 @@ async fn decoded_events(
         Some(_) => position::flush_wal(client, slot).await, // the worker's role may do only this
         None => schema::flush_wal(client).await,
     };
-    flushed.could_not(what)?;
+    flushed?;
     let transaction = client.transaction().await.could_not(what)?;
     disable_timeouts(&transaction).await?;
     transaction.script(what, AS_STORED_SQL).await?;
@@ -305,9 +303,7 @@ pub(crate) async fn record_not_streamed(
             identity(event).0,
             table = event.table
         );
-        recorded += not_streamed::record(transaction, slot, &rest)
-            .await
-            .could_not(what)?;
+        recorded += not_streamed::record(transaction, slot, &rest).await?;
     }
     Ok(recorded)
 }

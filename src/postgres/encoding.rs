@@ -10,42 +10,38 @@
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::{Query, SqlResult, SqlSession, connect, replication::ReplicationSession};
+use super::{Query, SqlSession, connect, replication::ReplicationSession};
 use crate::config::PostgresConfig;
 use crate::core::pgoutput::texts::{Text, marked, replace, texts};
 use crate::core::quote;
 use crate::error::{Error, Result};
-
-/// The SQLSTATEs `character_not_in_repertoire` and `untranslatable_character`.
-const NO_SUCH_CHARACTER: [&str; 2] = ["22021", "22P05"];
 
 /// A statement that turns off encoding conversion for the current transaction, unless the database
 /// uses UTF-8.
 pub(crate) const AS_STORED_SQL: &str = "SELECT set_config('client_encoding', 'SQL_ASCII', true)
                                  WHERE current_setting('server_encoding') <> 'UTF8'";
 
-/// Returns whether the server failed to convert a value to UTF-8.
+/// Returns whether the server failed to convert a value to UTF-8, or a parameter to its own encoding.
 pub(crate) fn is_untranslatable(error: &Error) -> bool {
-    error
-        .sqlstate()
-        .is_some_and(|code| NO_SUCH_CHARACTER.contains(&code))
-}
-
-/// Works like [`is_untranslatable`], and also covers a parameter that the database cannot store.
-pub(crate) fn lacks_character(error: &tokio_postgres::Error) -> bool {
-    error
-        .code()
-        .is_some_and(|code| NO_SUCH_CHARACTER.contains(&code.code()))
+    // character_not_in_repertoire, untranslatable_character
+    matches!(error.sqlstate(), Some("22021" | "22P05"))
 }
 
 /// Returns `text`, with escapes if the database's encoding lacks one of its characters. That can
 /// only be text from elsewhere, such as the content of a logical decoding message.
 ///
 /// In that case the query fails, which aborts an open transaction.
-pub(crate) async fn storable(client: &impl Query, text: &str) -> SqlResult<String> {
+pub(crate) async fn storable(client: &impl Query, text: &str) -> Result<String> {
     if !text.is_ascii() {
-        match client.execute("SELECT $1::text", &[&text]).await {
-            Err(e) if lacks_character(&e) => return Ok(quote::ascii(text)),
+        match client
+            .run(
+                "convert a text to the database encoding",
+                "SELECT $1::text",
+                &[&text],
+            )
+            .await
+        {
+            Err(e) if is_untranslatable(&e) => return Ok(quote::ascii(text)),
             probed => probed?,
         };
     }
@@ -53,7 +49,7 @@ pub(crate) async fn storable(client: &impl Query, text: &str) -> SqlResult<Strin
 }
 
 /// Applies [`storable`] to each string of a JSON value.
-pub(crate) async fn storable_json(client: &impl Query, mut json: Value) -> SqlResult<Value> {
+pub(crate) async fn storable_json(client: &impl Query, mut json: Value) -> Result<Value> {
     let mut open = vec![&mut json];
     while let Some(value) = open.pop() {
         match value {

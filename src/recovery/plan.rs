@@ -6,10 +6,12 @@ use crate::core::{Diagnostic, Lsn, fork::HistoryLoss, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::WitnessRecord;
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
-use crate::state::{
-    consistent_point, context::Context, diagnosis, position::PositionRow, problem::StartProblem,
-    refusal::LastRefusal, snapshot::StateSnapshot,
-};
+use crate::state::consistent_point;
+use crate::state::context::Context;
+use crate::state::diagnosis::{self, StartProblem};
+use crate::state::position::PositionRow;
+use crate::state::refusal::LastRefusal;
+use crate::state::snapshot::StateSnapshot;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct RecoverOptions {

@@ -16,7 +16,10 @@ use crate::outbox::{
 use crate::postgres::{Query, catalog::slot::database};
 use crate::recovery::deliveries::{Deliveries, Delivery};
 use crate::recovery::{plan::RecoveryPlan, skips::Skips};
-use crate::state::{context::Context, facts, forks::Forks, standing::Standing};
+use crate::state::context::Context;
+use crate::state::forks::Forks;
+use crate::state::snapshot;
+use crate::state::standing::Standing;
 
 pub(super) struct OutboxRows<'a> {
     pub config: &'a Config,
@@ -134,7 +137,7 @@ impl OutboxRows<'_> {
     pub(super) async fn find_forks(&mut self, ctx: &Context<'_>) -> Result<()> {
         let (client, row) = (ctx.client(), self.plan.row.as_ref());
         let (_, server) =
-            facts::connect(&self.config.postgres, &ctx.sql, database(client).await?).await?;
+            snapshot::connect(&self.config.postgres, &ctx.sql, database(client).await?).await?;
         let mut witness = self.plan.witness.clone();
         if let Some(record) = witness.take_if(|record| record.in_transaction) {
             // The witness record is exact only after fencing, and only if no open transaction hides

@@ -7,10 +7,10 @@ use crate::core::plural::counted;
 use crate::error::{Error, Result};
 use crate::outbox::existing_rows::{self, ExistingRows};
 use crate::output::{note, outln};
+use crate::postgres::Query;
 use crate::postgres::catalog::{
     descriptor::Descriptor, event::EventSql, members::MemberSql, row_filters::RowFilters,
 };
-use crate::postgres::{CouldNot, Query};
 use crate::setup::options::{InitOptions, Policy, RowCounts};
 use crate::state::{context::Context, expired, not_streamed};
 
@@ -116,17 +116,13 @@ pub(super) async fn record_not_streamed(
             event.id,
             filters.condition(oid)
         );
-        let rows = not_streamed::record(transaction, slot, &rows)
-            .await
-            .could_not("record the ids of the existing rows in outbox_tailer.not_streamed")?;
+        let rows = not_streamed::record(transaction, slot, &rows).await?;
         change.recorded += rows;
         change.unexpected += if policy == Policy::Refuse { rows } else { 0 };
     }
     change.net = change.recorded as i64;
     if !published.is_empty() {
-        change.net -= not_streamed::delete_tables(transaction, slot, &published)
-            .await
-            .could_not("update outbox_tailer.not_streamed")? as i64;
+        change.net -= not_streamed::delete_tables(transaction, slot, &published).await? as i64;
     }
     Ok(change)
 }

@@ -20,9 +20,9 @@ use crate::postgres::{self, Query};
 use crate::setup::errors::no_position_row;
 use crate::setup::locks::lock_out_writers;
 use crate::setup::open_transactions::wait_for_emitters;
+use crate::state::acknowledged::SlotState;
 use crate::state::not_streamed::{self, published_rows};
 use crate::state::position::{self, PositionRow};
-use crate::state::slot_state::SlotState;
 use crate::state::{diagnosis, notes, quarantine, tables, verification, watermark};
 
 /// A destructive step, which determines the events that must have been delivered.

@@ -17,9 +17,10 @@ use crate::setup::sources::{self, SourceChanges};
 use crate::setup::{fresh, kafka, migrations, new_slot, new_tables, preconditions};
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
+use crate::state::context::Context;
 use crate::state::not_streamed::{self, published_rows};
 use crate::state::position::{self, PositionRow};
-use crate::state::{context::Context, prefixes, schema};
+use crate::state::schema;
 
 pub(crate) use crate::setup::options::{InitOptions, SetupOutcome};
 pub(crate) use crate::setup::publication::publication_may_be_newer;
@@ -42,7 +43,7 @@ pub(crate) async fn validate(ctx: &Context<'_>, args: &InitOptions) -> Result<Ex
     preconditions::refuse_other_stream(ctx).await?;
     let row = ctx.row().await?;
     if schema::exists(client).await? {
-        prefixes::check_unshared(client, ctx.slot_name(), &config.prefix_ids()).await?;
+        position::check_unshared(client, ctx.slot_name(), &config.prefix_ids()).await?;
     }
     let slot = ctx.slot().await?;
     preconditions::check(ctx, args, row.as_ref(), slot.as_ref()).await?;

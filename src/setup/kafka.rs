@@ -12,7 +12,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::{self, topics::is_other_cluster, witness};
 use crate::outbox::topics::{too_many_topics, topics_of_rows};
 use crate::output::{note, outln};
-use crate::postgres::CouldNot;
 use crate::state::audit::{self, AuditAction};
 use crate::state::{context::Context, lost_topics, position};
 
@@ -208,9 +207,7 @@ pub(crate) async fn accept(ctx: &Context<'_>) -> Result<()> {
     position::accept_kafka(client, slot, &cluster, &partitions).await?;
     audit::record_partitioner(client, slot, &earlier, partitioner).await?;
     // A worker that has read the old counts and not started yet must read them again.
-    position::increment_epoch(client, slot)
-        .await
-        .could_not("increment the epoch in the position row")?;
+    position::increment_epoch(client, slot).await?;
     let detail = json!({ "cluster": cluster, "partitions": partitions });
     AuditAction::AcceptKafka
         .record(client, slot, &detail)

@@ -49,15 +49,9 @@ pub(crate) async fn accept(ctx: &mut Context<'_>, topic: &str) -> Result<()> {
         let transaction = ctx.sql.client.transaction().await.could_not(what)?;
         // A running worker that has yet to notice the loss has the old offsets in memory, and would
         // record the loss after it was accepted.
-        if loss != TopicLoss::Unrecorded
-            || !lost_topics::has_worker(&transaction, slot)
-                .await
-                .could_not(what)?
-        {
+        if loss != TopicLoss::Unrecorded || !lost_topics::has_worker(&transaction, slot).await? {
             let keep_mark = loss == TopicLoss::Recorded { keep_mark: true };
-            lost_topics::accept(&transaction, slot, topic, keep_mark)
-                .await
-                .could_not(what)?;
+            lost_topics::accept(&transaction, slot, topic, keep_mark).await?;
             AuditAction::AcceptLostTopic
                 .record(&transaction, slot, &json!({ "topic": topic }))
                 .await?;

@@ -8,10 +8,10 @@ use crate::error::{Error, Result};
 use crate::postgres::{Query, catalog::slot::database};
 use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::{existing_rows, options::InitOptions};
-use crate::state::{
-    audit, context::Context, diagnosis, ownership, position::PositionRow, problem::StartProblem,
-    tables,
-};
+use crate::state::context::Context;
+use crate::state::diagnosis::{self, StartProblem};
+use crate::state::position::PositionRow;
+use crate::state::{audit, ownership, tables};
 
 /// Fails if the outbox was handed back to pollers, because streaming as well would publish every
 /// event twice. If their column was dropped, the pollers are assumed to be gone.

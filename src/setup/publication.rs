@@ -10,7 +10,7 @@ use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::{
-    CouldNot, Query,
+    Query,
     catalog::descriptor::{Descriptor, table_parameters},
 };
 use crate::setup::locks::{lock_command, lock_out_writers};
@@ -111,9 +111,7 @@ pub(super) async fn store_descriptor(
     action: AuditAction,
     detail: &Value,
 ) -> Result<()> {
-    position::accept_tables(client, slot, descriptor)
-        .await
-        .could_not("record the new publication definition")?;
+    position::accept(client, slot, descriptor).await?;
     action.record(client, slot, detail).await
 }
 

@@ -18,10 +18,11 @@ use crate::setup::guard::{Cleared, Step};
 use crate::setup::{
     locks::lock_command, new_tables, options::InitOptions, publication::store_descriptor,
 };
+use crate::state::audit::AuditAction;
+use crate::state::context::Context;
+use crate::state::diagnosis::{self, StartProblem};
 use crate::state::position::{self, PositionRow};
-use crate::state::{
-    audit::AuditAction, context::Context, diagnosis, problem::StartProblem, tables,
-};
+use crate::state::tables;
 
 /// A table or a prefix that the position row records.
 pub(super) enum Source {

@@ -6,17 +6,14 @@
 use super::notes::NoteKind;
 use crate::core::plural::counted_as;
 use crate::error::Result;
-use crate::postgres::{CouldNot, Query};
+use crate::postgres::Query;
 
 const STREAMED: &str = "streamed";
 
 const COUNT: &str = "count the events with expired timestamps";
 
 async fn streamed(client: &impl Query, slot: &str) -> Result<u64> {
-    let notes = NoteKind::Expired
-        .read(client, slot)
-        .await
-        .could_not(COUNT)?;
+    let notes = NoteKind::Expired.read(client, slot).await?;
     let count = notes.get(STREAMED).and_then(|count| count.parse().ok());
     Ok(count.unwrap_or(0))
 }
@@ -27,7 +24,6 @@ pub(crate) async fn add_streamed(client: &impl Query, slot: &str, events: u64) -
     NoteKind::Expired
         .write(client, slot, [(STREAMED, count)])
         .await
-        .could_not(COUNT)
 }
 
 /// Adds to the count of the slot's last cutover.

@@ -6,15 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use tokio_postgres::error::SqlState;
-
 use super::notes::NoteKind;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, event::OnPoison};
 use crate::error::{Destructive, Result};
 use crate::kafka::offsets::checks::{ComparedTopics, compare_all};
 use crate::kafka::offsets::{OffsetMark, UnstoredOffsets};
-use crate::postgres::{CouldNot, Query, SqlResult};
+use crate::postgres::Query;
 
 /// The stored offsets and recorded losses of the topics that the configured tables publish to.
 #[derive(Debug, Clone, Default)]
@@ -27,14 +25,14 @@ pub(crate) struct TopicNotes {
 impl TopicNotes {
     /// Reads the notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
     pub(crate) async fn read(client: &impl Query, config: &Config, slot: &str) -> Result<Self> {
-        let what = "read the stored offsets of the topics";
         let marks = match NoteKind::Offset.read(client, slot).await {
-            Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
+            // insufficient_privilege
+            Err(e) if e.sqlstate() == Some("42501") => {
                 return Ok(Self::default());
             }
-            marks => marks.could_not(what)?,
+            marks => marks?,
         };
-        let lost = NoteKind::Lost.read(client, slot).await.could_not(what)?;
+        let lost = NoteKind::Lost.read(client, slot).await?;
         let is_used = |topic: &String| config.entries().any(|table| publishes_to(table, topic));
         let marks = marks.into_iter().filter_map(|(topic, value)| {
             let (partition, end) = value.split_once('/')?;
@@ -97,7 +95,7 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
 
 /// Stores new losses and acknowledged offsets. Losses are written first, so that a crash cannot
 /// leave only the lower offset.
-pub(crate) async fn store(client: &impl Query, slot: &str, new: &UnstoredOffsets) -> SqlResult<()> {
+pub(crate) async fn store(client: &impl Query, slot: &str, new: &UnstoredOffsets) -> Result<()> {
     let lost = Vec::from_iter(new.lost.keys().map(String::as_str));
     NoteKind::Lost
         .write(client, slot, lost.iter().zip(std::iter::repeat("")))
@@ -119,7 +117,7 @@ pub(crate) async fn accept(
     slot: &str,
     topic: &str,
     keep_mark: bool,
-) -> SqlResult<()> {
+) -> Result<()> {
     if !keep_mark {
         NoteKind::Offset.delete(client, slot, &[topic]).await?;
     }
@@ -129,26 +127,19 @@ pub(crate) async fn accept(
 /// Deletes the stored offsets of all topics, because those of another Kafka cluster cannot be
 /// compared with them.
 pub(crate) async fn delete_offsets(client: &impl Query, slot: &str) -> Result<()> {
-    let what = "delete the stored offsets of the topics";
-    let marks = NoteKind::Offset.read(client, slot).await.could_not(what)?;
+    let marks = NoteKind::Offset.read(client, slot).await?;
     let topics = Vec::from_iter(marks.keys().map(String::as_str));
-    NoteKind::Offset
-        .delete(client, slot, &topics)
-        .await
-        .could_not(what)
+    NoteKind::Offset.delete(client, slot, &topics).await
 }
 
 /// Returns whether a worker might have read the stored offsets.
 ///
 /// If not, none can until the caller's transaction ends: a starting worker acquires the slot and
 /// updates the position row before it reads them.
-pub(crate) async fn has_worker(transaction: &impl Query, slot: &str) -> SqlResult<bool> {
-    transaction
-        .execute(
-            "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE",
-            &[&slot],
-        )
-        .await?;
+pub(crate) async fn has_worker(transaction: &impl Query, slot: &str) -> Result<bool> {
+    let what = "determine whether a worker is running";
+    let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE";
+    transaction.run(what, lock, &[&slot]).await?;
     let active = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active";
-    Ok(transaction.query_opt(active, &[&slot]).await?.is_some())
+    Ok(transaction.run(what, active, &[&slot]).await? > 0)
 }

@@ -11,10 +11,11 @@ use tokio_postgres::types::Json;
 
 use crate::core::plural::counted_as;
 use crate::error::{Error, Refusal, Result};
+use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
-use crate::postgres::{Query, SqlResult};
 
 const READ: &str = "read outbox_tailer.not_streamed";
+const UPDATE: &str = "update outbox_tailer.not_streamed";
 
 /// The hint that accompanies any message about events that were not streamed.
 pub(crate) const HINT: &str = "run `outbox-tailer backfill --not-streamed` to publish those that are still in the outbox table";
@@ -52,13 +53,13 @@ impl fmt::Display for NotStreamedCount {
 /// The worker's documented grants do not include this table. Without SELECT on it, the result is
 /// the number that the audit table reports as recorded, minus the number that `backfill
 /// --not-streamed` has published.
-pub(crate) async fn count(client: &impl Query, slot: &str) -> SqlResult<NotStreamedCount> {
+pub(crate) async fn count(client: &impl Query, slot: &str) -> Result<NotStreamedCount> {
     let readable = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'SELECT')";
-    let is_readable: bool = client.query_one(readable, &[]).await?.get(0);
+    let is_readable: bool = client.one(READ, readable, &[]).await?;
     let mut events: i64 = 0;
     if is_readable {
         let sql = "SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 LIMIT $2) events";
-        events = client.query_one(sql, &[&slot, &COUNT_MAX]).await?.get(0);
+        events = client.one(READ, sql, &[&slot, &COUNT_MAX]).await?;
     }
     let is_exact = is_readable && events < COUNT_MAX;
     if !is_exact {
@@ -69,7 +70,7 @@ pub(crate) async fn count(client: &impl Query, slot: &str) -> SqlResult<NotStrea
                FROM outbox_tailer.audit
                WHERE slot = $1 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit
                                          WHERE slot = $1 AND action IN ('drop', 'handback'))";
-        events = events.max(client.query_one(sql, &[&slot]).await?.get(0));
+        events = events.max(client.one(READ, sql, &[&slot]).await?);
     }
     Ok(NotStreamedCount {
         events: events.unsigned_abs(),
@@ -123,9 +124,8 @@ pub(crate) fn entry(event: &EventSql) -> String {
 
 /// Records events as not streamed, and returns how many entries were new. `events` is a query whose
 /// columns include those of [`entry`].
-pub(crate) async fn record(client: &impl Query, slot: &str, events: &str) -> SqlResult<u64> {
-    let has_keys = client.query_one(&format!("SELECT {HAS_KEYS}"), &[]).await?;
-    let columns = match has_keys.get(0) {
+pub(crate) async fn record(client: &impl Query, slot: &str, events: &str) -> Result<u64> {
+    let columns = match client.one(READ, &format!("SELECT {HAS_KEYS}"), &[]).await? {
         true => "table_oid, event_id, event_key, content",
         false => "table_oid, event_id",
     };
@@ -134,7 +134,13 @@ pub(crate) async fn record(client: &impl Query, slot: &str, events: &str) -> Sql
         "INSERT INTO outbox_tailer.not_streamed (slot, {columns})
          SELECT $1::text, {columns} FROM ({events}) events ORDER BY {columns} ON CONFLICT DO NOTHING"
     );
-    client.execute(&sql, &[&slot]).await
+    client
+        .run(
+            "record events in outbox_tailer.not_streamed",
+            &sql,
+            &[&slot],
+        )
+        .await
 }
 
 /// An entry's `event_id`, `event_key` and `content`.
@@ -201,13 +207,13 @@ impl Entries {
         )
     }
 
-    pub(crate) async fn delete(&self, client: &impl Query, entries: &[Entry]) -> SqlResult<u64> {
+    pub(crate) async fn delete(&self, client: &impl Query, entries: &[Entry]) -> Result<u64> {
         let sql = format!(
             "DELETE FROM outbox_tailer.not_streamed n USING jsonb_array_elements($1) e
              WHERE {} AND n.event_id = e->>0 AND {} = e->>1 AND {} = (e->>2)::bigint",
             self.of_table, self.key, self.content
         );
-        client.execute(&sql, &[&Json(entries)]).await
+        client.run(UPDATE, &sql, &[&Json(entries)]).await
     }
 
     /// Fails if the id column's current type would print a recorded id differently.
@@ -240,13 +246,9 @@ impl Entries {
 }
 
 /// Deletes all events of these outbox tables from `outbox_tailer.not_streamed`.
-pub(crate) async fn delete_tables(
-    client: &impl Query,
-    slot: &str,
-    tables: &[u32],
-) -> SqlResult<u64> {
+pub(crate) async fn delete_tables(client: &impl Query, slot: &str, tables: &[u32]) -> Result<u64> {
     let sql = "DELETE FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = ANY ($2)";
-    client.execute(sql, &[&slot, &tables]).await
+    client.run(UPDATE, sql, &[&slot, &tables]).await
 }
 
 /// Returns the statement that deletes all rows of a slot from `outbox_tailer.not_streamed`.

@@ -14,7 +14,7 @@ use tokio_postgres::Client;
 use super::{audit, refusal::LastRefusal, schema};
 use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent, quote};
 use crate::error::Result;
-use crate::postgres::{CouldNot, Query, SqlResult, encoding::storable_json};
+use crate::postgres::{CouldNot, Query, encoding::storable_json};
 
 #[derive(Clone, Copy, strum::Display)]
 #[strum(serialize_all = "snake_case")]
@@ -36,17 +36,29 @@ impl NoteKind {
         format!("{slot}/{self}/")
     }
 
+    /// Returns the purpose of a statement that does `verb` to these notes.
+    fn what(self, verb: &str) -> String {
+        let subject = match self {
+            Self::Offset => "the stored offsets of the topics",
+            Self::Lost => "the list of topics that have lost events",
+            Self::Blocked => "the blocked event",
+            Self::KeySchema => "the recorded schemas of the keys",
+            Self::Expired => "the count of events with expired timestamps",
+        };
+        format!("{verb} {subject}")
+    }
+
     /// Returns the value of each note, by name.
     pub(crate) async fn read(
         self,
         client: &impl Query,
         slot: &str,
-    ) -> SqlResult<BTreeMap<String, String>> {
+    ) -> Result<BTreeMap<String, String>> {
         let sql = "SELECT substr(slot, length($1) + 1) FROM outbox_tailer.watermark WHERE starts_with(slot, $1)";
-        let rows = client.query(sql, &[&self.prefix(slot)]).await?;
-        let notes = rows
-            .iter()
-            .filter_map(|row| row.get::<_, &str>(0).split_once('/'));
+        let rows: Vec<String> = client
+            .rows(&self.what("read"), sql, &[&self.prefix(slot)])
+            .await?;
+        let notes = rows.iter().filter_map(|row| row.split_once('/'));
         Ok(notes
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect())
@@ -58,7 +70,7 @@ impl NoteKind {
         client: &impl Query,
         slot: &str,
         notes: impl IntoIterator<Item = (impl Display, impl Display)>,
-    ) -> SqlResult<()> {
+    ) -> Result<()> {
         let prefix = self.prefix(slot);
         let (names, rows): (Vec<_>, Vec<_>) = notes
             .into_iter()
@@ -73,9 +85,8 @@ impl NoteKind {
                    INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
                    SELECT unnest($3::text[]), '0/0', '1:1:', 'epoch' ON CONFLICT DO NOTHING";
         client
-            .execute(sql, &[&prefix, &names, &rows])
+            .write(&self.what("record"), sql, &[&prefix, &names, &rows])
             .await
-            .map(drop)
     }
 
     /// Deletes the notes with these names.
@@ -84,15 +95,14 @@ impl NoteKind {
         client: &impl Query,
         slot: &str,
         names: &[&str],
-    ) -> SqlResult<()> {
+    ) -> Result<()> {
         if names.is_empty() {
             return Ok(());
         }
         let sql = "DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, $1) AND split_part(slot, '/', 3) = ANY ($2)";
         client
-            .execute(sql, &[&self.prefix(slot), &names])
+            .write(&self.what("delete"), sql, &[&self.prefix(slot), &names])
             .await
-            .map(drop)
     }
 }
 
@@ -180,28 +190,20 @@ impl BlockedEvent {
 
     /// Replaces the slot's stored event.
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
-        let what = "record the blocked event";
-        let event = storable_json(client, json!(self)).await.could_not(what)?;
+        let event = storable_json(client, json!(self)).await?;
         NoteKind::Blocked
             .write(client, slot, [(OLDEST, event)])
             .await
-            .could_not(what)
     }
 
     /// Deletes the slot's stored event.
     pub(crate) async fn clear(client: &Client, slot: &str) -> Result<()> {
-        NoteKind::Blocked
-            .delete(client, slot, &[OLDEST])
-            .await
-            .could_not("delete the record of the blocked event")
+        NoteKind::Blocked.delete(client, slot, &[OLDEST]).await
     }
 
     /// Returns the stored event, unless `position` has passed it.
     pub(crate) async fn read(client: &Client, slot: &str, position: Lsn) -> Result<Option<Self>> {
-        let notes = NoteKind::Blocked
-            .read(client, slot)
-            .await
-            .could_not("read the blocked event")?;
+        let notes = NoteKind::Blocked.read(client, slot).await?;
         Ok(notes.get(OLDEST).and_then(|note| {
             let event: Self = serde_json::from_str(note).ok()?;
             (event.place()?.commit_lsn >= position).then_some(event)
@@ -241,11 +243,7 @@ pub(crate) async fn key_schema(
     if !schema::exists(client).await? {
         return Ok(None);
     }
-    let notes = NoteKind::KeySchema
-        .read(client, slot)
-        .await
-        .could_not("read the recorded schemas of the keys")?;
-    Ok(find_key_schema(&notes, subject))
+    read_key_schema(client, slot, subject).await
 }
 
 /// Records `new`, unless another process has changed the record since [`key_schema`] returned
@@ -257,39 +255,40 @@ pub(crate) async fn replace_key_schema(
     expected: Option<KeySchema>,
     new: KeySchema,
 ) -> Result<bool> {
-    let replace = async {
-        let transaction = client.transaction().await?;
-        let lock =
-            "SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer keys ' || $1::text, 0))";
-        transaction.execute(lock, &[&slot]).await?;
-        if find_key_schema(
-            &NoteKind::KeySchema.read(&transaction, slot).await?,
-            subject,
-        ) != expected
-        {
-            return Ok(false);
-        }
-        let end = if new.omits_length { WITHOUT_LENGTH } else { "" };
-        let note = (
-            note_name(subject),
-            format!("{} {}{end}", new.version, new.id),
-        );
-        NoteKind::KeySchema
-            .write(&transaction, slot, [note])
-            .await?;
-        transaction.commit().await.and(Ok(true))
-    };
-    replace.await.could_not("record the schema of the keys")
+    let what = "record the schema of the keys";
+    let transaction = client.transaction().await.could_not(what)?;
+    let lock =
+        "SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer keys ' || $1::text, 0))";
+    transaction.run(what, lock, &[&slot]).await?;
+    if read_key_schema(&transaction, slot, subject).await? != expected {
+        return Ok(false);
+    }
+    let end = if new.omits_length { WITHOUT_LENGTH } else { "" };
+    let note = (
+        note_name(subject),
+        format!("{} {}{end}", new.version, new.id),
+    );
+    NoteKind::KeySchema
+        .write(&transaction, slot, [note])
+        .await?;
+    transaction.commit().await.could_not(what)?;
+    Ok(true)
 }
 
-fn find_key_schema(notes: &BTreeMap<String, String>, subject: &str) -> Option<KeySchema> {
-    let note = notes.get(&note_name(subject))?;
-    let (version, id) = note.trim_end_matches(WITHOUT_LENGTH).split_once(' ')?;
-    Some(KeySchema {
-        version: version.parse().ok()?,
-        id: id.parse().ok()?,
-        omits_length: note.ends_with(WITHOUT_LENGTH),
-    })
+async fn read_key_schema(
+    client: &impl Query,
+    slot: &str,
+    subject: &str,
+) -> Result<Option<KeySchema>> {
+    let notes = NoteKind::KeySchema.read(client, slot).await?;
+    Ok(notes.get(&note_name(subject)).and_then(|note| {
+        let (version, id) = note.trim_end_matches(WITHOUT_LENGTH).split_once(' ')?;
+        Some(KeySchema {
+            version: version.parse().ok()?,
+            id: id.parse().ok()?,
+            omits_length: note.ends_with(WITHOUT_LENGTH),
+        })
+    }))
 }
 
 fn note_name(subject: &str) -> String {

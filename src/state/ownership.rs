@@ -29,7 +29,7 @@ use crate::config::TableConfig;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED, SharedOwnership};
 use crate::core::{Lsn, Source, plural::counted};
 use crate::error::{Error, ErrorKind, Result};
-use crate::postgres::{Query, SqlResult, apply, catalog::descriptor::table_parameters, from_row};
+use crate::postgres::{Query, apply, catalog::descriptor::table_parameters, from_row};
 
 const READ: &str = "read the cutover state from outbox_tailer.ownership";
 
@@ -214,12 +214,14 @@ pub(crate) async fn begin(
 /// Stores the current WAL position as the cutover LSN and returns it. The caller holds the table
 /// lock, so transactions that wrote without the trigger commit before that LSN and all others after
 /// it.
-pub(crate) async fn set_cutover_lsn(client: &impl Query, slot: &str) -> SqlResult<Option<Lsn>> {
+pub(crate) async fn set_cutover_lsn(client: &impl Query, slot: &str) -> Result<Option<Lsn>> {
     let fence =
         "UPDATE outbox_tailer.ownership SET phase = 'draining', fence_lsn = pg_current_wal_insert_lsn()
                  WHERE slot = $1 RETURNING fence_lsn";
-    let fences = client.query(fence, &[&slot]).await?;
-    Ok(fences.first().map(|row| row.get(0)))
+    Ok(client
+        .rows("record the cutover LSN", fence, &[&slot])
+        .await?
+        .pop())
 }
 
 /// Returns the UPDATE that moves a slot from phase `from` to phase `to`.

@@ -9,7 +9,7 @@ use super::quarantine;
 use crate::core::pgoutput::{Column, Message, Value, decode, encode, texts};
 use crate::core::{event::Outbox, outbox::ColumnName, quote};
 use crate::error::{Error, Result};
-use crate::postgres::{CouldNot, Query, apply, encoding::storable, from_row, query::Params};
+use crate::postgres::{Query, apply, encoding::storable, from_row, query::Params};
 
 const READ: &str = "read the parked events";
 const REQUEST: &str = "record the request to retry or skip parked events";
@@ -237,7 +237,7 @@ impl ParkedStore<'_> {
     pub(crate) async fn keep_parked(&self, ids: &[i64], why: &str) -> Result<()> {
         let sql = "UPDATE outbox_tailer.set_aside SET wanted = NULL, why = CASE WHEN id = ($3::bigint[])[1] THEN $4 ELSE why END
                    WHERE id = ANY ($3) AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')";
-        let why = storable(self.client, why).await.could_not(READ)?;
+        let why = storable(self.client, why).await?;
         self.change(sql, &[&ids, &why]).await.map(drop)
     }
 
@@ -333,7 +333,7 @@ pub(crate) async fn retry(client: &impl Query, slot: &str, key: Option<&str>) ->
     let mut keys: Vec<Vec<u8>> = client.rows(REQUEST, parked, &[&slot]).await?;
     keys.retain(|stored| key == Some(&texts::display(stored)));
     let key = match key {
-        Some(key) => Some(storable(client, key).await.could_not(REQUEST)?),
+        Some(key) => Some(storable(client, key).await?),
         None => None,
     };
     let sql = "UPDATE outbox_tailer.set_aside SET wanted = coalesce(wanted, 'retry')

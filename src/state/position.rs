@@ -14,14 +14,15 @@ use crate::config::Config;
 use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition};
-use crate::postgres::{CouldNot, Query, SqlResult, encoding::storable_json};
+use crate::postgres::{CouldNot, Query, encoding::storable_json};
 
 mod row;
 
 pub(crate) use crate::postgres::catalog::descriptor::describe;
-pub(crate) use row::{PositionRow, PositionView, Seal, read, read_to_migrate, read_view};
+pub(crate) use row::{PositionRow, PositionView, read, read_to_migrate, read_view};
 
 const READ: &str = "read the position row";
+const ACCEPT: &str = "record the new publication definition";
 
 /// The key of the advisory lock that commands share while they wait for the position of slot `$1`.
 pub(crate) const WAITERS_LOCK: &str = "hashtextextended('outbox-tailer waiters ' || $1::text, 0)";
@@ -151,32 +152,39 @@ pub(crate) fn increment_epoch_sql(slot: &str) -> String {
 }
 
 /// Increments the epoch, which ends the running worker's session.
-pub(crate) async fn increment_epoch(client: &impl Query, slot: &str) -> SqlResult<()> {
+pub(crate) async fn increment_epoch(client: &impl Query, slot: &str) -> Result<()> {
     client
-        .execute(&increment_epoch_sql(slot), &[])
+        .write(
+            "increment the epoch in the position row",
+            &increment_epoch_sql(slot),
+            &[],
+        )
         .await
-        .map(drop)
 }
 
 /// Increments the epoch and clears a `fence` refusal after a new cutover: the offending row now
 /// precedes the cutover LSN.
-pub(crate) async fn clear_fence_refusal(client: &impl Query, slot: &str) -> SqlResult<()> {
+pub(crate) async fn clear_fence_refusal(client: &impl Query, slot: &str) -> Result<()> {
     let sql = format!(
         "{INCREMENT_EPOCH}, refusal = CASE WHEN refusal->>'kind' <> 'fence' THEN refusal END WHERE slot = $1"
     );
-    client.execute(&sql, &[&slot]).await.map(drop)
+    client
+        .write("record the cutover in the position row", &sql, &[&slot])
+        .await
 }
 
 /// Increments the epoch when a seal is removed, and moves the position up to the slot's
 /// `confirmed_flush_lsn`.
 ///
 /// Sealing can have advanced the slot beyond the position, over WAL that contained no events.
-pub(crate) async fn unseal(client: &impl Query, slot: &str) -> SqlResult<()> {
+pub(crate) async fn unseal(client: &impl Query, slot: &str) -> Result<()> {
     let sql = format!(
         "{INCREMENT_EPOCH}, confirmed_lsn = greatest(confirmed_lsn, confirmed_flush_lsn)
          FROM pg_replication_slots WHERE slot = $1 AND slot_name = $1"
     );
-    client.execute(&sql, &[&slot]).await.map(drop)
+    client
+        .write("undo `handover --seal` in the position row", &sql, &[&slot])
+        .await
 }
 
 /// Increments the epoch and moves the position past an accepted gap, to `resume` on `timeline`.
@@ -188,13 +196,14 @@ pub(crate) async fn skip_gap(
     resume: Lsn,
     timeline: u32,
     accepted: &Descriptor,
-) -> SqlResult<bool> {
+) -> Result<bool> {
     let sql = format!(
         "{INCREMENT_EPOCH}, confirmed_lsn = $2, descriptor = $3, timeline = $6, refusal = NULL, updated_at = now()
          WHERE slot = $1 AND epoch = $4 AND confirmed_lsn = $5"
     );
     Ok(client
-        .execute(
+        .run(
+            "move the position past the gap",
             &sql,
             &[
                 &slot,
@@ -218,35 +227,31 @@ pub(crate) fn delete_sql(slot: &str) -> String {
 }
 
 /// Deletes the position row. The caller inserts a new one in the same transaction.
-pub(crate) async fn delete(client: &impl Query, slot: &str) -> SqlResult<()> {
-    client.execute(&delete_sql(slot), &[]).await.map(drop)
-}
-
-/// Records the publication definition with which later ones are compared.
-pub(crate) async fn accept(
-    client: &impl Query,
-    slot: &str,
-    descriptor: &Descriptor,
-) -> SqlResult<()> {
-    let sql = "UPDATE outbox_tailer.position SET descriptor = $2 WHERE slot = $1";
+pub(crate) async fn delete(client: &impl Query, slot: &str) -> Result<()> {
     client
-        .execute(sql, &[&slot, &Json(descriptor)])
+        .write("delete the position row", &delete_sql(slot), &[])
         .await
-        .map(drop)
 }
 
-/// Works like [`accept`], but returns false if tables were added or removed since `descriptor` was
+/// Records the publication definition with which later ones are compared, and sets `updated_at`.
+pub(crate) async fn accept(client: &impl Query, slot: &str, descriptor: &Descriptor) -> Result<()> {
+    let sql =
+        "UPDATE outbox_tailer.position SET descriptor = $2, updated_at = now() WHERE slot = $1";
+    client.write(ACCEPT, sql, &[&slot, &Json(descriptor)]).await
+}
+
+/// Records the publication definition, but returns false if tables were added or removed since `descriptor` was
 /// read.
 pub(crate) async fn accept_same_tables(
     client: &Client,
     slot: &str,
     descriptor: &Descriptor,
-) -> SqlResult<bool> {
+) -> Result<bool> {
     let sql = "UPDATE outbox_tailer.position SET descriptor = $2
                WHERE slot = $1 AND descriptor->'tables' ?& $3::text[] AND (descriptor->'tables') - $3::text[] = '{}'";
     let tables = Vec::from_iter(descriptor.tables.keys());
     Ok(client
-        .execute(sql, &[&slot, &Json(descriptor), &tables])
+        .run(ACCEPT, sql, &[&slot, &Json(descriptor), &tables])
         .await?
         > 0)
 }
@@ -257,16 +262,15 @@ pub(crate) async fn keep_former_partitions(
     client: &impl Query,
     slot: &str,
     before: &Descriptor,
-) -> SqlResult<()> {
+) -> Result<()> {
     let sql = "UPDATE outbox_tailer.position SET descriptor = jsonb_set(descriptor, '{leaves}', (descriptor->'leaves') || (
                  SELECT coalesce(jsonb_object_agg('/' || c.oid, value), '{}')
                  FROM jsonb_each($2) JOIN pg_class c ON c.oid = substring(key FROM '[0-9]+$')::oid
                  WHERE NOT (descriptor->'leaves') ? key))
                WHERE slot = $1";
     client
-        .execute(sql, &[&slot, &Json(&before.leaves)])
+        .write(ACCEPT, sql, &[&slot, &Json(&before.leaves)])
         .await
-        .map(drop)
 }
 
 /// Reads the recorded publication definition, and locks the position row until the transaction ends.
@@ -276,20 +280,6 @@ pub(crate) async fn lock_descriptor(transaction: &impl Query, slot: &str) -> Res
     Ok(descriptor)
 }
 
-/// Records the publication definition after tables were added or removed, and sets `updated_at`.
-pub(crate) async fn accept_tables(
-    client: &impl Query,
-    slot: &str,
-    descriptor: &Descriptor,
-) -> SqlResult<()> {
-    let sql =
-        "UPDATE outbox_tailer.position SET descriptor = $2, updated_at = now() WHERE slot = $1";
-    client
-        .execute(sql, &[&slot, &Json(descriptor)])
-        .await
-        .map(drop)
-}
-
 /// Removes tables from the recorded publication definition. Their detached partitions stay, as with
 /// [`keep_former_partitions`]. Returns false if the epoch has changed.
 pub(crate) async fn forget_tables(
@@ -297,7 +287,7 @@ pub(crate) async fn forget_tables(
     slot: &str,
     epoch: i64,
     tables: &[String],
-) -> SqlResult<bool> {
+) -> Result<bool> {
     let sql = "UPDATE outbox_tailer.position
                SET descriptor = descriptor || jsonb_build_object(
                  'tables', (descriptor->'tables') - $3::text[],
@@ -306,7 +296,14 @@ pub(crate) async fn forget_tables(
                             LATERAL (SELECT substring(key FROM '[0-9]+$')::oid, regexp_replace(key, '/[0-9]+$', '') = ANY ($3::text[])) l(leaf, is_former)
                             WHERE NOT is_former OR EXISTS (SELECT FROM pg_class c WHERE c.oid = leaf)))
                WHERE slot = $1 AND epoch = $2";
-    Ok(client.execute(sql, &[&slot, &epoch, &tables]).await? > 0)
+    Ok(client
+        .run(
+            "forget a dropped outbox table",
+            sql,
+            &[&slot, &epoch, &tables],
+        )
+        .await?
+        > 0)
 }
 
 /// Returns the recorded tables that are not among `known`.
@@ -321,9 +318,9 @@ pub(crate) async fn other_tables(
 
 /// Flushes the WAL like [`crate::state::schema::flush_wal`], but by locking the position row, the
 /// only row that the worker's role may lock.
-pub(crate) async fn flush_wal(client: &Client, slot: &str) -> SqlResult<()> {
+pub(crate) async fn flush_wal(client: &Client, slot: &str) -> Result<()> {
     let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR KEY SHARE";
-    client.execute(lock, &[&slot]).await.map(drop)
+    client.write("flush the WAL", lock, &[&slot]).await
 }
 
 /// An expression for the transaction that last wrote the position row, other than to record a refusal. After a failover it
@@ -355,9 +352,7 @@ pub(crate) async fn record_refusal(
            AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active)"
     );
     let what = "record the refusal in the position row";
-    let refusal = storable_json(client, serde_json::json!(refusal))
-        .await
-        .could_not(what)?;
+    let refusal = storable_json(client, serde_json::json!(refusal)).await?;
     Ok(client.run(what, &sql, &[&slot, &refusal, &again]).await? > 0)
 }
 
@@ -443,13 +438,19 @@ pub(crate) async fn accept_leaves(
     client: &Client,
     slot: &str,
     leaves: &BTreeMap<String, PartitionDefinition>,
-) -> SqlResult<()> {
+) -> Result<()> {
     let sql = "UPDATE outbox_tailer.position
                SET descriptor = jsonb_set(descriptor, '{leaves}', (
                  SELECT jsonb_object_agg(name, leaf || jsonb_build_object('traced',
                           coalesce(pg_relation_size(substring(name FROM '[0-9]+$')::oid) = 0, false)))
                  FROM jsonb_each($2) AS new(name, leaf)) || (descriptor->'leaves')) WHERE slot = $1";
-    client.execute(sql, &[&slot, &Json(leaves)]).await?;
+    client
+        .run(
+            "record the outbox table's new partitions",
+            sql,
+            &[&slot, &Json(leaves)],
+        )
+        .await?;
     tracing::info!(partitions = ?leaves.keys().collect::<Vec<_>>(), "found new partitions of an outbox table; their rows are streamed from now on");
     Ok(())
 }

@@ -10,9 +10,9 @@ use crate::config::Config;
 use crate::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
 use crate::core::{EventPosition, Lsn, UnpublishableEvent};
 use crate::error::Result;
-use crate::postgres::encoding::{lacks_character, storable};
+use crate::postgres::encoding::{is_untranslatable, storable};
 use crate::postgres::time::{postgres_micros, system_time};
-use crate::postgres::{CouldNot, FromRow, Query, SqlResult, query::Params};
+use crate::postgres::{FromRow, Query, query::Params};
 
 const WRITE: &str = "write to outbox_tailer.set_aside";
 const BATCH_BYTES: u64 = 4 << 20;
@@ -111,10 +111,11 @@ pub(crate) async fn count_waiting(
 }
 
 /// Returns the OIDs of the tables that have parked events.
-pub(crate) async fn parked_tables(client: &impl Query, slot: &str) -> SqlResult<Vec<u32>> {
+pub(crate) async fn parked_tables(client: &impl Query, slot: &str) -> Result<Vec<u32>> {
     let sql = "SELECT DISTINCT table_oid::oid FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'";
-    let rows = client.query(sql, &[&slot]).await?;
-    Ok(rows.iter().map(|row| row.get(0)).collect())
+    client
+        .rows("forget a dropped outbox table", sql, &[&slot])
+        .await
 }
 
 /// Returns the statement that deletes all quarantined events of a slot, including staged ones.
@@ -143,8 +144,7 @@ pub(crate) async fn insert(
     mut quarantine: &[Arc<QuarantinedEvent>],
 ) -> Result<()> {
     while !quarantine.is_empty() {
-        let inserted = insert_batch(client, slot, quarantine).await;
-        quarantine = &quarantine[inserted.could_not(WRITE)?..];
+        quarantine = &quarantine[insert_batch(client, slot, quarantine).await?..];
     }
     Ok(())
 }
@@ -154,10 +154,10 @@ pub(crate) async fn insert_batch(
     client: &impl Query,
     slot: &str,
     quarantine: &[Arc<QuarantinedEvent>],
-) -> SqlResult<usize> {
+) -> Result<usize> {
     let batch = &quarantine[..batch_len(quarantine.iter().map(|quarantined| quarantined.bytes))];
     match insert_all(client, slot, batch).await {
-        Err(e) if lacks_character(&e) => {}
+        Err(e) if is_untranslatable(&e) => {}
         inserted => return inserted,
     }
     let mut escaped = Vec::new();
@@ -180,7 +180,7 @@ async fn insert_all(
     client: &impl Query,
     slot: &str,
     batch: &[Arc<QuarantinedEvent>],
-) -> SqlResult<usize> {
+) -> Result<usize> {
     fn column<'a, T>(
         batch: &'a [Arc<QuarantinedEvent>],
         value: fn(&'a Arc<QuarantinedEvent>) -> T,
@@ -215,7 +215,10 @@ async fn insert_all(
             event.messages.as_ref().map(|(_, message)| message)
         }),
     ];
-    client.execute(sql, parameters).await.and(Ok(batch.len()))
+    client
+        .run(WRITE, sql, parameters)
+        .await
+        .and(Ok(batch.len()))
 }
 
 /// Returns the value of column `slot` in the rows that a session has staged.
@@ -278,10 +281,8 @@ pub(crate) async fn record_rejection(
                    (SELECT value FROM jsonb_each_text(p.descriptor->'prefixes') WHERE 'prefix:' || key = $2::text))) known(id)
                WHERE p.slot = $1 AND known.id IS NOT NULL";
     let what = "record that the broker rejected an event";
-    let id = storable(client, &event.event_id).await.could_not(what)?;
-    let why = storable(client, &event.why.to_string())
-        .await
-        .could_not(what)?;
+    let id = storable(client, &event.event_id).await?;
+    let why = storable(client, &event.why.to_string()).await?;
     let ordinal = event.place.ordinal as i64;
     client
         .write(

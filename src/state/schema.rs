@@ -3,7 +3,7 @@
 use crate::config::Config;
 use crate::core::{Diagnostic, quote::Command};
 use crate::error::{Error, Refusal, Result};
-use crate::postgres::{Query, SqlResult};
+use crate::postgres::Query;
 
 /// The schema version that every database needs.
 pub(crate) const VERSION: i32 = 2;
@@ -97,8 +97,11 @@ pub(crate) async fn check(client: &impl Query) -> Result<()> {
 ///
 /// A logical decoding message would also work, but if the slot returns to a Debezium connector,
 /// that would publish the message to a topic of its own.
-pub(crate) async fn flush_wal(client: &impl Query) -> SqlResult<()> {
+pub(crate) async fn flush_wal(client: &impl Query) -> Result<()> {
     client
-        .batch_execute("SELECT FROM outbox_tailer.schema_version FOR KEY SHARE")
+        .script(
+            "flush the WAL",
+            "SELECT FROM outbox_tailer.schema_version FOR KEY SHARE",
+        )
         .await
 }

@@ -10,7 +10,7 @@ use postgres_protocol::escape::escape_literal;
 
 use crate::core::Lsn;
 use crate::error::Result;
-use crate::postgres::{Query, SqlResult, apply, from_row};
+use crate::postgres::{Query, apply, from_row};
 
 const READ: &str = "read the watermarks";
 
@@ -30,8 +30,8 @@ INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
 VALUES ($1, pg_current_wal_insert_lsn(), pg_current_snapshot()) RETURNING lsn";
 
 /// Records a watermark and returns its LSN.
-pub(crate) async fn take(client: &impl Query, slot: &str) -> SqlResult<Lsn> {
-    Ok(client.query_one(TAKE_SQL, &[&slot]).await?.get(0))
+pub(crate) async fn take(client: &impl Query, slot: &str) -> Result<Lsn> {
+    client.one("record a watermark", TAKE_SQL, &[&slot]).await
 }
 
 /// Returns the `xmin` and the LSN of a watermark without recording it.

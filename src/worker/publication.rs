@@ -16,11 +16,11 @@ use crate::config::Config;
 use crate::core::fallback::{Doubt, FallbackReason};
 use crate::error::{Error, Result};
 use crate::output::Waiter;
+use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::postgres::catalog::slot::with_slot_copy;
-use crate::postgres::{CouldNot, Query};
-use crate::state::problem::StartProblem;
-use crate::state::{diagnosis, position, tables};
+use crate::state::diagnosis::{self, StartProblem};
+use crate::state::{position, tables};
 
 /// Returns the publication definition to stream with. Fails with a refusal if a change might have
 /// excluded rows from the stream.
@@ -66,9 +66,7 @@ pub(super) async fn check(
             return Err(StartProblem::PublicationChanged(what.into()).error());
         }
         DescriptorDiff::NewPartitions(leaves) => {
-            position::accept_leaves(client, &config.postgres.slot, &leaves)
-                .await
-                .could_not("record the outbox table's new partitions")?;
+            position::accept_leaves(client, &config.postgres.slot, &leaves).await?;
             accepted.leaves.extend(leaves);
         }
         DescriptorDiff::None => {}
@@ -149,11 +147,7 @@ async fn accept_if_none_missed(
         Ok((0, 0)) => {
             accepted.publication = now.publication.clone();
             accepted.tables.extend(now.tables.clone()); // dropped tables stay until they are forgotten
-            let recorded =
-                position::accept_same_tables(client, &config.postgres.slot, accepted).await;
-            if recorded
-                .could_not("record the changed publication definition in the position row")?
-            {
+            if position::accept_same_tables(client, &config.postgres.slot, accepted).await? {
                 return Ok(true);
             }
             return Err(Error::transient(
@@ -202,7 +196,7 @@ async fn missed(
     let writers = wait_for_writers(client, &heaps).await?;
     let what = "inspect the WAL";
     // An asynchronous commit can be decoded only after the WAL is flushed.
-    position::flush_wal(client, slot).await.could_not(what)?;
+    position::flush_wal(client, slot).await?;
     let (rows, has_unknown_table, open) = with_slot_copy(client, what, slot, |copy| async move {
         client.script(what, SET_SCAN_LIMIT).await?;
         let scanned = client

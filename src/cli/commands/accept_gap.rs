@@ -25,13 +25,14 @@ use crate::output::print;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, is_recreated};
 use crate::postgres::{CouldNot, Query};
 use crate::setup::locks::lock_out_writers;
+use crate::state::acknowledged::{DeliveryProof, SlotState};
+use crate::state::audit::AuditAction;
+use crate::state::consistent_point;
 use crate::state::context::{Context, Lock};
+use crate::state::diagnosis::StartProblem;
 use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::position::{self, PositionRow};
-use crate::state::{
-    acknowledged::DeliveryProof, audit::AuditAction, consistent_point, problem::StartProblem,
-    slot_state::SlotState, snapshot::StateSnapshot,
-};
+use crate::state::snapshot::StateSnapshot;
 
 /// Moves the position past the gap at which the worker has halted, and prints how many events were
 /// left out.
@@ -102,9 +103,8 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     }
     // The epoch is incremented, so that workers do not compare the new position with the one that
     // they remember.
-    let moved = position::skip_gap(&transaction, name, row, resume, gap.timeline, &descriptor)
-        .await
-        .could_not(what);
+    let moved =
+        position::skip_gap(&transaction, name, row, resume, gap.timeline, &descriptor).await;
     if moved
         .as_ref()
         .is_err_and(|e| e.sqlstate() == Some(SqlState::T_R_SERIALIZATION_FAILURE.code()))

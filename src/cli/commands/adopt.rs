@@ -40,7 +40,7 @@ use crate::setup::init::{Init, InitOptions};
 use crate::setup::publication;
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
-use crate::state::problem::StartProblem;
+use crate::state::diagnosis::StartProblem;
 use crate::state::tables::{self, Scope};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

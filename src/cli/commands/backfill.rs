@@ -36,9 +36,9 @@ use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{CouldNot, Query, use_walsender_search_path};
 use crate::setup::errors::no_position_row;
 use crate::signals::interruptible;
-use crate::state::backfill::{BackfillCursor, BackfillRun};
+use crate::state::audit::{self, BackfillCursor, BackfillRun};
 use crate::state::context::Context;
-use crate::state::{audit, expired, position};
+use crate::state::{expired, position};
 
 /// How long one snapshot is used. The limit rises to ten times the time to sort the rows, if that
 /// is longer.

@@ -34,7 +34,7 @@ use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::{ProgressMeter, note, out_sql, outln, visible};
 use crate::postgres::catalog::{delayed, descriptor::check_table_kinds};
-use crate::postgres::{self, CouldNot, Query};
+use crate::postgres::{self, Query};
 use crate::setup::init::{self, InitOptions};
 use crate::setup::locks::{lock_command, lock_out_writers};
 use crate::setup::open_transactions::wait_for_open_transactions;
@@ -242,15 +242,11 @@ async fn install_trigger(
     lock_out_writers(client, &ctx.config.tables, ctx.wait).await?;
     // The table may have changed since the rehearsal.
     trial::create_triggers(client, tables).await?;
-    let lsn = ownership::set_cutover_lsn(client, slot)
-        .await
-        .could_not(what)?;
+    let lsn = ownership::set_cutover_lsn(client, slot).await?;
     let lsn = lsn.ok_or_else(|| Error::bug(NO_OWNERSHIP))?;
     // A worker that uses an older cutover LSN must reread it. The row at which it halted precedes
     // the new LSN.
-    position::clear_fence_refusal(client, slot)
-        .await
-        .could_not(what)?;
+    position::clear_fence_refusal(client, slot).await?;
     let detail = json!(CutoverDetail {
         column: Some(column),
         fence: lsn.to_string(),

@@ -42,14 +42,13 @@ use crate::setup::{
     open_transactions::wait_for_emitters, position::create_position_row,
 };
 use crate::signals::interruptible;
+use crate::state::acknowledged::{DeliveryProof, Heap, SlotState};
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
 use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::position::{self, PositionRow};
-use crate::state::{
-    acknowledged::DeliveryProof, heap::Heap, not_streamed, slot_state::SlotState,
-    standing::Standings, watermark,
-};
+use crate::state::standing::Standings;
+use crate::state::{not_streamed, watermark};
 
 /// Seals the slot on the old server (`--seal`), or resumes streaming on the new one (`--accept`).
 ///
@@ -118,9 +117,7 @@ async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
         }
         // While writers are locked out, the watermark covers every row written so far.
         lock_out_writers(reader, &config.tables, ctx.wait).await?;
-        let end = watermark::take(client, slot)
-            .await
-            .could_not("record a watermark")?;
+        let end = watermark::take(client, slot).await?;
         reader.script("unlock the outbox table", "ROLLBACK").await?;
         wait_until_published(client, slot, end, ctx.wait).await?;
         write_seal(client, config, None).await?;
@@ -185,9 +182,7 @@ async fn complete_seal(
             late
         }
     };
-    position::unseal(writer, slot)
-        .await
-        .could_not("undo `handover --seal` in the position row")?;
+    position::unseal(writer, slot).await?;
     AuditAction::Unseal.record(writer, slot, &json!({})).await?;
     Ok(SealOutcome::LateEvents(late))
 }
@@ -227,9 +222,7 @@ async fn write_seal(
             );
         }
     }
-    position::increment_epoch(&transaction, slot)
-        .await
-        .could_not(what)?;
+    position::increment_epoch(&transaction, slot).await?;
     audit::record_seal(&transaction, slot, held.as_ref()).await?;
     transaction.commit().await.could_not(what)
 }
@@ -254,9 +247,7 @@ async fn record_untraced(
                 .event;
             let (entry, name, id) = (not_streamed::entry(&event), &heap.name, &event.id);
             let rows = format!("SELECT {entry} FROM ONLY {name} r WHERE {id} IS NOT NULL");
-            not_streamed::record(transaction, slot, &rows)
-                .await
-                .could_not("record the rows that might not have been streamed")?;
+            not_streamed::record(transaction, slot, &rows).await?;
         }
     }
     Ok(())
@@ -379,7 +370,7 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
     if missing > 0 {
         return Ok(None); // dropping the transaction rolls it back
     }
-    position::delete(&transaction, name).await.could_not(what)?;
+    position::delete(&transaction, name).await?;
     witness::record_move(config, &row.system_identifier, &system.identifier, epoch).await;
     create_position_row(
         config,

@@ -90,7 +90,7 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
     if !quarantine::table_exists(client).await? {
         return Err(not_parked());
     }
-    let stored_id = storable(client, event_id).await.could_not(what)?;
+    let stored_id = storable(client, event_id).await?;
     let mut transaction = client.transaction().await.could_not(what)?;
     let mut detail = parked::request_skip(&transaction, slot, &stored_id)
         .await?
@@ -98,7 +98,7 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
     let savepoint = transaction.transaction().await.could_not(what)?;
     let key = storable_json(&savepoint, detail["key"].take()).await;
     savepoint.rollback().await.could_not(what)?;
-    detail["key"] = key.could_not(what)?;
+    detail["key"] = key?;
     detail["reason"] = reason.into();
     AuditAction::Skip
         .record(&transaction, slot, &detail)

@@ -31,12 +31,12 @@ use crate::postgres::catalog::tables::{add_unstored, tables};
 use crate::postgres::replication::{Protocol, ReplicationStream, StreamMessage};
 use crate::postgres::{catalog::slot::read_slot, encoding::Utf8Converter};
 use crate::state::consistent_point::{self, ConsistentPointSearch, print_warning};
-use crate::state::{audit, context::Context, diagnosis, ownership::Ownership, quarantine};
-use crate::state::{
-    position::{self, PositionRow},
-    problem::StartProblem,
-    snapshot::StateSnapshot,
-};
+use crate::state::context::Context;
+use crate::state::diagnosis::{self, StartProblem};
+use crate::state::ownership::Ownership;
+use crate::state::position::{self, PositionRow};
+use crate::state::snapshot::StateSnapshot;
+use crate::state::{audit, quarantine};
 
 /// After this long without a message, `peek` requests a keepalive from the server.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);

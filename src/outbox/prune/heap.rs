@@ -15,7 +15,7 @@ use super::references::References;
 use crate::core::plural::counted;
 use crate::error::Result;
 use crate::postgres::{CouldNot, Query, SqlResult};
-use crate::state::heap::Heap;
+use crate::state::acknowledged::Heap;
 
 /// The lock timeout for dropping a partition. It is short because writers queue behind the lock
 /// request on the parent table.

@@ -9,8 +9,8 @@ use serde::Serialize;
 
 use crate::core::plural::counted;
 use crate::output::{ProgressMeter, Report, seconds};
+use crate::state::acknowledged::Heap;
 use crate::state::expired;
-use crate::state::heap::Heap;
 
 /// The number of heap pages scanned per statement (8 MiB).
 pub(crate) const PAGES: u32 = 1024;

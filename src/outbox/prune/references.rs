@@ -10,7 +10,7 @@ use tokio_postgres::{Client, Transaction};
 
 use crate::error::Result;
 use crate::postgres::{Query, SqlResult, apply, from_row};
-use crate::state::heap::Heap;
+use crate::state::acknowledged::Heap;
 
 pub(super) struct References(pub Vec<Reference>);
 

@@ -66,18 +66,15 @@ impl Operation<'_> {
         query: &(impl ToStatement + ?Sized),
         params: Params<'_>,
     ) -> Result<T> {
-        let row = self.run(self.client.query_one(query, params)).await?;
-        T::from_row(row).could_not(self.what)
+        let row = self
+            .connection
+            .in_time(self.client.query_one(query, params))
+            .await?;
+        row.and_then(T::from_row).could_not(self.what)
     }
 
-    pub(super) async fn run<T>(
-        self,
-        statement: impl Future<Output = Result<T, tokio_postgres::Error>>,
-    ) -> Result<T> {
-        self.connection
-            .in_time(statement)
-            .await?
-            .could_not(self.what)
+    pub(super) async fn run<T>(self, statement: impl Future<Output = Result<T>>) -> Result<T> {
+        self.connection.in_time(statement).await?
     }
 }
 

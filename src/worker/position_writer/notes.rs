@@ -11,11 +11,9 @@ use crate::config::{Config, TableConfig};
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
 use crate::kafka::offsets::AcknowledgedOffsets;
-use crate::postgres::CouldNot;
-use crate::state::blocked::BlockedEvent;
 use crate::state::expired;
 use crate::state::lost_topics::{self, TopicNotes};
-use crate::state::notes::NoteKind;
+use crate::state::notes::{BlockedEvent, NoteKind};
 
 /// The pause after a failed statement, which keeps repeated failures from flooding the server's
 /// log.
@@ -106,7 +104,7 @@ impl NoteWriter {
                 tracing::error!(topic, "{}", lost_topics::describe(&self.tables, topic));
             }
         }
-        stored.could_not("store the offsets of the topics")?;
+        stored?;
         self.offsets.stored(&new);
         let events = self.notes.lock().expired;
         if events > 0 {
@@ -124,8 +122,7 @@ impl NoteWriter {
             self.try_store_offsets(connection).await?;
         }
         if !self.notes.lock().lost.is_empty() {
-            let recorded = NoteKind::Lost.read(client, slot).await;
-            let recorded = recorded.could_not("read the list of topics that have lost events")?;
+            let recorded = NoteKind::Lost.read(client, slot).await?;
             self.notes
                 .lock()
                 .lost

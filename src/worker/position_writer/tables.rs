@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, table_parameters};
-use crate::state::problem::StartProblem;
+use crate::state::diagnosis::StartProblem;
 use crate::state::{position, quarantine, tables};
 
 const TABLES_CHANGED: &str = "tables_changed";

@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::kafka::KafkaHealth;
 use crate::kafka::broker_errors::describe_throttling;
 use crate::output::Throttle;
-use crate::state::blocked::BlockedEvent;
+use crate::state::notes::BlockedEvent;
 use crate::worker::carry_over::CarryOver;
 use crate::worker::observe::status::{StreamProgress, WindowUsage, WorkerState};
 use crate::worker::task::Stopwatch;

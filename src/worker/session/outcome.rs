@@ -9,7 +9,7 @@ use crate::core::{RelayError, UnpublishableEvent};
 use crate::error::{Error, ErrorKind, Refusal, Result, from_relay_error};
 use crate::kafka::Producer;
 use crate::postgres::{self, encoding::is_untranslatable};
-use crate::state::blocked::BlockedEvent;
+use crate::state::notes::BlockedEvent;
 use crate::state::quarantine;
 use crate::worker::carry_over::CarryOver;
 use crate::worker::observe::status::{SharedStatus, WorkerState};

@@ -27,14 +27,12 @@ use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStream};
 use crate::setup::trigger::overwritten_delayed_values;
 use crate::state::consistent_point::{self, ConsistentPointSearch};
+use crate::state::diagnosis::{self, StartProblem};
 use crate::state::ownership::{HELD_BACK, Ownership, OwnershipPhase};
 use crate::state::parked::ParkedStore;
-use crate::state::position::PositionRow;
-use crate::state::problem::StartProblem;
-use crate::state::snapshot::StateSnapshot;
-use crate::state::{
-    audit, diagnosis, facts, position, quarantine, recovery, refusal, verification,
-};
+use crate::state::position::{self, PositionRow};
+use crate::state::snapshot::{self, StateSnapshot};
+use crate::state::{audit, quarantine, recovery, refusal, verification};
 use crate::worker::carry_over::CarryOver;
 use crate::worker::destination::{Destination, PendingProducer, connect};
 use crate::worker::observe::status::WorkerState;
@@ -238,7 +236,7 @@ impl<'a> Steps<'a> {
         self.expect(Step::Server);
         let database = database(self.client).await?;
         let (replication, server) =
-            facts::connect(&self.config.postgres, self.sql, database).await?;
+            snapshot::connect(&self.config.postgres, self.sql, database).await?;
         self.carry.startup.server(server);
         Ok(replication)
     }
@@ -337,7 +335,7 @@ impl<'a> Steps<'a> {
         encoding: Option<&Utf8Converter>,
     ) -> Result<(ReplicationStream, Option<Duration>)> {
         let config = self.config;
-        if let Some(unknown) = facts::missing_history(self.server()) {
+        if let Some(unknown) = snapshot::missing_history(self.server()) {
             tracing::warn!("{unknown}");
         }
         let start = self.carry.startup.start().clone();

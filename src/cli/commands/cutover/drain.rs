@@ -107,9 +107,7 @@ pub(super) async fn deliver(
                 break;
             };
             let new = offsets.unstored();
-            lost_topics::store(client, slot, &new)
-                .await
-                .could_not("store the offsets of the topics")?;
+            lost_topics::store(client, slot, &new).await?;
             offsets.stored(&new);
             if let events @ 1.. = publisher.expired() - expired_before {
                 expired::add_drained(client, slot, events).await?;

@@ -9,8 +9,8 @@ use crate::outbox::prune::limits::page_ranges;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, execute_with_retry};
 use crate::setup::trigger::{CutoverTable, FlagColumn, TriggerMode};
+use crate::state::acknowledged::Heap;
 use crate::state::context::Context;
-use crate::state::heap::Heap;
 use crate::state::position::{self, PositionRow};
 
 /// The pause between two transactions that update rows.

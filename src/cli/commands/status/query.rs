@@ -15,11 +15,14 @@ use crate::output::seconds;
 use crate::postgres::{
     self, Query, query::Params, replication::ReplicationSession, time::system_time,
 };
+use crate::state::diagnosis::StartProblem;
+use crate::state::lost_topics::TopicNotes;
+use crate::state::ownership::OwnershipPhase;
 use crate::state::recovery::{self, PastRecovery};
+use crate::state::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
 use crate::state::verification::{self, VerificationStatus};
-use crate::state::{lost_topics::TopicNotes, not_streamed, ownership::OwnershipPhase, quarantine};
-use crate::state::{problem::StartProblem, snapshot::StateSnapshot};
+use crate::state::{not_streamed, quarantine};
 use crate::worker::observe::slot::{self, IDLE_BYTES, SampledSlot, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 
