@@ -23,6 +23,7 @@
 pub mod avro;
 #[doc(hidden)]
 pub mod batches;
+mod bytes;
 mod calendar;
 mod compose;
 pub mod convert;
@@ -41,7 +42,8 @@ pub mod flush;
 pub mod fork;
 #[doc(hidden)]
 pub mod hazards;
-mod json_string;
+mod json;
+mod limits;
 #[doc(hidden)]
 pub mod logical;
 #[doc(hidden)]
@@ -58,6 +60,7 @@ pub mod quarantine;
 pub mod quote;
 #[doc(hidden)]
 pub mod recovery;
+mod regex_router;
 pub mod relay;
 pub mod router;
 #[doc(hidden)]
@@ -74,7 +77,9 @@ pub mod startup;
 pub mod streaming;
 #[doc(hidden)]
 pub mod subject;
+mod template;
 pub mod topics;
+mod unpublishable;
 #[doc(hidden)]
 pub mod window;
 

@@ -319,7 +319,7 @@ fn no_two_files_depend_on_each_other() {
 
 /// The types in each core file that the first release let other programs construct or match
 /// exhaustively.
-const RELEASED: [(&str, &str); 9] = [
+const RELEASED: [(&str, &str); 11] = [
     (
         "session_state",
         "SessionLimits SessionTimeout StatusUpdate PositionWrite SessionState",
@@ -334,9 +334,11 @@ const RELEASED: [(&str, &str); 9] = [
     ),
     ("event_position", "EventPosition"),
     ("progress", "Position InFlight"),
-    ("relay", "Ignored"),
+    ("relay::ignored", "Ignored"),
     ("relay::error", "RelayError"),
-    ("router", "TopicMetadata Limits Record Unpublishable"),
+    ("router", "TopicMetadata Record"),
+    ("limits", "Limits"),
+    ("unpublishable", "Unpublishable UnpublishableEvent"),
     (
         "start_check",
         "System Checkpoint Persisted Slot Facts Start StartError",

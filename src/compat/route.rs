@@ -2,9 +2,7 @@
 
 use crate::core::event::{Header, Outbox, Time};
 use crate::core::outbox::{ColumnName, Mapping, OutboxEvent};
-use crate::core::router::{
-    ID_HEADER, Placement, Record, TopicMetadata, Unpublishable, partition, record, unix_ms,
-};
+use crate::core::router::{Draft, ID_HEADER, Record, TopicMetadata, Unpublishable, unix_ms};
 use crate::core::topics::TopicPattern;
 
 /// The destination topic and the timestamp source for the events of one outbox table.
@@ -66,23 +64,18 @@ pub fn route<'a>(
     event: OutboxEvent<'a>,
     commit_time_micros: i64,
 ) -> Result<Record<'a>, Unpublishable> {
-    let Some(id) = event.id else {
-        return Err(Unpublishable::NullId);
-    };
-    let Some(key) = event.key else {
-        return Err(Unpublishable::NullKey);
-    };
+    let id = event.id.ok_or(Unpublishable::NullId)?;
+    event.key.ok_or(Unpublishable::NullKey)?;
     let Topic::Fixed(topic) = &route.topic;
     let mut headers = event.headers;
     headers.insert(0, (ID_HEADER, Some(id)));
-    let timestamp_ms = match route.timestamp {
-        Timestamp::Produce => None,
-        Timestamp::Commit => Some(unix_ms(commit_time_micros)),
-    };
-    let placement = Placement {
-        topic,
-        partition: partition(key, topic.partitions),
+    let timestamp_ms = (route.timestamp == Timestamp::Commit).then(|| unix_ms(commit_time_micros));
+    let draft = Draft {
+        key: event.key,
+        value: event.payload,
+        headers,
         timestamp_ms,
+        ..Draft::default()
     };
-    record(placement, Some(key), event.payload, headers).map(|(record, _)| record)
+    Ok(draft.finish(topic)?.0)
 }

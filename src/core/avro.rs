@@ -3,18 +3,19 @@
 //! specification. `docs/avro.md` states how JSON maps to each Avro type.
 //!
 //! - `types` describes a schema, `node` adds lookup tables to it, and `schema` is the interface.
-//! - `encode` writes records, arrays, maps and unions in one pass over the text, which `json`
-//!   scans. `scalar` writes the other types, with `number`, `time` and `binary`.
+//! - `encode` writes records, arrays, maps and unions in one pass over the text. `scalar` writes the
+//!   other types, with `number`, `time` and `binary`.
 //! - `decode` reads a datum. `failure` says why a value does not fit, and `limits` bounds the work.
 //! - `ambiguity` finds the branches of unions that can be confused.
+//!
+//! `apache-avro` does not serve: it needs a value tree, and takes the first branch of a union that
+//! fits, so the bytes would differ.
 
 mod ambiguity;
 mod binary;
 mod decode;
 mod encode;
-mod error;
 mod failure;
-mod json;
 mod limits;
 mod node;
 mod number;
@@ -23,7 +24,7 @@ mod schema;
 mod time;
 mod types;
 
-pub use error::AvroError;
+pub use failure::AvroError;
 pub use limits::{MAX_BYTES, MAX_DEPTH};
 pub use schema::{AvroSchema, schema_id};
 pub use types::{AvroField, AvroType, Resolution};

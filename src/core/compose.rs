@@ -7,229 +7,184 @@
 use std::ops::Range;
 
 use crate::core::convert::unexpanded::UnexpandedReason;
-use crate::core::convert::{self, Column, ConvertError, Format, Written};
+use crate::core::convert::{self, Column, ConvertError, Converter, Format, Written};
 use crate::core::event::{ColumnLayout, Header, Outbox};
 use crate::core::outbox::OutboxEvent;
-use crate::core::router::Unpublishable;
+use crate::core::router::{Headers, Unpublishable};
+use crate::core::row::RowFormat;
 
-/// An event together with its table's configuration and column types.
-pub(super) struct RecordComposer<'e, 'a> {
-    pub outbox: &'a Outbox,
-    pub layout: &'a ColumnLayout,
-    /// The id, key and payload columns, followed by the layout's. `None` is an optional column that
-    /// the table lacks.
-    pub columns: &'a [Option<Column>],
-    pub event: &'e OutboxEvent<'a>,
-}
+type Converted<T> = Result<T, ConvertError>;
 
-/// The key, value and headers of a record, before their ranges are resolved against the buffer.
-pub(super) struct RecordParts<'a> {
-    key: RecordPart<'a>,
-    value: RecordPart<'a>,
-    /// The headers, starting with the event id.
-    headers: Vec<(HeaderName<'a>, RecordPart<'a>)>,
-}
+/// The key, value and headers of a record.
+type Composed<'a> = (Option<&'a [u8]>, Option<&'a [u8]>, Headers<'a>);
 
-enum RecordPart<'a> {
-    /// The event's bytes, unconverted. `None` is a null value.
+/// A key, a value, or the name or value of a header.
+enum Part<'a> {
+    /// Bytes that are not converted. `None` is null.
     Borrowed(Option<&'a [u8]>),
     Buffered(Range<usize>),
 }
 
-impl<'a> RecordPart<'a> {
-    fn new(written: Written, value: Option<&'a [u8]>, appended: Range<usize>) -> Self {
-        match written {
-            Written::Null => RecordPart::Borrowed(None),
-            Written::AsIs => RecordPart::Borrowed(value),
-            Written::Appended => RecordPart::Buffered(appended),
+/// Converts an event's `fields` into `buffer`. Fails at the first part that cannot be converted.
+#[inline(never)]
+pub(super) fn compose<'a>(
+    outbox: &'a Outbox,
+    layout: &ColumnLayout,
+    format: &RowFormat,
+    fields: &OutboxEvent<'a>,
+    buffer: &'a mut Vec<u8>,
+    unexpanded: &mut Option<UnexpandedReason>,
+) -> Result<Composed<'a>, Unpublishable> {
+    buffer.clear();
+    let mut composer = Composer {
+        outbox,
+        format,
+        fields,
+        buffer,
+        headers: Vec::new(),
+        unexpanded,
+    };
+    let failed = |name: &'a str| {
+        move |source| Unpublishable::Header {
+            header: name.to_owned(),
+            source,
         }
+    };
+    composer
+        .column_header(&outbox.id_header, &format.id, fields.id)
+        .map_err(failed(&outbox.id_header))?;
+    let mut indexes = layout.headers.clone();
+    for header in &outbox.headers {
+        composer
+            .header(header, header.column().and_then(|_| indexes.next()))
+            .map_err(failed(header.name()))?;
     }
+    let key = composer
+        .convert(outbox.key_form, &format.key, fields.key)
+        .map_err(failed("key"))?;
+    let value = composer.value(layout).map_err(Unpublishable::Payload)?;
+
+    let (buffer, headers): (&[u8], _) = (composer.buffer, composer.headers.into_iter());
+    let bytes = |part| match part {
+        Part::Borrowed(bytes) => bytes,
+        Part::Buffered(range) => Some(&buffer[range]),
+    };
+    let text = |part| str::from_utf8(bytes(part)?).ok();
+    let headers = headers.map(|(name, value)| (text(name).unwrap_or_default(), bytes(value)));
+    Ok((bytes(key), bytes(value), headers.collect()))
 }
 
-enum HeaderName<'a> {
-    Configured(&'a str),
-    Buffered(Range<usize>),
+struct Composer<'e, 'a> {
+    outbox: &'a Outbox,
+    format: &'e RowFormat,
+    fields: &'e OutboxEvent<'a>,
+    buffer: &'a mut Vec<u8>,
+    headers: Vec<(Part<'a>, Part<'a>)>,
+    /// The reason why the last converted value, which is the payload, was not expanded.
+    unexpanded: &'e mut Option<UnexpandedReason>,
 }
 
-/// The key, value and headers of a record, as byte slices.
-pub(super) type Composed<'a> = (
-    Option<&'a [u8]>,
-    Option<&'a [u8]>,
-    Vec<(&'a str, Option<&'a [u8]>)>,
-);
+impl<'e, 'a> Composer<'e, 'a> {
+    /// Returns the type and value of the layout's column at index `at`, unless the table lacks it.
+    fn column(&self, at: usize) -> Option<(&'e Column, Option<&'a [u8]>)> {
+        Some((self.format.others[at].as_ref()?, self.fields.headers[at].1))
+    }
 
-impl<'a> RecordComposer<'_, 'a> {
-    /// Converts the event and appends the converted bytes to `buffer`. Fails at the first part that
-    /// cannot be converted.
-    pub(crate) fn compose(
-        &self,
-        buffer: &mut Vec<u8>,
-        unexpanded: &mut Option<UnexpandedReason>,
-    ) -> Result<RecordParts<'a>, Unpublishable> {
-        let [Some(id), Some(key), Some(payload), ..] = self.columns else {
-            unreachable!("binding fails if the id, key or payload column is missing")
-        };
-        let RecordComposer { outbox, event, .. } = self;
-        let failed = |name: &str| {
-            let header = name.to_owned();
-            move |source| Unpublishable::Header { header, source }
-        };
-        let id =
-            part(outbox.header_form, id, event.id, buffer).map_err(failed(&outbox.id_header))?;
-        let mut headers = vec![(HeaderName::Configured(&outbox.id_header), id)];
-        self.headers(&mut headers, buffer)?;
-        let key = part(outbox.key_form, key, event.key, buffer).map_err(failed("key"))?;
-        let value = self
-            .value(payload, buffer, unexpanded)
-            .map_err(Unpublishable::Payload)?;
-        Ok(RecordParts {
-            key,
-            value,
-            headers,
+    /// Calls `write`, and returns where its output is.
+    fn write(
+        &mut self,
+        form: Format,
+        value: Option<&'a [u8]>,
+        write: impl FnOnce(&mut Converter<'_>) -> Converted<Written>,
+    ) -> Converted<Part<'a>> {
+        let from = self.buffer.len();
+        let mut converter = Converter::new(form, self.buffer);
+        let written = write(&mut converter)?;
+        *self.unexpanded = converter.unexpanded;
+        Ok(match written {
+            Written::Null => Part::Borrowed(None),
+            Written::AsIs => Part::Borrowed(value),
+            Written::Appended => Part::Buffered(from..self.buffer.len()),
         })
     }
 
-    fn headers(
-        &self,
-        headers: &mut Vec<(HeaderName<'a>, RecordPart<'a>)>,
-        buffer: &mut Vec<u8>,
-    ) -> Result<(), Unpublishable> {
-        let mut indexes = self.layout.headers.clone();
-        for header in &self.outbox.headers {
-            let failed = |source| Unpublishable::Header {
-                header: header.name().to_owned(),
-                source,
-            };
-            let (column, value) = match header.column().and_then(|_| indexes.next()) {
-                Some(at) => self.extra_column(at),
-                None => (None, None),
-            };
-            let mut each = |name: &str, value: Option<&[u8]>| {
-                let name = HeaderName::Buffered(append(buffer, name.as_bytes()));
-                headers.push((
-                    name,
-                    value.map_or(RecordPart::Borrowed(None), |value| {
-                        RecordPart::Buffered(append(buffer, value))
-                    }),
-                ));
-            };
-            match header {
-                Header::Constant(name, value) => {
-                    headers.push((
-                        HeaderName::Configured(name),
-                        RecordPart::Borrowed(Some(value.as_bytes())),
-                    ));
-                }
-                Header::Column(name, _) => {
-                    let Some(column) = column else { continue };
-                    let part =
-                        part(self.outbox.header_form, column, value, buffer).map_err(failed)?;
-                    headers.push((HeaderName::Configured(name), part));
-                }
-                Header::Spread(_) => {
-                    convert::spread(value.unwrap_or(b"{}"), each).map_err(failed)?
-                }
-                Header::SpreadBase64(_) => {
-                    convert::spread_base64(value.unwrap_or(b"{}"), each).map_err(failed)?
-                }
-                Header::Base64(name, _) if column.is_some() => {
-                    let bytes = value.map(convert::base64_header).transpose();
-                    each(name, bytes.map_err(failed)?.as_deref());
-                }
-                Header::Base64(..) => {}
-                Header::SpanContext(_) => {
-                    convert::span_context(value.unwrap_or_default(), &mut each).map_err(failed)?;
-                }
+    fn convert(
+        &mut self,
+        form: Format,
+        column: &Column,
+        value: Option<&'a [u8]>,
+    ) -> Converted<Part<'a>> {
+        self.write(form, value, |converter| converter.write(column, value))
+    }
+
+    fn column_header(
+        &mut self,
+        name: &'a str,
+        column: &Column,
+        value: Option<&'a [u8]>,
+    ) -> Converted<()> {
+        let value = self.convert(self.outbox.header_form, column, value)?;
+        self.headers
+            .push((Part::Borrowed(Some(name.as_bytes())), value));
+        Ok(())
+    }
+
+    /// Adds the headers of one configured entry, whose column has index `at` in the layout.
+    fn header(&mut self, header: &'a Header, at: Option<usize>) -> Converted<()> {
+        let column = at.and_then(|at| self.column(at));
+        let mut append = |bytes: &[u8]| {
+            self.buffer.extend(bytes);
+            Part::Buffered(self.buffer.len() - bytes.len()..self.buffer.len())
+        };
+        let mut add = |name: &str, value: Option<&[u8]>| {
+            self.headers.push((
+                append(name.as_bytes()),
+                value.map_or(Part::Borrowed(None), &mut append),
+            ));
+        };
+        match (header, column) {
+            (Header::Constant(name, value), _) => add(name, Some(value.as_bytes())),
+            (Header::Column(name, _), Some((column, value))) => {
+                self.column_header(name, column, value)?
             }
+            (Header::Base64(name, _), Some((_, value))) => add(
+                name,
+                value.map(convert::base64_header).transpose()?.as_deref(),
+            ),
+            (Header::Spread(_), Some((_, Some(value)))) => convert::spread(value, add)?,
+            (Header::SpreadBase64(_), Some((_, Some(value)))) => {
+                convert::spread_base64(value, add)?
+            }
+            (Header::SpanContext(_), Some((_, Some(value)))) => convert::span_context(value, add)?,
+            _ => {} // the column is missing, or is a NULL that holds no headers
         }
         Ok(())
     }
 
-    fn value(
-        &self,
-        column: &Column,
-        buffer: &mut Vec<u8>,
-        unexpanded: &mut Option<UnexpandedReason>,
-    ) -> Result<RecordPart<'a>, ConvertError> {
-        let format = self.outbox.payload_form;
-        let payload = self.event.payload;
-        if self.outbox.tombstones && convert::is_blank(format, column, payload) {
-            return Ok(RecordPart::Borrowed(None));
+    fn value(&mut self, layout: &ColumnLayout) -> Converted<Part<'a>> {
+        let (outbox, column, payload) = (self.outbox, &self.format.payload, self.fields.payload);
+        if outbox.tombstones && convert::is_blank(outbox.payload_form, column, payload) {
+            return self.convert(Format::Text, column, None);
         }
-        if self.outbox.envelope.is_empty() {
-            let from = buffer.len();
-            let written = convert::write_payload(format, column, payload, buffer, unexpanded)?;
-            return Ok(RecordPart::new(written, payload, from..buffer.len()));
+        if outbox.envelope.is_empty() {
+            return self.convert(outbox.payload_form, column, payload);
         }
-        let fields = self
-            .outbox
-            .envelope
-            .iter()
-            .zip(self.layout.envelope.clone());
-        let fields = fields.filter_map(|((name, _), at)| {
-            let (column, value) = self.extra_column(at);
-            Some((name.as_str(), column?, value))
-        });
-        let fields: Vec<_> = fields.collect();
-        let routed = self
-            .layout
+        let others = Vec::from_iter(layout.envelope.clone().filter_map(|at| {
+            let (column, value) = self.column(at)?;
+            Some((self.fields.headers[at].0, column, value))
+        }));
+        let routed = layout
             .topic
             .clone()
             .next()
-            .and_then(|at| self.extra_column(at).1);
-        let routed = routed.map(String::from_utf8_lossy).unwrap_or_default();
-        let name = format!("{}.{routed}.Value", self.outbox.envelope_schema);
-        let from = buffer.len();
-        convert::write_payload_envelope(
-            format,
-            &name,
-            (column, payload),
-            &fields,
-            &self.outbox.embedded_json,
-            buffer,
-            unexpanded,
-        )?;
-        Ok(RecordPart::Buffered(from..buffer.len()))
+            .and_then(|at| self.fields.headers[at].1);
+        let name = format!(
+            "{}.{}.Value",
+            outbox.envelope_schema,
+            String::from_utf8_lossy(routed.unwrap_or_default())
+        );
+        self.write(outbox.payload_form, None, |converter| {
+            converter.write_envelope(&name, (column, payload), &others, &outbox.embedded_json)
+        })
     }
-
-    /// Returns the type and value of the layout's column at index `at`.
-    fn extra_column(&self, at: usize) -> (Option<&'a Column>, Option<&'a [u8]>) {
-        (self.columns[3 + at].as_ref(), self.event.headers[at].1)
-    }
-}
-
-impl<'a> RecordParts<'a> {
-    pub(crate) fn read(self, buffer: &'a [u8]) -> Composed<'a> {
-        let bytes = |part: RecordPart<'a>| match part {
-            RecordPart::Borrowed(bytes) => bytes,
-            RecordPart::Buffered(range) => Some(&buffer[range]),
-        };
-        let name = |name: HeaderName<'a>| match name {
-            HeaderName::Configured(name) => name,
-            HeaderName::Buffered(range) => std::str::from_utf8(&buffer[range]).unwrap_or_default(),
-        };
-        let headers = self
-            .headers
-            .into_iter()
-            .map(|(of, part)| (name(of), bytes(part)))
-            .collect();
-        (bytes(self.key), bytes(self.value), headers)
-    }
-}
-
-fn append(buffer: &mut Vec<u8>, bytes: &[u8]) -> Range<usize> {
-    let from = buffer.len();
-    buffer.extend_from_slice(bytes);
-    from..buffer.len()
-}
-
-fn part<'a>(
-    form: Format,
-    column: &Column,
-    value: Option<&'a [u8]>,
-    buffer: &mut Vec<u8>,
-) -> Result<RecordPart<'a>, ConvertError> {
-    let from = buffer.len();
-    let written = convert::write(form, column, value, buffer)?;
-    Ok(RecordPart::new(written, value, from..buffer.len()))
 }

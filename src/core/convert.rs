@@ -7,22 +7,20 @@
 //!   and times.
 //! - `column`, `value`, `schema` and `default` implement Debezium's mapping of each column type.
 //! - `document` parses JSON as Jackson does, and `expand` implements `table.expand.json.payload`.
-//! - `json` reads the members of a JSON object, and `skim` those of one that is too large to parse.
-//! - `text` and `digits` format strings and numbers as Java does. `array` parses PostgreSQL arrays.
+//! - `object` reads the members of a JSON object.
+//! - `number` formats numbers as Java does. `text` parses PostgreSQL's arrays and `bytea`.
 //!
 //! `tests/golden/connect*` contains Debezium's actual output for every type and format.
 
-mod array;
 mod column;
 mod default;
-mod digits;
 mod document;
 mod expand;
 mod format;
 mod headers;
-mod json;
+mod number;
+mod object;
 mod schema;
-mod skim;
 mod text;
 mod time;
 #[doc(hidden)]
@@ -43,6 +41,6 @@ pub use write::{is_blank, write, write_envelope};
 pub use crate::compat::names::Form;
 pub(super) use format::excerpt;
 pub(super) use headers::{base64_header, spread_base64};
-pub(super) use json::{JsonObject, JsonType, JsonValue};
-pub(super) use text::{base64, decode_base64};
-pub(super) use write::{write_payload, write_payload_envelope};
+pub(super) use object::{JsonObject, JsonValue};
+pub(super) use text::{base64, bytea};
+pub(super) use write::Converter;

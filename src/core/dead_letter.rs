@@ -1,12 +1,16 @@
-//! Builds the dead letter for an unpublishable event: the row's raw bytes, with headers that
-//! identify the event and give the reason.
+//! Builds what replaces an unpublishable event: its stored copy, or its dead letter. That has the
+//! row's raw bytes, with headers that identify the event and give the reason.
 
-use crate::core::convert::{Format, Written, write};
-use crate::core::outbox::OutboxEvent;
+use std::borrow::Cow;
+
+use crate::core::convert::bytea;
+use crate::core::outbox::{BYTEA_OID, OutboxEvent};
+use crate::core::pgoutput::encode;
 use crate::core::pgoutput::texts::unmarked;
-use crate::core::plan::{BoundColumns, TablePlan};
-use crate::core::quarantine::QuarantinedEvent;
-use crate::core::router::{Placement, Record, TopicMetadata, record};
+use crate::core::plan::TablePlan;
+use crate::core::quarantine::{Disposition, QuarantinedEvent};
+use crate::core::router::{Draft, Record, TopicMetadata, Unpublishable};
+use crate::core::row::Event;
 
 /// The dead-letter header that says why the event could not be published.
 pub const REASON: &str = "dead_letter_reason";
@@ -18,100 +22,148 @@ pub const KEY: &str = "dead_letter_key";
 /// it.
 pub const KEPT: &str = "dead_letter_kept_in";
 
-pub(super) struct DeadLetter<'a> {
-    pub record: Record<'a>,
-    /// The size of key, value and headers, which counts against the in-flight window.
-    pub bytes: usize,
-    /// Whether the record includes the event's payload.
-    pub has_payload: bool,
+/// Describes an event as parked, with its row as pgoutput's Relation and Insert messages. The stored
+/// row of a logical decoding message has only its content.
+#[cold]
+pub(super) fn parked(
+    plan: &TablePlan,
+    event: &Event<'_>,
+    why: Option<String>,
+) -> Box<QuarantinedEvent> {
+    let (relation, origin, mut insert) = (&event.format.relation, event.origin, Vec::new());
+    let description = match content(plan, event) {
+        Some(content) => {
+            encode::insert(relation.oid, [Some(content)].into_iter(), &mut insert);
+            encode::relation(
+                relation.oid,
+                &relation.schema,
+                &relation.name,
+                [("content", BYTEA_OID, -1)].into_iter(),
+            )
+        }
+        None => {
+            encode::insert(relation.oid, event.values(), &mut insert);
+            relation.encode()
+        }
+    };
+    insert.shrink_to_fit();
+    Box::new(QuarantinedEvent {
+        table: relation.oid,
+        table_name: plan.name(),
+        place: origin.place,
+        row: origin.row,
+        message: origin.message,
+        commit_time_micros: origin.commit_time_micros,
+        event_id: event.name(),
+        key: event.key().map(Cow::into_owned),
+        way: Disposition::Parked,
+        why,
+        bytes: insert.len() as u64,
+        messages: Some((description, insert)),
+    })
+}
+
+/// Returns the content of a logical decoding message, which is its row's last column.
+fn content<'a>(plan: &TablePlan, event: &Event<'a>) -> Option<&'a [u8]> {
+    plan.outbox().prefix.as_ref().and(event.values().last()?)
 }
 
 /// The information about an event that goes into its dead letter.
-pub(super) struct DeadLetterContents<'a> {
-    pub aside: &'a QuarantinedEvent,
+pub(super) struct Contents<'e, 'a> {
+    pub plan: &'a TablePlan,
+    pub event: &'e Event<'a>,
+    pub fields: OutboxEvent<'a>,
     /// The topic that the event was meant for, if it is known.
-    pub topic: Option<&'a str>,
-    /// Whether the dead letter may include the payload.
-    pub payload: bool,
+    pub intended_topic: Option<String>,
+    pub may_have_payload: bool,
 }
 
-/// Builds a dead letter, omitting the payload if it does not fit. Returns `None` if the record is
-/// too large even then.
-pub(super) fn build_dead_letter<'a>(
-    plan: &'a TablePlan,
-    bound: &BoundColumns,
-    topic: &'a TopicMetadata,
-    event: &OutboxEvent<'a>,
-    DeadLetterContents {
-        aside,
-        topic: intended,
-        payload: may_have_payload,
-    }: &DeadLetterContents<'_>,
-    buffer: &'a mut Vec<u8>,
-) -> Option<DeadLetter<'a>> {
-    buffer.clear();
-    let mut append = |bytes: &[u8]| {
-        let from = buffer.len();
-        buffer.extend_from_slice(bytes);
-        from..buffer.len()
-    };
-    let key = event.key.map(unmarked);
-    let payload = event.payload.map(unmarked);
-    let id = append(event.id.map_or(aside.event_id.as_bytes(), unmarked));
-    let details = [
-        (REASON, aside.why.as_ref().map(|why| append(why.as_bytes()))),
-        (TABLE, Some(append(aside.table_name.as_bytes()))),
-        (LSN, Some(append(aside.place.to_string().as_bytes()))),
-        (TOPIC, intended.map(|topic| append(topic.as_bytes()))),
-        (KEY, key.map(&mut append)),
-    ];
-    let kept = append(b"outbox_tailer.set_aside");
-    let from = buffer.len();
-    // The payload of a logical decoding message's dead letter is its whole content.
-    let column = bound.payload().filter(|_| plan.outbox().prefix.is_none());
-    let is_converted = column.is_some_and(|column| {
-        matches!(
-            write(Format::Text, column, payload, buffer),
-            Ok(Written::Appended)
-        )
-    });
-    let buffer: &'a [u8] = buffer;
-    let payload = if is_converted {
-        Some(&buffer[from..])
-    } else {
-        payload
-    };
-    let build = |is_whole: bool| {
-        let mut headers = vec![(plan.id_header(), Some(&buffer[id.clone()]))];
-        headers.extend(
-            details
-                .iter()
-                .filter_map(|(name, at)| Some((*name, Some(&buffer[at.clone()?])))),
-        );
-        if is_whole {
-            headers.extend(
-                plan.column_headers(event)
-                    .map(|(name, value)| (name, value.map(unmarked))),
-            );
-        } else {
-            headers.push((KEPT, Some(&buffer[kept.clone()])));
+impl<'a> Contents<'_, 'a> {
+    /// Builds the dead letter, omitting the payload if it does not fit, and updates `quarantined`.
+    /// Returns the record and its size.
+    #[cold]
+    pub(super) fn build(
+        self,
+        quarantined: &mut QuarantinedEvent,
+        topic: &'a TopicMetadata,
+        buffers: &'a mut Buffers,
+    ) -> Result<(Record<'a>, usize), Unpublishable> {
+        let Contents {
+            plan,
+            event,
+            fields,
+            ..
+        } = self;
+        let why = quarantined.why.clone().unwrap_or_default();
+        buffers.event_id.clone_from(&quarantined.event_id);
+        buffers.details = vec![
+            (REASON, why.clone()),
+            (TABLE, plan.name()),
+            (LSN, quarantined.place.to_string()),
+        ];
+        buffers
+            .details
+            .extend(self.intended_topic.map(|topic| (TOPIC, topic)));
+        // No table keeps the other members of a message, so its dead letter has the whole content.
+        let content = content(plan, event);
+        let mut payload = content.or(fields.payload).map(unmarked);
+        if let (None, Some(text), BYTEA_OID) = (content, payload, event.format.payload.type_oid) {
+            buffers.payload.clear();
+            bytea(text, &mut buffers.payload);
+            payload = Some(&buffers.payload);
         }
-        let partitioner = plan.outbox().partitioner;
-        let partition = partitioner.partition(key.unwrap_or(&buffer[id.clone()]), topic.partitions);
-        let placement = Placement {
-            topic,
-            partition,
-            timestamp_ms: None,
+        let (id, key) = (
+            fields.id.map_or(buffers.event_id.as_bytes(), unmarked),
+            fields.key.map(unmarked),
+        );
+        let mut details = vec![(plan.outbox().id_header.as_str(), Some(id))];
+        details.extend(
+            buffers
+                .details
+                .iter()
+                .map(|(name, value)| (*name, Some(value.as_bytes()))),
+        );
+        details.extend(key.and(Some((KEY, key))));
+        let build = |value, more: Vec<_>| {
+            let headers = [details.clone(), more].concat();
+            Draft {
+                id,
+                key,
+                value,
+                headers,
+                partitioner: plan.outbox().partitioner,
+                ..Draft::default()
+            }
+            .finish(topic)
         };
-        let (record, bytes) = record(placement, key, payload.filter(|_| is_whole), headers).ok()?;
-        Some(DeadLetter {
-            record,
-            bytes,
-            has_payload: is_whole,
-        })
-    };
-    may_have_payload
-        .then(|| build(true))
-        .flatten()
-        .or_else(|| build(false))
+
+        quarantined.way = Disposition::DeadLetter;
+        let columns = fields.headers[plan.layout.headers.clone()]
+            .iter()
+            .filter(|(name, _)| !name.is_empty());
+        if self.may_have_payload
+            && let Ok(whole) = build(
+                payload,
+                columns
+                    .map(|(name, value)| (*name, value.map(unmarked)))
+                    .collect(),
+            )
+        {
+            quarantined.messages = None;
+            return Ok(whole);
+        }
+        build(None, vec![(KEPT, Some(b"outbox_tailer.set_aside"))]).or(Err(Unpublishable::Refused(
+            format!(
+                "{why}; the event's dead letter is too large as well, even without the payload"
+            ),
+        )))
+    }
+}
+
+/// The parts of the last dead letter that its event does not hold.
+#[derive(Default)]
+pub(super) struct Buffers {
+    event_id: String,
+    details: Vec<(&'static str, String)>,
+    payload: Vec<u8>,
 }

@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use num_bigint::BigInt;
+
 use crate::core::convert::{self, Column, Format, Unit};
 use crate::core::member::{Delayed, Member};
 use crate::core::outbox::{BYTEA_OID, ColumnName};
@@ -90,6 +92,11 @@ pub enum OnPoison {
 
 /// The policy for an event whose key is NULL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(
+    feature = "worker",
+    derive(serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
 #[non_exhaustive]
 pub enum NullKey {
     #[default]
@@ -228,53 +235,20 @@ impl Outbox {
     /// Returns the columns and members that make up a record, starting with id, key and payload,
     /// each with whether it is optional.
     pub(crate) fn named_columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
-        let own = [&self.id, &self.key, &self.payload].into_iter().cloned();
-        own.map(|column| (column, false))
-            .chain(self.extra_columns())
-    }
-
-    /// Returns the columns other than id, key and payload, each with whether it is optional.
-    pub(super) fn extra_columns(&self) -> impl Iterator<Item = (ColumnName, bool)> + '_ {
-        let may_miss = self.leaves_out_missing;
-        let headers = self.headers.iter().filter_map(Header::column).cloned();
-        let envelope = self.envelope.iter().map(|(_, column)| column.clone());
-        let topic = self.topic.columns().map(ColumnName::new);
-        let time = match &self.timestamp {
-            Time::Column(column, _) => Some(column.clone()),
-            Time::Produce | Time::Commit => None,
-        };
-        let subjects = subject_columns(&self.key_schema)
-            .chain(subject_columns(&self.payload_schema))
-            .chain(record_columns(self))
-            .map(ColumnName::new);
-        let routing = topic
-            .chain(self.partition.clone())
-            .chain(time)
-            .chain(subjects);
-        headers
-            .chain(envelope)
-            .map(move |column| (column, may_miss))
-            .chain(routing.map(|column| (column, false)))
+        let own = [&self.id, &self.key, &self.payload].map(|column| (column.clone(), false));
+        let (layout, extra) = ColumnLayout::new(self);
+        let extra = extra.into_iter().enumerate();
+        own.into_iter()
+            .chain(extra.map(move |(at, (_, column))| (column, at < layout.optional)))
     }
 }
 
-fn subject_columns(schema: &Option<SchemaChoice>) -> impl Iterator<Item = &str> {
-    schema.iter().flat_map(|schema| schema.subject.columns())
-}
-
-fn record_columns(outbox: &Outbox) -> impl Iterator<Item = &str> {
-    outbox
-        .payload_record
-        .iter()
-        .flat_map(SubjectTemplate::columns)
-}
-
-/// The indexes of the header, envelope, topic, partition, timestamp and subject columns within
-/// [`Outbox::extra_columns`].
-#[derive(Debug, Clone)]
+/// The indexes of the columns other than id, key and payload, by their role.
 pub(super) struct ColumnLayout {
     pub headers: Range<usize>,
     pub envelope: Range<usize>,
+    /// This many of the first columns may be missing from the table.
+    pub optional: usize,
     pub topic: Range<usize>,
     pub partition: Option<usize>,
     pub time: Option<usize>,
@@ -284,22 +258,53 @@ pub(super) struct ColumnLayout {
 }
 
 impl ColumnLayout {
-    pub(crate) fn new(outbox: &Outbox) -> Self {
-        let mut next = 0;
-        let mut take = |count: usize| {
-            next += count;
-            next - count..next
+    /// Returns the layout and its columns, each with its name in the record if it has one.
+    pub(super) fn new(outbox: &Outbox) -> (Self, Vec<(String, ColumnName)>) {
+        let headers = outbox.headers.iter();
+        let mut all = Vec::from_iter(
+            headers.filter_map(|header| Some((header.name().to_owned(), header.column()?.clone()))),
+        );
+        let headers = 0..all.len();
+        all.extend_from_slice(&outbox.envelope);
+        let envelope = headers.end..all.len();
+        let mut add = |columns: Vec<ColumnName>| {
+            let start = all.len();
+            all.extend(columns.into_iter().map(|column| (String::new(), column)));
+            start..all.len()
         };
-        ColumnLayout {
-            headers: take(outbox.headers.iter().filter_map(Header::column).count()),
-            envelope: take(outbox.envelope.len()),
-            topic: take(outbox.topic.columns().count()),
-            partition: outbox.partition.as_ref().map(|_| take(1).start),
-            time: matches!(outbox.timestamp, Time::Column(..)).then(|| take(1).start),
-            key_subject: take(subject_columns(&outbox.key_schema).count()),
-            payload_subject: take(subject_columns(&outbox.payload_schema).count()),
-            payload_record: take(record_columns(outbox).count()),
-        }
+        let of_template = |template: Option<&SubjectTemplate>| {
+            template
+                .into_iter()
+                .flat_map(SubjectTemplate::columns)
+                .map(ColumnName::new)
+                .collect()
+        };
+        let layout = ColumnLayout {
+            optional: if outbox.leaves_out_missing {
+                envelope.end
+            } else {
+                0
+            },
+            headers,
+            envelope,
+            topic: add(outbox.topic.columns().map(ColumnName::new).collect()),
+            partition: outbox
+                .partition
+                .clone()
+                .map(|column| add(vec![column]).start),
+            time: match &outbox.timestamp {
+                Time::Column(column, _) => Some(add(vec![column.clone()]).start),
+                Time::Produce | Time::Commit => None,
+            },
+            key_subject: add(of_template(
+                outbox.key_schema.as_ref().map(|schema| &schema.subject),
+            )),
+            payload_subject: add(of_template(
+                outbox.payload_schema.as_ref().map(|schema| &schema.subject),
+            )),
+            payload_record: add(of_template(outbox.payload_record.as_ref())),
+        };
+        (layout, all)
     }
 }
 
@@ -327,30 +332,24 @@ impl Header {
 /// Decodes a value in an integer or JSON format back to its column text. Other formats are returned
 /// unchanged.
 pub(super) fn plain(format: Format, written: &[u8]) -> Cow<'_, [u8]> {
-    let (object, member) = match format {
-        Format::Integer if matches!(written.len(), 2 | 4 | 8) => {
-            let sign = if written[0] < 0x80 { 0 } else { -1 };
-            let number = written
-                .iter()
-                .fold(sign, |number: i64, byte| number << 8 | i64::from(*byte));
-            return Cow::Owned(number.to_string().into_bytes());
-        }
-        Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. } => {
-            (written.to_vec(), "payload")
-        }
-        Format::Json { schema: false, .. } | Format::Expanded { schema: false, .. } => {
-            ([b"{\"v\":", written, b"}"].concat(), "v")
-        }
-        _ => return Cow::Borrowed(written),
+    if format == Format::Integer && matches!(written.len(), 2 | 4 | 8) {
+        return BigInt::from_signed_bytes_be(written)
+            .to_string()
+            .into_bytes()
+            .into();
+    }
+    let (object, member) = match format.json_schema() {
+        Some(true) => (written.to_vec(), "payload"),
+        Some(false) => ([b"{\"v\":", written, b"}"].concat(), "v"),
+        None => return written.into(),
     };
-    let mut text = None;
-    let found = convert::spread(&object, |name, value| {
+    let mut text = Cow::Borrowed(written);
+    let _ = convert::spread(&object, |name, value| {
         if name == member {
-            text = Some(value.unwrap_or_default().to_vec());
+            text = value.unwrap_or_default().to_vec().into();
         }
     });
-    text.filter(|_| found.is_ok())
-        .map_or(Cow::Borrowed(written), Cow::Owned)
+    text
 }
 
 #[cfg(test)]

@@ -16,7 +16,8 @@ const QUIET_MAX: Duration = Duration::from_secs(640);
 /// The minimum after a publication change, because migrations tend to make several.
 const QUIET_AFTER_PUBLICATION_CHANGE: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum FallbackReason {
     /// The outbox rows of the open transactions exceed the limit.
     Memory,
@@ -34,25 +35,18 @@ pub enum FallbackReason {
 }
 
 impl FallbackReason {
-    pub const ALL: [FallbackReason; 6] = [
-        FallbackReason::Memory,
-        FallbackReason::Subtransaction,
-        FallbackReason::Server,
-        FallbackReason::Unexpected,
-        FallbackReason::Publication,
-        FallbackReason::LogicalMessage,
+    pub const ALL: [Self; 6] = [
+        Self::Memory,
+        Self::Subtransaction,
+        Self::Server,
+        Self::Unexpected,
+        Self::Publication,
+        Self::LogicalMessage,
     ];
 
     /// Returns the name used in the log and the metrics.
     pub fn name(self) -> &'static str {
-        match self {
-            FallbackReason::Memory => "memory",
-            FallbackReason::Subtransaction => "subtransaction",
-            FallbackReason::Server => "server",
-            FallbackReason::Unexpected => "unexpected",
-            FallbackReason::Publication => "publication",
-            FallbackReason::LogicalMessage => "logical_message",
-        }
+        self.into()
     }
 }
 

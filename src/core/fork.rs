@@ -7,6 +7,8 @@
 
 use std::collections::BTreeMap;
 
+use uuid::{Uuid, Variant};
+
 use crate::core::event_position::Lsn;
 use crate::core::start_check::{Checkpoint, Persisted, Server};
 
@@ -100,13 +102,10 @@ impl Fork {
 
 /// Returns whether `id` is the text of a UUID with random bits: version 4 or 7 (RFC 9562, sections 5.4 and 5.7).
 pub fn is_random_id(id: &[u8]) -> bool {
-    let is_valid = |(at, byte): (usize, &u8)| match at {
-        8 | 13 | 18 | 23 => *byte == b'-',
-        14 => matches!(byte, b'4' | b'7'),
-        19 => matches!(byte.to_ascii_lowercase(), b'8' | b'9' | b'a' | b'b'),
-        _ => byte.is_ascii_hexdigit(),
+    let is_random = |uuid: Uuid| {
+        matches!(uuid.get_version_num(), 4 | 7) && uuid.get_variant() == Variant::RFC4122
     };
-    id.len() == 36 && id.iter().enumerate().all(is_valid)
+    id.len() == uuid::fmt::Hyphenated::LENGTH && Uuid::try_parse_ascii(id).is_ok_and(is_random)
 }
 
 /// Whether the database has lost published events since the worker last advanced the position.

@@ -11,7 +11,8 @@ pub const OWN_PREFIX: &str = "outbox-tailer";
 const NAMES_MAX: usize = 10;
 const NAME_BYTES_MAX: usize = 300;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Hazard {
     /// A record's timestamp is already older than its topic's retention.
     ExpiredTimestamp,
@@ -30,11 +31,7 @@ impl Hazard {
 
     /// Returns the name of the finding, which is also the value of the metric's label.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::ExpiredTimestamp => "expired_timestamp",
-            Self::MissingPayload => "missing_payload",
-            Self::IgnoredPrefix => "ignored_prefix",
-        }
+        self.into()
     }
 
     /// Describes the hazard in one or more topics, outboxes or prefixes.

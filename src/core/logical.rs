@@ -11,7 +11,8 @@ use std::sync::Arc;
 
 use postgres_types::Type;
 
-use crate::core::convert::{Format, JsonObject, JsonType, JsonValue};
+use crate::core::bytes::parse;
+use crate::core::convert::{Format, JsonObject};
 use crate::core::event::{Outbox, Time};
 use crate::core::hazards::{Hazard, Hazards, OWN_PREFIX};
 use crate::core::pgoutput::{Column, Message, Relation, Tuple, Value, decode, encode, texts};
@@ -171,8 +172,8 @@ impl Prefix {
         if std::str::from_utf8(content).is_err() {
             return Err("the message content is not valid UTF-8; in a database with another encoding, emit convert_to(content, 'UTF8')".to_owned());
         }
-        let object = JsonObject::parse_with_duplicates(content)
-            .map_err(|why| format!("the message content {why}"))?;
+        let object =
+            JsonObject::parse(content, true).map_err(|why| format!("the message content {why}"))?;
         let mut defect = None;
         for (name, value) in object.members() {
             let mut names = self.names.iter();
@@ -180,8 +181,8 @@ impl Prefix {
                 continue;
             };
             let name = &self.names[at];
-            types[at] = self.column_type(name, value).oid();
-            values[at] = match value.json() {
+            types[at] = self.column_type(name, value.0).oid();
+            values[at] = match value.0 {
                 b"-0" => Some(Cow::Borrowed(b"0")), // as in an integer column
                 _ => value.text(),
             };
@@ -191,7 +192,7 @@ impl Prefix {
             // Ids, keys and topics are stored in PostgreSQL's text and jsonb, which cannot hold NUL.
             let invalid = if decoded.contains(&0) && !self.outbox.payload.0.contains(name) {
                 "a NUL character"
-            } else if value.has_lone_surrogate(decoded) {
+            } else if value.has_lone_surrogate() {
                 "half a surrogate pair"
             } else {
                 continue;
@@ -205,29 +206,9 @@ impl Prefix {
     }
 
     /// Returns the type of the column that a member stands for.
-    fn column_type(&self, name: &String, value: JsonValue<'_>) -> Type {
-        let is_time =
-            matches!(&self.outbox.timestamp, Time::Column(time, _) if time.0.contains(name));
-        let integer = || std::str::from_utf8(value.json()).ok()?.parse::<i64>().ok();
-        match value.kind {
-            JsonType::String if is_time => Type::TIMESTAMPTZ,
-            JsonType::Null | JsonType::String => Type::TEXT,
-            JsonType::Boolean => Type::BOOL,
-            JsonType::Number => match integer() {
-                // This is Debezium's choice, but the width of a binary integer must not vary.
-                Some(small) if i32::try_from(small).is_ok() && !self.is_binary(name) => Type::INT4,
-                Some(_) => Type::INT8,
-                None if is_time => Type::NUMERIC,
-                None if value.json().iter().any(|byte| b".eE".contains(byte)) => Type::FLOAT8,
-                None => Type::TEXT, // no other type keeps all digits in every format
-            },
-            JsonType::Array | JsonType::Object => Type::JSON,
-        }
-    }
-
-    /// Returns whether a member might be written in the format `integer`.
-    fn is_binary(&self, name: &String) -> bool {
+    fn column_type(&self, name: &String, json: &[u8]) -> Type {
         let outbox = &self.outbox;
+        let is_time = matches!(&outbox.timestamp, Time::Column(time, _) if time.0.contains(name));
         let format = if outbox.key.0.contains(name) {
             outbox.key_form
         } else if outbox.payload.0.contains(name) {
@@ -235,7 +216,18 @@ impl Prefix {
         } else {
             outbox.header_form
         };
-        format == Format::Integer
+        match json[0] {
+            b'"' if is_time => Type::TIMESTAMPTZ,
+            b'"' | b'n' => Type::TEXT,
+            b't' | b'f' => Type::BOOL,
+            b'[' | b'{' => Type::JSON,
+            // This is Debezium's choice, but the width of a binary integer must not vary.
+            _ if format != Format::Integer && parse::<i32>(json).is_some() => Type::INT4,
+            _ if parse::<i64>(json).is_some() => Type::INT8,
+            _ if is_time => Type::NUMERIC,
+            _ if json.iter().any(|byte| b".eE".contains(byte)) => Type::FLOAT8,
+            _ => Type::TEXT, // no other type keeps all digits in every format
+        }
     }
 
     fn cached_format(&mut self, router: &Router, types: &[u32]) -> Arc<RowFormat> {
@@ -256,36 +248,39 @@ impl Prefix {
             name: name.to_owned(),
             type_oid,
         };
-        let mut columns: Vec<Column> = std::iter::zip(&self.names, types)
-            .map(|(name, &oid)| column(if oid == ABSENT { "" } else { name }, oid))
-            .chain([column("", Type::TEXT.oid())])
-            .collect();
-        let payload = match self.outbox.member(&self.outbox.payload) {
-            Some(member) => member.column.as_ref(),
-            None => Some(&self.outbox.payload),
-        };
-        let lacks_payload =
-            payload.is_some_and(|names| !columns.iter().any(|found| names.0.contains(&found.name)));
-        for (names, is_optional) in self.outbox.columns() {
-            if is_optional || columns.iter().any(|found| names.0.contains(&found.name)) {
-                continue;
-            }
-            if !self.outbox.leaves_out_missing && defect.is_none() {
-                defect = Some(format!("the message content has no member {names}"));
-            }
-            if let Some(at) = self.names.iter().position(|name| names.0.contains(name)) {
-                columns[at] = column(&self.names[at], Type::TEXT.oid());
-            }
-        }
-        let relation = Relation {
+        let present = self
+            .names
+            .iter()
+            .zip(types)
+            .map(|(name, &oid)| column(if oid == ABSENT { "" } else { name }, oid));
+        let columns = present.chain([column("", Type::TEXT.oid())]).collect();
+        let mut relation = Relation {
             oid: self.id,
             schema: String::new(),
             name: self.text.clone(),
             columns,
         };
-        let bound = router.bind(relation).and_then(Result::ok);
-        let mut format = bound.expect("the row has every required column");
-        (format.is_message, format.defect, format.lacks_payload) = (true, defect, lacks_payload);
-        format
+        let payload = self
+            .outbox
+            .member(&self.outbox.payload)
+            .map_or(Some(&self.outbox.payload), |member| member.column.as_ref());
+        let lacks_payload = payload.is_some_and(|names| names.find(&relation).is_err());
+        for (names, is_optional) in self.outbox.columns() {
+            if is_optional || names.find(&relation).is_ok() {
+                continue;
+            }
+            if !self.outbox.leaves_out_missing {
+                defect.get_or_insert(format!("the message content has no member {names}"));
+            }
+            if let Some(at) = self.names.iter().position(|name| names.0.contains(name)) {
+                relation.columns[at] = column(&self.names[at], Type::TEXT.oid());
+            }
+        }
+        let format = router.plan(self.table).bind(self.table, relation);
+        RowFormat {
+            defect,
+            lacks_payload,
+            ..format.expect("the row has every required column")
+        }
     }
 }

@@ -4,13 +4,14 @@
 //! `postgres::catalog::members` computes the same values in SQL, for the commands that select stored rows.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
+use crate::core::bytes::{self, count_digits};
 use crate::core::convert::{self, ConvertError, JsonObject, JsonValue};
 use crate::core::outbox::{BYTEA_OID, BindError, ColumnName};
 use crate::core::pgoutput::{Column, Relation};
 use crate::core::quote;
-use crate::core::router::Unpublishable;
 
 /// A named value inside a column that holds a JSON object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +27,11 @@ pub struct Member {
 
 /// How a member's JSON value becomes a column value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(
+    feature = "worker",
+    derive(serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
 pub enum MemberType {
     /// A string's content, or the JSON text of any other value, as with PostgreSQL's `->>`.
     #[default]
@@ -72,76 +78,73 @@ impl Member {
     /// Returns the member's value in PostgreSQL's text format, given the text of its column. A
     /// value that cannot be read is `None`.
     pub fn value_in(&self, column: Option<&[u8]>) -> Option<Vec<u8>> {
-        let value = match parse(column) {
-            Ok(object) => self.read(|path| object.as_ref()?.get(path), &mut None),
-            Err(_) => self.read_beyond_limits(column),
-        };
-        value.map(Cow::into_owned)
+        self.read(column, &parse(column), &mut None)
+            .map(Cow::into_owned)
     }
 
-    /// Returns the member's value in a column that exceeds the parser's limits. The event is
-    /// unpublishable, but PostgreSQL can still read its id. It must be skipped under that id, or
-    /// `prune` would take its row for a published one.
-    fn read_beyond_limits<'a>(&self, column: Option<&'a [u8]>) -> Option<Cow<'a, [u8]>> {
-        self.read(|path| JsonValue::beyond_limits(column?, path), &mut None)
-    }
-
-    /// Returns the member's value in PostgreSQL's text format. If the value is invalid, `problem`
-    /// is set to the end of a sentence about the member.
+    /// Returns the member's value in PostgreSQL's text format, given its column's text and that text
+    /// parsed. If the value is invalid, `problem` is set to the end of a sentence about the member.
     fn read<'a>(
         &self,
-        get: impl Fn(&[String]) -> Option<JsonValue<'a>>,
+        column: Option<&'a [u8]>,
+        parsed: &Parsed<'a>,
         problem: &mut Option<String>,
     ) -> Option<Cow<'a, [u8]>> {
-        let mut values = self.paths.iter().filter_map(|path| get(path));
-        let (json, text) = values.find_map(|value| Some((value.json(), value.text()?)))?;
+        *problem = parsed
+            .as_ref()
+            .err()
+            .map(|why| format!("cannot be read, because the column {why}"));
+        let mut values = self.paths.iter().filter_map(|path| match parsed {
+            Ok(object) => object.as_ref()?.get(path),
+            // In a column that exceeds the parser's limits, PostgreSQL can still read the event's id.
+            // The event must be skipped under that id, or `prune` would take its row for a published one.
+            Err(_) => JsonValue::beyond_limits(column?, path),
+        });
+        let (json, text) = values.find_map(|json| Some((json, json.text()?)))?;
         let mut invalid = |what: &str| {
-            *problem = Some(format!("{what}: {}", convert::excerpt(json)));
+            problem.get_or_insert(format!("{what}: {}", convert::excerpt(json.0)));
+            None
         };
         match self.kind {
-            MemberType::Json => Some(Cow::Borrowed(json)),
+            MemberType::Json => Some(json.0.into()),
             // The event's id and key are stored as text when it is reported, and must match what
             // SQL computes for its row.
             MemberType::Text if text.contains(&0) => {
                 invalid("contains a NUL character");
-                let replaced = |byte: &u8| if *byte == 0 { b'?' } else { *byte };
-                Some(text.iter().map(replaced).collect())
+                Some(
+                    text.iter()
+                        .map(|byte| if *byte == 0 { b'?' } else { *byte })
+                        .collect(),
+                )
             }
             MemberType::Text => Some(text),
-            MemberType::Bigint => {
-                let number = bigint(&text);
-                if number.is_none() {
-                    invalid("is not a 64-bit integer");
-                }
-                number.map(|number| number.to_string().into_bytes().into())
-            }
-            MemberType::Base64 => {
-                let bytes = convert::decode_base64(&text).filter(|_| json.starts_with(b"\""));
-                if bytes.is_none() {
-                    invalid("is not a base64 string");
-                }
-                bytes.map(|bytes| bytea(&bytes).into())
-            }
+            MemberType::Bigint => bigint(&text).or_else(|| invalid("is not a 64-bit integer")),
+            MemberType::Base64 => json
+                .base64()
+                .map(|bytes| bytea(&bytes))
+                .or_else(|| invalid("is not a base64 string")),
         }
     }
 }
 
-/// Parses a column's value. NULL and JSON's null have no members.
-fn parse(column: Option<&[u8]>) -> Result<Option<JsonObject<'_>>, ConvertError> {
+/// A parsed column. NULL and JSON's null have no members.
+type Parsed<'a> = Result<Option<JsonObject<'a>>, ConvertError>;
+
+fn parse(column: Option<&[u8]>) -> Parsed<'_> {
     let text = column.filter(|text| text.trim_ascii() != b"null");
-    text.map(JsonObject::parse).transpose()
+    text.map(|text| JsonObject::parse(text, true)).transpose()
 }
 
-fn bigint(text: &[u8]) -> Option<i64> {
+/// Returns the text output of the `bigint` that `text` denotes.
+fn bigint<'a>(text: &[u8]) -> Option<Cow<'a, [u8]>> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
-    if digits.len() > 19 || !digits.iter().all(u8::is_ascii_digit) {
-        return None;
-    }
-    std::str::from_utf8(text).ok()?.parse().ok()
+    let number: i64 = bytes::parse(text)
+        .filter(|_| digits.len() <= 19 && count_digits(digits) == digits.len())?;
+    Some(number.to_string().into_bytes().into())
 }
 
 /// Returns the text output of a `bytea`.
-fn bytea(bytes: &[u8]) -> Vec<u8> {
+fn bytea<'a>(bytes: &[u8]) -> Cow<'a, [u8]> {
     const HEX: &[u8; 16] = b"0123456789abcdef";
     let digits = |byte: &u8| [byte >> 4, byte & 15].map(|digit| HEX[usize::from(digit)]);
     let digits = bytes.iter().flat_map(digits);
@@ -166,52 +169,52 @@ pub(super) struct MemberValues {
     bytes: Vec<u8>,
     ranges: Vec<Option<Range<usize>>>,
     /// The first reason why the event is unpublishable.
-    problem: Option<String>,
+    pub problem: Option<String>,
     /// Whether the row has a JSON object in which no path of the payload exists.
     pub lacks_payload: bool,
 }
 
 impl BoundMembers {
-    /// Binds the members, and returns them with a relation that has a further column for each.
-    /// `payload` names the member that is only used as the payload, if there is one.
+    /// Binds the members, and adds a column for each to `relation`. `payload` is the member that is
+    /// only used as the payload, if there is one. Returns `None` if there is nothing to bind.
     pub(super) fn bind(
         members: &[Member],
-        payload: Option<&str>,
+        payload: Option<&Member>,
         delayed: Option<&Delayed>,
-        relation: &Relation,
-    ) -> Result<(Self, Relation), BindError> {
-        let find = |column: &ColumnName, relation: &Relation| {
-            let position = |name: &String| relation.columns.iter().position(|c| c.name == *name);
-            let at = column.0.iter().find_map(position);
-            at.ok_or_else(|| BindError::NoColumn(column.clone()))
-        };
-        let mut extended = relation.clone();
+        relation: &mut Relation,
+    ) -> Result<Option<Box<Self>>, BindError> {
+        let (column_count, mut bound) = (relation.columns.len(), Vec::new());
+        for member in members {
+            bound.push((
+                member.clone(),
+                member
+                    .column
+                    .as_ref()
+                    .map(|column| column.find(relation))
+                    .transpose()?,
+            ));
+        }
         // A member hides a column of the same name. No configured name can contain NUL.
-        for column in &mut extended.columns {
+        for column in &mut relation.columns {
             if members.iter().any(|member| member.name == column.name) {
                 column.name.push('\0');
             }
         }
-        let mut bound = Vec::new();
-        for member in members {
-            let at = member.column.as_ref().map(|column| find(column, relation));
-            bound.push((member.clone(), at.transpose()?));
-            extended.columns.push(Column {
-                name: member.name.clone(),
-                type_oid: member.kind.type_oid(),
-            });
-        }
-        let delayed = match delayed {
-            Some(delayed) => Some((delayed.clone(), find(&delayed.column, &extended)?)),
-            None => None,
-        };
+        relation.columns.extend(members.iter().map(|member| Column {
+            name: member.name.clone(),
+            type_oid: member.kind.type_oid(),
+        }));
         let bound = BoundMembers {
             members: bound,
-            payload: members.iter().position(|m| Some(&*m.name) == payload),
-            delayed,
-            column_count: relation.columns.len(),
+            payload: members.iter().position(|member| Some(member) == payload),
+            delayed: delayed.cloned().zip(
+                delayed
+                    .map(|delayed| delayed.column.find(relation))
+                    .transpose()?,
+            ),
+            column_count,
         };
-        Ok((bound, extended))
+        Ok((!members.is_empty() || delayed.is_some()).then(|| bound.into()))
     }
 
     /// Returns the value of one member. `column` returns a value of the row by its index.
@@ -225,6 +228,7 @@ impl BoundMembers {
     }
 
     /// Reads all members of a row into `values`, parsing each JSON column once.
+    #[inline(never)]
     pub(super) fn read<'a>(
         &self,
         column: impl Fn(usize) -> Option<&'a [u8]>,
@@ -232,54 +236,42 @@ impl BoundMembers {
     ) {
         values.bytes.clear();
         values.ranges.clear();
-        values.problem = None;
-        values.lacks_payload = false;
-        let mut objects = Vec::new();
+        (values.problem, values.lacks_payload) = (None, false);
+        let mut objects = BTreeMap::new();
         for (index, (member, at)) in self.members.iter().enumerate() {
-            let (Some(name), Some(at)) = (&member.column, *at) else {
-                values.push(None);
-                continue;
-            };
-            let parsed = objects.iter().position(|(known, _)| *known == at);
-            let parsed = parsed.unwrap_or_else(|| {
-                objects.push((at, parse(column(at))));
-                objects.len() - 1
-            });
-            let mut problem = None;
-            let mut value = match &objects[parsed].1 {
-                Ok(None) => None,
-                Ok(Some(object)) => {
-                    let value = member.read(|path| object.get(path), &mut problem);
-                    if value.is_none() && self.payload == Some(index) {
-                        let mut paths = member.paths.iter();
-                        values.lacks_payload = paths.all(|path| object.get(path).is_none());
-                    }
-                    value
-                }
-                Err(why) => {
-                    problem = Some(format!("cannot be read, because the column {why}"));
-                    member.read_beyond_limits(column(at))
-                }
-            };
-            if let Some(problem) = problem {
-                let problem = format!("member {:?} of column {name} {problem}", member.name);
-                values.problem.get_or_insert(problem);
-                if self.payload == Some(index) {
-                    value = column(at).map(|whole| match member.kind {
-                        MemberType::Base64 => Cow::Owned(bytea(whole)),
-                        _ => Cow::Borrowed(whole),
+            let (text, mut problem) = (at.and_then(&column), None);
+            let parsed = objects.entry(at).or_insert_with(|| parse(text));
+            let mut value = member.read(text, parsed, &mut problem);
+            let is_payload = self.payload == Some(index);
+            if let (Some(problem), Some(name)) = (problem, &member.column) {
+                values.problem.get_or_insert(format!(
+                    "member {:?} of column {name} {problem}",
+                    member.name
+                ));
+                if is_payload {
+                    value = text.map(|whole| {
+                        if member.kind == MemberType::Base64 {
+                            bytea(whole)
+                        } else {
+                            whole.into()
+                        }
                     });
                 }
+            } else if is_payload && let (None, Ok(Some(object))) = (&value, parsed) {
+                values.lacks_payload = member.paths.iter().all(|path| object.get(path).is_none());
             }
-            values.push(value.as_deref());
+            let from = values.bytes.len();
+            values.bytes.extend(value.as_deref().unwrap_or_default());
+            values
+                .ranges
+                .push(value.and(Some(from..values.bytes.len())));
         }
-        if let Some((delayed, at)) = &self.delayed {
+        if let (Some((delayed, at)), None) = (&self.delayed, &values.problem) {
             let value = match at.checked_sub(self.column_count) {
                 Some(member) => values.iter().nth(member).flatten(),
                 None => column(*at),
             };
-            let problem = value.and_then(|value| delayed.problem(value));
-            values.problem = values.problem.take().or(problem);
+            values.problem = value.and_then(|value| delayed.problem(value));
         }
     }
 }
@@ -308,19 +300,9 @@ fn comparable(value: &[u8]) -> &[u8] {
 }
 
 impl MemberValues {
-    fn push(&mut self, value: Option<&[u8]>) {
-        let from = self.bytes.len();
-        self.bytes.extend_from_slice(value.unwrap_or_default());
-        self.ranges.push(value.map(|_| from..self.bytes.len()));
-    }
-
     pub(super) fn iter(&self) -> impl Iterator<Item = Option<&[u8]>> {
-        let ranges = self.ranges.iter().cloned();
-        ranges.map(|range| range.map(|range| &self.bytes[range]))
-    }
-
-    /// Returns why the event is unpublishable, if a member is invalid or the row is delayed.
-    pub(super) fn problem(&self) -> Option<Unpublishable> {
-        self.problem.clone().map(Unpublishable::Refused)
+        self.ranges
+            .iter()
+            .map(|range| Some(&self.bytes[range.clone()?]))
     }
 }

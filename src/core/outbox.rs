@@ -26,6 +26,15 @@ pub struct Mapping {
     pub shared: Option<SharedOwnership>,
 }
 
+impl Mapping {
+    /// Returns the id, key and payload columns, followed by those of the headers.
+    pub(super) fn columns(&self) -> impl Iterator<Item = &ColumnName> {
+        [&self.id, &self.key, &self.payload]
+            .into_iter()
+            .chain(self.headers.iter().map(|(_, column)| column))
+    }
+}
+
 /// The cutover state of an outbox table in which some rows are, or were, delivered by pollers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SharedOwnership {
@@ -62,15 +71,25 @@ impl ColumnName {
     pub fn new(name: &str) -> Self {
         ColumnName(vec![name.to_owned()])
     }
+
+    /// Returns the index of the column in `relation`.
+    pub(super) fn find(&self, relation: &Relation) -> Result<usize, BindError> {
+        let position = |name: &String| {
+            relation
+                .columns
+                .iter()
+                .position(|column| column.name == *name)
+        };
+        self.0
+            .iter()
+            .find_map(position)
+            .ok_or_else(|| BindError::NoColumn(self.clone()))
+    }
 }
 
 impl std::fmt::Display for ColumnName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?}", self.0.first().map_or("", String::as_str))?;
-        self.0
-            .iter()
-            .skip(1)
-            .try_for_each(|name| write!(f, " or {name:?}"))
+        f.write_str(&Vec::from_iter(self.0.iter().map(|name| format!("{name:?}"))).join(" or "))
     }
 }
 
@@ -89,20 +108,14 @@ impl OutboxEvent<'_> {
     /// Returns the first column whose value is not valid UTF-8. `mapping` must be the one that the
     /// event was extracted with.
     pub fn first_non_utf8_column<'a>(&self, mapping: &'a Mapping) -> Option<&'a ColumnName> {
-        let fixed = [
-            (&mapping.id, self.id),
-            (&mapping.key, self.key),
-            (&mapping.payload, self.payload),
-        ];
-        let headers = mapping.headers.iter().zip(&self.headers);
-        let headers = headers.map(|((_, column), (_, value))| (column, *value));
-        let is_text =
-            |value: Option<&[u8]>| value.is_none_or(|value| std::str::from_utf8(value).is_ok());
-        fixed
+        let values = [self.id, self.key, self.payload]
             .into_iter()
-            .chain(headers)
-            .find(|(_, value)| !is_text(*value))
-            .map(|(column, _)| column)
+            .chain(self.headers.iter().map(|(_, value)| *value));
+        let (column, _) = mapping
+            .columns()
+            .zip(values)
+            .find(|(_, value)| str::from_utf8(value.unwrap_or_default()).is_err())?;
+        Some(column)
     }
 }
 
@@ -139,59 +152,41 @@ const MISSING: usize = usize::MAX;
 impl Binding {
     /// Finds the mapping's columns in `relation`. Fails if a column is missing or has type `bytea`.
     pub fn new(mapping: &Mapping, relation: &Relation) -> Result<Self, BindError> {
-        let binding = Self::with_missing(mapping, relation, &[])?;
-        let is_used = |at: &usize| {
-            [binding.id, binding.key, binding.payload].contains(at) || binding.headers.contains(at)
-        };
-        match (0..binding.column_count)
-            .filter(is_used)
-            .find(|at| relation.columns[*at].type_oid == BYTEA_OID)
+        let binding = Self::with_missing(mapping, relation, 0)?;
+        let used = mapping.columns().flat_map(|column| column.find(relation));
+        match used
+            .filter(|at| relation.columns[*at].type_oid == BYTEA_OID)
+            .min()
         {
             Some(at) => Err(BindError::Bytea(relation.columns[at].name.clone())),
             None => Ok(binding),
         }
     }
 
-    /// Finds the mapping's columns in `relation`. `may_miss` says for each header whether its
-    /// column is optional.
+    /// Finds the mapping's columns in `relation`. Those of the first `optional` headers may be missing.
     pub(super) fn with_missing(
         mapping: &Mapping,
         relation: &Relation,
-        may_miss: &[bool],
+        optional: usize,
     ) -> Result<Self, BindError> {
-        let find = |column: &ColumnName| {
-            let position = |name: &String| relation.columns.iter().position(|c| c.name == *name);
-            column
-                .0
-                .iter()
-                .find_map(position)
-                .ok_or_else(|| BindError::NoColumn(column.clone()))
+        let headers = mapping.headers.iter().enumerate().map(|(at, (_, column))| {
+            match column.find(relation) {
+                Err(_) if at < optional => Ok(MISSING),
+                found => found,
+            }
+        });
+        let owner = |SharedOwnership { column, .. }: &_| {
+            ColumnName::new(column)
+                .find(relation)
+                .or(Err(BindError::NoOwner(column.clone())))
         };
-        let id = find(&mapping.id)?;
-        let key = find(&mapping.key)?;
-        let payload = find(&mapping.payload)?;
-        let header = |(at, (_, column)): (usize, &(String, ColumnName))| match find(column) {
-            Err(_) if may_miss.get(at) == Some(&true) => Ok(MISSING),
-            found => found,
-        };
-        let headers = mapping
-            .headers
-            .iter()
-            .enumerate()
-            .map(header)
-            .collect::<Result<_, _>>()?;
-        let owner = |SharedOwnership { column, .. }: &SharedOwnership| {
-            let at = relation.columns.iter().position(|c| c.name == *column);
-            at.ok_or_else(|| BindError::NoOwner(column.clone()))
-        };
-        let shared = mapping.shared.as_ref().map(owner).transpose()?;
         Ok(Binding {
             column_count: relation.columns.len(),
-            id,
-            key,
-            payload,
-            headers,
-            shared,
+            id: mapping.id.find(relation)?,
+            key: mapping.key.find(relation)?,
+            payload: mapping.payload.find(relation)?,
+            headers: headers.collect::<Result<_, _>>()?,
+            shared: mapping.shared.as_ref().map(owner).transpose()?,
         })
     }
 

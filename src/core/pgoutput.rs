@@ -78,7 +78,7 @@ pub struct Column {
 }
 
 /// The values of a row, in the order of the Relation's columns.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct Tuple<'a> {
     columns: u16,
     bytes: &'a [u8],
@@ -123,9 +123,11 @@ pub enum DecodeError {
     UnterminatedString,
 }
 
+type Decoded<T> = Result<T, DecodeError>;
+
 /// Decodes one pgoutput message. Fails on anything that protocol version 1 in text format does not
 /// allow.
-pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
+pub fn decode(bytes: &[u8]) -> Decoded<Message<'_>> {
     let mut r = Cursor(bytes);
     let message = match r.u8()? {
         b'B' => Message::Begin(Begin {
@@ -178,8 +180,7 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
             let transactional = r.u8()? & 1 != 0;
             r.lsn()?;
             r.string()?;
-            let len = r.u32()? as usize;
-            r.take(len)?;
+            r.counted()?;
             Message::Logical { transactional }
         }
         // PostgreSQL 18 can send a Stream Abort although streaming is off. When it discards the
@@ -192,13 +193,11 @@ pub fn decode(bytes: &[u8]) -> Result<Message<'_>, DecodeError> {
         }
         other => return Err(DecodeError::UnknownType(other)),
     };
-    match r.0.len() {
-        0 => Ok(message),
-        n => Err(DecodeError::Trailing(n)),
-    }
+    r.end()?;
+    Ok(message)
 }
 
-fn relation(r: &mut Cursor<'_>) -> Result<Relation, DecodeError> {
+fn relation(r: &mut Cursor<'_>) -> Decoded<Relation> {
     let oid = r.u32()?;
     let schema = match r.string()? {
         "" => "pg_catalog", // the protocol's short form
@@ -206,14 +205,14 @@ fn relation(r: &mut Cursor<'_>) -> Result<Relation, DecodeError> {
     };
     let name = r.string()?.to_owned();
     r.u8()?; // replica identity
-    let count = r.u16()?;
     let mut columns = Vec::new();
-    for _ in 0..count {
+    for _ in 0..r.u16()? {
         r.u8()?; // flags: part of the key
-        let name = r.string()?.to_owned();
-        let type_oid = r.u32()?;
+        columns.push(Column {
+            name: r.string()?.to_owned(),
+            type_oid: r.u32()?,
+        });
         r.u32()?; // type modifier
-        columns.push(Column { name, type_oid });
     }
     Ok(Relation {
         oid,
@@ -223,7 +222,7 @@ fn relation(r: &mut Cursor<'_>) -> Result<Relation, DecodeError> {
     })
 }
 
-fn expect_tuple(r: &mut Cursor<'_>, allowed: &[u8]) -> Result<u8, DecodeError> {
+fn expect_tuple(r: &mut Cursor<'_>, allowed: &[u8]) -> Decoded<u8> {
     let marker = r.u8()?;
     if allowed.contains(&marker) {
         Ok(marker)
@@ -241,7 +240,7 @@ enum Unchanged {
 }
 
 /// Reads a tuple and checks that every column is well formed.
-fn tuple<'a>(r: &mut Cursor<'a>, unchanged: Unchanged) -> Result<Tuple<'a>, DecodeError> {
+fn tuple<'a>(r: &mut Cursor<'a>, unchanged: Unchanged) -> Decoded<Tuple<'a>> {
     let columns = r.u16()?;
     let start = r.0;
     for _ in 0..columns {
@@ -249,10 +248,7 @@ fn tuple<'a>(r: &mut Cursor<'a>, unchanged: Unchanged) -> Result<Tuple<'a>, Deco
             b'n' => {}
             b'u' if unchanged == Unchanged::Allowed => {}
             b'u' => return Err(DecodeError::UnchangedToast),
-            b't' => {
-                let len = r.u32()? as usize;
-                r.take(len)?;
-            }
+            b't' => _ = r.counted()?,
             b'b' => return Err(DecodeError::Binary),
             other => return Err(DecodeError::UnknownColumnKind(other)),
         }
@@ -281,20 +277,17 @@ impl<'a> Tuple<'a> {
 }
 
 /// Reads one column value from an insert's tuple, which [`tuple()`] has already validated.
-fn value<'a>(r: &mut Cursor<'a>) -> Result<Value<'a>, DecodeError> {
+fn value<'a>(r: &mut Cursor<'a>) -> Decoded<Value<'a>> {
     match r.u8()? {
         b'n' => Ok(Value::Null),
-        _ => {
-            let len = r.u32()? as usize;
-            Ok(Value::Text(r.take(len)?))
-        }
+        _ => r.counted().map(Value::Text),
     }
 }
 
 struct Cursor<'a>(&'a [u8]);
 
 impl<'a> Cursor<'a> {
-    fn take(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
+    fn take(&mut self, len: usize) -> Decoded<&'a [u8]> {
         match self.0.split_at_checked(len) {
             Some((taken, rest)) => {
                 self.0 = rest;
@@ -306,32 +299,32 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+    fn array<const N: usize>(&mut self) -> Decoded<[u8; N]> {
         Ok(self.take(N)?.try_into().expect("take(N) returns N bytes"))
     }
 
-    fn u8(&mut self) -> Result<u8, DecodeError> {
+    fn u8(&mut self) -> Decoded<u8> {
         Ok(self.array::<1>()?[0])
     }
 
-    fn u16(&mut self) -> Result<u16, DecodeError> {
+    fn u16(&mut self) -> Decoded<u16> {
         Ok(u16::from_be_bytes(self.array()?))
     }
 
-    fn u32(&mut self) -> Result<u32, DecodeError> {
+    fn u32(&mut self) -> Decoded<u32> {
         Ok(u32::from_be_bytes(self.array()?))
     }
 
-    fn i64(&mut self) -> Result<i64, DecodeError> {
+    fn i64(&mut self) -> Decoded<i64> {
         Ok(i64::from_be_bytes(self.array()?))
     }
 
-    fn lsn(&mut self) -> Result<Lsn, DecodeError> {
+    fn lsn(&mut self) -> Decoded<Lsn> {
         Ok(Lsn::from(u64::from_be_bytes(self.array()?)))
     }
 
     #[inline(always)]
-    fn commit(&mut self) -> Result<Commit, DecodeError> {
+    fn commit(&mut self) -> Decoded<Commit> {
         self.u8()?; // flags, unused
         Ok(Commit {
             commit_lsn: self.lsn()?,
@@ -340,16 +333,33 @@ impl<'a> Cursor<'a> {
         })
     }
 
-    /// Reads a NUL-terminated UTF-8 string.
-    fn string(&mut self) -> Result<&'a str, DecodeError> {
+    /// Reads bytes that are preceded by their length.
+    #[inline(always)]
+    fn counted(&mut self) -> Decoded<&'a [u8]> {
+        let len = self.u32()? as usize;
+        self.take(len)
+    }
+
+    /// Reads bytes that are followed by NUL.
+    fn terminated(&mut self) -> Decoded<&'a [u8]> {
         let end = self
             .0
             .iter()
-            .position(|&b| b == 0)
+            .position(|&byte| byte == 0)
             .ok_or(DecodeError::UnterminatedString)?;
-        let text = std::str::from_utf8(&self.0[..end]).map_err(|_| DecodeError::NotUtf8)?;
-        self.0 = &self.0[end + 1..];
-        Ok(text)
+        Ok(&self.take(end + 1)?[..end])
+    }
+
+    fn string(&mut self) -> Decoded<&'a str> {
+        str::from_utf8(self.terminated()?).or(Err(DecodeError::NotUtf8))
+    }
+
+    #[inline(always)]
+    fn end(&self) -> Decoded<()> {
+        match self.0.len() {
+            0 => Ok(()),
+            n => Err(DecodeError::Trailing(n)),
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::core::compose::RecordComposer;
+use crate::core::compose::compose;
 use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::convert::{self, Column, Format};
 use crate::core::event::{ColumnLayout, Header, NullKey, OnPoison, Outbox, Time};
@@ -12,11 +12,9 @@ use crate::core::outbox::{
     BYTEA_OID, BindError, Binding, ColumnName, Mapping, OutboxEvent, SharedOwnership,
 };
 use crate::core::pgoutput::Relation;
-use crate::core::router::{
-    Partitioner, Placement, Record, TopicMetadata, Unpublishable, record, unix_ms,
-};
-use crate::core::schemas::InputKind;
-use crate::core::topics::{TopicCache, TopicIndex, Topics};
+use crate::core::router::{Draft, TopicMetadata, Unpublishable, unix_ms};
+use crate::core::row::{Event, RowFormat};
+use crate::core::topics::{TopicIndex, Topics};
 
 /// A table that the relay publishes.
 #[derive(Debug, Clone)]
@@ -67,164 +65,78 @@ impl Sources {
 
 pub(super) struct TablePlan {
     outbox: Outbox,
-    /// The column mapping. Its `headers` hold all of [`Outbox::extra_columns`], not only the
-    /// record's headers.
+    /// The column mapping. Its `headers` hold all the columns of `layout`, not only the record's headers.
     pub mapping: Mapping,
-    catalog: Vec<Column>,
-    /// The destination topic, if it is the same for all events.
-    fixed: Option<TopicIndex>,
-    /// The role of each entry in `mapping.headers`.
     pub layout: ColumnLayout,
-    /// Caches [`Outbox::uses_avro`], which is needed for every event.
-    pub uses_avro: bool,
-}
-
-/// The indexes and types of a table's configured columns in one Relation message.
-pub(super) struct BoundColumns {
-    pub binding: Binding,
-    /// The id, key and payload columns, followed by the extra ones. `None` is an optional column
-    /// that the table lacks.
-    columns: Vec<Option<Column>>,
-    /// Whether any part of the record differs from PostgreSQL's text output.
-    converts: bool,
-    /// The members that follow the relation's columns in `binding`, or `None` if the table has
-    /// neither members nor delayed rows.
-    pub members: Option<Box<BoundMembers>>,
-}
-
-impl TopicLookup {
-    pub(crate) fn name<'a>(&'a self, topics: &'a Topics) -> &'a str {
-        match self {
-            TopicLookup::Known(at) => &topics.get(*at).name,
-            TopicLookup::New(name) => name,
-        }
-    }
-}
-
-impl BoundColumns {
-    pub(crate) fn payload(&self) -> Option<&Column> {
-        self.columns[2].as_ref()
-    }
-
-    pub(super) fn key_kind(&self) -> InputKind {
-        InputKind::of_type(self.columns[1].as_ref().map_or(0, |key| key.type_oid))
-    }
-}
-
-/// A record whose key and value can still be encoded, because it is not partitioned or measured yet.
-pub(super) struct DraftRecord<'a> {
-    id: &'a [u8],
-    pub key: Option<&'a [u8]>,
-    pub value: Option<&'a [u8]>,
-    headers: Vec<(&'a str, Option<&'a [u8]>)>,
-    /// The value of the partition column.
-    partition: Option<i32>,
-    partitioner: Partitioner,
-    timestamp_ms: Option<i64>,
-}
-
-impl<'a> DraftRecord<'a> {
-    /// Returns the record, with the size that counts against the in-flight window.
-    #[inline(always)]
-    pub(super) fn finish(
-        self,
-        topic: &'a TopicMetadata,
-    ) -> Result<(Record<'a>, usize), Unpublishable> {
-        let spread = || (self.partitioner).partition(self.key.unwrap_or(self.id), topic.partitions);
-        let placement = Placement {
-            topic,
-            partition: self.partition.unwrap_or_else(spread),
-            timestamp_ms: self.timestamp_ms,
-        };
-        record(placement, self.key, self.value, self.headers)
-    }
-}
-
-/// The result of looking up an event's topic among the known topics.
-pub(super) enum TopicLookup {
-    Known(TopicIndex),
-    /// The name of a topic whose metadata has not been fetched yet.
-    New(String),
+    catalog: Vec<Column>,
+    /// The destination topic, if it is the same for all events and was known at the start.
+    pub fixed_topic: Option<TopicIndex>,
 }
 
 impl TablePlan {
-    pub(crate) fn new(source: Source, topics: &Topics) -> Self {
-        let Source {
+    pub(super) fn new(
+        Source {
             outbox,
             oid,
             shared,
             columns,
-        } = source;
-        let headers = outbox
-            .headers
-            .iter()
-            .filter(|header| header.column().is_some())
-            .map(Header::name);
-        let envelope = outbox.envelope.iter().map(|(name, _)| name.as_str());
-        // The topic, partition and timestamp columns do not appear in the record, so they have no
-        // name.
-        let names = headers.chain(envelope).chain(std::iter::repeat(""));
+        }: Source,
+        topics: &Topics,
+    ) -> Self {
+        let (layout, headers) = ColumnLayout::new(&outbox);
+        let Outbox {
+            schema,
+            table,
+            id,
+            key,
+            payload,
+            ..
+        } = outbox.clone();
         TablePlan {
             mapping: Mapping {
-                schema: outbox.schema.clone(),
-                table: outbox.table.clone(),
+                schema,
+                table,
                 oid,
-                id: outbox.id.clone(),
-                key: outbox.key.clone(),
-                payload: outbox.payload.clone(),
-                headers: names
-                    .zip(outbox.extra_columns())
-                    .map(|(name, (column, _))| (name.to_owned(), column))
-                    .collect(),
+                id,
+                key,
+                payload,
+                headers,
                 shared,
             },
-            fixed: outbox.topic.fixed().and_then(|name| topics.find(name)),
+            layout,
             catalog: columns,
-            layout: ColumnLayout::new(&outbox),
-            uses_avro: outbox.uses_avro(),
+            fixed_topic: outbox.topic.fixed().and_then(|name| topics.find(name)),
             outbox,
         }
     }
 
-    /// Finds the configured columns in `relation`. Fails if a required column is missing.
-    pub(crate) fn bind(&self, relation: &Relation) -> Result<BoundColumns, BindError> {
-        let outbox = &self.outbox;
-        if outbox.members.is_empty() && outbox.delayed.is_none() {
-            return self.bind_columns(relation);
-        }
-        let payload = Some(&outbox.payload)
-            .filter(|payload| ![&outbox.id, &outbox.key].contains(payload))
-            .and_then(|payload| outbox.member(payload))
-            .map(|member| member.name.as_str());
-        let is_absent = |column: &ColumnName| {
+    /// Finds the configured columns in `relation`. Fails if a required column is missing. `table` is
+    /// this table's index.
+    pub(super) fn bind(&self, table: u16, relation: Relation) -> Result<RowFormat, BindError> {
+        let (outbox, mut extended) = (&self.outbox, relation.clone());
+        // A message that is not delayed need not have the member that would say so.
+        let is_absent = |column| {
             outbox.prefix.is_some()
                 && outbox.member(column).is_none()
-                && !relation.columns.iter().any(|c| column.0.contains(&c.name))
+                && column.find(&relation).is_err()
         };
-        let delayed = outbox.delayed.as_ref().filter(|d| !is_absent(&d.column));
-        let (members, extended) = BoundMembers::bind(&outbox.members, payload, delayed, relation)?;
-        Ok(BoundColumns {
-            members: Some(Box::new(members)),
-            ..self.bind_columns(&extended)?
-        })
-    }
+        let delayed = outbox
+            .delayed
+            .as_ref()
+            .filter(|delayed| !is_absent(&delayed.column));
+        let payload = outbox
+            .member(&outbox.payload)
+            .filter(|_| outbox.payload != outbox.id && outbox.payload != outbox.key);
+        let members = BoundMembers::bind(&outbox.members, payload, delayed, &mut extended)?;
+        let binding = Binding::with_missing(&self.mapping, &extended, self.layout.optional)?;
 
-    fn bind_columns(&self, relation: &Relation) -> Result<BoundColumns, BindError> {
-        let may_miss = self
-            .outbox
-            .extra_columns()
-            .map(|(_, may_miss)| may_miss)
-            .collect::<Vec<_>>();
-        let binding = Binding::with_missing(&self.mapping, relation, &may_miss)?;
         let column = |names: &ColumnName| {
-            let found = names
-                .0
+            let found = &extended.columns[names.find(&extended)?];
+            let known = self
+                .catalog
                 .iter()
-                .find_map(|name| relation.columns.iter().find(|c| c.name == *name));
-            let found = found?;
-            let known = self.catalog.iter().find(|known| known.name == found.name);
-            let known = known.filter(|_| self.outbox.member(names).is_none());
-            Some(known.cloned().unwrap_or_else(|| Column {
+                .find(|known| known.name == found.name && outbox.member(names).is_none());
+            Ok(known.cloned().unwrap_or_else(|| Column {
                 name: found.name.clone(),
                 type_oid: found.type_oid,
                 type_modifier: -1,
@@ -232,142 +144,119 @@ impl TablePlan {
                 ..Column::default()
             }))
         };
-        let Mapping {
-            id,
-            key,
-            payload,
-            headers,
-            ..
-        } = &self.mapping;
-        let columns: Vec<Option<Column>> = [id, key, payload]
-            .into_iter()
-            .chain(headers.iter().map(|(_, column)| column))
-            .map(column)
-            .collect();
-        let shown = &columns[..3 + self.layout.headers.end];
-        let converts = self.outbox.converts()
-            || shown.iter().any(|column| {
-                column
-                    .as_ref()
-                    .is_none_or(|column| column.type_oid == BYTEA_OID)
-            });
-        Ok(BoundColumns {
-            binding,
-            columns,
-            converts,
-            members: None,
-        })
-    }
-
-    /// Returns the event's topic, or an error if its columns do not give an allowed topic name.
-    /// `table` is this table's index.
-    #[inline]
-    pub(crate) fn topic(
-        &self,
-        table: u16,
-        event: &OutboxEvent<'_>,
-        topics: &Topics,
-        cache: &mut TopicCache,
-    ) -> Result<TopicLookup, Unpublishable> {
-        if let Some(at) = self.fixed {
-            return Ok(TopicLookup::Known(at));
-        }
-        let text = &mut cache.text;
-        text.clear();
-        self.outbox.topic.write(
-            event.headers[self.layout.topic.clone()]
+        let mut shown = self
+            .mapping
+            .columns()
+            .take(3 + self.layout.headers.end)
+            .map(column);
+        let converts = outbox.tombstones
+            || !outbox.envelope.is_empty()
+            || [outbox.key_form, outbox.payload_form, outbox.header_form] != [Format::Text; 3]
+            || outbox
+                .headers
                 .iter()
-                .map(|(_, value)| *value),
-            text,
-        )?;
-        if let Some(at) = cache.get(table) {
-            return Ok(TopicLookup::Known(at));
-        }
-        let name = self.outbox.topic.name(&cache.text)?;
-        Ok(match topics.find(&name) {
-            Some(at) => {
-                cache.insert(table, at);
-                TopicLookup::Known(at)
-            }
-            None => TopicLookup::New(name),
+                .any(|header| !matches!(header, Header::Column(..)))
+            || !shown.all(|column: Result<_, BindError>| {
+                column.is_ok_and(|column| column.type_oid != BYTEA_OID)
+            });
+        Ok(RowFormat {
+            table,
+            relation,
+            binding,
+            id: column(&outbox.id)?,
+            key: column(&outbox.key)?,
+            payload: column(&outbox.payload)?,
+            others: self
+                .mapping
+                .headers
+                .iter()
+                .map(|(_, names)| column(names).ok())
+                .collect(),
+            converts,
+            members,
+            defect: None,
+            lacks_payload: false,
         })
     }
 
-    /// Builds the parts of an event's record.
+    /// Returns the values from which an event's topic is built.
+    pub(super) fn topic_values<'a>(
+        &self,
+        fields: &OutboxEvent<'a>,
+    ) -> impl Iterator<Item = Option<&'a [u8]>> {
+        fields.headers[self.layout.topic.clone()]
+            .iter()
+            .map(|(_, value)| *value)
+    }
+
+    /// Builds the parts of an event's record from its `fields`.
     ///
     /// `buffer` receives the converted values. `unexpanded` is set if the payload stays a string
     /// although its format is an expanded one.
     #[inline(always)]
-    pub(crate) fn draft<'a>(
+    pub(super) fn draft<'a>(
         &'a self,
-        bound: &'a BoundColumns,
-        topic: &'a TopicMetadata,
-        mut event: OutboxEvent<'a>,
-        commit_time_micros: i64,
+        event: &Event<'a>,
+        fields: OutboxEvent<'a>,
+        topic: &TopicMetadata,
         buffer: &'a mut Vec<u8>,
         unexpanded: &mut Option<UnexpandedReason>,
-    ) -> Result<DraftRecord<'a>, Unpublishable> {
-        let Some(id) = event.id else {
+    ) -> Result<Draft<'a>, Unpublishable> {
+        let Some(id) = fields.id else {
             return Err(Unpublishable::NullId);
         };
-        if event.key.is_none() && self.outbox.null_key == NullKey::Refuse {
+        if fields.key.is_none() && self.outbox.null_key == NullKey::Refuse {
             return Err(Unpublishable::NullKey);
         }
-        let timestamp_ms = self.time(bound, &event, commit_time_micros);
+        let timestamp_ms = self.timestamp_ms(event, &fields);
         // If the partition column is NULL or not configured, the key determines the partition.
-        let explicit = self.layout.partition.and_then(|at| event.headers[at].1);
-        let explicit = explicit
+        let partition = self.layout.partition.and_then(|at| fields.headers[at].1);
+        let partition = partition
             .map(|value| parse_partition(value, topic))
             .transpose()?;
-        let (key, value, headers) = if bound.converts {
-            let TablePlan { outbox, layout, .. } = self;
-            buffer.clear();
-            let parts = RecordComposer {
-                outbox,
-                layout,
-                columns: &bound.columns,
-                event: &event,
-            }
-            .compose(buffer, unexpanded)?;
-            parts.read(buffer)
+        let (key, value, headers) = if event.format.converts {
+            compose(
+                &self.outbox,
+                &self.layout,
+                event.format,
+                &fields,
+                buffer,
+                unexpanded,
+            )?
         } else {
-            event.headers.truncate(self.layout.headers.end);
-            event
-                .headers
-                .insert(0, (self.outbox.id_header.as_str(), Some(id)));
-            (event.key, event.payload, event.headers)
+            let mut headers = fields.headers;
+            headers.truncate(self.layout.headers.end);
+            headers.insert(0, (&self.outbox.id_header, Some(id)));
+            (fields.key, fields.payload, headers)
         };
-        Ok(DraftRecord {
+        Ok(Draft {
             id,
             key,
             value,
             headers,
-            partition: explicit,
+            partition,
             partitioner: self.outbox.partitioner,
             timestamp_ms,
         })
     }
 
-    /// Returns whether the value of a drafted record is JSON, bytes or text.
-    pub(super) fn value_kind(&self, bound: &BoundColumns) -> InputKind {
-        match bound.payload() {
-            Some(column) if self.outbox.envelope.is_empty() => InputKind::of_type(column.type_oid),
-            _ => InputKind::Json,
-        }
-    }
-
-    /// Returns the name that `payload_record` gives an event's Avro record, or `None` if it is not set.
-    pub(super) fn record_name<'a>(
-        &self,
-        event: &OutboxEvent<'_>,
-        buffer: &'a mut Vec<u8>,
-    ) -> Result<Option<&'a [u8]>, Unpublishable> {
-        let Some(template) = &self.outbox.payload_record else {
-            return Ok(None);
+    #[inline]
+    fn timestamp_ms(&self, event: &Event<'_>, fields: &OutboxEvent<'_>) -> Option<i64> {
+        let of_column = |unit| {
+            let at = self.layout.time?;
+            convert::time_ms(
+                event.format.others[at].as_ref()?,
+                unit,
+                fields.headers[at].1?,
+            )
+            .ok()
         };
-        let columns = &event.headers[self.layout.payload_record.clone()];
-        template.write("", columns, buffer)?;
-        Ok(Some(&buffer[..]))
+        let committed = || Some(unix_ms(event.origin.commit_time_micros));
+        match self.outbox.timestamp {
+            Time::Produce => None,
+            Time::Commit => committed(),
+            Time::Column(_, unit) => of_column(unit).or_else(committed),
+        }
     }
 
     /// Returns the table's qualified name.
@@ -387,58 +276,9 @@ impl TablePlan {
         &self.outbox.on_poison
     }
 
-    pub(crate) fn id_header(&self) -> &str {
-        &self.outbox.id_header
-    }
-
-    /// Returns the configured column headers with their unconverted values.
-    pub(crate) fn column_headers<'a>(
-        &self,
-        event: &OutboxEvent<'a>,
-    ) -> impl Iterator<Item = (&'a str, Option<&'a [u8]>)> {
-        event.headers[..self.layout.headers.end]
-            .iter()
-            .filter(|(name, _)| !name.is_empty())
-            .copied()
-    }
-
     /// Decodes the value of the id header back to the text of the id column.
     pub(crate) fn decode_id(&self, header: &str) -> String {
         String::from_utf8_lossy(&self.outbox.plain_header(header.as_bytes())).into_owned()
-    }
-
-    fn time(
-        &self,
-        bound: &BoundColumns,
-        event: &OutboxEvent<'_>,
-        commit_time_micros: i64,
-    ) -> Option<i64> {
-        let committed = || Some(unix_ms(commit_time_micros));
-        match (&self.outbox.timestamp, self.layout.time) {
-            (Time::Produce, _) => None,
-            (Time::Column(_, unit), Some(at)) => {
-                let time = bound.columns[3 + at].as_ref().zip(event.headers[at].1);
-                let time =
-                    time.and_then(|(column, value)| convert::time_ms(column, *unit, value).ok());
-                // Kafka does not accept timestamps before 1970.
-                time.filter(|ms| *ms >= 0).or_else(committed)
-            }
-            _ => committed(),
-        }
-    }
-}
-
-impl Outbox {
-    /// Returns whether any part of the record differs from PostgreSQL's text output.
-    fn converts(&self) -> bool {
-        let forms = [self.key_form, self.payload_form, self.header_form];
-        self.tombstones
-            || !self.envelope.is_empty()
-            || forms.iter().any(|format| *format != Format::Text)
-            || self
-                .headers
-                .iter()
-                .any(|header| !matches!(header, Header::Column(..)))
     }
 }
 

@@ -67,20 +67,16 @@ impl Limit {
     }
 }
 
+impl Default for Limit {
+    fn default() -> Self {
+        Limit::new(10_000, 64 << 20)
+    }
+}
+
 /// The error for an event that cannot be quarantined because a [`Limit`] is reached.
 #[derive(Debug, Error)]
-#[error(
-    "{why}; the event cannot be quarantined because a limit is reached: {} ({}), worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}; {}",
-    way.describe_count(*events), counted(bytes, "byte"), limit.events, limit.bytes, way.limit_hint()
-)]
-pub struct QuarantineFull {
-    /// The reason why the event had to be quarantined.
-    why: String,
-    way: Disposition,
-    events: u64,
-    bytes: u64,
-    limit: Limit,
-}
+#[error("{0}")]
+pub struct QuarantineFull(String);
 
 /// Dead letters count against the [`Limit`] for 24 hours, measured by their commit times.
 const DEAD_LETTER_WINDOW_MICROS: i64 = 24 * 3_600_000_000;
@@ -115,7 +111,7 @@ pub(super) struct RejectedEvent {
 
 /// The parked keys, recent dead letters and rejected events that one streaming session has to take
 /// into account, including those of earlier sessions.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Quarantine {
     limit: Limit,
     /// The parked keys, by table OID.
@@ -140,14 +136,7 @@ impl Quarantine {
     pub fn new(limit: Limit) -> Self {
         Quarantine {
             limit,
-            parked: BTreeMap::new(),
-            rejected: BTreeMap::new(),
-            parked_totals: (0, 0),
-            dead_letters: VecDeque::new(),
-            counts: Counts::default(),
-            last_persisted: None,
-            unpersisted: VecDeque::new(),
-            unstaged: (0, 0),
+            ..Self::default()
         }
     }
 
@@ -219,17 +208,25 @@ impl Quarantine {
         if events < self.limit.events && bytes + event.bytes <= self.limit.bytes {
             return Ok(());
         }
-        let why = event
-            .why
-            .clone()
-            .unwrap_or_else(|| "an earlier event with the same key is parked".to_owned());
-        Err(QuarantineFull {
-            why,
-            way: event.way,
-            events,
-            bytes,
-            limit: self.limit,
-        })
+        let (count, remedy) = match event.way {
+            Disposition::Parked => (
+                counted(events, "parked event"),
+                "publish the parked events with `outbox-tailer parked --retry`, or ",
+            ),
+            Disposition::DeadLetter => {
+                (counted(events, "dead letter") + " in the last 24 hours", "")
+            }
+        };
+        Err(QuarantineFull(format!(
+            "{}; the event cannot be quarantined because a limit is reached: {count} ({}), worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}; {remedy}raise the limit and restart the worker",
+            event
+                .why
+                .as_deref()
+                .unwrap_or("an earlier event with the same key is parked"),
+            counted(bytes, "byte"),
+            self.limit.events,
+            self.limit.bytes
+        )))
     }
 
     pub(super) fn add(&mut self, event: Arc<QuarantinedEvent>) {
@@ -239,8 +236,7 @@ impl Quarantine {
                 self.counts.parked += 1;
             }
             Disposition::DeadLetter => {
-                self.dead_letters
-                    .push_back((event.commit_time_micros, event.bytes));
+                self.record_dead_letter(event.commit_time_micros, event.bytes);
                 self.counts.dead_letters += 1;
             }
         }
@@ -306,11 +302,12 @@ impl Quarantine {
 
     /// Returns what [`Quarantine::last_persisted_lsn`] will be once `position` is committed.
     pub fn last_lsn_to_persist(&self, position: Lsn) -> Option<Lsn> {
-        let new = self.unpersisted.iter().rev();
-        let new = new
-            .filter(|event| event.place.commit_lsn < position)
-            .find(|event| event.messages.is_some());
-        new.map(|event| event.place.commit_lsn)
+        let passed = self
+            .unpersisted
+            .iter()
+            .take_while(|event| position > event.place.commit_lsn);
+        let last = passed.filter(|event| event.messages.is_some()).last();
+        last.map(|event| event.place.commit_lsn)
             .or(self.last_persisted)
     }
 
@@ -324,13 +321,8 @@ impl Quarantine {
         if let Some(last) = passed.checked_sub(1) {
             self.mark_staged(self.unpersisted[last].place);
         }
-        for event in self
-            .unpersisted
-            .drain(..passed)
-            .filter(|event| event.messages.is_some())
-        {
-            self.last_persisted = Some(event.place.commit_lsn);
-        }
+        self.last_persisted = self.last_lsn_to_persist(position);
+        self.unpersisted.drain(..passed);
     }
 
     /// Returns the commit LSN of the last event whose copy this session has committed to the
@@ -350,38 +342,11 @@ impl Quarantine {
     }
 }
 
-impl Default for Quarantine {
-    fn default() -> Self {
-        Quarantine::new(Limit {
-            events: 10_000,
-            bytes: 64 << 20,
-        })
-    }
-}
-
 impl Disposition {
     pub fn name(self) -> &'static str {
         match self {
             Disposition::Parked => "parked",
             Disposition::DeadLetter => "dead letters",
-        }
-    }
-
-    fn describe_count(self, events: u64) -> String {
-        match self {
-            Disposition::Parked => counted(events, "parked event"),
-            Disposition::DeadLetter => {
-                format!("{} in the last 24 hours", counted(events, "dead letter"))
-            }
-        }
-    }
-
-    fn limit_hint(self) -> &'static str {
-        match self {
-            Disposition::Parked => {
-                "publish the parked events with `outbox-tailer parked --retry`, or raise the limit and restart the worker"
-            }
-            Disposition::DeadLetter => "raise the limit and restart the worker",
         }
     }
 }

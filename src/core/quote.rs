@@ -10,7 +10,7 @@
 //! backtick, so it can be placed between backticks in a message.
 
 use std::borrow::Cow;
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 /// Returns whether `c` controls a terminal, breaks a line, changes the direction of the text, or has no width.
 ///
@@ -30,7 +30,7 @@ fn needs_escape(c: char) -> bool {
 ///
 /// A newline becomes `\n` and ESC becomes `\u{1b}`. Escaping a result again does not change it.
 pub fn text(data: &str) -> Cow<'_, str> {
-    escape(data, needs_escape)
+    escape(data, needs_escape, rust_escape)
 }
 
 /// Escapes an id or a key for a message, and quotes it unless it is one plain word.
@@ -49,15 +49,12 @@ pub fn denotes(argument: &str, data: &str) -> bool {
 /// Escapes the characters beyond ASCII, for a database whose encoding lacks some of them. The
 /// escapes need no quotes, so a suggested command stays valid.
 pub fn ascii(data: &str) -> String {
-    let mut out = String::with_capacity(data.len());
-    for c in data.chars() {
-        if c.is_ascii() {
-            out.push(c);
-        } else {
-            let _ = write!(out, "U+{:04X}", u32::from(c));
-        }
-    }
-    out
+    escape(
+        data,
+        |c| !c.is_ascii(),
+        |c| format!("U+{:04X}", u32::from(c)),
+    )
+    .into_owned()
 }
 
 /// Returns whether the database's copy of `data` can be `stored`, which is either the same or [`ascii`].
@@ -69,39 +66,44 @@ pub fn is_stored_as(data: &str, stored: &str) -> bool {
 ///
 /// The escapes have JSON's syntax, so a JSON document keeps its value.
 pub fn lines(output: &str) -> Cow<'_, str> {
-    let escaped = |c: char| is_hidden(c) && !matches!(c, '\n' | '\t');
-    if !output.contains(escaped) {
-        return Cow::Borrowed(output);
-    }
-    let mut out = String::with_capacity(output.len() + 16);
-    for c in output.chars() {
-        if escaped(c) {
-            let _ = write!(out, "\\u{:04x}", u32::from(c));
-        } else {
-            out.push(c);
-        }
-    }
-    Cow::Owned(out)
+    escape(
+        output,
+        |c| is_hidden(c) && !matches!(c, '\n' | '\t'),
+        |c| format!("\\u{:04x}", u32::from(c)),
+    )
 }
 
 /// Escapes the [hidden](is_hidden) characters of a finished line, and keeps its backticks.
 pub fn visible(line: &str) -> Cow<'_, str> {
-    escape(line, is_hidden)
+    escape(line, is_hidden, rust_escape)
 }
 
-fn escape(data: &str, escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
-    if !data.contains(&escaped) {
-        return Cow::Borrowed(data);
+/// Replaces each character that `is_escaped` selects with its `escape`.
+fn escape(
+    data: &str,
+    is_escaped: impl Fn(char) -> bool,
+    escape: impl Fn(char) -> String,
+) -> Cow<'_, str> {
+    if !data.contains(&is_escaped) {
+        return data.into();
     }
-    let mut out = String::with_capacity(data.len() + 16);
+    let mut out = String::new();
     for c in data.chars() {
-        match c {
-            '`' if escaped(c) => out.extend(c.escape_unicode()),
-            _ if escaped(c) => out.extend(c.escape_default()),
-            _ => out.push(c),
+        if is_escaped(c) {
+            out += &escape(c)
+        } else {
+            out.push(c)
         }
     }
-    Cow::Owned(out)
+    out.into()
+}
+
+fn rust_escape(c: char) -> String {
+    if c == '`' {
+        c.escape_unicode().to_string()
+    } else {
+        c.escape_default().to_string()
+    }
 }
 
 /// A command that is suggested to an operator. `Display` prints it on one line, quoted for a POSIX shell.
@@ -132,20 +134,21 @@ impl serde::Serialize for Command {
 #[cfg(feature = "worker")]
 impl<'de> serde::Deserialize<'de> for Command {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Ok(Command {
-            line: text(&String::deserialize(deserializer)?).into_owned(),
-            operands: Vec::new(),
-        })
+        Ok(Command::of(text(&String::deserialize(deserializer)?)))
     }
 }
 
 impl Command {
-    /// Starts a command with constant words, such as `kafka-topics.sh --alter`.
-    pub fn new(program: &'static str) -> Self {
+    fn of(line: impl Into<String>) -> Self {
         Command {
-            line: program.to_owned(),
+            line: line.into(),
             operands: Vec::new(),
         }
+    }
+
+    /// Starts a command with constant words, such as `kafka-topics.sh --alter`.
+    pub fn new(program: &'static str) -> Self {
+        Command::of(program)
     }
 
     /// Starts a command of this program, such as `recover --accept-identity`.
@@ -155,32 +158,27 @@ impl Command {
 
     /// Wraps an SQL statement whose names and values are already quoted.
     pub fn sql(statement: &str) -> Self {
-        Command {
-            line: sql(statement),
-            operands: Vec::new(),
-        }
+        Command::of(sql(statement))
+    }
+
+    fn append(mut self, words: &str) -> Self {
+        self.line += &format!(" {words}");
+        self
     }
 
     /// Appends constant words, unquoted.
-    pub fn flag(mut self, words: &'static str) -> Self {
-        self.line.push(' ');
-        self.line.push_str(words);
-        self
+    pub fn flag(self, words: &'static str) -> Self {
+        self.append(words)
     }
 
     /// Appends an [`option`] with its value.
-    pub fn option(mut self, name: &'static str, value: impl fmt::Display) -> Self {
-        let _ = write!(self.line, " {}", option(name, value));
-        self
+    pub fn option(self, name: &'static str, value: impl fmt::Display) -> Self {
+        self.append(&option(name, value))
     }
 
     /// Appends `--name 'value'`, with quotes even if the value needs none.
-    pub fn quoted_option(mut self, name: &'static str, value: &str) -> Self {
-        let _ = match shell(value) {
-            Cow::Borrowed(plain) => write!(self.line, " {name} '{plain}'"),
-            Cow::Owned(quoted) => write!(self.line, " {name} {quoted}"),
-        };
-        self
+    pub fn quoted_option(self, name: &'static str, value: &str) -> Self {
+        self.append(name).append(&in_shell_quotes(value))
     }
 
     /// Adds a positional argument. If one could be mistaken for an option, `--` precedes them all.
@@ -221,34 +219,34 @@ pub fn shell(word: &str) -> Cow<'_, str> {
     let plain = |c: char| c.is_alphanumeric() || "_-./:,@+=#".contains(c);
     // zsh expands a leading `=`, and a leading `#` starts a comment.
     if !word.is_empty() && !word.starts_with(['=', '#']) && word.chars().all(plain) {
-        return Cow::Borrowed(word);
+        return word.into();
     }
-    let mut out = String::with_capacity(word.len() + 8);
+    in_shell_quotes(word).into()
+}
+
+fn in_shell_quotes(word: &str) -> String {
     if word.contains(needs_escape) {
-        out.push_str("$'");
-        for c in word.chars() {
-            if needs_escape(c) || matches!(c, '\'' | '\\') {
-                for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-                    let _ = write!(out, "\\{byte:03o}");
-                }
-            } else {
-                out.push(c);
-            }
-        }
-    } else {
-        out.push('\'');
-        let mut chars = word.chars().peekable();
-        while let Some(c) = chars.next() {
-            match c {
-                '\'' => out.push_str(r"'\''"),
-                // fish reads `\'` and `\\` as escapes even between single quotes.
-                '\\' if matches!(chars.peek(), None | Some('\'' | '\\')) => out.push_str(r"'\\'"),
-                _ => out.push(c),
-            }
+        let octal = |c: char| {
+            c.to_string()
+                .bytes()
+                .map(|byte| format!("\\{byte:03o}"))
+                .collect()
+        };
+        return format!(
+            "$'{}'",
+            escape(word, |c| needs_escape(c) || matches!(c, '\'' | '\\'), octal)
+        );
+    }
+    let (mut out, mut chars) = (String::new(), word.chars().peekable());
+    while let Some(c) = chars.next() {
+        match c {
+            '\'' => out += r"'\''",
+            // fish reads `\'` and `\\` as escapes even between single quotes.
+            '\\' if matches!(chars.peek(), None | Some('\'' | '\\')) => out += r"'\\'",
+            _ => out.push(c),
         }
     }
-    out.push('\'');
-    Cow::Owned(out)
+    format!("'{out}'")
 }
 
 /// The key words that `quote_ident` quotes in PostgreSQL 18: those whose `catcode` in `pg_get_keywords()` is not `U`.
@@ -267,15 +265,15 @@ const KEY_WORDS: &str = "all analyse analyze and any array as asc asymmetric aut
 
 /// Quotes one SQL identifier if it needs quotes, as `quote_ident` does. Quote a schema and a table separately.
 pub fn identifier(name: &str) -> Cow<'_, str> {
-    let plain = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
+    let is_plain = name.starts_with(|c: char| !c.is_ascii_digit())
         && name
             .chars()
-            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_')
+            .all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'))
         && !KEY_WORDS.split(' ').any(|word| word == name);
-    if plain {
-        Cow::Borrowed(name)
+    if is_plain {
+        name.into()
     } else {
-        Cow::Owned(delimited(name, '"'))
+        quoted_identifier(name).into()
     }
 }
 
@@ -303,21 +301,17 @@ fn delimited(content: &str, quote: char) -> String {
     } else {
         ("U&", r"\")
     };
-    let mut out = String::from(if escapes { prefix } else { "" });
-    out.push(quote);
-    for c in content.chars() {
-        if needs_escape(c) {
-            // Every character that needs an escape is in the Basic Multilingual Plane, so four
-            // digits suffice.
-            let _ = write!(out, "{unicode}{:04X}", u32::from(c));
-        } else if c == quote || (escapes && c == '\\') {
-            out.extend([c, c]);
-        } else {
-            out.push(c);
-        }
-    }
-    out.push(quote);
-    out
+    let prefix = if escapes { prefix } else { "" };
+    let doubled = escape(
+        content,
+        |c| c == quote || (escapes && c == '\\'),
+        |c| format!("{c}{c}"),
+    );
+    // Every character that needs an escape is in the Basic Multilingual Plane, so four digits suffice.
+    let escaped = escape(&doubled, needs_escape, |c| {
+        format!("{unicode}{:04X}", u32::from(c))
+    });
+    format!("{prefix}{quote}{escaped}{quote}")
 }
 
 /// Makes SQL that is already quoted printable on one line, without changing its meaning.

@@ -13,7 +13,8 @@ const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
 /// Why a recovery is left to an operator.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Decline {
     /// The database is not the one that events were published from, or is an older copy of it.
     OtherDatabase,
@@ -48,18 +49,7 @@ impl Decline {
 
     /// Returns the name that is logged, and stored with the refusal.
     pub fn name(self) -> &'static str {
-        match self {
-            Decline::OtherDatabase => "other_database",
-            Decline::Position => "position",
-            Decline::ForeignSlot => "foreign_slot",
-            Decline::Setup => "setup",
-            Decline::Messages => "messages",
-            Decline::Limit => "limit",
-            Decline::DeletedRows => "deleted_rows",
-            Decline::ReusedIds => "reused_ids",
-            Decline::UnknownOrder => "unknown_order",
-            Decline::UnknownDelivery => "unknown_delivery",
-        }
+        self.into()
     }
 }
 

@@ -5,14 +5,21 @@
 //! an acknowledgement from an earlier connection or producer cannot be mistaken for a current one.
 
 mod error;
+mod ignored;
+mod messages;
+mod pending;
 mod relations;
 mod replay;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 pub use error::RelayError;
-use relations::{RelationState, Relations};
+pub use ignored::Ignored;
+pub(crate) use ignored::IgnoredChanges;
+pub(crate) use pending::PendingState;
+pub use pending::Wait;
+use pending::{PendingEvent, event_in};
+use relations::Relations;
 use replay::{EarlierOutcome, ReplayState};
 
 pub use crate::compat::handle::{Checks, Input, Output};
@@ -20,10 +27,9 @@ pub use crate::compat::route::Table;
 use crate::core::driver::Driver;
 #[doc(inline)]
 pub use crate::core::driver::{IgnoreReason, Outcome};
-use crate::core::event_position::{EventPosition, Lsn, RowPosition};
+use crate::core::event_position::{EventPosition, Lsn};
 use crate::core::logical::MessageSource;
 use crate::core::outbox::Owner;
-use crate::core::pgoutput::logical::LogicalMessage;
 use crate::core::pgoutput::{self, Begin, Commit, Message, Relation, Tuple};
 use crate::core::plan::Sources;
 use crate::core::progress::{Position, Seq};
@@ -32,76 +38,10 @@ use crate::core::quarantine::Quarantine;
 use crate::core::router::{TopicMetadata, Unpublishable};
 pub use crate::core::routing::UnpublishableEvent;
 use crate::core::routing::{Router, RouterOptions};
-use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
+use crate::core::row::{Event, EventOrigin, RawRow};
 
 #[allow(deprecated)]
 pub use crate::compat::names::Poison;
-
-/// Counts the replication messages that did not produce a Kafka record, by reason.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub struct Ignored {
-    pub updates: u64,
-    pub deletes: u64,
-    /// TRUNCATE messages (one may name several tables).
-    pub truncates: u64,
-    /// Inserts into tables that are not configured.
-    pub other_tables: u64,
-    pub logical_messages: u64,
-    pub skipped: u64,
-    /// Inserts of poller-owned rows.
-    pub pollers: u64,
-    /// Inserts that an earlier streaming session has already published.
-    pub passed_over: u64,
-}
-
-impl std::ops::Add for Ignored {
-    type Output = Ignored;
-
-    fn add(self, other: Ignored) -> Ignored {
-        Ignored {
-            updates: self.updates + other.updates,
-            deletes: self.deletes + other.deletes,
-            truncates: self.truncates + other.truncates,
-            other_tables: self.other_tables + other.other_tables,
-            logical_messages: self.logical_messages + other.logical_messages,
-            skipped: self.skipped + other.skipped,
-            pollers: self.pollers + other.pollers,
-            passed_over: self.passed_over + other.passed_over,
-        }
-    }
-}
-
-/// Counts consecutive changes of a streamed transaction that were not held, because they produce no
-/// event.
-#[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct IgnoredChanges {
-    /// Inserts into tables that are not configured.
-    pub inserts: u64,
-    pub updates: u64,
-    pub deletes: u64,
-    pub truncates: u64,
-}
-
-impl IgnoredChanges {
-    pub(crate) fn add(&mut self, more: IgnoredChanges) {
-        self.inserts += more.inserts;
-        self.updates += more.updates;
-        self.deletes += more.deletes;
-        self.truncates += more.truncates;
-    }
-}
-
-/// The reason why a pending event cannot be sent yet.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Wait {
-    /// The event needs the partition count of this topic.
-    Topic(String),
-    /// The event needs a schema of this subject.
-    Schema(String),
-    /// The event must wait until an earlier record in this partition is acknowledged.
-    Partition { topic: String, partition: i32 },
-}
 
 /// Turns the messages of one replication stream into events.
 ///
@@ -190,46 +130,6 @@ impl WalTransaction {
     }
 }
 
-/// An event that had to wait or was unpublishable when it was first submitted.
-pub(crate) struct PendingEvent {
-    format: Arc<RowFormat>,
-    origin: EventOrigin,
-    /// A copy of the event's Insert message. It is empty for an unpublishable event, which may be
-    /// of any size.
-    pub message: Vec<u8>,
-    pub state: PendingState,
-}
-
-impl PendingEvent {
-    fn new(
-        format: &Arc<RowFormat>,
-        origin: EventOrigin,
-        insert: &[u8],
-        state: PendingState,
-    ) -> Self {
-        let message = if state == PendingState::Unpublishable {
-            Vec::new()
-        } else {
-            insert.to_vec()
-        };
-        PendingEvent {
-            format: Arc::clone(format),
-            origin,
-            message,
-            state,
-        }
-    }
-}
-
-#[derive(PartialEq)]
-pub(crate) enum PendingState {
-    Waits(Wait),
-    /// The event is unpublishable, so the stream cannot continue past it.
-    Unpublishable,
-    /// The outcome is final. The message is only kept because its record borrows from it.
-    Settled,
-}
-
 impl Relay {
     /// Creates a relay that publishes these tables. It does not limit the records in flight, and
     /// returns an unpublishable event whatever the table's `on_poison` is.
@@ -259,14 +159,12 @@ impl Relay {
     /// renamed table is an error.
     #[doc(hidden)]
     pub fn with_options(sources: Sources, options: RouterOptions, check_names: bool) -> Self {
-        let mut relations = Relations::default();
-        relations.check_names = check_names;
         let router = Router::new(sources, options);
         Relay {
             messages: MessageSource::new(&router),
             non_transactional: 0,
             driver: Driver::new(router, None),
-            relations,
+            relations: Relations::new(check_names),
             replay: ReplayState::default(),
             transaction: None,
             pending: None,
@@ -338,12 +236,6 @@ impl Relay {
         self.ignored
     }
 
-    /// Returns the number of messages with a configured prefix that were ignored because they are not
-    /// transactional.
-    pub fn non_transactional_messages(&self) -> u64 {
-        self.non_transactional
-    }
-
     /// Returns whether the stream is inside a transaction that has events.
     pub fn is_mid_transaction(&self) -> bool {
         self.transaction
@@ -360,18 +252,6 @@ impl Relay {
     pub(crate) fn is_other_table(&self, relation: &Relation) -> bool {
         let mut tables = self.driver.router.tables.iter();
         !tables.any(|table| table.mapping.oid == relation.oid || table.is_named_as(relation))
-    }
-
-    /// Returns whether logical decoding messages with this prefix are events.
-    #[doc(hidden)]
-    pub fn has_prefix(&self, prefix: &[u8]) -> bool {
-        self.messages.find(prefix).is_some()
-    }
-
-    /// Returns whether it makes a difference if this message is not read.
-    pub(crate) fn needs(&self, message: &LogicalMessage<'_>) -> bool {
-        self.messages.find(message.prefix).is_some()
-            || self.replay.awaited_message() == Some(message.lsn)
     }
 
     /// Returns what the pending event is waiting for, or `None` if no event is waiting.
@@ -393,17 +273,9 @@ impl Relay {
             Wait::Schema(_) => Unpublishable::Refused("its schema is not available".to_owned()),
             Wait::Partition { .. } => return None,
         };
-        let PendingEvent {
-            format,
-            origin,
-            message,
-            ..
-        } = self.pending.as_ref()?;
-        Some(
-            self.driver
-                .router
-                .unpublishable_event(&pending_event(format, message, *origin), why),
-        )
+        let pending = self.pending.as_ref()?;
+        let event = event_in(&pending.format, &pending.message, pending.origin);
+        Some(self.driver.router.unpublishable_event(&event, why))
     }
 
     /// Processes the payload of one XLogData message. Returns the outcome of an insert or of a
@@ -461,21 +333,16 @@ impl Relay {
         let pending = self
             .pending
             .as_mut()
-            .filter(|pending| pending.state != PendingState::Settled);
-        let PendingEvent {
-            format,
-            origin,
-            message,
-            state,
-        } = pending.expect("an event is pending");
+            .filter(|pending| pending.state != PendingState::Settled)
+            .expect("an event is pending");
         let begin = self
             .transaction
             .as_ref()
             .expect("a pending event is in a transaction")
             .begin;
-        let event = pending_event(format, message, *origin);
+        let event = event_in(&pending.format, &pending.message, pending.origin);
         let outcome = self.driver.submit(&event, now);
-        *state = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored)
+        pending.state = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored)
             .unwrap_or(PendingState::Settled);
         outcome
     }
@@ -544,10 +411,7 @@ impl Relay {
             .get(relation)
             .ok_or_else(|| protocol("Insert message before the Relation message of its table"))?;
         let begin = transaction.begin;
-        let is_outbox = matches!(
-            described,
-            RelationState::Outbox(_) | RelationState::Unbound { .. }
-        );
+        let is_outbox = described.is_outbox();
         transaction.rows += 1;
         let mut origin = EventOrigin {
             place: EventPosition {
@@ -579,9 +443,9 @@ impl Relay {
         };
         let event = Event::new(format, RawRow::Tuple(row), origin)
             .ok_or_else(|| protocol("Insert and Relation messages have different column counts"))?;
-        let table = &self.driver.router.tables[usize::from(format.table)];
+        let table = self.driver.router.plan(format.table);
         if let Some(shared) = &table.mapping.shared {
-            let owner = format.bound.binding.owner(&row);
+            let owner = format.binding.owner(&row);
             if owner == Owner::Pollers && begin.commit_lsn >= shared.fence {
                 let at = begin.commit_lsn;
                 return Err(RelayError::Unfenced {
@@ -602,72 +466,6 @@ impl Relay {
             self.pending = Some(PendingEvent::new(format, origin, message, state));
         }
         Ok(outcome)
-    }
-
-    /// Handles a logical decoding message, given without its type byte.
-    #[inline(never)]
-    fn logical<'a>(
-        &'a mut self,
-        body: &[u8],
-        now: Duration,
-    ) -> Result<Option<Outcome<'a>>, RelayError> {
-        let message = LogicalMessage::decode(body).map_err(|source| RelayError::Decode {
-            at: self.position.lsn,
-            source,
-        })?;
-        let prefix = self.messages.find(message.prefix);
-        if prefix.is_none() {
-            self.ignored.logical_messages += 1;
-            (self.messages).count_ignored(message.prefix, &mut self.driver.hazards);
-        }
-        let transaction = match (&mut self.transaction, prefix) {
-            (Some(transaction), _) if message.is_transactional => transaction,
-            (_, None) => return Ok(None),
-            (_, Some(prefix)) if !message.is_transactional => {
-                self.non_transactional += 1;
-                let (table, lsn) = (self.messages.table(prefix), message.lsn);
-                let reason = IgnoreReason::NonTransactional { table, lsn };
-                return Ok(Some(Outcome::Ignored(reason)));
-            }
-            _ => return Err(protocol("transactional message outside a transaction")),
-        };
-        let begin = transaction.begin;
-        let mut earlier = EarlierOutcome::Nothing;
-        if self.replay.filter.is_some() {
-            // The last published event can have a prefix that was removed since.
-            let at = RowPosition {
-                commit_lsn: begin.commit_lsn,
-                row: transaction.rows,
-                message: Some(message.lsn),
-            };
-            let id = prefix.map(|prefix| self.messages.id(prefix));
-            earlier = self.replay.classify_message(begin, at, id)?;
-        }
-        let Some(prefix) = prefix else {
-            return Ok(None);
-        };
-        let place =
-            EventPosition::of_message(begin.commit_lsn, transaction.events, transaction.messages);
-        let origin = EventOrigin {
-            place: place.ok_or_else(|| protocol("transaction with more than 2^31 events"))?,
-            row: transaction.rows,
-            message: Some(message.lsn),
-            commit_time_micros: begin.commit_time_micros,
-            has_dead_letter: earlier == EarlierOutcome::DeadLetter,
-        };
-        transaction.messages += 1;
-        if earlier == EarlierOutcome::Published {
-            self.ignored.passed_over += 1;
-            return Ok(Some(Outcome::Ignored(IgnoreReason::AlreadyPublished)));
-        }
-        let router = &self.driver.router;
-        let (format, insert) = self.messages.row(router, prefix, message.content);
-        let event = pending_event(format, insert, origin);
-        let outcome = self.driver.submit(&event, now);
-        if let Some(state) = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored) {
-            self.pending = Some(PendingEvent::new(format, origin, insert, state));
-        }
-        Ok(Some(outcome))
     }
 
     fn commit(&mut self, commit: Commit) -> Result<(), RelayError> {
@@ -715,27 +513,9 @@ fn settle(
         Outcome::Publish { .. } | Outcome::DeadLetter { .. } => replay.settle(begin, event, true),
         Outcome::Ignored(IgnoreReason::Skipped(_)) => ignored.skipped += 1,
         Outcome::Parked(_) | Outcome::Ignored(_) => replay.settle(begin, event, false),
-        Outcome::NeedsTopic(topic) => return Some(PendingState::Waits(Wait::Topic(topic.clone()))),
-        Outcome::NeedsSchema(request) => {
-            let subject = request.name.subject.clone();
-            return Some(PendingState::Waits(Wait::Schema(subject)));
-        }
-        Outcome::Blocked { topic, partition } => {
-            return Some(PendingState::Waits(Wait::Partition {
-                topic: (*topic).to_owned(),
-                partition: *partition,
-            }));
-        }
-        Outcome::Unpublishable(_) => return Some(PendingState::Unpublishable),
+        _ => return Some(PendingState::of(outcome)),
     }
     None
-}
-
-fn pending_event<'a>(format: &'a RowFormat, message: &'a [u8], origin: EventOrigin) -> Event<'a> {
-    let Ok(Message::Insert { new, .. }) = pgoutput::decode(message) else {
-        panic!("the event at {} has no Insert message", origin.place);
-    };
-    Event::new(format, RawRow::Tuple(new), origin).expect("the row was checked when it was read")
 }
 
 /// Builds the error out of line, so that the hot path need not drop it.

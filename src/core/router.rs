@@ -1,11 +1,8 @@
-//! The Kafka [`Record`], its partitioner and its size limits. `core::plan` decides what goes into a
-//! record.
+//! The Kafka [`Record`], its size and its partitioner. `core::plan` decides what goes into a record.
 
 pub use crate::compat::route::{Route, Timestamp, Topic, route};
-use crate::core::convert::ConvertError;
-use crate::core::outbox::ColumnName;
-use crate::core::plural::counted;
-use crate::core::quote;
+pub use crate::core::limits::Limits;
+pub use crate::core::unpublishable::Unpublishable;
 
 #[allow(deprecated)]
 pub use crate::compat::names::TopicName;
@@ -17,52 +14,6 @@ pub struct TopicMetadata {
     /// The recorded partition count. Keys keep their partitions when more are added to the topic.
     pub partitions: i32,
     pub limits: Limits,
-}
-
-/// The size limits for a record, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// The topic's `max.message.bytes`, which applies to a batch as the broker receives it. It is
-    /// `None` if the worker lacks the ACL to read the topic's configuration.
-    pub topic: Option<usize>,
-    /// librdkafka's `message.max.bytes`.
-    pub client: usize,
-    /// Whether batches are compressed, in which case only the broker can decide whether one fits
-    /// the topic's limit.
-    pub compressed: bool,
-}
-
-impl Limits {
-    /// Returns the topic's limit if that is the one to raise for a record of `bytes`. The client's
-    /// limit follows the topics', unless the operator has set a lower one.
-    pub(crate) fn exceeded_topic_limit(&self, bytes: usize) -> Option<usize> {
-        self.topic
-            .filter(|limit| bytes > *limit && (!self.compressed || self.client >= *limit))
-    }
-
-    /// Returns whether the topic's limit is exceeded, and the operator has set a client's limit that
-    /// would not follow it.
-    pub(crate) fn needs_both_raised(&self, bytes: usize) -> bool {
-        (self.exceeded_topic_limit(bytes)).is_some_and(|limit| self.client <= limit)
-    }
-
-    fn describe_exceeded(&self, bytes: usize) -> String {
-        match self.exceeded_topic_limit(bytes) {
-            Some(_) if self.needs_both_raised(bytes) => self.to_string(),
-            Some(limit) => format!("the topic's max.message.bytes is {limit}"),
-            None => format!("the client's message.max.bytes is {}", self.client),
-        }
-    }
-}
-
-impl std::fmt::Display for Limits {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.topic {
-            Some(topic) => write!(f, "the topic's max.message.bytes is {topic}")?,
-            None => write!(f, "the topic's max.message.bytes is unknown")?,
-        }
-        write!(f, ", the client's message.max.bytes is {}", self.client)
-    }
 }
 
 /// A Kafka record that is ready to be produced, borrowed from the WAL message and the table's
@@ -87,104 +38,58 @@ pub struct Record<'a> {
     pub batch_bytes: usize,
 }
 
-/// The reason why an event cannot be published, however often it is retried.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unpublishable {
-    #[error("the event id is NULL")]
-    NullId,
-    #[error("the event key is NULL, and ordering cannot be guaranteed without a key")]
-    NullKey,
-    #[error("column {column} contains bytes that cannot be converted to UTF-8")]
-    NoText { column: ColumnName },
-    #[error("column {column:?} is NULL, but the topic name is built from it")]
-    NoTopic { column: String },
-    #[error("destination topic {} {why}", quote::text(&format!("{topic:?}")))]
-    Topic { topic: String, why: &'static str },
-    #[error(
-        "the partition column contains {}, but topic {topic} has {}",
-        quote::value(partition),
-        counted(partitions, "partition")
-    )]
-    Partition {
-        partition: String,
-        topic: String,
-        partitions: i32,
-    },
-    #[error("the payload cannot be converted to the configured payload_format: {0}")]
-    Payload(ConvertError),
-    #[error(
-        "{} cannot be converted to the configured format: {source}",
-        describe_header(header)
-    )]
-    Header {
-        header: String,
-        source: ConvertError,
-    },
-    #[error("the record is too large ({bytes} bytes): {}", limits.describe_exceeded(*bytes))]
-    TooLarge { bytes: usize, limits: Limits },
-    #[error(
-        "the broker rejected the record ({} of key and value): {}",
-        counted(bytes, "byte"),
-        quote::text(reason)
-    )]
-    Rejected { bytes: usize, reason: String },
-    /// A reason that is already formatted, such as an earlier rejection by the broker.
-    #[error("{0}")]
-    Refused(String),
-}
-
-/// Names the part of a record that [`Unpublishable::Header`] refers to.
-fn describe_header(header: &str) -> String {
-    match header {
-        "key" => "the key".to_owned(),
-        "" => "the headers".to_owned(),
-        name => format!("header {name}"),
-    }
-}
-
 /// Name of the header that carries the event id.
 pub const ID_HEADER: &str = "id";
 
-/// The topic, partition and timestamp of a record.
-pub(crate) struct Placement<'a> {
-    pub topic: &'a TopicMetadata,
-    pub partition: i32,
+/// The name and the value of each header of a record.
+pub(crate) type Headers<'a> = Vec<(&'a str, Option<&'a [u8]>)>;
+
+/// A record that is not partitioned or measured yet, so that its key and value can still be encoded.
+#[derive(Default)]
+pub(crate) struct Draft<'a> {
+    /// The event id, which determines the partition if there is no key.
+    pub id: &'a [u8],
+    pub key: Option<&'a [u8]>,
+    pub value: Option<&'a [u8]>,
+    pub headers: Headers<'a>,
+    /// The value of the partition column, which overrides the partitioner.
+    pub partition: Option<i32>,
+    pub partitioner: Partitioner,
     pub timestamp_ms: Option<i64>,
 }
 
-/// Builds a record, and returns it with the size that counts against the in-flight window. Fails if
-/// it exceeds a size limit.
-#[inline(always)] // saves copying the record
-pub(crate) fn record<'a>(
-    placement: Placement<'a>,
-    key: Option<&'a [u8]>,
-    value: Option<&'a [u8]>,
-    headers: Vec<(&'a str, Option<&'a [u8]>)>,
-) -> Result<(Record<'a>, usize), Unpublishable> {
-    let Placement {
-        topic,
-        partition,
-        timestamp_ms,
-    } = placement;
-    let mut record = Record {
-        topic: &topic.name,
-        partition,
-        key: key.unwrap_or_default(),
-        has_key: key.is_some(),
-        value,
-        headers,
-        timestamp_ms,
-        batch_bytes: 0,
-    };
-    let limits = topic.limits;
-    let bytes = record.count_batch_bytes();
-    record.batch_bytes = bytes;
-    let over_topic = !limits.compressed && limits.topic.is_some_and(|limit| bytes > limit);
-    let payload_bytes = record.payload_bytes();
-    if over_topic || payload_bytes > limits.client {
-        return Err(Unpublishable::TooLarge { bytes, limits });
+impl<'a> Draft<'a> {
+    /// Returns the record, with the size that counts against the in-flight window. Fails if it exceeds
+    /// a size limit.
+    #[inline(always)] // saves copying the record
+    pub(crate) fn finish(
+        self,
+        topic: &'a TopicMetadata,
+    ) -> Result<(Record<'a>, usize), Unpublishable> {
+        let spread = || {
+            self.partitioner
+                .partition(self.key.unwrap_or(self.id), topic.partitions)
+        };
+        let mut record = Record {
+            topic: &topic.name,
+            partition: self.partition.unwrap_or_else(spread),
+            key: self.key.unwrap_or_default(),
+            has_key: self.key.is_some(),
+            value: self.value,
+            headers: self.headers,
+            timestamp_ms: self.timestamp_ms,
+            batch_bytes: 0,
+        };
+        let limits = topic.limits;
+        let bytes = record.count_batch_bytes();
+        record.batch_bytes = bytes;
+        let over_topic = !limits.compressed && limits.topic.is_some_and(|limit| bytes > limit);
+        let payload_bytes = record.payload_bytes();
+        if over_topic || payload_bytes > limits.client {
+            return Err(Unpublishable::TooLarge { bytes, limits });
+        }
+        Ok((record, payload_bytes))
     }
-    Ok((record, payload_bytes))
 }
 
 impl Record<'_> {
@@ -238,7 +143,8 @@ pub fn unix_ms(postgres_micros: i64) -> i64 {
 }
 
 /// An algorithm that assigns keys to partitions. An empty key is hashed like any other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[cfg_attr(
     feature = "worker",
     derive(serde::Deserialize),
@@ -261,11 +167,7 @@ impl Partitioner {
 
     /// Returns the value of `kafka.partitioner`, which is also stored.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Murmur2 => "murmur2",
-            Self::Crc32 => "crc32",
-            Self::Fnv1a => "fnv1a",
-        }
+        self.into()
     }
 
     /// Returns the number whose remainder is the partition. The clients differ in how they treat
@@ -297,13 +199,12 @@ pub fn partition(key: &[u8], partitions: i32) -> i32 {
 pub fn murmur2(data: &[u8]) -> i32 {
     const M: u32 = 0x5bd1_e995;
     let mut h = 0x9747_b28c_u32 ^ data.len() as u32;
-    let mut chunks = data.chunks_exact(4);
-    for chunk in &mut chunks {
-        let mut k = u32::from_le_bytes(chunk.try_into().expect("four bytes")).wrapping_mul(M);
+    let (chunks, rest) = data.as_chunks();
+    for chunk in chunks {
+        let mut k = u32::from_le_bytes(*chunk).wrapping_mul(M);
         k ^= k >> 24;
         h = h.wrapping_mul(M) ^ k.wrapping_mul(M);
     }
-    let rest = chunks.remainder();
     if !rest.is_empty() {
         let tail = rest
             .iter()

@@ -4,31 +4,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::core::convert::unexpanded::UnexpandedReason;
-use crate::core::dead_letter::{DeadLetter, DeadLetterContents, build_dead_letter};
+use crate::core::dead_letter;
 use crate::core::event::{OnPoison, Outbox};
 use crate::core::event_position::EventPosition;
 use crate::core::member::MemberValues;
 use crate::core::outbox::{BindError, OutboxEvent};
 use crate::core::pgoutput::{Relation, texts};
-use crate::core::plan::{DraftRecord, Sources, TablePlan, TopicLookup};
-use crate::core::quarantine::{Disposition, Quarantine, QuarantinedEvent};
+use crate::core::plan::{Sources, TablePlan};
+use crate::core::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::quote;
 use crate::core::router::{Record, TopicMetadata, Unpublishable};
 use crate::core::row::{Event, RowFormat};
 use crate::core::schemas::{InputKind, SchemaCache, SchemaRequest, UnfitSchema, decode_key};
-use crate::core::serializer::{AvroBuffers, AvroSerializer, NotEncoded};
+use crate::core::serializer::{self, AvroSerializer, NoRecord};
 use crate::core::topics::{TopicCache, TopicIndex, Topics};
-
-/// An event that cannot be published however often it is retried, and the reason.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UnpublishableEvent {
-    pub table: String,
-    /// The event's id, or its WAL position if the id is NULL.
-    pub event_id: String,
-    pub key: Option<String>,
-    pub place: EventPosition,
-    pub why: Unpublishable,
-}
+pub use crate::core::unpublishable::UnpublishableEvent;
 
 /// The router's decision on how to handle an event.
 pub enum RoutingDecision<'a> {
@@ -67,6 +57,24 @@ pub struct Routed<'a> {
     pub(super) lacks_payload: bool,
 }
 
+impl<'a> Routed<'a> {
+    #[inline(always)]
+    fn new((record, bytes): (Record<'a>, usize), topic: TopicIndex) -> Self {
+        Routed {
+            record,
+            topic,
+            bytes,
+            unexpanded: None,
+            ambiguous: 0,
+            lacks_payload: false,
+        }
+    }
+
+    pub(super) fn partition(&self) -> Partition {
+        (self.topic, self.record.partition)
+    }
+}
+
 /// The router's settings for skipped events, UTF-8 validation and `on_poison`.
 #[derive(Default)]
 pub struct RouterOptions {
@@ -82,25 +90,24 @@ pub struct RouterOptions {
 /// Buffers and caches that routing reuses. Their contents never affect a decision.
 #[derive(Default)]
 pub(super) struct Scratch {
-    topics: TopicCache,
     record: RecordBuffers,
-    letter: Vec<u8>,
+    letter: dead_letter::Buffers,
+    members: MemberValues,
     /// The topic of the last event that halted the stream.
     pub(super) halted_topic: Option<String>,
-    members: MemberValues,
 }
 
 impl Scratch {
     pub(super) fn unfit_schema(&self, place: EventPosition) -> Option<&UnfitSchema> {
-        let (at, schema) = self.record.avro.unfit.as_ref()?;
-        (*at == place).then_some(schema)
+        self.record.avro.unfit_schema(place)
     }
 }
 
 #[derive(Default)]
 struct RecordBuffers {
+    topics: TopicCache,
     draft: Vec<u8>,
-    avro: AvroBuffers,
+    avro: AvroSerializer,
 }
 
 /// Routes events, using the outbox tables' configurations and the topics that are known so far.
@@ -141,14 +148,7 @@ impl Router {
         let (table, plan) = (0..)
             .zip(&self.tables)
             .find(|(_, plan)| plan.mapping.oid == relation.oid)?;
-        Some(plan.bind(&relation).map(|bound| RowFormat {
-            table,
-            bound,
-            relation,
-            is_message: false,
-            defect: None,
-            lacks_payload: false,
-        }))
+        Some(plan.bind(table, relation))
     }
 
     pub fn add_topic(&mut self, topic: TopicMetadata) {
@@ -166,39 +166,50 @@ impl Router {
         self.rejected_topics.clear();
     }
 
+    pub(super) fn plan(&self, table: u16) -> &TablePlan {
+        &self.tables[usize::from(table)]
+    }
+
     /// Returns the qualified name of a table.
     pub fn table_name(&self, table: u16) -> String {
-        self.tables[usize::from(table)].name()
+        self.plan(table).name()
     }
 
     /// Returns the configuration of a table.
     pub fn outbox(&self, table: u16) -> &Outbox {
-        self.tables[usize::from(table)].outbox()
+        self.plan(table).outbox()
     }
 
     /// Returns the kind of input from which the Avro keys of these rows are encoded.
     pub fn key_kind(&self, format: &RowFormat) -> InputKind {
-        format.bound.key_kind()
+        InputKind::of_type(format.key.type_oid)
     }
 
     /// Returns the kind of input from which the Avro values of these rows are encoded.
     pub fn value_kind(&self, format: &RowFormat) -> InputKind {
-        self.tables[usize::from(format.table)].value_kind(&format.bound)
+        serializer::value_kind(self.outbox(format.table), format)
     }
 
     /// Returns the name that `payload_record` gives an event's Avro record, if it gives one.
     pub fn record_name(&self, event: &Event<'_>) -> Option<Vec<u8>> {
-        let plan = &self.tables[usize::from(event.format.table)];
-        let (mut members, mut name) = (MemberValues::default(), Vec::new());
+        let (plan, mut members, mut name) = (
+            self.plan(event.table()),
+            MemberValues::default(),
+            Vec::new(),
+        );
         let fields = event.fields(&plan.mapping, event.members(&mut members));
-        Some(plan.record_name(&fields, &mut name).ok()??.to_vec())
+        serializer::record_name(plan, &fields, &mut name)
+            .ok()?
+            .map(<[u8]>::to_vec)
     }
 
     /// Returns the key of a table's record for people to read, which means decoding an Avro key.
     pub fn shown_key(&self, table: u16, key: &[u8]) -> String {
-        let decoded = || decode_key(&self.schemas.schema_of(key, true)?.avro, key);
-        let is_avro = self.outbox(table).key_schema.is_some();
-        let decoded = is_avro.then(decoded).flatten();
+        let decoded = self
+            .outbox(table)
+            .key_schema
+            .as_ref()
+            .and_then(|_| decode_key(&self.schemas.schema_of(key, true)?.avro, key));
         decoded.unwrap_or_else(|| String::from_utf8_lossy(key).into_owned())
     }
 
@@ -211,86 +222,86 @@ impl Router {
         blocked: &BTreeSet<Partition>,
         scratch: &'a mut Scratch,
     ) -> RoutingDecision<'a> {
-        let Scratch {
-            topics,
-            record,
-            letter,
-            halted_topic,
-            members,
-        } = scratch;
-        let plan = &self.tables[usize::from(event.format.table)];
-        let members = event.members(members);
-        let fields = event.fields(&plan.mapping, members);
+        let plan = self.plan(event.table());
+        let members = event.members(&mut scratch.members);
+        let fields = || event.fields(&plan.mapping, members);
+        let intended_topic = || {
+            Some(
+                plan.outbox()
+                    .topic
+                    .topic(plan.topic_values(&fields()))
+                    .ok()?
+                    .into_owned(),
+            )
+        };
+        let own = event.fields(&plan.mapping, members);
         let place = event.origin.place;
-        let skips = &self.options.skips;
-        let rejected = || {
+        let rejection = || {
             quarantine
                 .is_rejected(place)
-                .then(|| quarantine.rejection(place, &event.name()))
-                .flatten()
+                .then(|| quarantine.rejection(place, &event.name()))?
         };
 
         // The reason is `None` for an event that is only parked behind an earlier event of its key.
         let reason = if event.origin.has_dead_letter {
             Some("the event's dead letter was published by an earlier streaming session".to_owned())
-        } else if !skips.is_empty() && self.is_skipped(event) {
+        } else if !self.options.skips.is_empty() && self.is_skipped(event) {
             return RoutingDecision::Skip;
-        } else if !quarantine.is_empty() && quarantine.is_parked(plan.mapping.oid, fields.key) {
+        } else if !quarantine.is_empty() && quarantine.is_parked(plan.mapping.oid, own.key) {
             None
         } else if !quarantine.is_empty()
-            && let Some(rejected) = rejected()
+            && let Some(rejection) = rejection()
         {
-            Some(rejected.why.clone())
-        } else if let Some(why) = members.and_then(MemberValues::problem) {
-            if !self.options.apply_on_poison || *plan.on_poison() == OnPoison::Stop {
-                return RoutingDecision::Unpublishable(self.unpublishable_event(event, why));
-            }
-            Some(why.to_string())
+            Some(rejection.why.clone())
         } else {
-            match self.record(plan, event, fields, blocked, topics, record) {
-                Ok(mut decision) => {
-                    if (event.format.lacks_payload || members.is_some_and(|m| m.lacks_payload))
-                        && let RoutingDecision::Publish(routed) = &mut decision
-                    {
-                        routed.lacks_payload = true;
-                    }
-                    return decision;
+            match self.record(plan, event, own, members, &mut scratch.record) {
+                Ok(routed) if !blocked.is_empty() && blocked.contains(&routed.partition()) => {
+                    return RoutingDecision::Blocked(routed.partition());
                 }
-                Err(why) if self.options.apply_on_poison && *plan.on_poison() != OnPoison::Stop => {
+                Ok(routed) => return RoutingDecision::Publish(routed),
+                Err(NoRecord::Unpublishable(why))
+                    if self.options.apply_on_poison && *plan.on_poison() != OnPoison::Stop =>
+                {
                     Some(why.to_string())
                 }
-                Err(why) => {
-                    let fields = event.fields(&plan.mapping, members);
-                    let topic = plan.topic(event.format.table, &fields, &self.topics, topics);
-                    *halted_topic = topic.ok().map(|topic| topic.name(&self.topics).to_owned());
-                    return RoutingDecision::Unpublishable(self.unpublishable_event(event, why));
+                Err(problem) => {
+                    scratch.halted_topic = intended_topic();
+                    return self.without_record(event, problem);
                 }
             }
         };
-        let quarantined = quarantined_event(plan, event, reason);
-        match plan.on_poison() {
-            OnPoison::DeadLetter(topic) if quarantined.why.is_some() => {
-                let with_payload = rejected().is_none_or(|rejected| !rejected.dead_letter_rejected);
-                match self.dead_letter(
-                    (event, members),
-                    quarantined,
+        let mut quarantined = dead_letter::parked(plan, event, reason);
+        let (OnPoison::DeadLetter(topic), Some(_)) = (plan.on_poison(), &quarantined.why) else {
+            return RoutingDecision::Park(quarantined);
+        };
+        let letter = self
+            .topics
+            .find(topic)
+            .ok_or_else(|| self.unknown_topic(topic.clone()))
+            .and_then(|topic| {
+                let draft = dead_letter::Contents {
+                    plan,
+                    event,
+                    fields: fields(),
+                    intended_topic: intended_topic(),
+                    may_have_payload: rejection()
+                        .is_none_or(|rejection| !rejection.dead_letter_rejected),
+                };
+                Ok(Routed::new(
+                    draft.build(
+                        &mut quarantined,
+                        self.topics.get(topic),
+                        &mut scratch.letter,
+                    )?,
                     topic,
-                    with_payload,
-                    topics,
-                    letter,
-                ) {
-                    Ok(RoutingDecision::DeadLetter(routed, _))
-                        if blocked.contains(&routed.partition()) =>
-                    {
-                        RoutingDecision::Blocked(routed.partition())
-                    }
-                    Ok(decision) => decision,
-                    Err(why) => {
-                        RoutingDecision::Unpublishable(self.unpublishable_event(event, why))
-                    }
-                }
+                ))
+            });
+        match letter {
+            Ok(routed) if blocked.contains(&routed.partition()) => {
+                RoutingDecision::Blocked(routed.partition())
             }
-            _ => RoutingDecision::Park(quarantined),
+            Ok(routed) => RoutingDecision::DeadLetter(routed, quarantined),
+            Err(problem) => self.without_record(event, problem),
         }
     }
 
@@ -303,161 +314,79 @@ impl Router {
             .any(|(_, id)| quote::is_stored_as(&event.name(), id))
     }
 
+    /// Builds an event's own record: finds its topic, drafts it, encodes it, and places it.
     #[inline(always)]
     fn record<'a>(
         &'a self,
         plan: &'a TablePlan,
         event: &Event<'a>,
         fields: OutboxEvent<'a>,
-        blocked: &BTreeSet<Partition>,
-        cache: &mut TopicCache,
+        members: Option<&MemberValues>,
         buffers: &'a mut RecordBuffers,
-    ) -> Result<RoutingDecision<'a>, Unpublishable> {
-        if let Some(defect) = &event.format.defect {
-            return Err(Unpublishable::Refused(defect.clone()));
+    ) -> Result<Routed<'a>, NoRecord> {
+        if let Some(problem) = members
+            .and_then(|members| members.problem.as_ref())
+            .or(event.format.defect.as_ref())
+        {
+            return Err(Unpublishable::Refused(problem.clone()).into());
         }
         if self.options.check_text
             && let Some(column) = fields.first_non_utf8_column(&plan.mapping)
         {
             return Err(Unpublishable::NoText {
                 column: column.clone(),
-            });
+            }
+            .into());
         }
-        let topic = match plan.topic(event.format.table, &fields, &self.topics, cache)? {
-            TopicLookup::Known(topic) => topic,
-            TopicLookup::New(name) => return self.needs_topic(name),
+        let outbox = plan.outbox();
+        let index = match plan.fixed_topic {
+            Some(index) => index,
+            None => (buffers.topics)
+                .resolve(
+                    event.table(),
+                    &outbox.topic,
+                    plan.topic_values(&fields),
+                    &self.topics,
+                )?
+                .map_err(|name| self.unknown_topic(name))?,
         };
-        if plan.uses_avro {
-            return self.avro_record(plan, event, fields, topic, blocked, buffers);
+        let (topic, mut unexpanded, mut ambiguous) = (self.topics.get(index), None, 0);
+        if outbox.uses_avro() {
+            buffers.avro.choose_schemas(plan, &fields, &topic.name);
         }
-        let mut unexpanded = None;
-        let time = event.origin.commit_time_micros;
-        let draft = plan.draft(
-            &event.format.bound,
-            self.topics.get(topic),
-            fields,
-            time,
-            &mut buffers.draft,
-            &mut unexpanded,
-        )?;
-        self.finish(draft, topic, unexpanded, 0, blocked)
-    }
-
-    #[inline(never)]
-    fn avro_record<'a>(
-        &'a self,
-        plan: &'a TablePlan,
-        event: &Event<'a>,
-        fields: OutboxEvent<'a>,
-        topic: TopicIndex,
-        blocked: &BTreeSet<Partition>,
-        RecordBuffers { draft, avro }: &'a mut RecordBuffers,
-    ) -> Result<RoutingDecision<'a>, Unpublishable> {
-        let serializer = AvroSerializer {
-            plan,
-            bound: &event.format.bound,
-            topic: self.topics.get(topic),
-            schemas: &self.schemas,
-            origin: event.origin,
-        };
-        let mut unexpanded = None;
-        match serializer.draft(fields, draft, avro, &mut unexpanded) {
-            Ok((draft, ambiguous)) => self.finish(draft, topic, unexpanded, ambiguous, blocked),
-            Err(NotEncoded::NeedsSchema(request)) => Ok(RoutingDecision::NeedsSchema(request)),
-            Err(NotEncoded::Unpublishable(why)) => Err(why),
+        let mut draft = plan.draft(event, fields, topic, &mut buffers.draft, &mut unexpanded)?;
+        if outbox.uses_avro() {
+            (draft.key, draft.value, ambiguous) =
+                buffers
+                    .avro
+                    .encode(outbox, event, &self.schemas, draft.key, draft.value)?;
         }
-    }
-
-    #[inline(always)]
-    fn finish<'a>(
-        &'a self,
-        draft: DraftRecord<'a>,
-        topic: TopicIndex,
-        unexpanded: Option<UnexpandedReason>,
-        ambiguous: u32,
-        blocked: &BTreeSet<Partition>,
-    ) -> Result<RoutingDecision<'a>, Unpublishable> {
-        let (record, bytes) = draft.finish(self.topics.get(topic))?;
-        if !blocked.is_empty() && blocked.contains(&(topic, record.partition)) {
-            return Ok(RoutingDecision::Blocked((topic, record.partition)));
-        }
-        Ok(RoutingDecision::Publish(Routed {
-            record,
-            topic,
-            bytes,
+        let lacks_payload =
+            event.format.lacks_payload || members.is_some_and(|members| members.lacks_payload);
+        Ok(Routed {
             unexpanded,
             ambiguous,
-            lacks_payload: false,
-        }))
+            lacks_payload,
+            ..Routed::new(draft.finish(topic)?, index)
+        })
     }
 
     #[cold]
-    fn dead_letter<'a>(
-        &'a self,
-        (event, members): (&Event<'a>, Option<&'a MemberValues>),
-        mut aside: Box<QuarantinedEvent>,
-        topic: &str,
-        payload: bool,
-        cache: &mut TopicCache,
-        buffer: &'a mut Vec<u8>,
-    ) -> Result<RoutingDecision<'a>, Unpublishable> {
-        let Some(topic) = self.topics.find(topic) else {
-            return self.needs_topic(topic.to_owned());
-        };
-        let plan = &self.tables[usize::from(event.format.table)];
-        let mut fields = event.fields(&plan.mapping, members);
-        // No table keeps the other members of a message.
-        fields.payload = event.content().or(fields.payload);
-        let intended = plan
-            .topic(event.format.table, &fields, &self.topics, cache)
-            .ok();
-        let intended = intended
-            .as_ref()
-            .map(|intended| intended.name(&self.topics));
-        let contents = DeadLetterContents {
-            aside: &aside,
-            topic: intended,
-            payload,
-        };
-        let dead_letter = build_dead_letter(
-            plan,
-            &event.format.bound,
-            self.topics.get(topic),
-            &fields,
-            &contents,
-            buffer,
-        );
-        let Some(DeadLetter {
-            record,
-            bytes,
-            has_payload: is_whole,
-        }) = dead_letter
-        else {
-            let why = aside.why.unwrap_or_default();
-            return Err(Unpublishable::Refused(format!(
-                "{why}; the event's dead letter is too large as well, even without the payload"
-            )));
-        };
-        aside.way = Disposition::DeadLetter;
-        aside.messages.take_if(|_| is_whole);
-        Ok(RoutingDecision::DeadLetter(
-            Routed {
-                record,
-                topic,
-                bytes,
-                unexpanded: None,
-                ambiguous: 0,
-                lacks_payload: false,
-            },
-            aside,
-        ))
-    }
-
-    #[cold]
-    fn needs_topic(&self, name: String) -> Result<RoutingDecision<'static>, Unpublishable> {
+    fn unknown_topic(&self, name: String) -> NoRecord {
         match self.rejected_topics.get(&name) {
-            Some(why) => Err(Unpublishable::Refused(why.clone())),
-            None => Ok(RoutingDecision::NeedsTopic(name)),
+            Some(why) => Unpublishable::Refused(why.clone()).into(),
+            None => NoRecord::NeedsTopic(name),
+        }
+    }
+
+    #[cold]
+    fn without_record(&self, event: &Event<'_>, problem: NoRecord) -> RoutingDecision<'static> {
+        match problem {
+            NoRecord::NeedsTopic(name) => RoutingDecision::NeedsTopic(name),
+            NoRecord::NeedsSchema(request) => RoutingDecision::NeedsSchema(request),
+            NoRecord::Unpublishable(why) => {
+                RoutingDecision::Unpublishable(self.unpublishable_event(event, why))
+            }
         }
     }
 
@@ -475,33 +404,4 @@ impl Router {
             why,
         })
     }
-}
-
-impl Routed<'_> {
-    pub(super) fn partition(&self) -> Partition {
-        (self.topic, self.record.partition)
-    }
-}
-
-#[cold]
-fn quarantined_event(
-    plan: &TablePlan,
-    event: &Event<'_>,
-    why: Option<String>,
-) -> Box<QuarantinedEvent> {
-    let (relation, insert) = event.encode();
-    Box::new(QuarantinedEvent {
-        table: plan.mapping.oid,
-        table_name: plan.name(),
-        place: event.origin.place,
-        row: event.origin.row,
-        message: event.origin.message,
-        commit_time_micros: event.origin.commit_time_micros,
-        event_id: event.name(),
-        key: event.key().map(std::borrow::Cow::into_owned),
-        way: Disposition::Parked,
-        why,
-        bytes: insert.len() as u64,
-        messages: Some((relation, insert)),
-    })
 }

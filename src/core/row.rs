@@ -3,20 +3,29 @@
 
 use std::borrow::Cow;
 
+use crate::core::convert::Column;
 use crate::core::event_position::{EventPosition, Lsn, RowPosition};
 use crate::core::member::{BoundMembers, MemberValues};
-use crate::core::outbox::{BYTEA_OID, Mapping, OutboxEvent};
-use crate::core::pgoutput::{Column, Relation, Tuple, Value, encode, texts};
-use crate::core::plan::BoundColumns;
+use crate::core::outbox::{Binding, Mapping, OutboxEvent};
+use crate::core::pgoutput::{Relation, Tuple, Value, texts};
 
 /// The columns of an outbox table's rows, bound to its configuration by [`super::routing::Router::bind`].
 pub struct RowFormat {
     /// The table's index in the router.
     pub(super) table: u16,
-    pub(super) bound: BoundColumns,
     pub(super) relation: Relation,
-    /// Whether the row stands for a logical decoding message, whose content is its last column.
-    pub(super) is_message: bool,
+    pub(super) binding: Binding,
+    /// The types of the id, key and payload columns.
+    pub(super) id: Column,
+    pub(super) key: Column,
+    pub(super) payload: Column,
+    /// The types of the other configured columns. `None` is an optional column that the table lacks.
+    pub(super) others: Vec<Option<Column>>,
+    /// Whether any part of the record differs from PostgreSQL's text output.
+    pub(super) converts: bool,
+    /// The members that follow the relation's columns in `binding`, or `None` if the table has
+    /// neither members nor delayed rows.
+    pub(super) members: Option<Box<BoundMembers>>,
     /// The reason why no row of this format can be published.
     pub(super) defect: Option<String>,
     /// Whether the row stands for a message whose content lacks the payload.
@@ -95,17 +104,26 @@ impl<'a> Event<'a> {
         })
     }
 
+    #[inline(always)]
+    pub(super) fn values(&self) -> impl Iterator<Item = Option<&'a [u8]>> + use<'a> {
+        let (tuple, values) = match self.row {
+            RawRow::Tuple(tuple) => (tuple, &[][..]),
+            RawRow::Values(values) => (Tuple::default(), values),
+        };
+        tuple
+            .values()
+            .map(Value::text)
+            .chain(values.iter().copied())
+    }
+
     /// Reads the row's members into `buffer`. Returns `None` if the table has none.
     #[inline(always)]
     pub(super) fn members(&self, buffer: &'a mut MemberValues) -> Option<&'a MemberValues> {
-        let members = self.format.bound.members.as_ref()?;
-        self.read_members(members, buffer);
+        self.format
+            .members
+            .as_ref()?
+            .read(|at| self.values().nth(at)?, buffer);
         Some(buffer)
-    }
-
-    #[inline(never)]
-    fn read_members(&self, members: &BoundMembers, buffer: &mut MemberValues) {
-        members.read(|at| self.value(at), buffer);
     }
 
     /// Extracts the columns that the table's mapping names. `members` is the result of
@@ -116,51 +134,39 @@ impl<'a> Event<'a> {
         mapping: &'a Mapping,
         members: Option<&'a MemberValues>,
     ) -> OutboxEvent<'a> {
-        if let Some(members) = members {
-            return self.fields_with(mapping, members);
-        }
-        let binding = &self.format.bound.binding;
-        match self.row {
-            RawRow::Tuple(tuple) => binding.extract(mapping, tuple.values().map(Value::text)),
-            RawRow::Values(values) => binding.extract(mapping, values.iter().copied()),
-        }
-    }
-
-    #[inline(never)]
-    fn fields_with(&self, mapping: &'a Mapping, members: &'a MemberValues) -> OutboxEvent<'a> {
-        let binding = &self.format.bound.binding;
-        match self.row {
-            RawRow::Tuple(tuple) => binding.extract(
-                mapping,
-                tuple.values().map(Value::text).chain(members.iter()),
-            ),
-            RawRow::Values(values) => {
-                binding.extract(mapping, values.iter().copied().chain(members.iter()))
+        let binding = &self.format.binding;
+        match (self.row, members) {
+            // This is the usual case, which is faster on its own.
+            (RawRow::Tuple(tuple), None) => {
+                binding.extract(mapping, tuple.values().map(Value::text))
             }
+            _ => binding.extract(
+                mapping,
+                self.values()
+                    .chain(members.into_iter().flat_map(MemberValues::iter)),
+            ),
         }
     }
 
-    #[inline]
     pub(super) fn id(&self) -> Option<Cow<'a, [u8]>> {
-        self.column_or_member(self.format.bound.binding.id)
+        self.column_or_member(self.format.binding.id)
     }
 
     pub(super) fn key(&self) -> Option<Cow<'a, [u8]>> {
-        self.column_or_member(self.format.bound.binding.key)
+        self.column_or_member(self.format.binding.key)
     }
 
-    #[inline]
     fn column_or_member(&self, at: usize) -> Option<Cow<'a, [u8]>> {
+        let column = |at| self.values().nth(at)?;
         match at.checked_sub(self.format.relation.columns.len()) {
-            None => self.value(at).map(Cow::Borrowed),
-            Some(member) => self.member(member).map(Cow::Owned),
+            None => column(at).map(Cow::Borrowed),
+            Some(member) => self
+                .format
+                .members
+                .as_ref()?
+                .one(member, column)
+                .map(Cow::Owned),
         }
-    }
-
-    #[inline(never)]
-    fn member(&self, index: usize) -> Option<Vec<u8>> {
-        let members = self.format.bound.members.as_ref()?;
-        members.one(index, |at| self.value(at))
     }
 
     /// Returns the index of the event's table in the router.
@@ -175,48 +181,5 @@ impl<'a> Event<'a> {
             || self.origin.place.to_string(),
             |id| texts::display(&id).into_owned(),
         )
-    }
-
-    /// Returns pgoutput's Relation and Insert messages for the row, the format in which a parked
-    /// event is stored. The stored row of a logical decoding message has only its content.
-    pub(super) fn encode(&self) -> (Vec<u8>, Vec<u8>) {
-        let relation = &self.format.relation;
-        let mut insert = Vec::new();
-        if let Some(content) = self.content() {
-            encode::insert(relation.oid, [Some(content)].into_iter(), &mut insert);
-            let columns = vec![Column {
-                name: "content".to_owned(),
-                type_oid: BYTEA_OID,
-            }];
-            let relation = Relation {
-                columns,
-                ..relation.clone()
-            };
-            return (relation.encode(), insert);
-        }
-        match self.row {
-            RawRow::Tuple(tuple) => {
-                encode::insert(relation.oid, tuple.values().map(Value::text), &mut insert)
-            }
-            RawRow::Values(values) => {
-                encode::insert(relation.oid, values.iter().copied(), &mut insert)
-            }
-        }
-        insert.shrink_to_fit();
-        (relation.encode(), insert)
-    }
-
-    /// Returns the content of a logical decoding message, or `None` for a table's row.
-    pub(super) fn content(&self) -> Option<&'a [u8]> {
-        let format = self.format;
-        let last = format.is_message.then(|| format.relation.columns.len() - 1);
-        self.value(last?)
-    }
-
-    fn value(&self, column: usize) -> Option<&'a [u8]> {
-        match self.row {
-            RawRow::Tuple(tuple) => tuple.values().nth(column)?.text(),
-            RawRow::Values(values) => values[column],
-        }
     }
 }

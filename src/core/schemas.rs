@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::core::avro::{self, AvroError, AvroSchema};
-use crate::core::convert::{self, Column, Format, Precision};
+use crate::core::convert::{Format, Precision, bytea};
 use crate::core::event::plain;
 use crate::core::event_position::Lsn;
 use crate::core::outbox::BYTEA_OID;
@@ -195,15 +195,13 @@ pub fn encode_column_key(
         record: None,
     };
     if kind == InputKind::Bytes {
-        let column = Column {
-            type_oid: BYTEA_OID,
-            ..Column::default()
-        };
-        convert::write(Format::Text, &column, Some(text), &mut raw).ok()?;
+        bytea(text, &mut raw);
         input.bytes = &raw;
     }
-    input.encode(schema, id, &mut encoded).ok()?;
-    Some(encoded)
+    input
+        .encode(schema, id, &mut encoded)
+        .ok()
+        .and(Some(encoded))
 }
 
 /// Decodes an Avro key. A string loses its JSON quotes, so that it reads as it does in its column.

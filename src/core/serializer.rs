@@ -1,151 +1,188 @@
 //! Encodes the key and the value of a drafted record as Avro, with the schemas of the event's subjects.
 
-use crate::core::convert::unexpanded::UnexpandedReason;
-use crate::core::event_position::{EventPosition, Lsn};
+use crate::core::event::Outbox;
+use crate::core::event_position::EventPosition;
 use crate::core::outbox::OutboxEvent;
-use crate::core::plan::{BoundColumns, DraftRecord, TablePlan};
-use crate::core::router::{TopicMetadata, Unpublishable};
-use crate::core::row::EventOrigin;
-use crate::core::schemas::{AvroInput, SchemaCache, SchemaName, SchemaRequest, UnfitSchema};
+use crate::core::plan::TablePlan;
+use crate::core::router::Unpublishable;
+use crate::core::row::{Event, RowFormat};
+use crate::core::schemas::{
+    AvroInput, InputKind, SchemaCache, SchemaName, SchemaRequest, UnfitSchema,
+};
 use crate::core::subject::{SchemaChoice, subject_name};
 
-/// The buffers that are reused for each event.
-#[derive(Default)]
-pub(super) struct AvroBuffers {
-    key: PartBuffers,
-    value: PartBuffers,
-    record: Vec<u8>,
-    /// The last event that did not fit its schema.
-    pub unfit: Option<(EventPosition, UnfitSchema)>,
-}
-
-#[derive(Default)]
-struct PartBuffers {
-    subject: Vec<u8>,
-    encoded: Vec<u8>,
-}
-
-/// The reason why an event has not been encoded.
-pub(super) enum NotEncoded {
+/// The reason why an event has no record, for now or for good.
+pub(super) enum NoRecord {
+    NeedsTopic(String),
     NeedsSchema(Box<SchemaRequest>),
     Unpublishable(Unpublishable),
 }
 
-impl From<Unpublishable> for NotEncoded {
+impl From<Unpublishable> for NoRecord {
     fn from(why: Unpublishable) -> Self {
-        NotEncoded::Unpublishable(why)
+        NoRecord::Unpublishable(why)
     }
 }
 
-/// Drafts the records of a table that uses Avro for its keys, its values or both.
-pub(super) struct AvroSerializer<'a> {
-    pub plan: &'a TablePlan,
-    pub bound: &'a BoundColumns,
-    pub topic: &'a TopicMetadata,
-    pub schemas: &'a SchemaCache,
-    pub origin: EventOrigin,
+/// Returns whether the value of a drafted record is JSON, bytes or text.
+pub(super) fn value_kind(outbox: &Outbox, format: &RowFormat) -> InputKind {
+    if outbox.envelope.is_empty() {
+        InputKind::of_type(format.payload.type_oid)
+    } else {
+        InputKind::Json
+    }
 }
 
-impl<'a> AvroSerializer<'a> {
-    /// Works like [`TablePlan::draft`]. A null key or value stays null, and needs no schema.
-    /// Also returns the number of objects that fit several branches of a union.
-    pub(super) fn draft(
-        &self,
-        event: OutboxEvent<'a>,
-        buffer: &'a mut Vec<u8>,
-        AvroBuffers {
-            key,
-            value,
-            record,
-            unfit,
-        }: &'a mut AvroBuffers,
-        unexpanded: &mut Option<UnexpandedReason>,
-    ) -> Result<(DraftRecord<'a>, u32), NotEncoded> {
-        let AvroSerializer { plan, bound, .. } = *self;
-        let subject = |choice: &'a Option<SchemaChoice>,
-                       columns: &[(&str, Option<&'a [u8]>)],
-                       out: &mut Vec<u8>| {
-            let choice = choice.as_ref()?;
-            let written = choice.subject.write(&self.topic.name, columns, out);
-            Some(written.map(|()| choice.version))
-        };
-        let key_version = subject(
-            &plan.outbox().key_schema,
-            &event.headers[plan.layout.key_subject.clone()],
-            &mut key.subject,
-        );
-        let value_version = subject(
-            &plan.outbox().payload_schema,
-            &event.headers[plan.layout.payload_subject.clone()],
-            &mut value.subject,
-        );
-        let record = plan.record_name(&event, record);
-        let mut ambiguous = 0;
-        let time = self.origin.commit_time_micros;
-        let mut draft = plan.draft(bound, self.topic, event, time, buffer, unexpanded)?;
-        if let Some((version, bytes)) = key_version.zip(draft.key) {
-            let input = AvroInput {
-                bytes,
-                kind: bound.key_kind(),
-                is_key: true,
-                record: None,
-            };
-            ambiguous += self.encode(input, version?, key, unfit)?;
-            draft.key = Some(&key.encoded[..]);
-        }
-        if let Some((version, bytes)) = value_version.zip(draft.value) {
-            let input = AvroInput {
-                bytes,
-                kind: plan.value_kind(bound),
-                is_key: false,
-                record: record?,
-            };
-            ambiguous += self.encode(input, version?, value, unfit)?;
-            draft.value = Some(&value.encoded[..]);
-        }
-        Ok((draft, ambiguous))
+/// Returns the name that `payload_record` gives an event's Avro record, or `None` if it is not set.
+pub(super) fn record_name<'a>(
+    plan: &TablePlan,
+    fields: &OutboxEvent<'_>,
+    buffer: &'a mut Vec<u8>,
+) -> Result<Option<&'a [u8]>, Unpublishable> {
+    let Some(template) = &plan.outbox().payload_record else {
+        return Ok(None);
+    };
+    template.write(
+        "",
+        &fields.headers[plan.layout.payload_record.clone()],
+        buffer,
+    )?;
+    Ok(Some(buffer))
+}
+
+/// Encodes one event after another, and reuses its buffers.
+#[derive(Default)]
+pub(super) struct AvroSerializer {
+    key: Part,
+    value: Part,
+    /// The last event that did not fit its schema.
+    unfit: Option<(EventPosition, UnfitSchema)>,
+}
+
+/// The key or the value of the current event.
+#[derive(Default)]
+struct Part {
+    subject: Vec<u8>,
+    record: Vec<u8>,
+    /// The reason why the subject or the record has no name. It does not matter for a null.
+    unnamed: Option<Unpublishable>,
+    encoded: Vec<u8>,
+}
+
+/// The key and the value of a record, and the number of objects in them that fit several branches of a union.
+type Encoded<'a> = (Option<&'a [u8]>, Option<&'a [u8]>, u32);
+
+impl AvroSerializer {
+    pub(super) fn unfit_schema(&self, place: EventPosition) -> Option<&UnfitSchema> {
+        let (at, schema) = self.unfit.as_ref()?;
+        (*at == place).then_some(schema)
     }
 
-    fn encode(
-        &self,
-        input: AvroInput<'_>,
-        version: Option<u32>,
-        PartBuffers { subject, encoded }: &mut PartBuffers,
-        unfit: &mut Option<(EventPosition, UnfitSchema)>,
-    ) -> Result<u32, NotEncoded> {
-        let commit_lsn = self.origin.place.commit_lsn;
-        let Some(cached) = self.schemas.get(subject, version, input) else {
-            let name = SchemaName {
-                subject: subject_name(subject)?.to_owned(),
-                version,
-                is_key: input.is_key,
-                is_record_named: input.record.is_some(),
-            };
-            return Err(request(name, commit_lsn));
+    /// Derives the subjects and the record's name from an event's columns.
+    pub(super) fn choose_schemas(
+        &mut self,
+        plan: &TablePlan,
+        fields: &OutboxEvent<'_>,
+        topic: &str,
+    ) {
+        let (outbox, layout) = (plan.outbox(), &plan.layout);
+        for (part, choice, columns) in [
+            (&mut self.key, &outbox.key_schema, &layout.key_subject),
+            (
+                &mut self.value,
+                &outbox.payload_schema,
+                &layout.payload_subject,
+            ),
+        ] {
+            let columns = &fields.headers[columns.clone()];
+            part.unnamed = choice.as_ref().and_then(|choice| {
+                choice
+                    .subject
+                    .write(topic, columns, &mut part.subject)
+                    .err()
+            });
+        }
+        if let Err(why) = record_name(plan, fields, &mut self.value.record) {
+            self.value.unnamed = Some(why);
+        }
+    }
+
+    /// Encodes the key and the value that were drafted after [`Self::choose_schemas`]. A null stays
+    /// null, and needs no schema.
+    #[inline(never)]
+    pub(super) fn encode<'a>(
+        &'a mut self,
+        outbox: &Outbox,
+        event: &Event<'_>,
+        schemas: &SchemaCache,
+        key: Option<&'a [u8]>,
+        value: Option<&'a [u8]>,
+    ) -> Result<Encoded<'a>, NoRecord> {
+        let (place, mut ambiguous) = (event.origin.place, 0);
+        let request = |name| {
+            NoRecord::NeedsSchema(Box::new(SchemaRequest {
+                name,
+                commit_lsn: place.commit_lsn,
+            }))
         };
-        let schema = &cached.schema;
-        match input.encode(&schema.avro, schema.id, encoded) {
-            Ok(ambiguous) => Ok(ambiguous),
-            // The application might have been deployed with a newer schema.
-            Err(_) if cached.name.follows_latest() && cached.current_until < commit_lsn => {
-                Err(request(cached.name.clone(), commit_lsn))
-            }
-            Err(error) => {
-                let (name, id) = (cached.name.clone(), schema.id);
-                *unfit = Some((self.origin.place, UnfitSchema { name, id }));
-                let what = if input.is_key { "key" } else { "payload" };
-                let name = SchemaName {
-                    version: Some(schema.version),
-                    ..cached.name.clone()
+        let mut encode =
+            |part: &'a mut Part, choice: &Option<SchemaChoice>, bytes, kind, is_key: bool| {
+                let (&Some(SchemaChoice { version, .. }), Some(bytes)) = (choice, bytes) else {
+                    return Ok(bytes);
                 };
-                let why = format!("the {what} does not fit {name}: {error}");
-                Err(Unpublishable::Refused(why).into())
-            }
-        }
+                part.unnamed.take().map_or(Ok(()), Err)?;
+                let is_record_named = !is_key && outbox.payload_record.is_some();
+                let input = AvroInput {
+                    bytes,
+                    kind,
+                    is_key,
+                    record: is_record_named.then_some(&part.record),
+                };
+                let Some(cached) = schemas.get(&part.subject, version, input) else {
+                    return Err(request(SchemaName {
+                        subject: subject_name(&part.subject)?.to_owned(),
+                        version,
+                        is_key,
+                        is_record_named,
+                    }));
+                };
+                let schema = &cached.schema;
+                ambiguous += input
+                    .encode(&schema.avro, schema.id, &mut part.encoded)
+                    .map_err(|error| {
+                        let mut name = cached.name.clone();
+                        // The application might have been deployed with a newer schema.
+                        if name.follows_latest() && cached.current_until < place.commit_lsn {
+                            return request(name);
+                        }
+                        self.unfit = Some((
+                            place,
+                            UnfitSchema {
+                                name: name.clone(),
+                                id: schema.id,
+                            },
+                        ));
+                        name.version = Some(schema.version);
+                        let what = if is_key { "key" } else { "payload" };
+                        Unpublishable::Refused(format!("the {what} does not fit {name}: {error}"))
+                            .into()
+                    })?;
+                Ok(Some(&part.encoded[..]))
+            };
+        let key = encode(
+            &mut self.key,
+            &outbox.key_schema,
+            key,
+            InputKind::of_type(event.format.key.type_oid),
+            true,
+        )?;
+        let value = encode(
+            &mut self.value,
+            &outbox.payload_schema,
+            value,
+            value_kind(outbox, event.format),
+            false,
+        )?;
+        Ok((key, value, ambiguous))
     }
-}
-
-#[cold]
-fn request(name: SchemaName, commit_lsn: Lsn) -> NotEncoded {
-    NotEncoded::NeedsSchema(Box::new(SchemaRequest { name, commit_lsn }))
 }

@@ -252,7 +252,10 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
     let (slot, row) = facts
         .slot_and_row()
         .map_err(|problem| facts.prefer_identity_error(problem))?;
-    if let Some(problem) = slot.unsuitable(name, facts.database) {
+    let mismatch = slot
+        .kind_mismatch(name, facts.database)
+        .map(|what| StartError::Gap(what.into()));
+    if let Some(problem) = mismatch.or_else(|| slot.lost(name)) {
         return Err(facts.prefer_identity_error(problem));
     }
     if needs_slot {
@@ -292,10 +295,9 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
         .filter_map(|checkpoint| checkpoint.set_aside)
         .max();
     if let Some(last) = set_aside.filter(|last| confirmed > position && *last >= position) {
-        let cause = format!(
+        return Err(gap(format!(
             "replication slot {name} was synchronized up to {confirmed}, ahead of the stored position {position}: events that were parked or dead-lettered in between, the last one at {last}, might have been lost with the old primary"
-        );
-        return Err(StartError::Gap(Explanation::new(cause, RECOVER)));
+        )));
     }
     let from = position.max(confirmed);
     let passing = facts
@@ -309,6 +311,10 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
         phantom,
         passing,
     })
+}
+
+fn gap(cause: String) -> StartError {
+    StartError::Gap(Explanation::new(cause, RECOVER))
 }
 
 fn identity<T>(what: String) -> Result<T, StartError> {
@@ -340,13 +346,10 @@ impl<'a> Facts<'a> {
                 );
                 Err(StartError::Gap(Explanation::new(cause, &remedy)))
             }
-            (None, Some(row)) => {
-                let cause = format!(
-                    "replication slot {name} does not exist: unpublished events after position {} can only be recovered from the outbox table",
-                    row.position
-                );
-                Err(StartError::Gap(Explanation::new(cause, RECOVER)))
-            }
+            (None, Some(row)) => Err(gap(format!(
+                "replication slot {name} does not exist: unpublished events after position {} can only be recovered from the outbox table",
+                row.position
+            ))),
         }
     }
 
@@ -523,10 +526,9 @@ impl<'a> Facts<'a> {
             return Ok(None);
         }
         if let Some(last) = published.kept.filter(|last| *last >= from) {
-            let cause = format!(
+            return Err(gap(format!(
                 "parked or dead-lettered events, the last one at {last}, were lost with the old primary, and the already published events around them would be streamed again"
-            );
-            return Err(StartError::Gap(Explanation::new(cause, RECOVER)));
+            )));
         }
         if left.is_none() && at >= self.system.wal_end {
             return identity(format!(
@@ -566,13 +568,6 @@ impl<'a> Facts<'a> {
 }
 
 impl Slot {
-    fn unsuitable(&self, name: &str, database: &str) -> Option<StartError> {
-        if let Some(what) = self.kind_mismatch(name, database) {
-            return Some(StartError::Gap(what.into()));
-        }
-        self.lost(name)
-    }
-
     /// Returns the hint for a slot that [`Slot::kind_mismatch`] rejects.
     pub fn kind_mismatch_hint(&self, database: &str) -> String {
         match &self.database {
@@ -601,46 +596,35 @@ impl Slot {
 
     /// Returns why the worker cannot use this kind of slot, or `None` if it can.
     pub fn kind_mismatch(&self, name: &str, database: &str) -> Option<String> {
-        if self.slot_type != "logical" {
-            return Some(format!(
-                "replication slot {name} is a {} slot, but a logical slot is required",
+        let [plugin, owner] =
+            [&self.plugin, &self.database].map(|name| name.as_deref().unwrap_or("none"));
+        let problem = if self.slot_type != "logical" {
+            &format!(
+                "is a {} slot, but a logical slot is required",
                 self.slot_type
-            ));
-        }
-        if self.plugin.as_deref() != Some("pgoutput") {
-            return Some(format!(
-                "replication slot {name} uses plugin {}, but pgoutput is required",
-                self.plugin.as_deref().unwrap_or("none")
-            ));
-        }
-        if self.database.as_deref() != Some(database) {
-            return Some(format!(
-                "replication slot {name} belongs to database {}, not {database}",
-                self.database.as_deref().unwrap_or("none")
-            ));
-        }
-        if self.temporary {
-            return Some(format!(
-                "replication slot {name} is a temporary slot of another session"
-            ));
-        }
-        if self.two_phase {
-            return Some(format!(
-                "replication slot {name} decodes prepared transactions (two_phase), which is not supported"
-            ));
-        }
-        None
+            )
+        } else if plugin != "pgoutput" {
+            &format!("uses plugin {plugin}, but pgoutput is required")
+        } else if self.database.as_deref() != Some(database) {
+            &format!("belongs to database {owner}, not {database}")
+        } else if self.temporary {
+            "is a temporary slot of another session"
+        } else if self.two_phase {
+            "decodes prepared transactions (two_phase), which is not supported"
+        } else {
+            return None;
+        };
+        Some(format!("replication slot {name} {problem}"))
     }
 
     pub fn lost(&self, name: &str) -> Option<StartError> {
         let lost = self.wal_status.as_deref() == Some("lost");
         (lost || self.invalidation_reason.is_some()).then(|| {
             let reason = self.invalidation_reason.as_deref();
-            let cause = format!(
+                        gap(format!(
                 "replication slot {name} is lost ({}): the server has removed WAL that was not streamed yet",
                 reason.unwrap_or("it exceeded max_slot_wal_keep_size, or was invalidated on a standby server")
-            );
-            StartError::Gap(Explanation::new(cause, RECOVER))
+            ))
         })
     }
 }

@@ -4,6 +4,7 @@ use std::fmt;
 
 use crate::core::quote;
 use crate::core::router::Unpublishable;
+use crate::core::template::Template;
 
 /// The placeholder for the record's topic. It has no braces, because a column can be named `topic`.
 const TOPIC: &str = "<topic>";
@@ -20,49 +21,22 @@ pub struct SchemaChoice {
 
 /// A template for subjects or for the names of records, such as `<topic>-value` or `com.example.{type}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SubjectTemplate(Vec<SubjectPart>);
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum SubjectPart {
-    Text(String),
-    Topic,
-    Column(String),
-}
+pub struct SubjectTemplate(Template);
 
 impl SubjectTemplate {
     /// Parses a template. The error describes the syntax problem.
-    pub fn parse(template: &str) -> Result<Self, &'static str> {
-        let mut parts = Vec::new();
-        let mut rest = template;
-        while !rest.is_empty() {
-            let end = rest.find(['{', '}', '<', '>']).unwrap_or(rest.len());
-            if end > 0 {
-                parts.push(SubjectPart::Text(rest[..end].to_owned()));
-                rest = &rest[end..];
-            } else if let Some(after) = rest.strip_prefix(TOPIC) {
-                parts.push(SubjectPart::Topic);
-                rest = after;
-            } else if let Some((column, after)) = rest
-                .strip_prefix('{')
-                .and_then(|rest| rest.split_once('}'))
-                .filter(|(column, _)| !column.is_empty())
-            {
-                parts.push(SubjectPart::Column(column.to_owned()));
-                rest = after;
-            } else {
-                return Err("has a placeholder that is neither <topic> nor {column}");
-            }
-        }
-        check_subject(template.as_bytes())?;
-        Ok(SubjectTemplate(parts))
+    pub fn parse(source: &str) -> Result<Self, &'static str> {
+        let is_valid = |text: &String| !text.replace(TOPIC, "").contains(['}', '<', '>']);
+        let template = Template::parse(source)
+            .ok()
+            .filter(|template| template.texts.iter().all(is_valid));
+        let template = template.ok_or("has a placeholder that is neither <topic> nor {column}")?;
+        check_subject(source.as_bytes()).and(Ok(SubjectTemplate(template)))
     }
 
     /// Returns the columns that the template refers to, in order.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter_map(|part| match part {
-            SubjectPart::Column(name) => Some(name.as_str()),
-            SubjectPart::Text(_) | SubjectPart::Topic => None,
-        })
+        self.0.columns.iter().map(String::as_str)
     }
 
     /// Returns the subject of all events in `topic`, or `None` if it depends on their columns.
@@ -79,30 +53,21 @@ impl SubjectTemplate {
         columns: &[(&str, Option<&[u8]>)],
         out: &mut Vec<u8>,
     ) -> Result<(), Unpublishable> {
-        let mut values = columns.iter().map(|(_, value)| *value);
-        out.clear();
-        for part in &self.0 {
-            out.extend_from_slice(match part {
-                SubjectPart::Text(text) => text.as_bytes(),
-                SubjectPart::Topic => topic.as_bytes(),
-                SubjectPart::Column(column) => values.next().flatten().ok_or_else(|| {
-                    Unpublishable::Refused(format!(
-                        "column {column:?} is NULL, but the schema's subject or record is named after it"
-                    ))
-                })?,
-            });
-        }
-        Ok(())
+        // The only angle brackets are those of `<topic>`.
+        let constant = |text: &str, out: &mut Vec<u8>| {
+            for (at, part) in text.split(['<', '>']).enumerate() {
+                out.extend(if at % 2 == 0 { part } else { topic }.as_bytes());
+            }
+        };
+        self.0.write(columns.iter().map(|(_, value)| *value), constant, out).map_err(|column| {
+            Unpublishable::Refused(format!("column {column:?} is NULL, but the schema's subject or record is named after it"))
+        })
     }
 }
 
 impl fmt::Display for SubjectTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|part| match part {
-            SubjectPart::Text(text) => f.write_str(text),
-            SubjectPart::Topic => f.write_str(TOPIC),
-            SubjectPart::Column(column) => write!(f, "{{{column}}}"),
-        })
+        f.write_str(&self.0.source)
     }
 }
 

@@ -2,12 +2,16 @@
 //! columns.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use regex::Regex;
-
+use crate::core::regex_router::RegexRouter;
 use crate::core::router::{TopicMetadata, Unpublishable};
+use crate::core::template::Template;
+
+/// The maximum number of cache entries for each table.
+const CACHE_MAX: usize = 10_000;
+const NAME_MAX: usize = 249;
 
 /// The index of a topic in [`Topics`].
 pub type TopicIndex = usize;
@@ -17,18 +21,6 @@ pub struct Topics {
     known: Vec<TopicMetadata>,
     indexes: HashMap<String, TopicIndex>,
 }
-
-/// Caches the topic that each combination of column values has resolved to.
-#[derive(Default)]
-pub(super) struct TopicCache {
-    /// The values of the current event, as the topic pattern has joined them.
-    pub text: Vec<u8>,
-    /// The resolved topic for each joined text, by table. Many texts may resolve to one topic.
-    seen: Vec<HashMap<Box<[u8]>, TopicIndex>>,
-}
-
-/// The maximum number of cache entries for each table.
-const CACHE_MAX: usize = 10_000;
 
 impl Topics {
     /// Adds a topic and returns its index. For a known topic, this updates the size limits and
@@ -52,21 +44,38 @@ impl Topics {
     }
 }
 
-impl TopicCache {
-    pub(super) fn get(&self, table: u16) -> Option<TopicIndex> {
-        self.seen.get(usize::from(table))?.get(&*self.text).copied()
-    }
+/// Caches the topic that each combination of column values has resolved to.
+#[derive(Default)]
+pub(super) struct TopicCache {
+    /// The values of the current event, as the topic pattern has joined them.
+    text: Vec<u8>,
+    /// The resolved topic for each joined text, by table. Many texts may resolve to one topic.
+    seen: BTreeMap<u16, HashMap<Vec<u8>, TopicIndex>>,
+}
 
-    pub(super) fn insert(&mut self, table: u16, at: TopicIndex) {
-        let table = usize::from(table);
-        if self.seen.len() <= table {
-            self.seen.resize_with(table + 1, HashMap::new);
+impl TopicCache {
+    /// Works like [`TopicPattern::topic`] for the pattern of `table`, but returns the topic's index, or
+    /// else its name if it is not among `topics` yet.
+    pub(super) fn resolve<'a>(
+        &mut self,
+        table: u16,
+        pattern: &TopicPattern,
+        values: impl Iterator<Item = Option<&'a [u8]>>,
+        topics: &Topics,
+    ) -> Result<Result<TopicIndex, String>, Unpublishable> {
+        pattern.write(values, &mut self.text)?;
+        let seen = self.seen.entry(table).or_default();
+        if let Some(at) = seen.get(&self.text) {
+            return Ok(Ok(*at));
         }
-        let seen = &mut self.seen[table];
         if seen.len() >= CACHE_MAX {
             seen.clear();
         }
-        seen.insert(self.text.as_slice().into(), at);
+        let name = pattern.name(&self.text)?;
+        Ok(topics
+            .find(&name)
+            .map(|at| *seen.entry(self.text.clone()).or_insert(at))
+            .ok_or(name))
     }
 }
 
@@ -74,104 +83,50 @@ impl TopicCache {
 /// `outbox.event.{aggregatetype}`.
 #[derive(Debug, Clone)]
 pub struct TopicPattern {
-    parts: Vec<TemplatePart>,
-    rewrite: Option<Rewrite>,
+    template: Template,
+    rewrite: Option<RegexRouter>,
     /// The only topics that events may go to.
     allowed: Option<Arc<BTreeSet<String>>>,
     /// The topic name, if it is the same for all events.
     fixed: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum TemplatePart {
-    Text(String),
-    Column(String),
-}
-
-/// A topic name rewrite that works like Kafka's `RegexRouter`. If the expression matches the whole
-/// name, its first match is replaced (`Matcher.replaceFirst`), which need not cover the whole name.
-#[derive(Debug, Clone)]
-struct Rewrite {
-    whole: Regex,
-    first: Regex,
-    replacement: Vec<ReplacementPart>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum ReplacementPart {
-    Text(String),
-    Group(usize),
-}
-
 impl TopicPattern {
-    /// Creates a pattern that always gives `topic`, without interpreting braces in it.
-    pub fn constant(topic: &str) -> Self {
-        let text = topic.to_owned();
-        let fixed = Some(topic.to_owned());
+    fn new(template: Template) -> Self {
         TopicPattern {
-            parts: vec![TemplatePart::Text(text)],
+            fixed: template.columns.is_empty().then(|| template.source.clone()),
+            template,
             rewrite: None,
             allowed: None,
-            fixed,
         }
+    }
+
+    /// Creates a pattern that always gives `topic`, without interpreting braces in it.
+    pub fn constant(topic: &str) -> Self {
+        Self::new(Template {
+            source: topic.to_owned(),
+            texts: vec![topic.to_owned()],
+            columns: Vec::new(),
+        })
     }
 
     /// Parses a template in which `{column}` stands for that column's value. The error describes
     /// the syntax problem.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let mut parts = Vec::new();
-        let mut rest = text;
-        while let Some((before, after)) = rest.split_once('{') {
-            let (column, after) = after
-                .split_once('}')
-                .ok_or("the topic template has a { without a closing }")?;
-            if column.is_empty() {
-                return Err("the topic template has a {} without a column name".to_owned());
-            }
-            if !before.is_empty() {
-                parts.push(TemplatePart::Text(before.to_owned()));
-            }
-            parts.push(TemplatePart::Column(column.to_owned()));
-            rest = after;
-        }
-        if rest.contains('}') {
-            return Err("the topic template has a } without an opening {".to_owned());
-        }
-        if !rest.is_empty() || parts.is_empty() {
-            parts.push(TemplatePart::Text(rest.to_owned()));
-        }
-        let fixed = match &parts[..] {
-            [TemplatePart::Text(text)] => Some(text.clone()),
-            _ => None,
-        };
-        Ok(TopicPattern {
-            parts,
-            rewrite: None,
-            allowed: None,
-            fixed,
-        })
+        Template::parse(text)
+            .map(Self::new)
+            .map_err(|what| format!("the topic template has {what}"))
     }
 
     /// Adds a rewrite like that of Kafka's `RegexRouter`. `replacement` may contain `$1`, `${name}`
     /// and `\$`. The error describes what is wrong with the expression or the replacement.
     pub fn rewritten(self, regex: &str, replacement: &str) -> Result<Self, String> {
-        let regex = ascii(regex);
-        let [whole, first] = [format!("^(?:{regex})$"), regex].map(|regex| Regex::new(&regex));
-        let whole = whole.map_err(|e| last_line(&e.to_string()))?;
-        let first = first.map_err(|e| last_line(&e.to_string()))?;
-        let replacement = pieces(replacement, &first)?;
-        let mut pattern = TopicPattern {
-            rewrite: Some(Rewrite {
-                whole,
-                first,
-                replacement,
-            }),
+        let rewrite = RegexRouter::new(regex, replacement)?;
+        Ok(TopicPattern {
+            fixed: self.fixed.map(|name| rewrite.rewrite(&name)),
+            rewrite: Some(rewrite),
             ..self
-        };
-        pattern.fixed = pattern
-            .fixed
-            .map(|text| rewritten(pattern.rewrite.as_ref(), &text));
-        Ok(pattern)
+        })
     }
 
     #[must_use]
@@ -186,25 +141,9 @@ impl TopicPattern {
     /// replacement's text is checked, because it may remove any part of the template.
     #[doc(hidden)]
     pub fn check_constant_text(&self) -> Result<(), String> {
-        let constant: String = match &self.rewrite {
-            Some(rewrite) => (rewrite.replacement.iter())
-                .filter_map(|piece| {
-                    if let ReplacementPart::Text(text) = piece {
-                        Some(&**text)
-                    } else {
-                        None
-                    }
-                })
-                .collect(),
-            None => (self.parts.iter())
-                .filter_map(|part| {
-                    if let TemplatePart::Text(text) = part {
-                        Some(&**text)
-                    } else {
-                        None
-                    }
-                })
-                .collect(),
+        let constant = match &self.rewrite {
+            Some(rewrite) => rewrite.replacement(|_| ""),
+            None => self.template.texts.concat(),
         };
         match constant.chars().find(|c| !is_legal_char(*c)) {
             Some(c) => Err(format!(
@@ -239,31 +178,21 @@ impl TopicPattern {
 
     /// Returns whether `topic` has the template's constant prefix and suffix.
     fn has_prefix_and_suffix(&self, topic: &str) -> bool {
-        let text = |part: Option<&TemplatePart>| match part {
-            Some(TemplatePart::Text(text)) => text.clone(),
-            _ => String::new(),
-        };
-        let first = text(self.parts.first());
-        let last = text(self.parts.last());
-        topic.len() >= first.len() + last.len()
-            && topic.starts_with(&first)
-            && topic.ends_with(&last)
+        let texts = &self.template.texts;
+        topic
+            .strip_prefix(&texts[0])
+            .is_some_and(|rest| rest.ends_with(&texts[texts.len() - 1]))
     }
 
     /// Returns the prefix that all of this pattern's topic names share, if it is known.
     pub fn prefix(&self) -> Option<&str> {
-        match self.parts.first() {
-            Some(TemplatePart::Text(text)) if self.rewrite.is_none() => Some(text),
-            _ => None,
-        }
+        let prefix = &self.template.texts[0];
+        (self.rewrite.is_none() && !prefix.is_empty()).then_some(prefix)
     }
 
     /// Returns the columns that the template refers to, in order.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
-        self.parts.iter().filter_map(|part| match part {
-            TemplatePart::Column(name) => Some(name.as_str()),
-            TemplatePart::Text(_) => None,
-        })
+        self.template.columns.iter().map(String::as_str)
     }
 
     /// Returns a text that differs between patterns that give a row different topics.
@@ -303,186 +232,50 @@ impl TopicPattern {
     }
 
     /// Writes the template with the column `values` filled in, before any rewrite.
-    pub(super) fn write<'a>(
+    fn write<'a>(
         &self,
-        mut values: impl Iterator<Item = Option<&'a [u8]>>,
+        values: impl Iterator<Item = Option<&'a [u8]>>,
         out: &mut Vec<u8>,
     ) -> Result<(), Unpublishable> {
-        for part in &self.parts {
-            match part {
-                TemplatePart::Text(text) => out.extend_from_slice(text.as_bytes()),
-                TemplatePart::Column(column) => match values.next().flatten() {
-                    Some(value) => out.extend_from_slice(value),
-                    None => {
-                        return Err(Unpublishable::NoTopic {
-                            column: column.clone(),
-                        });
-                    }
-                },
-            }
-        }
-        Ok(())
+        let written = self
+            .template
+            .write(values, |text, out| out.extend(text.as_bytes()), out);
+        written.map_err(|column| Unpublishable::NoTopic {
+            column: column.to_owned(),
+        })
     }
 
     /// Rewrites and validates the output of [`TopicPattern::write`], and returns the topic name.
-    pub(super) fn name(&self, text: &[u8]) -> Result<String, Unpublishable> {
-        let illegal = |topic: &str, why| Unpublishable::Topic {
-            topic: topic.to_owned(),
-            why,
+    fn name(&self, text: &[u8]) -> Result<String, Unpublishable> {
+        let illegal = |topic, why| Err(Unpublishable::Topic { topic, why });
+        let topic = match (String::from_utf8_lossy(text), &self.rewrite) {
+            (Cow::Owned(lossy), _) => return illegal(lossy, "is not valid UTF-8"),
+            (text, Some(rewrite)) => rewrite.rewrite(&text),
+            (text, None) => text.into_owned(),
         };
-        let Ok(text) = std::str::from_utf8(text) else {
-            return Err(illegal(
-                &String::from_utf8_lossy(text),
-                "is not valid UTF-8",
-            ));
-        };
-        let topic = rewritten(self.rewrite.as_ref(), text);
-        if !is_legal(&topic) {
-            return Err(illegal(&topic, "is not a valid Kafka topic name"));
-        }
         match &self.allowed {
+            _ if !is_legal(&topic) => illegal(topic, "is not a valid Kafka topic name"),
             Some(allowed) if !allowed.contains(&topic) => {
-                Err(illegal(&topic, "is not one of the configured topics"))
+                illegal(topic, "is not one of the configured topics")
             }
             _ => Ok(topic),
         }
     }
 }
 
-fn rewritten(rewrite: Option<&Rewrite>, text: &str) -> String {
-    let matching = rewrite.filter(|rewrite| rewrite.whole.is_match(text));
-    let found = matching.and_then(|rewrite| Some((rewrite, rewrite.first.captures(text)?)));
-    let Some((Rewrite { replacement, .. }, found)) = found else {
-        return text.to_owned();
-    };
-    let (begin, end) = found
-        .get(0)
-        .map_or((0, text.len()), |all| (all.start(), all.end()));
-    let mut topic = text[..begin].to_owned();
-    for piece in replacement {
-        topic.push_str(match piece {
-            ReplacementPart::Text(text) => text,
-            ReplacementPart::Group(group) => found.get(*group).map_or("", |group| group.as_str()),
-        });
+impl std::fmt::Display for TopicPattern {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.fixed().unwrap_or(&self.template.source))
     }
-    topic + &text[end..]
 }
 
 /// Returns whether `topic` is a valid Kafka topic name (`org.apache.kafka.common.internals.Topic`).
 pub fn is_legal(topic: &str) -> bool {
-    !topic.is_empty()
-        && topic.len() <= NAME_MAX
-        && topic != "."
-        && topic != ".."
-        && topic.chars().all(is_legal_char)
+    !matches!(topic, "" | "." | "..") && topic.len() <= NAME_MAX && topic.chars().all(is_legal_char)
 }
-
-const NAME_MAX: usize = 249;
 
 fn is_legal_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')
-}
-
-/// Restricts `\w`, `\d`, `\s` and `\b` in a regular expression to ASCII, which is their meaning in
-/// Java.
-fn ascii(regex: &str) -> String {
-    let mut out = String::with_capacity(regex.len());
-    let mut rest = regex;
-    while let Some(at) = rest.find('\\') {
-        let end = rest[at + 1..]
-            .chars()
-            .next()
-            .map_or(rest.len(), |escaped| at + 1 + escaped.len_utf8());
-        out.push_str(&rest[..at]);
-        out.push_str(match &rest[at..end] {
-            r"\w" => "[0-9A-Za-z_]",
-            r"\W" => "[^0-9A-Za-z_]",
-            r"\d" => "[0-9]",
-            r"\D" => "[^0-9]",
-            r"\s" => r"[\x20\t-\r]",
-            r"\S" => r"[^\x20\t-\r]",
-            r"\b" => r"(?-u:\b)",
-            other => other,
-        });
-        rest = &rest[end..];
-    }
-    out + rest
-}
-
-fn last_line(text: &str) -> String {
-    text.lines()
-        .last()
-        .unwrap_or_default()
-        .trim_start_matches("error: ")
-        .to_owned()
-}
-
-impl std::fmt::Display for TopicPattern {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match &self.fixed {
-            Some(topic) => f.write_str(topic),
-            None => self.parts.iter().try_for_each(|part| match part {
-                TemplatePart::Text(text) => f.write_str(text),
-                TemplatePart::Column(column) => write!(f, "{{{column}}}"),
-            }),
-        }
-    }
-}
-
-/// Parses a replacement as `java.util.regex.Matcher` does: a further digit extends a group number
-/// only if that group exists.
-fn pieces(text: &str, regex: &Regex) -> Result<Vec<ReplacementPart>, String> {
-    let names: Vec<Option<&str>> = regex.capture_names().collect();
-    let mut pieces = vec![ReplacementPart::Text(String::new())];
-    let mut chars = text.chars().peekable();
-    while let Some(c) = chars.next() {
-        let group = match (c, chars.peek()) {
-            ('\\', _) => {
-                let escaped = chars
-                    .next()
-                    .ok_or("the replacement ends with a backslash")?;
-                literal(&mut pieces, escaped);
-                continue;
-            }
-            ('$', Some('{')) => {
-                chars.next();
-                let name: String = chars.by_ref().take_while(|c| *c != '}').collect();
-                let at = names.iter().position(|known| *known == Some(name.as_str()));
-                at.ok_or_else(|| format!("the regular expression has no group {name:?}"))?
-            }
-            ('$', Some(digit)) if digit.is_ascii_digit() => {
-                let mut group = 0;
-                while let Some(digit) = chars.peek().and_then(|c| c.to_digit(10)) {
-                    let longer = group * 10 + digit as usize;
-                    if group > 0 && longer >= names.len() {
-                        break;
-                    }
-                    group = longer;
-                    chars.next();
-                }
-                if group >= names.len() {
-                    return Err(format!("the regular expression has no group {group}"));
-                }
-                group
-            }
-            ('$', _) => {
-                return Err("a $ in the replacement is not followed by a group number or name (write \\$ for a literal dollar sign)".to_owned());
-            }
-            _ => {
-                literal(&mut pieces, c);
-                continue;
-            }
-        };
-        pieces.push(ReplacementPart::Group(group));
-    }
-    Ok(pieces)
-}
-
-fn literal(pieces: &mut Vec<ReplacementPart>, c: char) {
-    match pieces.last_mut() {
-        Some(ReplacementPart::Text(text)) => text.push(c),
-        _ => pieces.push(ReplacementPart::Text(c.into())),
-    }
 }
 
 #[cfg(test)]

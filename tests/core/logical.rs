@@ -14,7 +14,7 @@ use outbox_tailer::core::start_check::{Checkpoint, Facts, Persisted, Slot, Syste
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{EventPosition, Lsn, Outbox, Relay, Source, Sources};
 
-use crate::wire::{self, OTHER_OID, OUTBOX_OID};
+use crate::wire::{self, Encode, OTHER_OID, OUTBOX_OID};
 
 const PREFIXES: [&str; 2] = ["a", "b"];
 

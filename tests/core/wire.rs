@@ -1,6 +1,8 @@
 //! Helpers that encode the pgoutput messages of a server with two tables.
 
 use outbox_tailer::core::Lsn;
+use outbox_tailer::core::pgoutput::logical::LogicalMessage;
+use outbox_tailer::core::pgoutput::stream::Control;
 use outbox_tailer::core::pgoutput::{Begin, Column, Commit, Relation, encode};
 
 pub const OUTBOX_OID: u32 = 100;
@@ -53,4 +55,49 @@ pub fn insert(oid: u32, values: &[Option<&str>]) -> Vec<u8> {
         &mut bytes,
     );
     bytes
+}
+
+/// Encodes a message that the core only decodes.
+#[allow(dead_code)] // not every test program needs it
+pub trait Encode {
+    fn encode(&self) -> Vec<u8>;
+}
+
+impl Encode for Control {
+    fn encode(&self) -> Vec<u8> {
+        match *self {
+            Control::Start { xid, is_first } => with_xid(&[b'S', is_first.into()], xid),
+            Control::Stop => vec![b'E'],
+            Control::Commit { xid, commit } => {
+                let mut bytes = with_xid(&commit.encode(), xid);
+                bytes[0] = b'c';
+                bytes
+            }
+            Control::Abort { xid, subxid } => with_xid(&with_xid(b"A", subxid), xid),
+        }
+    }
+}
+
+impl Encode for LogicalMessage<'_> {
+    /// Returns the whole message as protocol version 1 sends it.
+    fn encode(&self) -> Vec<u8> {
+        let len = u32::try_from(self.content.len()).unwrap_or(u32::MAX); // PostgreSQL's limit is 1 GiB
+        [
+            &[b'M', self.is_transactional.into()][..],
+            &u64::from(self.lsn).to_be_bytes(),
+            self.prefix,
+            &[0],
+            &len.to_be_bytes(),
+            self.content,
+        ]
+        .concat()
+    }
+}
+
+/// Returns a message of protocol version 1 as it is sent inside a block.
+///
+/// # Panics
+/// Panics if the message is empty.
+pub fn with_xid(plain: &[u8], xid: u32) -> Vec<u8> {
+    [&plain[..1], &xid.to_be_bytes(), &plain[1..]].concat()
 }

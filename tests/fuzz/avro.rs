@@ -54,7 +54,7 @@ fn encode(schema: &AvroSchema, input: &[u8]) -> Option<(Vec<u8>, String)> {
     };
     let mut record = Vec::new();
     if let Err(error) = schema.encode_json(1, input, &mut record) {
-        assert!(record.is_empty() && error.path().starts_with('$'));
+        assert!(record.is_empty() && error.path.starts_with('$'));
         assert!(!error.to_string().contains(char::is_control), "{error}");
         let blames_syntax = error.problem().starts_with("invalid JSON");
         assert!(!(blames_syntax && is_json == Some(true)), "{error}");

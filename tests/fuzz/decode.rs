@@ -1,8 +1,10 @@
 //! Any bytes must decode to a message or give an error. A message must account for all of its
 //! bytes: encoding it gives them back, and one byte more or less is an error.
 
-use outbox_tailer::core::pgoutput::stream::{Change, Control, with_xid};
+use outbox_tailer::core::pgoutput::stream::{Change, Control};
 use outbox_tailer::core::pgoutput::{Message, Value, decode, encode};
+
+use crate::wire::{Encode, with_xid};
 
 pub fn check(bytes: &[u8]) {
     if let Ok(Some(control)) = Control::decode(bytes) {

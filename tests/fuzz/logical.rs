@@ -16,7 +16,7 @@ use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Outbox, Relay, Source, Sources};
 
-use crate::wire;
+use crate::wire::{self, Encode};
 
 /// The key, the value, and the values of the headers.
 type Parts = (Vec<u8>, Option<Vec<u8>>, Vec<Option<Vec<u8>>>);

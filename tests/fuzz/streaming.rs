@@ -9,14 +9,14 @@ use outbox_tailer::core::driver::Outcome;
 use outbox_tailer::core::logical::prefix_id;
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::pgoutput::logical::LogicalMessage;
-use outbox_tailer::core::pgoutput::stream::{Control, with_xid};
+use outbox_tailer::core::pgoutput::stream::Control;
 use outbox_tailer::core::pgoutput::{Begin, Commit};
 use outbox_tailer::core::router::{Limits, TopicMetadata};
 use outbox_tailer::core::streaming::{Replay, StreamMode, StreamedTransactions};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Ignored, Outbox, Relay, RelayError, Source, Sources};
 
-use crate::wire::{self, OTHER_OID, OUTBOX_OID};
+use crate::wire::{self, Encode, OTHER_OID, OUTBOX_OID, with_xid};
 
 const PREFIX: &str = "orders";
 

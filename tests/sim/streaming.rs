@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use fastrand::Rng;
 use outbox_tailer::core::Lsn;
 use outbox_tailer::core::pgoutput::logical::LogicalMessage;
-use outbox_tailer::core::pgoutput::stream::{Control, with_xid};
+use outbox_tailer::core::pgoutput::stream::Control;
 use outbox_tailer::core::pgoutput::{Begin, Commit};
 
 use crate::server::{Event, Message, descriptions, insert_message};
-use crate::wire;
+use crate::wire::{self, Encode, with_xid};
 
 pub const PREFIX: &str = "orders";
 

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use strum::VariantArray;
+
 use super::failure::describe;
-use super::json::JsonToken;
 use super::node::{TypeNode, rank};
-use super::types::AvroType;
+use super::types::AvroType::{Double, Enum, Float, Map, Record, Union};
+use crate::core::json::JsonKind;
 
 /// The maximum number of pairs that are reported.
 const MAX_PAIRS: usize = 5;
@@ -19,19 +21,21 @@ pub(super) fn confusable(nodes: &[TypeNode], skips_root: bool) -> Vec<String> {
     let mut search = OverlapSearch { nodes, steps: 0 };
     let (mut pairs, mut seen, mut pending) = (BTreeSet::new(), BTreeSet::new(), vec![0]);
     while let Some(at) = pending.pop() {
-        let children = nodes[at].definition.children();
-        pending.extend(children.iter().filter(|child| seen.insert(**child)));
-        let objects = nodes[at].candidates.get(JsonToken::Object.class());
-        let objects = objects.filter(|_| at > 0 || !skips_root).into_iter();
-        let objects = Vec::from_iter(objects.flatten().map(|position| children[*position]));
+        let node = &nodes[at];
+        pending.extend(node.children.iter().filter(|child| seen.insert(**child)));
+        let objects = if at == 0 && skips_root {
+            &[]
+        } else {
+            node.candidates(JsonKind::Object)
+        };
         for (tried, one) in objects.iter().enumerate() {
             for other in &objects[tried + 1..] {
                 if search.steps > MAX_STEPS || pairs.len() == MAX_PAIRS {
                     break;
                 }
-                if search.overlap(*one, *other, 0) {
-                    let names = [one, other].map(|at| describe(&nodes[*at].definition, nodes));
-                    pairs.insert(names.join(" and "));
+                let pair = [node.children[*one], node.children[*other]];
+                if search.overlap(pair[0], pair[1], 0) {
+                    pairs.insert(pair.map(|at| describe(at, nodes)).join(" and "));
                 }
             }
         }
@@ -47,7 +51,6 @@ struct OverlapSearch<'a> {
 impl OverlapSearch<'_> {
     /// Returns whether some JSON value might fit both types.
     fn overlap(&mut self, one: usize, other: usize, level: usize) -> bool {
-        use AvroType::{Enum, Map, Record, Union};
         let nodes = self.nodes;
         self.steps += 1;
         match (&nodes[one].definition, &nodes[other].definition) {
@@ -61,18 +64,23 @@ impl OverlapSearch<'_> {
             }
             (Enum { symbols, .. }, Enum { .. }) => {
                 self.steps += symbols.len();
-                (symbols.iter()).any(|symbol| nodes[other].names.find(symbol).is_some())
+                (symbols.iter()).any(|symbol| nodes[other].find(symbol.as_bytes()).is_some())
             }
-            (a, b) => (JsonToken::CLASSES.into_iter())
-                .filter(|token| !matches!(token, JsonToken::Plain(_)))
-                .any(|token| is_usual(a, token) && is_usual(b, token)),
+            // The names of non-finite numbers are not counted as strings.
+            (one, other) => JsonKind::VARIANTS.iter().any(|&kind| {
+                let takes = |of| {
+                    rank(of, kind).is_some()
+                        && !(kind == JsonKind::String && matches!(of, Float | Double))
+                };
+                kind != JsonKind::Plain && takes(one) && takes(other)
+            }),
         }
     }
 
     /// Returns whether the record or map `taker` accepts every member that `record` requires.
     fn takes_required(&mut self, taker: usize, record: usize, level: usize) -> bool {
         let (taker, record) = (&self.nodes[taker], &self.nodes[record]);
-        let AvroType::Record { fields, .. } = &record.definition else {
+        let Record { fields, .. } = &record.definition else {
             return false;
         };
         self.steps += fields.len();
@@ -80,19 +88,11 @@ impl OverlapSearch<'_> {
         let mut required = fields.filter(|(_, default)| default.is_none());
         required.all(|(field, _)| {
             let mut names = std::iter::once(&field.name).chain(&field.aliases);
-            let position = names.find_map(|name| taker.names.find(name));
-            let of_type = match (&taker.definition, position) {
-                (AvroType::Record { fields, .. }, Some(at)) => fields[at].of_type,
-                (AvroType::Map(values), _) => *values,
-                _ => return false,
+            let position = match taker.definition {
+                Map(_) => Some(0),
+                _ => names.find_map(|name| taker.find(name.as_bytes())),
             };
-            self.overlap(field.of_type, of_type, level + 1)
+            position.is_some_and(|at| self.overlap(field.of_type, taker.children[at], level + 1))
         })
     }
-}
-
-/// Returns whether a type takes tokens like `token`, other than the names of non-finite numbers.
-fn is_usual(definition: &AvroType, token: JsonToken<'_>) -> bool {
-    let is_float = matches!(definition, AvroType::Float | AvroType::Double);
-    rank(definition, token).is_some() && !(is_float && matches!(token, JsonToken::String(_)))
 }

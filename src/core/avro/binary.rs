@@ -2,7 +2,6 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
-use uuid::Uuid;
 
 /// Appends an `int` or a `long`: zig-zag coded, in groups of seven bits.
 #[inline]
@@ -36,65 +35,35 @@ pub(super) fn write_bytes(bytes: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// Appends a placeholder for a count that is not yet known, and returns its offset.
-#[inline]
-pub(super) fn reserve_count(out: &mut Vec<u8>) -> usize {
-    out.push(0);
-    out.len() - 1
-}
-
-/// Replaces the placeholder at `at`. A count that needs more than one byte shifts the later bytes.
-#[inline]
-pub(super) fn set_count(at: usize, count: usize, out: &mut Vec<u8>) {
-    if count < 64 {
-        out[at] = count as u8 * 2;
-        return;
-    }
+/// Inserts a count or a length before the bytes from `at` on.
+pub(super) fn insert_count(at: usize, count: usize, out: &mut Vec<u8>) {
     let end = out.len();
     write_long(count as i64, out);
     let length = out.len() - end;
-    let mut encoded = [0; 10];
-    encoded[..length].copy_from_slice(&out[end..]);
-    out.copy_within(at + 1..end, at + length);
-    out[at..at + length].copy_from_slice(&encoded[..length]);
-    out.pop();
+    out[at..].rotate_right(length);
 }
 
-/// Replaces the placeholder at `at` with the number of bytes that follow it.
-pub(super) fn set_length(at: usize, out: &mut Vec<u8>) {
-    set_count(at, out.len() - at - 1, out);
-}
-
-/// Appends the bytes that pairs of hexadecimal digits denote.
-pub(super) fn from_hex(text: &str, out: &mut Vec<u8>) -> Option<()> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16);
-    let (pairs, rest) = text.as_bytes().as_chunks::<2>();
-    for [high, low] in pairs {
-        out.push((digit(high)? << 4 | digit(low)?) as u8);
+/// Returns the bytes that `\x` and pairs of hexadecimal digits denote, or else base64 in either
+/// alphabet of RFC 4648. Padding is optional, and line breaks are skipped, because PostgreSQL's
+/// `encode` inserts them.
+pub(super) fn parse_bytes(text: &[u8]) -> Option<Vec<u8>> {
+    if let Some(hex) = text.strip_prefix(b"\\x") {
+        let digit = |byte: &u8| char::from(*byte).to_digit(16);
+        return hex
+            .chunks(2)
+            .map(|pair| Some((digit(&pair[0])? << 4 | digit(pair.get(1)?)?) as u8))
+            .collect();
     }
-    rest.is_empty().then_some(())
-}
-
-/// Appends the bytes that base64 denotes, in either alphabet of RFC 4648. Padding is optional, and
-/// line breaks are skipped, because PostgreSQL's `encode` inserts them.
-pub(super) fn from_base64(text: &str, out: &mut Vec<u8>) -> Option<()> {
-    let standard = text.bytes().filter_map(|byte| match byte {
+    let standard = Vec::from_iter(text.iter().filter_map(|byte| match byte {
         b'\n' | b'\r' => None,
         b'-' => Some(b'+'),
         b'_' => Some(b'/'),
-        other => Some(other),
-    });
-    let text = Vec::from_iter(standard);
-    let engine = if text.ends_with(b"=") {
+        other => Some(*other),
+    }));
+    let engine = if standard.ends_with(b"=") {
         &STANDARD
     } else {
         &STANDARD_NO_PAD
     };
-    engine.decode_vec(text, out).ok()
-}
-
-/// Parses a UUID in the hyphenated format of RFC 9562, in either case.
-pub(super) fn parse_uuid(text: &str) -> Option<[u8; 16]> {
-    let uuid = Uuid::try_parse(text).ok()?;
-    (text.len() == uuid::fmt::Hyphenated::LENGTH).then_some(uuid.into_bytes())
+    engine.decode(standard).ok()
 }

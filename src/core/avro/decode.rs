@@ -1,26 +1,29 @@
 //! Decodes a datum to the plain JSON that the encoder accepts. The datum may be arbitrary bytes.
 
-use std::fmt::{Debug, Write as _};
+use std::fmt::{Debug, Display};
+use std::io::Write;
 
 use super::binary::read_long;
-use super::error::AvroError;
+use super::failure::AvroError;
 use super::limits::{MAX_DEPTH, decoded_bytes_for};
 use super::node::TypeNode;
 use super::number::format_decimal;
 use super::time;
 use super::types::AvroType;
 use crate::core::convert::base64;
+use crate::core::json::Escapes;
 
 pub(super) fn decode(nodes: &[TypeNode], datum: &[u8]) -> Result<String, AvroError> {
+    let max_length = decoded_bytes_for(datum.len());
     let mut decoder = DatumDecoder {
         nodes,
         input: datum,
-        json: String::new(),
-        max_length: decoded_bytes_for(datum.len()),
+        json: Vec::new(),
+        max_length,
         exceeded: None,
     };
     if decoder.value(0, 0).is_some() && decoder.input.is_empty() {
-        return Ok(decoder.json);
+        return Ok(String::from_utf8(decoder.json).expect("only UTF-8 was written"));
     }
     let read = datum.len() - decoder.input.len();
     Err(AvroError::new(match decoder.exceeded {
@@ -33,23 +36,15 @@ pub(super) fn decode(nodes: &[TypeNode], datum: &[u8]) -> Result<String, AvroErr
 struct DatumDecoder<'a> {
     nodes: &'a [TypeNode],
     input: &'a [u8],
-    json: String,
+    json: Vec<u8>,
     /// The limit for `json`. Every value adds to that, so it also limits the time.
     max_length: usize,
     exceeded: Option<String>,
 }
 
 impl<'a> DatumDecoder<'a> {
-    fn long(&mut self) -> Option<i64> {
-        read_long(&mut self.input)
-    }
-
-    fn int(&mut self) -> Option<i64> {
-        self.long().filter(|value| i32::try_from(*value).is_ok())
-    }
-
     fn size(&mut self) -> Option<usize> {
-        self.long()?.try_into().ok()
+        read_long(&mut self.input)?.try_into().ok()
     }
 
     /// Consumes `bytes`, or a `fixed` of `size`.
@@ -58,37 +53,21 @@ impl<'a> DatumDecoder<'a> {
         self.input.split_off(..size)
     }
 
-    fn text(&mut self) -> Option<&'a str> {
-        std::str::from_utf8(self.bytes(None)?).ok()
+    fn literal(&mut self, text: impl Display) -> Option<()> {
+        write!(self.json, "{text}").ok()
     }
 
-    fn push_string(&mut self, text: &str) {
-        self.json.push('"');
-        for character in text.chars() {
-            match character {
-                '"' | '\\' => self.json.extend(['\\', character]),
-                '\n' => self.json.push_str("\\n"),
-                ..' ' => drop(write!(self.json, "\\u{:04x}", u32::from(character))),
-                _ => self.json.push(character),
-            }
-        }
-        self.json.push('"');
+    fn string(&mut self, text: &str) -> Option<()> {
+        Escapes::Required.quote(text, &mut self.json);
+        Some(())
     }
 
-    fn push_float(&mut self, value: impl Into<f64> + Debug + Copy) {
+    fn float(&mut self, value: impl Into<f64> + Debug + Copy) -> Option<()> {
         match value.into() {
-            f64::INFINITY => self.push_string("Infinity"),
-            f64::NEG_INFINITY => self.push_string("-Infinity"),
-            wide if wide.is_nan() => self.push_string("NaN"),
-            _ => self.json += &format!("{value:?}"),
-        }
-    }
-
-    /// Appends a number, as a string if `format` can format it.
-    fn push_long(&mut self, value: i64, format: impl FnOnce(i64) -> Option<String>) {
-        match format(value) {
-            Some(text) => self.push_string(&text),
-            None => self.json += &value.to_string(),
+            f64::INFINITY => self.string("Infinity"),
+            f64::NEG_INFINITY => self.string("-Infinity"),
+            wide if wide.is_nan() => self.string("NaN"),
+            _ => self.literal(format_args!("{value:?}")),
         }
     }
 
@@ -101,132 +80,101 @@ impl<'a> DatumDecoder<'a> {
             self.exceeded = Some(format!("{} bytes", self.max_length));
             return None;
         }
-        match &self.nodes[of_type].definition {
+        let definition = &self.nodes[of_type].definition;
+        let bytes = match (definition, definition.binary_size()) {
+            (_, Some(size)) => self.bytes(size)?,
+            (AvroType::String | AvroType::Uuid, _) => self.bytes(None)?,
+            (AvroType::Boolean, _) => self.bytes(Some(1))?,
+            (AvroType::Float, _) => self.bytes(Some(4))?,
+            (AvroType::Double, _) => self.bytes(Some(8))?,
+            _ => &[],
+        };
+        match definition {
             AvroType::Union(branches) => {
-                let branch = *branches.get(self.size()?)?;
-                self.value(branch, depth)?;
+                let branch = branches.get(self.size()?)?;
+                self.value(*branch, depth)
             }
             AvroType::Record { fields, .. } => {
-                self.json.push('{');
+                self.json.push(b'{');
                 for field in fields {
-                    self.push_string(&field.name);
-                    self.json.push(':');
-                    self.value(field.of_type, depth + 1)?;
-                    self.json.push(',');
+                    self.member(&field.name, field.of_type, depth)?;
+                    self.json.push(b',');
                 }
-                self.close('}');
+                self.close('}')
             }
             AvroType::Array(items) => {
-                self.json.push('[');
-                self.blocks(|decoder| decoder.value(*items, depth + 1))?;
-                self.close(']');
+                self.blocks('[', ']', |decoder| decoder.value(*items, depth + 1))
             }
-            AvroType::Map(values) => {
-                self.json.push('{');
-                self.blocks(|decoder| {
-                    let key = decoder.text()?;
-                    decoder.push_string(key);
-                    decoder.json.push(':');
-                    decoder.value(*values, depth + 1)
-                })?;
-                self.close('}');
+            AvroType::Map(values) => self.blocks('{', '}', |decoder| {
+                let key = str::from_utf8(decoder.bytes(None)?).ok()?;
+                decoder.member(key, *values, depth)
+            }),
+            AvroType::Null => self.literal("null"),
+            AvroType::Boolean => self.literal(["false", "true"].get(usize::from(bytes[0]))?),
+            AvroType::Float => self.float(f32::from_le_bytes(*bytes.first_chunk()?)),
+            AvroType::Double => self.float(f64::from_le_bytes(*bytes.first_chunk()?)),
+            AvroType::String | AvroType::Uuid => self.string(str::from_utf8(bytes).ok()?),
+            AvroType::Bytes(_) => self.string(&base64(bytes)),
+            AvroType::BinaryUuid(_) => {
+                self.string(&uuid::Uuid::from_slice(bytes).ok()?.to_string())
             }
-            scalar => self.scalar(scalar)?,
+            AvroType::Enum { symbols, .. } => {
+                let symbol = symbols.get(self.size()?)?;
+                self.string(symbol)
+            }
+            AvroType::Decimal { scale, .. } => self.literal(format_decimal(bytes, *scale as i64)?),
+            AvroType::BigDecimal => {
+                let mut content = bytes;
+                let length = usize::try_from(read_long(&mut content)?).ok()?;
+                let unscaled = content.split_off(..length)?;
+                let scale = read_long(&mut content).filter(|_| content.is_empty())?;
+                self.literal(format_decimal(unscaled, scale)?)
+            }
+            integer => {
+                let value = read_long(&mut self.input)?;
+                match time::format(integer, value) {
+                    Some(text) => self.string(&text),
+                    None if matches!(integer, AvroType::Int | AvroType::Date) => {
+                        self.literal(i32::try_from(value).ok()?)
+                    }
+                    None => self.literal(value),
+                }
+            }
         }
-        Some(())
+    }
+
+    fn member(&mut self, name: &str, of_type: usize, depth: usize) -> Option<()> {
+        self.string(name);
+        self.json.push(b':');
+        self.value(of_type, depth + 1)
     }
 
     /// Replaces the comma after the last item, if there is one, with `bracket`.
-    fn close(&mut self, bracket: char) {
-        if self.json.ends_with(',') {
-            self.json.pop();
-        }
-        self.json.push(bracket);
+    fn close(&mut self, bracket: char) -> Option<()> {
+        self.json.pop_if(|last| *last == b',');
+        self.literal(bracket)
     }
 
-    fn blocks(&mut self, mut item: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
-        loop {
-            let count = self.long()?;
-            if count == 0 {
-                return Some(());
-            }
+    /// Decodes the items of an array or a map.
+    fn blocks(
+        &mut self,
+        open: char,
+        close: char,
+        item: impl Fn(&mut Self) -> Option<()>,
+    ) -> Option<()> {
+        self.literal(open);
+        while let count = read_long(&mut self.input)?
+            && count != 0
+        {
             // A negative count is followed by the size of the block.
             if count < 0 {
                 self.size()?;
             }
             for _ in 0..count.unsigned_abs() {
                 item(self)?;
-                self.json.push(',');
+                self.json.push(b',');
             }
         }
-    }
-
-    fn scalar(&mut self, definition: &AvroType) -> Option<()> {
-        match definition {
-            AvroType::Null => self.json += "null",
-            AvroType::Boolean => {
-                let byte = *self.input.split_off_first()?;
-                self.json += ["false", "true"].get(usize::from(byte))?;
-            }
-            AvroType::Int => self.int().map(|value| self.push_long(value, |_| None))?,
-            AvroType::Long => self.long().map(|value| self.push_long(value, |_| None))?,
-            AvroType::Float => {
-                let bytes = self.bytes(Some(4))?.try_into().ok()?;
-                self.push_float(f32::from_le_bytes(bytes));
-            }
-            AvroType::Double => {
-                let bytes = self.bytes(Some(8))?.try_into().ok()?;
-                self.push_float(f64::from_le_bytes(bytes));
-            }
-            AvroType::String | AvroType::Uuid => self.text().map(|text| self.push_string(text))?,
-            AvroType::Bytes(size) => {
-                let mut text = Vec::new();
-                base64(self.bytes(*size)?, &mut text);
-                self.push_string(std::str::from_utf8(&text).ok()?);
-            }
-            AvroType::Enum { symbols, .. } => {
-                let symbol = symbols.get(self.size()?)?;
-                self.push_string(symbol);
-            }
-            AvroType::Decimal { scale, size, .. } => {
-                let unscaled = self.bytes(*size)?;
-                self.json += &format_decimal(unscaled, *scale as i64)?;
-            }
-            AvroType::BigDecimal => {
-                let mut content = self.bytes(None)?;
-                let length = usize::try_from(read_long(&mut content)?).ok()?;
-                let unscaled = content.split_off(..length)?;
-                let scale = read_long(&mut content).filter(|_| content.is_empty())?;
-                self.json += &format_decimal(unscaled, scale)?;
-            }
-            AvroType::BinaryUuid(size) => {
-                let bytes = self.bytes(*size)?.try_into().ok()?;
-                self.push_string(&uuid::Uuid::from_bytes(bytes).to_string());
-            }
-            AvroType::Date => {
-                let days = self.int()?;
-                self.push_long(days, time::format_date);
-            }
-            AvroType::Time(unit) => {
-                let value = self.long()?;
-                self.push_long(value, |value| time::format_time(value, *unit));
-            }
-            AvroType::Timestamp(unit) => {
-                let value = self.long()?;
-                let in_utc = |value| Some(time::format_timestamp(value, *unit)? + "Z");
-                self.push_long(value, in_utc);
-            }
-            AvroType::LocalTimestamp(unit) => {
-                let value = self.long()?;
-                self.push_long(value, |value| time::format_timestamp(value, *unit));
-            }
-            AvroType::Array(_)
-            | AvroType::Map(_)
-            | AvroType::Union(_)
-            | AvroType::Record { .. } => {
-                return None;
-            }
-        }
-        Some(())
+        self.close(close)
     }
 }

@@ -5,18 +5,20 @@
 
 use std::collections::BTreeMap;
 
-use super::binary::{reserve_count, set_count, write_bytes, write_long};
+use super::binary::{insert_count, write_bytes, write_long};
 use super::failure::{EncodeFailure, Misfit};
-use super::json::{JsonScanner, JsonToken};
 use super::limits::{MAX_BYTES, MAX_DEPTH};
 use super::node::{TypeNode, jsonb_order, rank};
 use super::scalar;
-use super::types::{AvroField, AvroType};
+use super::types::AvroType;
+use crate::core::json::{JsonKind, JsonScanner, JsonToken, unescaped};
 
 type Encoded<T = ()> = Result<T, EncodeFailure>;
 
-/// Up to this many fields of a record, or keys of a map, are tracked on the stack.
-const FEW: usize = 32;
+/// The fields of a record with more than this many count against the work limit.
+const FREE_FIELDS: usize = 32;
+
+const OBJECT: JsonToken<'_> = (JsonKind::Object, b"{");
 
 /// A value in the text, and the type to encode it as.
 #[derive(Clone, Copy)]
@@ -62,7 +64,7 @@ impl<'a> Encoder<'a> {
     /// `text` must be within the size limit.
     pub(super) fn new(
         nodes: &'a [TypeNode],
-        text: &'a str,
+        text: &'a [u8],
         steps: &'a mut usize,
         out: &'a mut Vec<u8>,
     ) -> Self {
@@ -84,7 +86,7 @@ impl<'a> Encoder<'a> {
         self.value(of_type, 0)?;
         match self.json.peek() {
             Some(_) => Err(self.syntax_error()),
-            None if self.choices.is_empty() || self.is_default => Ok(0),
+            None if self.is_default => Ok(0),
             None => Ok(self.count_ambiguous()),
         }
     }
@@ -92,20 +94,18 @@ impl<'a> Encoder<'a> {
     /// Tries the branches after each chosen one. This follows the encoding, so that reaching the
     /// work limit only ends the count.
     fn count_ambiguous(&mut self) -> u32 {
-        let (nodes, length, mut count) = (self.nodes, self.out.len(), 0);
+        let (length, mut count) = (self.out.len(), 0);
         for (union, chosen, _) in std::mem::take(&mut self.choices) {
-            let node = &nodes[union.of_type];
-            let AvroType::Union(branches) = &node.definition else {
-                continue;
-            };
-            let candidates = node.candidates[JsonToken::Object.class()].iter();
+            let candidates = self.nodes[union.of_type]
+                .candidates(JsonKind::Object)
+                .iter();
             for rival in candidates.skip_while(|at| **at != chosen).skip(1) {
                 self.json.at = union.at + 1;
-                let tried = self.branch(union, branches, *rival, JsonToken::Object);
-                count += u32::from(tried.is_ok());
+                let fits = self.branch(union, *rival, OBJECT).is_ok();
+                count += u32::from(fits);
                 if self.rewind(union, union.at, length).is_err() {
                     return count;
-                } else if tried.is_ok() {
+                } else if fits {
                     break;
                 }
             }
@@ -113,253 +113,201 @@ impl<'a> Encoder<'a> {
         count
     }
 
-    /// Encodes the text as the default of a field.
-    pub(super) fn default(mut self, of_type: usize) -> Encoded {
+    /// Encodes the text as the default of a field. Returns whether it fits.
+    pub(super) fn default(mut self, of_type: usize) -> bool {
         self.is_default = true;
-        self.json(of_type).map(drop)
+        self.json(of_type).is_ok()
     }
 
     /// Encodes the text as one scalar that is not quoted.
     pub(super) fn plain(mut self, of_type: usize) -> Encoded {
-        let (at, depth) = (0, 0);
         self.json.at = self.json.text.len();
         self.write(
-            Target { of_type, at, depth },
-            JsonToken::Plain(self.json.text),
+            Target {
+                of_type,
+                at: 0,
+                depth: 0,
+            },
+            (JsonKind::Plain, self.json.text),
         )
     }
 
     #[cold]
-    fn failure(&self, misfit: Misfit, of_type: usize, at: usize) -> EncodeFailure {
+    fn failure(&self, misfit: Misfit, Target { of_type, at, .. }: Target) -> EncodeFailure {
         EncodeFailure {
             misfit,
-            of_type: of_type as u32,
-            at: at as u32,
-            reached: self.json.at as u32,
+            of_type,
+            at,
+            reached: self.json.at,
         }
     }
 
-    fn fail<T>(&self, misfit: Misfit, target: Target) -> Encoded<T> {
-        Err(self.failure(misfit, target.of_type, target.at))
+    fn syntax_error(&self) -> EncodeFailure {
+        self.failure(
+            Misfit::Syntax,
+            Target {
+                of_type: 0,
+                at: self.json.at,
+                depth: 0,
+            },
+        )
     }
 
-    fn syntax_error(&self) -> EncodeFailure {
-        self.failure(Misfit::Syntax, 0, self.json.at)
+    fn require(&self, condition: bool, misfit: Misfit, target: Target) -> Encoded {
+        if condition {
+            Ok(())
+        } else {
+            Err(self.failure(misfit, target))
+        }
     }
 
     fn spend(&mut self, steps: usize, target: Target) -> Encoded {
         *self.steps = self.steps.saturating_sub(steps);
-        match self.steps {
-            0 => self.fail(Misfit::TooManySteps, target),
-            _ => Ok(()),
-        }
+        self.require(*self.steps > 0, Misfit::TooManySteps, target)
     }
 
     #[inline]
-    fn has_more(&mut self, close: u8) -> Encoded<bool> {
-        self.json.has_more(close).ok_or_else(|| self.syntax_error())
+    fn has_item(&mut self, close: u8, is_first: bool) -> Encoded<bool> {
+        self.json
+            .has_item(close, is_first)
+            .ok_or_else(|| self.syntax_error())
     }
 
-    /// Encodes the next value. The most common values take a shorter path than `any_value`.
-    #[inline(always)]
+    /// Encodes the next value.
     fn value(&mut self, of_type: usize, depth: usize) -> Encoded {
-        let first = self.json.peek();
-        let at = self.json.at;
-        let target = Target { of_type, at, depth };
-        match &self.nodes[of_type].definition {
-            AvroType::String if first == Some(b'"') => {
-                let string = self.json.string().ok_or_else(|| self.syntax_error())?;
-                scalar::write_string(string, self.out);
-            }
-            integer @ (AvroType::Int | AvroType::Long) => {
-                let max_digits = if matches!(integer, AvroType::Int) {
-                    9
-                } else {
-                    18
-                };
-                match self.json.small_integer(max_digits) {
-                    Some(value) => write_long(value, self.out),
-                    None => self.any_value(target)?,
-                }
-            }
-            _ => self.any_value(target)?,
-        }
-        if self.out.len() > self.max_length {
-            return self.fail(Misfit::TooLarge, target);
-        }
-        Ok(())
-    }
-
-    #[inline(never)]
-    fn any_value(&mut self, target: Target) -> Encoded {
+        self.json.peek();
+        let target = Target {
+            of_type,
+            at: self.json.at,
+            depth,
+        };
         let token = self.json.token().ok_or_else(|| self.syntax_error())?;
-        self.write(target, token)
+        self.write(target, token)?;
+        self.require(self.out.len() <= self.max_length, Misfit::TooLarge, target)
     }
 
     /// Encodes the value whose first token has been consumed.
     #[inline(always)]
     fn write(&mut self, target: Target, token: JsonToken<'_>) -> Encoded {
         let node = &self.nodes[target.of_type];
-        match (&node.definition, token) {
-            (_, JsonToken::Array | JsonToken::Object) if target.depth >= MAX_DEPTH => {
-                self.fail(Misfit::TooDeep, target)
+        let written = match (&node.definition, token.0) {
+            (_, JsonKind::Array | JsonKind::Object) if target.depth >= MAX_DEPTH => {
+                Err(Misfit::TooDeep)
             }
-            (AvroType::Union(branches), _) => self.union(target, branches, token),
-            (AvroType::Record { fields, .. }, JsonToken::Object) => self.record(target, fields),
-            (AvroType::Array(items), JsonToken::Array) => self.array(target, *items),
-            (AvroType::Map(values), JsonToken::Object) => self.map(target, *values),
-            _ if self.is_default => scalar::write_default(node, token, self.out)
-                .or_else(|misfit| self.fail(misfit, target)),
-            _ => scalar::write(node, token, self.out).or_else(|misfit| self.fail(misfit, target)),
-        }
+            (AvroType::Union(_), _) => return self.union(target, token),
+            (AvroType::Record { .. }, JsonKind::Object) => return self.record(target),
+            (AvroType::Array(items), JsonKind::Array) => return self.array(target, *items),
+            (AvroType::Map(values), JsonKind::Object) => return self.map(target, *values),
+            _ if self.is_default => scalar::write_default(node, token, self.out),
+            _ => scalar::write(node, token, self.out),
+        };
+        written.map_err(|misfit| self.failure(misfit, target))
     }
 
-    #[inline(never)]
-    fn record(&mut self, target: Target, fields: &[AvroField]) -> Encoded {
+    fn record(&mut self, target: Target) -> Encoded {
         let node = &self.nodes[target.of_type];
-        let start = self.out.len();
-        // For each field, the range of its encoding after `start`.
-        let (mut few, mut many) = ([None::<(u32, u32)>; FEW], Vec::new());
-        let ranges = match few.get_mut(..fields.len()) {
-            Some(few) => few,
-            None => {
-                self.spend(fields.len(), target)?;
-                many.resize(fields.len(), None);
-                &mut many[..]
-            }
-        };
-        let (mut members, mut in_place, mut after) = (0, 0, 0);
-        let mut has_more = !self.json.accept(b'}');
-        while has_more {
-            let field = match node.order.accept(&mut self.json, after) {
-                None => {
-                    let name = self.json.name().ok_or_else(|| self.syntax_error())?;
-                    node.names.find(&name.text())
-                }
-                predicted => predicted,
+        if node.children.len() > FREE_FIELDS {
+            self.spend(node.children.len(), target)?;
+        }
+        // For each field, the range of its encoding.
+        let mut ranges = vec![None; node.children.len()];
+        let (mut members, mut in_place) = (0, 0);
+        while self.has_item(b'}', members == 0)? {
+            let name = self.json.name().ok_or_else(|| self.syntax_error())?;
+            let here = Target {
+                at: self.json.at,
+                ..target
             };
-            let field = match field {
-                Some(field) if ranges[field].is_none() => field,
-                found => {
-                    let misfit = found.map_or(Misfit::UnknownMember, |_| Misfit::DuplicateMember);
-                    return Err(self.failure(misfit, target.of_type, self.json.at));
-                }
-            };
-            let from = self.out.len() - start;
-            self.value(fields[field].of_type, target.depth + 1)?;
-            ranges[field] = Some((from as u32, (self.out.len() - start) as u32));
+            let field = node
+                .find(&unescaped(name))
+                .ok_or_else(|| self.failure(Misfit::UnknownMember, here))?;
+            self.require(ranges[field].is_none(), Misfit::DuplicateMember, here)?;
+            let from = self.out.len();
+            self.value(node.children[field], target.depth + 1)?;
+            ranges[field] = Some(from..self.out.len());
             in_place += usize::from(field == members && in_place == members);
-            (members, after) = (members + 1, field + 1);
-            has_more = self.has_more(b'}')?;
+            members += 1;
         }
 
         // Append the fields that are not in place yet, and move them over their first copies.
-        let end = self.out.len();
-        let mut moved = 0;
-        for (field, range) in ranges.iter().enumerate().skip(in_place) {
+        let (end, mut moved) = (self.out.len(), 0);
+        for (field, range) in ranges.into_iter().enumerate().skip(in_place) {
             match (range, &node.defaults[field]) {
-                (Some((from, to)), _) => {
-                    let range = start + *from as usize..start + *to as usize;
+                (Some(range), _) => {
                     moved += range.len();
                     self.out.extend_from_within(range);
                 }
                 (None, Some(default)) => {
                     self.spend(1 + default.len(), target)?;
-                    self.out.extend_from_slice(default);
+                    self.out.extend(default);
                 }
-                (None, None) => return self.fail(Misfit::MissingMember(field as u32), target),
+                (None, None) => return Err(self.failure(Misfit::MissingMember(field), target)),
             }
         }
         self.out.drain(end - moved..end);
         Ok(())
     }
 
-    #[inline(never)]
     fn array(&mut self, target: Target, items: usize) -> Encoded {
-        let block = reserve_count(self.out);
-        let mut count = 0;
-        let mut has_more = !self.json.accept(b']');
-        while has_more {
+        let (block, mut count) = (self.out.len(), 0);
+        while self.has_item(b']', count == 0)? {
             self.value(items, target.depth + 1)?;
             count += 1;
-            has_more = self.has_more(b']')?;
         }
-        self.end_block(block, count);
-        Ok(())
+        self.end_block(block, count)
     }
 
-    #[inline(never)]
     fn map(&mut self, target: Target, values: usize) -> Encoded {
-        let block = reserve_count(self.out);
         // For each entry, the range of its key after `block`, and the offset of its value.
-        let (mut few, mut many) = ([[0_u32; 3]; FEW], Vec::new());
-        let mut count = 0;
-        let mut has_more = !self.json.accept(b'}');
-        while has_more {
-            let key = self.json.name().ok_or_else(|| self.syntax_error())?.text();
-            write_bytes(key.as_bytes(), self.out);
+        let (block, mut entries) = (self.out.len(), Vec::new());
+        while self.has_item(b'}', entries.is_empty())? {
+            let key = unescaped(self.json.name().ok_or_else(|| self.syntax_error())?);
+            write_bytes(&key, self.out);
             let end = self.out.len() - block;
-            let entry = [end - key.len(), end, self.json.at].map(|offset| offset as u32);
-            match few.get_mut(count) {
-                Some(free) => *free = entry,
-                None => many.push(entry),
-            }
+            entries.push([end - key.len(), end, self.json.at].map(|offset| offset as u32));
             self.value(values, target.depth + 1)?;
-            count += 1;
-            has_more = self.has_more(b'}')?;
         }
-        let entries = match few.get_mut(..count) {
-            Some(entries) => entries,
-            None => {
-                many.splice(..0, few);
-                &mut many[..]
-            }
-        };
         // The keys of `jsonb` are already in this order.
         let key = |[from, to, _]: &[u32; 3]| {
-            jsonb_order(&self.out[block + *from as usize..block + *to as usize])
+            jsonb_order(&self.out[block..][*from as usize..*to as usize])
         };
         entries.sort_unstable_by_key(key);
-        if let Some(pair) = entries
-            .windows(2)
-            .find(|pair| key(&pair[0]) == key(&pair[1]))
-        {
-            let at = pair[1][2] as usize;
-            return Err(self.failure(Misfit::DuplicateMember, target.of_type, at));
+        for pair in entries.windows(2) {
+            let second = Target {
+                at: pair[1][2] as usize,
+                ..target
+            };
+            self.require(
+                key(&pair[0]) != key(&pair[1]),
+                Misfit::DuplicateMember,
+                second,
+            )?;
         }
-        self.end_block(block, count);
-        Ok(())
+        self.end_block(block, entries.len())
     }
 
     /// Completes an array or a map. It is one block with all items, and then an empty block.
-    fn end_block(&mut self, block: usize, count: usize) {
+    fn end_block(&mut self, block: usize, count: usize) -> Encoded {
         if count > 0 {
-            set_count(block, count, self.out);
-            self.out.push(0);
+            insert_count(block, count, self.out);
+        }
+        self.out.push(0);
+        Ok(())
+    }
+
+    fn union(&mut self, union: Target, token: JsonToken<'_>) -> Encoded {
+        let node = &self.nodes[union.of_type];
+        match (node.candidates(token.0), token.0) {
+            _ if self.is_default => self.first_fit(union, 0..node.children.len(), token),
+            ([only], _) => self.branch(union, *only, token),
+            ([_, ..], JsonKind::Object) => self.object_in_union(union),
+            (candidates, _) => self.first_fit(union, candidates.iter().copied(), token),
         }
     }
 
-    #[inline(never)]
-    fn union(&mut self, target: Target, branches: &[usize], token: JsonToken<'_>) -> Encoded {
-        let candidates = &self.nodes[target.of_type].candidates[token.class()];
-        match (&candidates[..], token) {
-            _ if self.is_default => self.first_fit(target, branches, 0..branches.len(), token),
-            ([only], _) => self.branch(target, branches, *only, token),
-            ([_, ..], JsonToken::Object) => self.object_in_union(target, branches),
-            _ => self.first_fit(target, branches, candidates.iter().copied(), token),
-        }
-    }
-
-    #[inline]
-    fn branch(
-        &mut self,
-        union: Target,
-        branches: &[usize],
-        position: usize,
-        token: JsonToken<'_>,
-    ) -> Encoded {
+    fn branch(&mut self, union: Target, position: usize, token: JsonToken<'_>) -> Encoded {
         write_long(position as i64, self.out);
-        let of_type = branches[position];
+        let of_type = self.nodes[union.of_type].children[position];
         self.write(Target { of_type, ..union }, token)
     }
 
@@ -375,107 +323,107 @@ impl<'a> Encoder<'a> {
     fn first_fit(
         &mut self,
         union: Target,
-        branches: &[usize],
         positions: impl Iterator<Item = usize>,
         token: JsonToken<'_>,
     ) -> Encoded {
         let (at, length) = (self.json.at, self.out.len());
         for position in positions {
-            match self.branch(union, branches, position, token) {
+            match self.branch(union, position, token) {
                 Err(failure) if !failure.misfit.is_final() => self.rewind(union, at, length)?,
                 result => return result,
             }
         }
-        self.fail(Misfit::Type, union)
+        Err(self.failure(Misfit::Type, union))
     }
 
     /// Encodes an object for a union that has several records, or a record and a map.
-    fn object_in_union(&mut self, union: Target, branches: &[usize]) -> Encoded {
+    fn object_in_union(&mut self, union: Target) -> Encoded {
         let key = (union.of_type, union.at);
         self.searches += 1;
         if let Some(known) = self.matches.get(&key) {
-            return self.object_as((*known)?, union, branches);
+            return self.object_as((*known)?, union);
         }
         let searches = self.searches;
-        let result = self.search(union, branches);
+        let result = self.search(union);
         if self.searches > searches && union.depth > 0 {
             self.matches.insert(key, result);
         }
         result.map(drop)
     }
 
-    fn object_as(&mut self, way: ObjectMatch, union: Target, branches: &[usize]) -> Encoded {
+    fn object_as(&mut self, way: ObjectMatch, union: Target) -> Encoded {
         if let ObjectMatch::Bare(position) = way {
-            self.branch(union, branches, position, JsonToken::Object)?;
+            self.branch(union, position, OBJECT)?;
             self.choices.push((union, position, self.out.len()));
             return Ok(());
         }
-        let names = &self.nodes[union.of_type].names;
-        let Some(position) = self.json.name().and_then(|name| names.find(&name.text())) else {
+        let node = &self.nodes[union.of_type];
+        let Some(position) = self
+            .json
+            .name()
+            .and_then(|name| node.find(&unescaped(name)))
+        else {
             self.json.at = union.at;
-            return self.fail(Misfit::Type, union);
+            return Err(self.failure(Misfit::Type, union));
         };
         write_long(position as i64, self.out);
-        self.value(branches[position], union.depth + 1)?;
-        if self.has_more(b'}')? {
-            return self.fail(Misfit::Type, union);
-        }
-        Ok(())
+        self.value(node.children[position], union.depth + 1)?;
+        let has_more = self.has_item(b'}', false)?;
+        self.require(!has_more, Misfit::Type, union)
     }
 
     /// Encodes an object as the first branch that it fits: a record, a wrapped record, or a map.
     /// If it fits none, the failure is that of the branch that read the most.
-    fn search(&mut self, union: Target, branches: &[usize]) -> Encoded<ObjectMatch> {
-        let nodes = self.nodes;
-        let rank_of = |at: usize| rank(&nodes[branches[at]].definition, JsonToken::Object);
-        let is_map = |at: &usize| matches!(nodes[branches[*at]].definition, AvroType::Map(_));
-        let candidates = &nodes[union.of_type].candidates[JsonToken::Object.class()];
-        let (records, maps) = candidates.split_at(candidates.partition_point(|at| !is_map(at)));
-        let ways = (records.iter().copied().map(ObjectMatch::Bare))
+    fn search(&mut self, union: Target) -> Encoded<ObjectMatch> {
+        let (nodes, node) = (self.nodes, &self.nodes[union.of_type]);
+        let rank_of = |at: &usize| rank(&nodes[node.children[*at]].definition, JsonKind::Object);
+        let candidates = node.candidates(JsonKind::Object);
+        let (records, maps) =
+            candidates.split_at(candidates.partition_point(|at| rank_of(at) < Some(usize::MAX)));
+        let bare = |position: &usize| ObjectMatch::Bare(*position);
+        let ways = records
+            .iter()
+            .map(bare)
             .chain([ObjectMatch::Wrapped])
-            .chain(maps.iter().copied().map(ObjectMatch::Bare));
+            .chain(maps.iter().map(bare));
 
         let (at, length) = (self.json.at, self.out.len());
-        let mut closest = self.failure(Misfit::Type, union.of_type, union.at);
+        let mut closest = self.failure(Misfit::Type, union);
         for (tried, way) in ways.enumerate() {
-            match (self.object_as(way, union, branches), way) {
-                (Ok(()), ObjectMatch::Bare(position)) => {
-                    let later = records.iter().copied().skip(tried + 1);
-                    let rivals = later.take_while(|rival| rank_of(*rival) == rank_of(position));
-                    self.reject_rivals(union, branches, position, rivals)?;
+            match self.object_as(way, union) {
+                Ok(()) => {
+                    if let ObjectMatch::Bare(chosen) = way {
+                        let later = records.iter().skip(tried + 1);
+                        for rival in later.take_while(|rival| rank_of(rival) == rank_of(&chosen)) {
+                            self.reject_rival(union, chosen, *rival)?;
+                        }
+                    }
                     return Ok(way);
                 }
-                (Ok(()), ObjectMatch::Wrapped) => return Ok(way),
-                (Err(failure), _) if failure.misfit.is_final() => return Err(failure),
-                (Err(failure), _) if failure.reached > closest.reached => closest = failure,
-                (Err(_), _) => {}
+                Err(failure) if failure.misfit.is_final() => return Err(failure),
+                Err(failure) if failure.reached > closest.reached => closest = failure,
+                Err(_) => {}
             }
             self.rewind(union, at, length)?;
         }
         Err(closest)
     }
 
-    /// Fails if the object that was just encoded as branch `chosen` also fits one of `rivals`. A
-    /// guess would publish an event as the wrong type.
-    fn reject_rivals(
-        &mut self,
-        union: Target,
-        branches: &[usize],
-        chosen: usize,
-        rivals: impl Iterator<Item = usize>,
-    ) -> Encoded {
-        let (end, length) = (self.json.at, self.out.len());
-        for rival in rivals {
-            self.json.at = union.at + 1;
-            match self.branch(union, branches, rival, JsonToken::Object) {
-                Ok(()) => {
-                    let [one, other] = [chosen, rival].map(|at| branches[at] as u32);
-                    return self.fail(Misfit::Ambiguous(one, other), union);
-                }
-                Err(failure) if failure.misfit.is_final() => return Err(failure),
-                Err(_) => self.rewind(union, end, length)?,
+    /// Fails if the object that was just encoded as branch `chosen` also fits branch `rival`. A guess
+    /// would publish an event as the wrong type.
+    fn reject_rival(&mut self, union: Target, chosen: usize, rival: usize) -> Encoded {
+        let (end, length, branches) = (
+            self.json.at,
+            self.out.len(),
+            &self.nodes[union.of_type].children,
+        );
+        self.json.at = union.at + 1;
+        match self.branch(union, rival, OBJECT) {
+            Ok(()) => {
+                Err(self.failure(Misfit::Ambiguous(branches[chosen], branches[rival]), union))
             }
+            Err(failure) if failure.misfit.is_final() => Err(failure),
+            Err(_) => self.rewind(union, end, length),
         }
-        Ok(())
     }
 }

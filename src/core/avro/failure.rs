@@ -3,14 +3,43 @@
 //! Trying the branches of a union fails often, so a failure is only a few numbers. The message and
 //! the path are derived from them once the whole value has failed.
 
-use super::super::quote;
-use super::error::AvroError;
-use super::json::{JsonScanner, JsonToken};
 use super::limits::{MAX_BYTES, MAX_DEPTH};
 use super::node::TypeNode;
 use super::types::AvroType;
+use crate::core::json::{JsonKind, JsonScanner, unescaped};
+use crate::core::quote;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Says why a value, a record or a schema is invalid. Any data in it is shortened and escaped.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{path}{}{problem}", if path.is_empty() { "" } else { ": " })]
+pub struct AvroError {
+    /// The path of the value, such as `$.items[2].price`. It is empty if the error is not about a
+    /// JSON value.
+    pub path: String,
+    problem: String,
+}
+
+impl AvroError {
+    pub(super) fn new(problem: impl Into<String>) -> Self {
+        AvroError {
+            path: String::new(),
+            problem: problem.into(),
+        }
+    }
+
+    pub fn problem(&self) -> &str {
+        &self.problem
+    }
+
+    pub(super) fn at_root(problem: String) -> Self {
+        AvroError {
+            path: "$".to_owned(),
+            problem,
+        }
+    }
+}
+
+#[derive(Clone, Copy)]
 pub(super) enum Misfit {
     /// The value is of another type, or a string has another format.
     Type,
@@ -20,9 +49,9 @@ pub(super) enum Misfit {
     UnknownMember,
     DuplicateMember,
     /// The field at this position has neither a member nor a default.
-    MissingMember(u32),
+    MissingMember(usize),
     /// The object fits both of these record types.
-    Ambiguous(u32, u32),
+    Ambiguous(usize, usize),
     Syntax,
     TooDeep,
     TooLarge,
@@ -32,78 +61,79 @@ pub(super) enum Misfit {
 impl Misfit {
     /// Returns whether the other branches of an enclosing union must not be tried.
     pub(super) fn is_final(self) -> bool {
-        use Misfit::{Ambiguous, Syntax, TooDeep, TooLarge, TooManySteps};
         matches!(
             self,
-            Ambiguous(..) | Syntax | TooDeep | TooLarge | TooManySteps
+            Self::Ambiguous(..)
+                | Self::Syntax
+                | Self::TooDeep
+                | Self::TooLarge
+                | Self::TooManySteps
         )
     }
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Clone, Copy)]
 pub(super) struct EncodeFailure {
     pub misfit: Misfit,
     /// The index of the type that the value does not fit.
-    pub of_type: u32,
+    pub of_type: usize,
     /// The offset of the value in the text.
-    pub at: u32,
+    pub at: usize,
     /// The offset up to which the text was read.
-    pub reached: u32,
+    pub reached: usize,
 }
 
 impl EncodeFailure {
     /// Explains a failure to encode `text`, which is JSON unless `is_plain` is set.
     #[cold]
-    pub(super) fn explain(self, nodes: &[TypeNode], text: &str, is_plain: bool) -> AvroError {
-        let at = self.at as usize;
-        let mut path = path_at(text, at);
-        let definition = &nodes[self.of_type as usize].definition;
-        let expected = describe(definition, nodes);
-        let found = match JsonScanner::new(text, at).token() {
+    pub(super) fn explain(self, nodes: &[TypeNode], text: &[u8], is_plain: bool) -> AvroError {
+        let mut path = path_at(text, self.at);
+        let expected = describe(self.of_type, nodes);
+        let found = match JsonScanner::new(text, self.at).token() {
             _ if is_plain => quoted(text),
-            Some(JsonToken::Boolean(value)) => value.to_string(),
-            Some(JsonToken::Integer(number) | JsonToken::Real(number)) => shortened(number),
-            Some(JsonToken::String(string)) => quoted(&string.text()),
-            Some(JsonToken::Array) => "an array".to_owned(),
-            Some(JsonToken::Object) => "an object".to_owned(),
-            _ => "null".to_owned(),
+            Some((JsonKind::String, raw)) => quoted(&unescaped(raw)),
+            Some((JsonKind::Array, _)) => "an array".to_owned(),
+            Some((JsonKind::Object, _)) => "an object".to_owned(),
+            token => shortened(token.map_or(&b"null"[..], |(_, text)| text)),
         };
-        let problem = match (self.misfit, definition) {
-            (Misfit::Type, _) => format!("expected {expected}, found {found}"),
-            (Misfit::Range, _) => format!("{found} is out of range for {expected}"),
-            (Misfit::Inexact, _) => format!("{found} would have to be rounded to fit {expected}"),
-            (Misfit::UnknownMember, _) => format!("{expected} has no such field"),
-            (Misfit::DuplicateMember, _) => "the member appears more than once".to_owned(),
-            (Misfit::MissingMember(field), AvroType::Record { fields, .. }) => {
-                let field = &fields[field as usize];
-                path += &member(&field.name);
-                let default = field.default.as_ref().map_or("no", |_| "an invalid");
+        let problem = match self.misfit {
+            Misfit::Type => format!("expected {expected}, found {found}"),
+            Misfit::Range => format!("{found} is out of range for {expected}"),
+            Misfit::Inexact => format!("{found} would have to be rounded to fit {expected}"),
+            Misfit::UnknownMember => format!("{expected} has no such field"),
+            Misfit::DuplicateMember => "the member appears more than once".to_owned(),
+            Misfit::MissingMember(at) => {
+                let AvroType::Record { fields, .. } = &nodes[self.of_type].definition else {
+                    unreachable!("only a record has fields")
+                };
+                path += &member(fields[at].name.as_bytes());
+                let default = if fields[at].default.is_some() {
+                    "an invalid"
+                } else {
+                    "no"
+                };
                 format!("the member is missing, and the field of {expected} has {default} default")
             }
-            (Misfit::MissingMember(_), _) => "a member is missing".to_owned(),
-            (Misfit::Ambiguous(one, other), _) => {
-                let [one, other] = [one, other].map(|at| &nodes[at as usize].definition);
-                format!(
-                    "the object fits both {} and {}; wrap it in an object whose only member has the full name of its record, or set payload_record",
-                    describe(one, nodes),
-                    describe(other, nodes)
-                )
-            }
-            (Misfit::Syntax, _) if at == text.len() => "the JSON ends unexpectedly".to_owned(),
-            (Misfit::Syntax, _) => format!("invalid JSON at byte {}", at + 1),
-            (Misfit::TooDeep, _) => format!("the nesting exceeds {MAX_DEPTH} levels"),
-            (Misfit::TooLarge, _) => format!("the size exceeds {} MiB", MAX_BYTES >> 20),
-            (Misfit::TooManySteps, _) => {
+            Misfit::Ambiguous(one, other) => format!(
+                "the object fits both {} and {}; wrap it in an object whose only member has the full name of its record, or set payload_record",
+                describe(one, nodes),
+                describe(other, nodes)
+            ),
+            Misfit::Syntax if self.at == text.len() => "the JSON ends unexpectedly".to_owned(),
+            Misfit::Syntax => format!("invalid JSON at byte {}", self.at + 1),
+            Misfit::TooDeep => format!("the nesting exceeds {MAX_DEPTH} levels"),
+            Misfit::TooLarge => format!("the size exceeds {} MiB", MAX_BYTES >> 20),
+            Misfit::TooManySteps => {
                 "choosing union branches and adding defaults exceeds the work limit".to_owned()
             }
         };
-        AvroError::at(path, problem)
+        AvroError { path, problem }
     }
 }
 
 /// Describes the values of a type, as the object of "expected".
-pub(super) fn describe(definition: &AvroType, nodes: &[TypeNode]) -> String {
-    let text = match definition {
+pub(super) fn describe(of_type: usize, nodes: &[TypeNode]) -> String {
+    let text = match &nodes[of_type].definition {
         AvroType::Null => "null",
         AvroType::Boolean => "a boolean",
         AvroType::Int => "an int",
@@ -112,11 +142,11 @@ pub(super) fn describe(definition: &AvroType, nodes: &[TypeNode]) -> String {
         AvroType::Double => "a double",
         AvroType::String => "a string",
         AvroType::Bytes(None) => "bytes in base64",
-        AvroType::Bytes(Some(size)) => return format!("a fixed of size {size} in base64"),
-        AvroType::Enum { name, .. } => return format!("a symbol of enum {}", shortened(name)),
+        AvroType::Bytes(Some(size)) => &format!("a fixed of size {size} in base64"),
+        AvroType::Enum { name, .. } => &format!("a symbol of enum {}", shortened(name)),
         AvroType::Decimal {
             precision, scale, ..
-        } => return format!("a decimal({precision}, {scale})"),
+        } => &format!("a decimal({precision}, {scale})"),
         AvroType::BigDecimal => "a decimal",
         AvroType::Uuid | AvroType::BinaryUuid(_) => "a UUID",
         AvroType::Date => "a date",
@@ -125,35 +155,38 @@ pub(super) fn describe(definition: &AvroType, nodes: &[TypeNode]) -> String {
         AvroType::LocalTimestamp(_) => "a timestamp without an offset",
         AvroType::Array(_) => "an array",
         AvroType::Map(_) => "a map",
-        AvroType::Record { name, .. } => return format!("record {}", shortened(name)),
+        AvroType::Record { name, .. } => &format!("record {}", shortened(name)),
         AvroType::Union(branches) if !(1..=6).contains(&branches.len()) => {
-            return format!("one of the {} types of a union", branches.len());
+            &format!("one of the {} types of a union", branches.len())
         }
         AvroType::Union(branches) => {
-            let branch = |at: &usize| describe(&nodes[*at].definition, nodes);
-            return branches.iter().map(branch).collect::<Vec<_>>().join(" or ");
+            &Vec::from_iter(branches.iter().map(|at| describe(*at, nodes))).join(" or ")
         }
     };
     text.to_owned()
 }
 
 /// Returns the start of `text`, escaped for a message.
-pub(super) fn shortened(text: &str) -> String {
+pub(super) fn shortened(text: impl AsRef<[u8]>) -> String {
     const MAX_CHARS: usize = 80;
+    let text = String::from_utf8_lossy(text.as_ref());
     match text.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}…", quote::text(&text[..end])),
-        None => quote::text(text).into_owned(),
+        None => quote::text(&text).into_owned(),
     }
 }
 
-fn quoted(text: &str) -> String {
+fn quoted(text: &[u8]) -> String {
     format!("\"{}\"", shortened(text).replace('"', "\\\""))
 }
 
 /// Returns the step of a path that selects a member.
-fn member(name: &str) -> String {
-    let is_word = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-    if is_word {
+fn member(name: &[u8]) -> String {
+    if !name.is_empty()
+        && name
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
+    {
         format!(".{}", shortened(name))
     } else {
         format!("[{}]", quoted(name))
@@ -161,11 +194,11 @@ fn member(name: &str) -> String {
 }
 
 /// Returns the path of the value at offset `at`. The text before it must be valid JSON so far.
-fn path_at(text: &str, at: usize) -> String {
+fn path_at(text: &[u8], at: usize) -> String {
     enum Step<'a> {
         Element(usize),
         /// The name is `None` until it has been read.
-        Member(Option<std::borrow::Cow<'a, str>>),
+        Member(Option<&'a [u8]>),
     }
     let mut steps = Vec::new();
     let mut json = JsonScanner::new(text, 0);
@@ -174,7 +207,7 @@ fn path_at(text: &str, at: usize) -> String {
             (b'"', last) => {
                 let Some(string) = json.string() else { break };
                 if let Some(Step::Member(name @ None)) = last {
-                    *name = Some(string.text());
+                    *name = Some(string);
                 }
                 continue;
             }
@@ -189,7 +222,7 @@ fn path_at(text: &str, at: usize) -> String {
     }
     let steps = steps.iter().map(|step| match step {
         Step::Element(index) => format!("[{index}]"),
-        Step::Member(name) => name.as_deref().map(member).unwrap_or_default(),
+        Step::Member(name) => name.map(|raw| member(&unescaped(raw))).unwrap_or_default(),
     });
     format!("${}", steps.collect::<String>())
 }

@@ -4,12 +4,11 @@ use super::ambiguity::confusable;
 use super::binary::{read_long, write_bytes, write_long};
 use super::decode::decode;
 use super::encode::Encoder;
-use super::error::AvroError;
-use super::failure::{Misfit, shortened};
-use super::json::JsonToken;
+use super::failure::{AvroError, shortened};
 use super::limits::{MAX_BYTES, MAX_DIGITS, steps_for};
 use super::node::{TypeNode, rank};
 use super::types::AvroType;
+use crate::core::json::JsonKind;
 
 /// The first byte of a record in Confluent's wire format.
 const MAGIC: u8 = 0;
@@ -30,15 +29,14 @@ fn split_header(record: &[u8]) -> Option<(u32, &[u8])> {
 #[inline]
 fn write_header(id: u32, input: &[u8], out: &mut Vec<u8>) -> Result<(), AvroError> {
     if input.len() > MAX_BYTES {
-        return Err(invalid(format!("the size exceeds {} MiB", MAX_BYTES >> 20)));
+        return Err(AvroError::at_root(format!(
+            "the size exceeds {} MiB",
+            MAX_BYTES >> 20
+        )));
     }
     out.push(MAGIC);
     out.extend_from_slice(&id.to_be_bytes());
     Ok(())
-}
-
-fn invalid(problem: String) -> AvroError {
-    AvroError::at("$".to_owned(), problem)
 }
 
 /// An Avro schema that encodes plain JSON. Each method that encodes returns the number of objects
@@ -77,19 +75,17 @@ impl AvroSchema {
         for definition in &types {
             validate(definition, &types)?;
         }
-        let nodes = types.iter().map(|of| TypeNode::new(of, &types));
-        let mut nodes: Vec<TypeNode> = nodes.collect();
+        let mut nodes = Vec::from_iter(types.iter().map(|of| TypeNode::new(of, &types)));
         encode_defaults(&types, &mut nodes)?;
-        let omits_length = is_bytes(&types[0]);
         Ok(AvroSchema {
             nodes,
-            omits_length,
+            omits_length: types[0].binary_size() == Some(None),
         })
     }
 
     /// Returns whether the root is `bytes` or a logical type of it, which has two encodings.
     pub fn is_bytes(&self) -> bool {
-        is_bytes(&self.nodes[0].definition)
+        self.nodes[0].definition.binary_size() == Some(None)
     }
 
     pub fn has_length_prefix(&self) -> bool {
@@ -140,8 +136,8 @@ impl AvroSchema {
     /// [`find_record`](Self::find_record) finds.
     pub fn encode_record(&self, id: u32, name: &[u8], json: &[u8], out: &mut Vec<u8>) -> Written {
         let Some((position, of_type)) = self.find_record(name) else {
-            let name = shortened(&String::from_utf8_lossy(name));
-            return Err(invalid(format!(
+            let name = shortened(name);
+            return Err(AvroError::at_root(format!(
                 "payload_record gives \"{name}\", which names no single record at the root of the schema"
             )));
         };
@@ -207,7 +203,7 @@ impl AvroSchema {
         // As text, bytes that begin with `\x` would be taken for the hex format of a `fixed`.
         if has_fixed && !has_string && bytes.starts_with(b"\\x") {
             let problem = format!("no fixed has a size of {} bytes", bytes.len());
-            return Err(invalid(problem));
+            return Err(AvroError::at_root(problem));
         }
         if is_key {
             self.encode_key(id, bytes, out)
@@ -234,11 +230,9 @@ impl AvroSchema {
 
     /// Chooses `of_type` if it, or one of its branches, can be read from text that is not JSON.
     fn as_scalar(&self, of_type: usize) -> Input {
-        let (node, text) = (&self.nodes[of_type], JsonToken::Plain(""));
-        let is_scalar = match node.definition {
-            AvroType::Union(_) => !node.candidates[text.class()].is_empty(),
-            _ => rank(&node.definition, text).is_some(),
-        };
+        let node = &self.nodes[of_type];
+        let is_scalar = !node.candidates(JsonKind::Plain).is_empty()
+            || rank(&node.definition, JsonKind::Plain).is_some();
         if is_scalar {
             Input::Plain(of_type)
         } else {
@@ -247,10 +241,11 @@ impl AvroSchema {
     }
 
     fn encode(&self, id: u32, text: &[u8], input: Input, out: &mut Vec<u8>) -> Written {
-        let text = std::str::from_utf8(text)
-            .map_err(|e| invalid(format!("invalid UTF-8 at byte {}", e.valid_up_to() + 1)))?;
+        str::from_utf8(text).map_err(|e| {
+            AvroError::at_root(format!("invalid UTF-8 at byte {}", e.valid_up_to() + 1))
+        })?;
         let start = out.len();
-        write_header(id, text.as_bytes(), out)?;
+        write_header(id, text, out)?;
         if let Input::Json(Some(position), _) = input {
             write_long(position as i64, out);
         }
@@ -265,12 +260,9 @@ impl AvroSchema {
             failure.explain(&self.nodes, text, matches!(input, Input::Plain(_)))
         })?;
         if self.omits_length {
-            let datum = start + HEADER_BYTES;
-            let last = out[datum..]
-                .iter()
-                .take_while(|byte| **byte >= 0x80)
-                .count();
-            out.drain(datum..=datum + last);
+            let mut datum = &out[start + HEADER_BYTES..];
+            read_long(&mut datum);
+            out.drain(start + HEADER_BYTES..out.len() - datum.len());
         }
         Ok(ambiguous)
     }
@@ -297,14 +289,6 @@ enum Input {
     Plain(usize),
     /// The text is JSON. If its type is a branch of the root, the position of that comes first.
     Json(Option<usize>, usize),
-}
-
-fn is_bytes(definition: &AvroType) -> bool {
-    use AvroType::{BigDecimal, BinaryUuid, Bytes, Decimal};
-    matches!(
-        definition,
-        Bytes(None) | Decimal { size: None, .. } | BigDecimal | BinaryUuid(None)
-    )
 }
 
 /// Checks the invariants on which the encoder and the decoder rely.
@@ -344,23 +328,19 @@ fn encode_defaults(types: &[AvroType], nodes: &mut [TypeNode]) -> Result<(), Avr
         for &(record, (position, field)) in &pending {
             let text = field.default.as_deref().unwrap_or("null");
             let mut encoded = Vec::new();
-            let result = match text.len() {
-                ..=MAX_BYTES => Encoder::new(nodes, text, &mut steps, &mut encoded)
-                    .default(field.of_type)
-                    .map_err(|failure| failure.misfit),
-                _ => Err(Misfit::TooLarge),
-            };
+            let fits = text.len() <= MAX_BYTES
+                && Encoder::new(nodes, text.as_bytes(), &mut steps, &mut encoded)
+                    .default(field.of_type);
             steps = steps.saturating_sub(text.len() + encoded.len());
-            match result {
-                _ if steps == 0 => {
-                    return Err(AvroError::new(format!(
-                        "the defaults exceed the work limit at field {}",
-                        shortened(&field.name)
-                    )));
-                }
-                Ok(()) => nodes[record].defaults[position] = Some(encoded),
-                Err(_) if field.default.is_some() => waiting.push((record, (position, field))),
-                Err(_) => {}
+            if steps == 0 {
+                let name = shortened(&field.name);
+                return Err(AvroError::new(format!(
+                    "the defaults exceed the work limit at field {name}"
+                )));
+            } else if fits {
+                nodes[record].defaults[position] = Some(encoded);
+            } else if field.default.is_some() {
+                waiting.push((record, (position, field)));
             }
         }
         if waiting.len() == pending.len() {

@@ -3,7 +3,8 @@
 //! Unlike `convert::time`, which reads only the server's output, this validates its input.
 
 use super::failure::Misfit;
-use super::types::Resolution;
+use super::types::{AvroType, Resolution};
+use crate::core::bytes::count_digits;
 use crate::core::calendar::{civil, first_of_month};
 
 const SECONDS_PER_DAY: i64 = 86_400;
@@ -16,10 +17,6 @@ impl TimeText<'_> {
         let is_next = self.0.first().is_some_and(|next| bytes.contains(next));
         self.0 = &self.0[usize::from(is_next)..];
         is_next
-    }
-
-    fn count_digits(&self) -> usize {
-        self.0.iter().take_while(|b| b.is_ascii_digit()).count()
     }
 
     /// Consumes a number of exactly `digits` digits that is at most `max`.
@@ -37,7 +34,7 @@ impl TimeText<'_> {
     fn date(&mut self) -> Option<i64> {
         let before_era = self.0.strip_suffix(b" BC");
         self.0 = before_era.unwrap_or(self.0);
-        let year = self.number(self.count_digits().clamp(4, 7), i64::MAX)?;
+        let year = self.number(count_digits(self.0).clamp(4, 7), i64::MAX)?;
         let year = if before_era.is_some() { 1 - year } else { year };
         let (month, day) = (self.number_after(b'-', 12)?, self.number_after(b'-', 31)?);
         let days = first_of_month(year, month) + day - 1;
@@ -53,9 +50,9 @@ impl TimeText<'_> {
         if self.accept(b":") {
             seconds += self.number(2, 60)?;
             if self.accept(b".") {
-                let digits = self.count_digits();
-                let kept = digits.clamp(1, unit.digits());
-                fraction = self.number(kept, i64::MAX)? * 10_i64.pow((unit.digits() - kept) as u32);
+                let (digits, digits_max) = (count_digits(self.0), unit as usize);
+                let kept = digits.clamp(1, digits_max);
+                fraction = self.number(kept, i64::MAX)? * 10_i64.pow((digits_max - kept) as u32);
                 self.0 = &self.0[digits - kept..];
             }
         }
@@ -77,63 +74,69 @@ impl TimeText<'_> {
         Some(sign * seconds)
     }
 
-    fn finish<T>(&self, value: Option<T>) -> Result<T, Misfit> {
-        value.filter(|_| self.0.is_empty()).ok_or(Misfit::Type)
+    /// Consumes a timestamp. One without an offset is read as UTC, and a local one must not have any.
+    fn timestamp(&mut self, unit: Resolution, is_local: bool) -> Option<i128> {
+        let days = self.date()?;
+        let time = self.accept(b"Tt ").then(|| self.clock(unit))??;
+        let offset = if is_local || self.0.is_empty() {
+            0
+        } else {
+            self.offset()?
+        };
+        Some(
+            i128::from(days * SECONDS_PER_DAY - offset) * i128::from(unit.per_second())
+                + i128::from(time),
+        )
     }
 }
 
-pub(super) fn parse_date(text: &str) -> Result<i64, Misfit> {
-    let mut text = TimeText(text.as_bytes());
-    let days = text.date();
-    text.finish(days)
-}
-
-pub(super) fn parse_time(text: &str, unit: Resolution) -> Result<i64, Misfit> {
-    let mut text = TimeText(text.as_bytes());
-    let time = text.clock(unit);
-    text.finish(time)
-}
-
-/// Parses a timestamp. One without an offset is read as UTC, and a local one must not have any.
-pub(super) fn parse_timestamp(text: &str, unit: Resolution, is_local: bool) -> Result<i64, Misfit> {
-    let mut text = TimeText(text.as_bytes());
-    let mut parse = || {
-        let days = text.date()?;
-        let time = text.accept(b"Tt ").then(|| text.clock(unit))??;
-        let has_offset = !is_local && !text.0.is_empty();
-        let offset = if has_offset { text.offset()? } else { 0 };
-        let midnight = i128::from(days * SECONDS_PER_DAY - offset);
-        Some(midnight * i128::from(unit.per_second()) + i128::from(time))
+/// Parses a date, a time or a timestamp.
+pub(super) fn parse(definition: &AvroType, text: &[u8]) -> Result<i64, Misfit> {
+    let mut text = TimeText(text);
+    let value = match *definition {
+        AvroType::Date => text.date().map(i128::from),
+        AvroType::Time(unit) => text.clock(unit).map(i128::from),
+        AvroType::Timestamp(unit) => text.timestamp(unit, false),
+        AvroType::LocalTimestamp(unit) => text.timestamp(unit, true),
+        _ => None,
     };
-    let timestamp = parse();
-    i64::try_from(text.finish(timestamp)?).map_err(|_| Misfit::Range)
+    value
+        .filter(|_| text.0.is_empty())
+        .ok_or(Misfit::Type)?
+        .try_into()
+        .or(Err(Misfit::Range))
 }
 
 pub(super) fn is_time_of_day(time: i64, unit: Resolution) -> bool {
     (0..SECONDS_PER_DAY * unit.per_second()).contains(&time)
 }
 
-/// Formats days since 1970. Returns `None` outside the years 0 to 9999, which RFC 3339 covers.
-pub(super) fn format_date(days: i64) -> Option<String> {
-    if !(first_of_month(0, 1)..first_of_month(10_000, 1)).contains(&days) {
-        return None;
+/// Formats a date, a time or a timestamp. Returns `None` for other types, and outside the years 0 to
+/// 9999, which RFC 3339 covers.
+pub(super) fn format(definition: &AvroType, value: i64) -> Option<String> {
+    match *definition {
+        AvroType::Date if (first_of_month(0, 1)..first_of_month(10_000, 1)).contains(&value) => {
+            let (year, month, day) = civil(value);
+            Some(format!("{year:04}-{month:02}-{day:02}"))
+        }
+        AvroType::Time(unit) if is_time_of_day(value, unit) => {
+            let (seconds, fraction) = (value / unit.per_second(), value % unit.per_second());
+            let (hour, minute, second, digits) = (
+                seconds / 3600,
+                seconds / 60 % 60,
+                seconds % 60,
+                unit as usize,
+            );
+            Some(format!(
+                "{hour:02}:{minute:02}:{second:02}.{fraction:0digits$}"
+            ))
+        }
+        AvroType::Timestamp(unit) => Some(format(&AvroType::LocalTimestamp(unit), value)? + "Z"),
+        AvroType::LocalTimestamp(unit) => {
+            let per_day = SECONDS_PER_DAY * unit.per_second();
+            let date = format(&AvroType::Date, value.div_euclid(per_day))?;
+            Some(date + "T" + &format(&AvroType::Time(unit), value.rem_euclid(per_day))?)
+        }
+        _ => None,
     }
-    let (year, month, day) = civil(days);
-    Some(format!("{year:04}-{month:02}-{day:02}"))
-}
-
-pub(super) fn format_time(time: i64, unit: Resolution) -> Option<String> {
-    let (seconds, fraction) = (time / unit.per_second(), time % unit.per_second());
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    let digits = unit.digits();
-    is_time_of_day(time, unit)
-        .then(|| format!("{hour:02}:{minute:02}:{second:02}.{fraction:0digits$}"))
-}
-
-/// Formats a timestamp without an offset.
-pub(super) fn format_timestamp(timestamp: i64, unit: Resolution) -> Option<String> {
-    let per_day = SECONDS_PER_DAY * unit.per_second();
-    let date = format_date(timestamp.div_euclid(per_day))?;
-    let time = format_time(timestamp.rem_euclid(per_day), unit)?;
-    Some(format!("{date}T{time}"))
 }

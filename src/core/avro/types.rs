@@ -54,29 +54,41 @@ impl AvroType {
             _ => Vec::new(),
         }
     }
+
+    pub(super) fn is_time(&self) -> bool {
+        matches!(
+            self,
+            Self::Date | Self::Time(_) | Self::Timestamp(_) | Self::LocalTimestamp(_)
+        )
+    }
+
+    /// Returns whether the type is encoded as an `int` or a `long`.
+    pub(super) fn is_integer(&self) -> bool {
+        matches!(self, Self::Int | Self::Long) || self.is_time()
+    }
+
+    /// Returns the size of a type that is encoded as a `fixed`, or `Some(None)` for `bytes`.
+    pub(super) fn binary_size(&self) -> Option<Option<usize>> {
+        match *self {
+            Self::Bytes(size) | Self::Decimal { size, .. } | Self::BinaryUuid(size) => Some(size),
+            Self::BigDecimal => Some(None),
+            _ => None,
+        }
+    }
 }
 
-/// The unit of a time or a timestamp.
+/// The unit of a time or a timestamp. Its discriminant is the number of fractional digits of a second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Resolution {
-    Millis,
-    Micros,
-    Nanos,
+    Millis = 3,
+    Micros = 6,
+    Nanos = 9,
 }
 
 impl Resolution {
-    /// Returns the number of fractional digits of a second.
-    pub(super) fn digits(self) -> usize {
-        match self {
-            Resolution::Millis => 3,
-            Resolution::Micros => 6,
-            Resolution::Nanos => 9,
-        }
-    }
-
     pub(super) fn per_second(self) -> i64 {
-        10_i64.pow(self.digits() as u32)
+        10_i64.pow(self as u32)
     }
 }
 

@@ -7,29 +7,32 @@ use std::borrow::Cow;
 /// Returns the column's default in PostgreSQL's text format, or `None` if Debezium would find no
 /// default.
 pub(super) fn value<'a>(column: &'a Column, shape: ColumnType<'_>) -> Option<Cow<'a, [u8]>> {
-    let expression = column.default.as_deref().filter(|_| !shape.array)?;
-    if expression.starts_with("NULL::") {
-        return None;
-    }
+    let expression = column
+        .default
+        .as_deref()
+        .filter(|text| !shape.array && !text.starts_with("NULL::"))?;
     let placeholder = match shape.kind {
-        ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 if column.type_oid != 26 => "0",
+        ScalarType::Int(_) if column.type_oid != 26 => "0",
         ScalarType::Float32 | ScalarType::Float64 => "0.0",
-        ScalarType::Decimal {
-            precision: Some(_), ..
-        }
-        | ScalarType::DecimalString(_) => "0",
+        ScalarType::Decimal(Some(_), _) | ScalarType::DecimalString(_) => "0",
         ScalarType::Boolean => "f",
-        ScalarType::Text(Some("io.debezium.data.Json")) => "{}",
-        ScalarType::Text(Some("io.debezium.data.Uuid")) => "00000000-0000-0000-0000-000000000000",
-        ScalarType::Text(Some("io.debezium.data.Xml")) => "",
+        ScalarType::Text(Some("Json")) => "{}",
+        ScalarType::Text(Some("Uuid")) => "00000000-0000-0000-0000-000000000000",
+        ScalarType::Text(Some("Xml")) => "",
         // bpchar, varchar, text
         ScalarType::Text(None) if matches!(column.type_oid, 25 | 1042 | 1043) => "",
         ScalarType::Date => "1970-01-01",
-        ScalarType::Time(_) => "00:00:00",
+        ScalarType::Time(_) | ScalarType::Interval => "00:00:00",
         ScalarType::Timestamp(_) => "1970-01-01 00:00:00",
         ScalarType::TimestampTz(_) => "1970-01-01 00:00:00+00",
-        ScalarType::Interval => "00:00:00",
-        ScalarType::Enum(_) => return label(expression).map(|label| label.as_bytes().into()),
+        ScalarType::Enum(_) => {
+            let label = expression
+                .rsplit_once("::")?
+                .0
+                .strip_prefix('\'')?
+                .strip_suffix('\'')?;
+            return Some(label.as_bytes().into());
+        }
         _ => return None,
     };
     let literal = if is_computed(expression) {
@@ -37,7 +40,21 @@ pub(super) fn value<'a>(column: &'a Column, shape: ColumnType<'_>) -> Option<Cow
     } else {
         literal(expression)?
     };
-    normalize(shape.kind, literal)
+    // The literal might not be a value of the column's type, as in `1 + 1`.
+    let trimmed = literal.trim();
+    let normalized = match shape.kind {
+        ScalarType::Int(_) => trimmed.parse::<i64>().ok().and(Some(trimmed))?,
+        ScalarType::Float32 | ScalarType::Float64 | ScalarType::DecimalString(None) => {
+            trimmed.parse::<f64>().ok().and(Some(trimmed))?
+        }
+        ScalarType::Boolean if trimmed.eq_ignore_ascii_case("true") => "t",
+        ScalarType::Boolean => "f",
+        ScalarType::Decimal(_, scale) | ScalarType::DecimalString(Some(scale)) => {
+            return Some(decimal(trimmed, scale as usize)?.into_bytes().into());
+        }
+        _ => literal,
+    };
+    Some(normalized.as_bytes().into())
 }
 
 /// Returns whether the expression is a function call or a keyword such as `CURRENT_TIMESTAMP`.
@@ -51,11 +68,10 @@ fn is_computed(expression: &str) -> bool {
         "localtimestamp",
     ];
     let call = expression.strip_prefix('(').unwrap_or(expression);
-    let name = call
-        .find(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '_' | '.'))
-        .unwrap_or(call.len());
-    let called = name > 0 && call[name..].starts_with('(') && call[name..].contains(')');
-    called
+    let arguments =
+        call.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_' || c == '.');
+    let is_call = arguments != call && arguments.starts_with('(') && arguments.contains(')');
+    is_call
         || TIMES
             .iter()
             .any(|time| expression.eq_ignore_ascii_case(time))
@@ -76,56 +92,13 @@ fn literal(expression: &str) -> Option<&str> {
     }
 }
 
-fn label(expression: &str) -> Option<&str> {
-    expression
-        .rsplit_once("::")?
-        .0
-        .strip_prefix('\'')?
-        .strip_suffix('\'')
-}
-
-/// Normalizes the literal to the column's text format. Returns `None` if it is not a value of that
-/// type, such as `1 + 1`.
-fn normalize<'a>(kind: ScalarType<'_>, literal: &'a str) -> Option<Cow<'a, [u8]>> {
-    let trimmed = literal.trim();
-    match kind {
-        ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 => trimmed.parse::<i64>().ok()?,
-        ScalarType::Float32 | ScalarType::Float64 => trimmed.parse::<f64>().map(|_| 0).ok()?,
-        ScalarType::Boolean => {
-            return Some(
-                if trimmed.eq_ignore_ascii_case("true") {
-                    b"t"
-                } else {
-                    b"f"
-                }
-                .into(),
-            );
-        }
-        ScalarType::Decimal { scale, .. } | ScalarType::DecimalString(Some(scale)) => {
-            return decimal(trimmed, scale as usize);
-        }
-        ScalarType::DecimalString(None) => trimmed.parse::<f64>().map(|_| 0).ok()?,
-        _ => return Some(literal.as_bytes().into()),
-    };
-    Some(trimmed.as_bytes().into())
-}
-
-fn decimal(literal: &str, scale: usize) -> Option<Cow<'_, [u8]>> {
-    literal
-        .parse::<f64>()
-        .ok()
-        .filter(|number| number.is_finite())?;
+/// Pads a number in plain notation to `scale` digits after the decimal point.
+fn decimal(literal: &str, scale: usize) -> Option<String> {
+    let is_plain = literal
+        .bytes()
+        .all(|byte| byte.is_ascii_digit() || b"-.".contains(&byte));
     let (whole, fraction) = literal.split_once('.').unwrap_or((literal, ""));
-    let plain = |digits: &str| {
-        digits
-            .bytes()
-            .all(|byte| byte.is_ascii_digit() || byte == b'-')
-    };
-    let fits = fraction.len() <= scale && plain(whole) && plain(fraction);
+    let fits = is_plain && fraction.len() <= scale && literal.parse().is_ok_and(f64::is_finite);
     let point = if scale > 0 { "." } else { "" };
-    fits.then(|| {
-        format!("{whole}{point}{fraction:0<scale$}")
-            .into_bytes()
-            .into()
-    })
+    fits.then(|| format!("{whole}{point}{fraction:0<scale$}"))
 }

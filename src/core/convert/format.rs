@@ -4,6 +4,11 @@ use crate::core::quote;
 
 /// Debezium's `time.precision.mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(
+    feature = "worker",
+    derive(serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
 #[non_exhaustive]
 pub enum Precision {
     /// Milliseconds for columns with up to three fractional digits, and microseconds otherwise.
@@ -21,6 +26,11 @@ pub enum Precision {
 
 /// Debezium's `decimal.handling.mode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(
+    feature = "worker",
+    derive(serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
 #[non_exhaustive]
 pub enum Decimals {
     #[default]
@@ -96,6 +106,27 @@ pub enum Format {
     },
 }
 
+impl Format {
+    pub(super) fn precision(self) -> Precision {
+        match self {
+            Format::Text | Format::Integer => Precision::default(),
+            Format::Connect(precision)
+            | Format::Java(precision)
+            | Format::Json { precision, .. }
+            | Format::Expanded { precision, .. }
+            | Format::ExpandedJava { precision, .. } => precision,
+        }
+    }
+
+    /// Returns whether a format of `JsonConverter` includes the schema, or `None` for other formats.
+    pub(in crate::core) fn json_schema(self) -> Option<bool> {
+        match self {
+            Format::Json { schema, .. } | Format::Expanded { schema, .. } => Some(schema),
+            _ => None,
+        }
+    }
+}
+
 /// The result of writing a value, which says where the caller finds the output bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -110,10 +141,13 @@ pub enum Written {
 
 /// The unit of a numeric timestamp column, which counts from the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(feature = "worker", derive(serde::Deserialize))]
 #[non_exhaustive]
 pub enum Unit {
     #[default]
+    #[cfg_attr(feature = "worker", serde(rename = "ms"))]
     Milliseconds,
+    #[cfg_attr(feature = "worker", serde(rename = "us"))]
     Microseconds,
 }
 
@@ -122,9 +156,16 @@ pub enum Unit {
 #[error("{0}")]
 pub struct ConvertError(pub(super) String);
 
+pub(super) type Result<T = (), E = ConvertError> = std::result::Result<T, E>;
+
 impl ConvertError {
     pub(super) fn new(reason: impl Into<String>) -> Self {
         ConvertError(quote::text(&reason.into()).into_owned())
+    }
+
+    /// Returns the error for a value that is not `expected`, such as "a valid number".
+    pub(super) fn invalid(expected: &str, value: &[u8]) -> Self {
+        ConvertError::new(format!("does not contain {expected}: {}", excerpt(value)))
     }
 
     /// Prefixes the message with the column's name.

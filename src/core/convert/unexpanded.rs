@@ -4,46 +4,34 @@
 use std::fmt;
 use std::ops::Add;
 
+use crate::core::plural::counted;
 use crate::core::quote;
 
 /// Why a payload that begins like a JSON object or array was not expanded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, thiserror::Error)]
+#[strum(serialize_all = "snake_case")]
 pub enum UnexpandedReason {
+    #[error("it is nested too deeply (more than 1000 levels)")]
     TooDeep,
+    #[error("it has a number of more than 1000 digits or a name of more than 50000 characters")]
     TooLong,
+    #[error("it is not valid JSON")]
     InvalidJson,
+    #[error("it has no Kafka Connect schema (for example, an array mixes types)")]
     NoSchema,
 }
 
 impl UnexpandedReason {
-    pub const ALL: [UnexpandedReason; 4] = [
-        UnexpandedReason::TooDeep,
-        UnexpandedReason::TooLong,
-        UnexpandedReason::InvalidJson,
-        UnexpandedReason::NoSchema,
+    pub const ALL: [Self; 4] = [
+        Self::TooDeep,
+        Self::TooLong,
+        Self::InvalidJson,
+        Self::NoSchema,
     ];
 
     /// Returns the value of the metric's label.
     pub fn name(self) -> &'static str {
-        match self {
-            UnexpandedReason::TooDeep => "too_deep",
-            UnexpandedReason::TooLong => "too_long",
-            UnexpandedReason::InvalidJson => "invalid_json",
-            UnexpandedReason::NoSchema => "no_schema",
-        }
-    }
-
-    fn description(self) -> &'static str {
-        match self {
-            UnexpandedReason::TooDeep => "it is nested too deeply (more than 1000 levels)",
-            UnexpandedReason::TooLong => {
-                "it has a number of more than 1000 digits or a name of more than 50000 characters"
-            }
-            UnexpandedReason::InvalidJson => "it is not valid JSON",
-            UnexpandedReason::NoSchema => {
-                "it has no Kafka Connect schema (for example, an array mixes types)"
-            }
-        }
+        self.into()
     }
 }
 
@@ -123,12 +111,11 @@ impl fmt::Display for UnexpandedReport {
             "the payload of event {} of {} is published as a string, not expanded: {}",
             quote::value(&self.event_id),
             quote::text(&self.table),
-            self.reason.description()
+            self.reason
         )?;
         match self.later {
             0 => Ok(()),
-            1 => write!(f, "; the same applies to 1 later event"),
-            later => write!(f, "; the same applies to {later} later events"),
+            later => write!(f, "; the same applies to {}", counted(later, "later event")),
         }
     }
 }

@@ -1,387 +1,298 @@
 //! Writes a column value as a Kafka Connect converter writes the corresponding Java value.
 
-use super::column::{ColumnType, ScalarType, TimeEncoding};
-use super::digits::{self, Decimal};
-use super::format::{ConvertError, Precision, excerpt};
-use super::{array, text, time};
 use std::borrow::Cow;
 use std::io::Write;
 
+use super::column::{ColumnType, ScalarType, TimeEncoding};
+use super::format::{ConvertError, Precision, Result};
+use super::number::{self, Decimal};
+use super::{text, time};
+use crate::core::bytes::split_at_any;
+use crate::core::json::Escapes::Jackson;
+
 /// The converter whose output is reproduced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ConverterStyle {
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Style {
     /// `JsonConverter`.
     Json,
-    /// `SimpleHeaderConverter`. `part` is true for an element of a list, and false for a whole
-    /// header value.
-    Header { part: bool },
+    /// `SimpleHeaderConverter`, for a whole header value.
+    Header,
+    /// `SimpleHeaderConverter`, for an element of a list.
+    HeaderElement,
     /// Java's `toString()`.
     Java,
 }
 
-/// Returns whether the converter's output equals PostgreSQL's text output.
-pub(super) fn is_unchanged(shape: ColumnType<'_>, style: ConverterStyle) -> bool {
-    match shape.kind {
-        _ if shape.array => false,
-        ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 => true,
-        ScalarType::Text(_) | ScalarType::Enum(_) => matches!(
-            style,
-            ConverterStyle::Header { part: false } | ConverterStyle::Java
-        ),
-        _ => false,
+impl Style {
+    /// Returns whether the converter's output equals PostgreSQL's text output.
+    pub(super) fn keeps(self, shape: ColumnType<'_>) -> bool {
+        match shape.kind {
+            _ if shape.array => false,
+            ScalarType::Int(_) => true,
+            ScalarType::Text(_) | ScalarType::Enum(_) => !self.quotes_strings(),
+            _ => false,
+        }
+    }
+
+    fn quotes_strings(self) -> bool {
+        matches!(self, Style::Json | Style::HeaderElement)
     }
 }
 
-/// Returns the value, or `None` if Debezium replaces it with null. That applies to a non-finite
-/// `numeric`, and to values that `TableSchemaBuilder` cannot convert, such as a timestamp beyond
-/// 64-bit nanoseconds.
-pub(super) fn representable<'a>(
-    shape: ColumnType<'_>,
-    precision: Precision,
-    value: Option<&'a [u8]>,
-) -> Option<&'a [u8]> {
-    let nanoseconds = shape.kind.time_encoding(precision) == TimeEncoding::Nanoseconds;
-    value.filter(|value| match shape.kind {
-        _ if shape.array => true,
-        ScalarType::Numeric | ScalarType::Decimal { .. } => {
-            !matches!(*value, b"NaN" | b"Infinity" | b"-Infinity")
+/// Returns whether Debezium replaces the value with null. That applies to a non-finite `numeric`,
+/// and to values that `TableSchemaBuilder` cannot convert, such as a timestamp beyond 64-bit
+/// nanoseconds.
+pub(super) fn becomes_null(shape: ColumnType<'_>, precision: Precision, value: &[u8]) -> bool {
+    match shape.kind {
+        _ if shape.array => false,
+        ScalarType::Numeric | ScalarType::Decimal(..) => {
+            matches!(value, b"NaN" | b"Infinity" | b"-Infinity")
         }
-        ScalarType::Timestamp(_) if nanoseconds => {
-            time::timestamp(value).map_or(true, |micros| time::nanoseconds(micros).is_some())
+        ScalarType::Timestamp(_) if precision == Precision::Nanoseconds => {
+            time::timestamp(value).map(time::nanoseconds) == Ok(None)
         }
-        _ => true,
-    })
+        _ => false,
+    }
 }
 
 /// Appends a value or an array of them.
 pub(super) fn write(
     shape: ColumnType<'_>,
     precision: Precision,
-    style: ConverterStyle,
+    style: Style,
     value: &[u8],
     out: &mut Vec<u8>,
-) -> Result<(), ConvertError> {
-    if !shape.array {
-        return write_scalar(shape.kind, precision, style, value, out);
-    }
-    let (part, comma) = match style {
-        ConverterStyle::Java => (style, &b", "[..]),
-        ConverterStyle::Header { .. } => (ConverterStyle::Header { part: true }, &b","[..]),
-        ConverterStyle::Json => (style, &b","[..]),
+) -> Result {
+    let mut writer = ValueWriter {
+        kind: shape.kind,
+        encoding: shape.kind.time_encoding(precision),
+        style,
+        out,
     };
-    out.push(b'[');
-    let mut first = true;
-    array::elements(value, |element| {
-        if !std::mem::take(&mut first) {
-            out.extend_from_slice(comma);
-        }
-        match element {
-            Some(element) => write_scalar(shape.kind, precision, part, element, out)?,
-            None => out.extend_from_slice(b"null"),
-        }
-        Ok(())
-    })?;
-    out.push(b']');
-    Ok(())
-}
-
-fn write_scalar(
-    kind: ScalarType<'_>,
-    precision: Precision,
-    style: ConverterStyle,
-    value: &[u8],
-    out: &mut Vec<u8>,
-) -> Result<(), ConvertError> {
-    match kind {
-        ScalarType::Text(_) | ScalarType::Enum(_) => string(style, value, out),
-        ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 => out.extend_from_slice(value),
-        ScalarType::Boolean | ScalarType::Bit => {
-            let text: &[u8] = if matches!(value, b"t" | b"true" | b"1") {
-                b"true"
-            } else {
-                b"false"
-            };
-            out.extend_from_slice(text);
-        }
-        ScalarType::Float32 => {
-            let value = parse::<f32>(value)?;
-            in_quotes(
-                style == ConverterStyle::Json && !value.is_finite(),
-                out,
-                |out| digits::float(value, out),
-            );
-        }
-        ScalarType::Float64 => {
-            let value = parse::<f64>(value)?;
-            in_quotes(
-                style == ConverterStyle::Json && !value.is_finite(),
-                out,
-                |out| digits::double(value, out),
-            );
-        }
-        ScalarType::Bytes => {
-            let mut bytes = Vec::with_capacity(value.len() / 2);
-            text::bytea(value, &mut bytes);
-            return binary(style, &bytes, out);
-        }
-        ScalarType::Numeric => return variable_scale_decimal(style, value, out),
-        ScalarType::DecimalString(_) => string(style, decimal_string(value), out),
-        ScalarType::Decimal { precision, scale } => {
-            return decimal(style, precision.is_none(), scale, value, out);
-        }
-        ScalarType::Date => date(
-            kind.time_encoding(precision),
-            style,
-            time::date(value)?,
-            out,
-        ),
-        ScalarType::Time(_) => {
-            let micros = time::time(value)?;
-            time_or_timestamp(
-                kind.time_encoding(precision),
-                style,
-                micros,
-                |out| time::iso_time(micros, None, out),
-                out,
-            )?;
-        }
-        ScalarType::Timestamp(_) => {
-            let micros = time::timestamp(value)?;
-            let iso = |out: &mut Vec<u8>| time::iso_timestamp(micros, None, out);
-            time_or_timestamp(kind.time_encoding(precision), style, micros, iso, out)?;
-        }
-        ScalarType::TimeTz => {
-            let micros = time::time(value)?;
-            in_quotes(style.quotes(), out, |out| time::iso_time(micros, None, out));
-        }
-        ScalarType::TimestampTz(_) if value.ends_with(b"infinity") => string(style, value, out),
-        ScalarType::TimestampTz(digits) => {
-            let micros = time::timestamp(value)?;
-            in_quotes(style.quotes(), out, |out| {
-                time::iso_timestamp(micros, Some(digits), out)
-            });
-        }
-        ScalarType::Interval => digits::integer(time::interval(value)?, out),
-        ScalarType::Bits(_) if style == ConverterStyle::Java => {
-            return Err(unsupported_by_string_converter("a bit string"));
-        }
-        ScalarType::Bits(_) => {
-            in_quotes(style.quotes(), out, |out| text::base64(&bits(value), out))
-        }
+    if !shape.array {
+        return writer.scalar(value);
     }
-    Ok(())
+    if style == Style::Header {
+        writer.style = Style::HeaderElement;
+    }
+    writer.out.push(b'[');
+    let mut separator: &[u8] = b"";
+    text::elements(value, |element| {
+        writer.out.extend(separator);
+        separator = if style == Style::Java { b", " } else { b"," };
+        match element {
+            Some(element) => writer.scalar(element),
+            None => writer.literal("null"),
+        }
+    })?;
+    writer.literal("]")
 }
 
 /// Appends a value as JSON that is as close as possible to PostgreSQL's text output. JSON and
 /// numbers are unchanged, booleans become `true` or `false`, and other types become strings.
-pub(super) fn as_json(shape: ColumnType<'_>, value: Option<&[u8]>, out: &mut Vec<u8>) {
-    const JSON: ScalarType<'_> = ScalarType::Text(Some("io.debezium.data.Json"));
-    let Some(value) = value else {
-        return out.extend_from_slice(b"null");
+pub(super) fn write_as_printed(shape: ColumnType<'_>, value: &[u8], out: &mut Vec<u8>) -> Result {
+    use ScalarType::{
+        Boolean, Bytes, Decimal, DecimalString, Float32, Float64, Int, Numeric, Text,
     };
-    let is_number = || value.last().is_some_and(u8::is_ascii_digit);
     match shape.kind {
-        _ if shape.array => text::json_string(value, out),
-        JSON => out.extend_from_slice(value),
-        ScalarType::Int16 | ScalarType::Int32 | ScalarType::Int64 => out.extend_from_slice(value),
-        ScalarType::Float32
-        | ScalarType::Float64
-        | ScalarType::Numeric
-        | ScalarType::DecimalString(_)
-        | ScalarType::Decimal {
-            precision: Some(_), ..
-        } if is_number() => {
-            out.extend_from_slice(value);
+        _ if shape.array => Jackson.quote(value, out),
+        Text(Some("Json")) | Int(_) => out.extend(value),
+        Float32 | Float64 | Numeric | DecimalString(_) | Decimal(Some(_), _)
+            if value.last().is_some_and(u8::is_ascii_digit) =>
+        {
+            out.extend(value)
         }
-        ScalarType::Boolean => {
-            let is_true = matches!(value, b"t" | b"true");
-            out.extend_from_slice(if is_true { b"true" } else { b"false" })
-        }
-        ScalarType::Bytes => {
-            let mut bytes = Vec::with_capacity(value.len() / 2);
-            text::bytea(value, &mut bytes);
-            in_quotes(true, out, |out| text::base64(&bytes, out));
-        }
-        _ => text::json_string(value, out),
-    }
-}
-
-impl ConverterStyle {
-    /// Returns whether strings are quoted in this style.
-    fn quotes(self) -> bool {
-        matches!(
-            self,
-            ConverterStyle::Json | ConverterStyle::Header { part: true }
-        )
-    }
-}
-
-/// Calls `write`, and surrounds its output with quotes if `quotes` is true. The output must not
-/// need escaping.
-fn in_quotes(quotes: bool, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
-    let quote: &[u8] = if quotes { b"\"" } else { b"" };
-    out.extend_from_slice(quote);
-    write(out);
-    out.extend_from_slice(quote);
-}
-
-pub(super) fn string(style: ConverterStyle, value: &[u8], out: &mut Vec<u8>) {
-    match style {
-        ConverterStyle::Json => text::json_string(value, out),
-        ConverterStyle::Header { part: true } => text::quoted(value, out),
-        ConverterStyle::Header { part: false } | ConverterStyle::Java => {
-            out.extend_from_slice(value)
-        }
-    }
-}
-
-fn binary(style: ConverterStyle, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), ConvertError> {
-    if style == ConverterStyle::Java {
-        let _ = write!(
-            out,
-            "java.nio.HeapByteBuffer[pos=0 lim={0} cap={0}]",
-            bytes.len()
-        );
-    } else {
-        in_quotes(style.quotes(), out, |out| text::base64(bytes, out));
+        Boolean | Bytes => write(shape, Precision::default(), Style::Json, value, out)?,
+        _ => Jackson.quote(value, out),
     }
     Ok(())
 }
 
-pub(super) fn parse<T: std::str::FromStr>(value: &[u8]) -> Result<T, ConvertError> {
-    let number = std::str::from_utf8(value)
-        .ok()
-        .and_then(|text| text.parse().ok());
-    number.ok_or_else(|| {
-        ConvertError::new(format!(
-            "does not contain a valid number: {}",
-            excerpt(value)
+struct ValueWriter<'a> {
+    kind: ScalarType<'a>,
+    encoding: TimeEncoding,
+    style: Style,
+    out: &'a mut Vec<u8>,
+}
+
+impl ValueWriter<'_> {
+    fn scalar(&mut self, value: &[u8]) -> Result {
+        let (is_json, is_java) = (self.style == Style::Json, self.style == Style::Java);
+        match self.kind {
+            ScalarType::Text(_) | ScalarType::Enum(_) => self.string(value),
+            ScalarType::Int(_) => {
+                self.out.extend(value);
+                Ok(())
+            }
+            ScalarType::Boolean | ScalarType::Bit => {
+                self.literal(matches!(value, b"t" | b"true" | b"1"))
+            }
+            ScalarType::Float32 => number::write_float::<f32>(value, is_json, self.out),
+            ScalarType::Float64 => number::write_float::<f64>(value, is_json, self.out),
+            ScalarType::Bytes => {
+                let mut bytes = Vec::with_capacity(value.len() / 2);
+                text::bytea(value, &mut bytes);
+                if is_java {
+                    return self.literal(format_args!(
+                        "java.nio.HeapByteBuffer[pos=0 lim={0} cap={0}]",
+                        bytes.len()
+                    ));
+                }
+                self.quoted(|out| out.extend(text::base64(&bytes).as_bytes()))
+            }
+            ScalarType::Numeric if is_java => only_an_address("a numeric without a scale"),
+            ScalarType::Numeric => self.variable_scale_decimal(value),
+            // Non-finite values get the names from Debezium's `SpecialValueDecimal`.
+            ScalarType::DecimalString(_) => self.string(match value {
+                b"NaN" => b"NAN",
+                b"Infinity" => b"POSITIVE_INFINITY",
+                b"-Infinity" => b"NEGATIVE_INFINITY",
+                number => number,
+            }),
+            ScalarType::Decimal(precision, scale) => {
+                self.decimal(precision.is_none(), scale, value)
+            }
+            ScalarType::Date => self.date(time::date(value)?),
+            ScalarType::Time(_) => self.time(time::time(value)?, time::iso_time),
+            ScalarType::Timestamp(_) => self.time(time::timestamp(value)?, time::iso_timestamp),
+            ScalarType::TimeTz => {
+                let micros = time::time(value)?;
+                self.quoted(|out| time::iso_time(micros, None, out))
+            }
+            ScalarType::TimestampTz(_) if value.ends_with(b"infinity") => self.string(value),
+            ScalarType::TimestampTz(digits) => {
+                let micros = time::timestamp(value)?;
+                self.quoted(|out| time::iso_timestamp(micros, Some(digits), out))
+            }
+            ScalarType::Interval => {
+                let invalid =
+                    || ConvertError::invalid("an interval in IntervalStyle postgres", value);
+                self.literal(time::interval(value).ok_or_else(invalid)?)
+            }
+            ScalarType::Bits(_) if is_java => only_an_address("a bit string"),
+            ScalarType::Bits(_) => self.string(text::base64(&bits(value)).as_bytes()),
+        }
+    }
+
+    fn literal(&mut self, value: impl std::fmt::Display) -> Result {
+        let _ = write!(self.out, "{value}"); // writing to a Vec cannot fail
+        Ok(())
+    }
+
+    /// Calls `write`, and surrounds its output with quotes if strings have them in this style.
+    fn quoted(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result {
+        let quote = self.style.quotes_strings().then_some(b'"');
+        self.out.extend(quote);
+        write(self.out);
+        self.out.extend(quote);
+        Ok(())
+    }
+
+    fn string(&mut self, value: &[u8]) -> Result {
+        match self.style {
+            Style::Json => Jackson.quote(value, self.out),
+            // Kafka Connect's `Values` escapes only quotes and backslashes.
+            Style::HeaderElement => self.quoted(|out| {
+                for byte in value {
+                    out.extend(b"\"\\".contains(byte).then_some(b'\\'));
+                    out.push(*byte);
+                }
+            })?,
+            Style::Header | Style::Java => self.out.extend(value),
+        }
+        Ok(())
+    }
+
+    /// Appends a `numeric` without a declared scale as Debezium's `VariableScaleDecimal`.
+    fn variable_scale_decimal(&mut self, value: &[u8]) -> Result {
+        let Some(mut number) = Decimal::parse(value) else {
+            return self.literal("null");
+        };
+        while let [digits @ .., b'0'] = number.fraction {
+            number.fraction = digits;
+        }
+        self.literal(format_args!(
+            r#"{{"scale":{},"value":"{}"}}"#,
+            number.fraction.len(),
+            number.base64()
         ))
-    })
+    }
+
+    fn decimal(&mut self, is_money: bool, scale: u32, value: &[u8]) -> Result {
+        let mut text = Cow::Borrowed(value);
+        if is_money {
+            // The server formats money according to lc_monetary, as in `-$1,234.50`.
+            text.to_mut()
+                .retain(|byte| byte.is_ascii_digit() || b"-.".contains(byte));
+        }
+        match Decimal::parse(&text) {
+            None => self.literal("null"),
+            Some(number) if number.fraction.len() != scale as usize => Err(ConvertError::invalid(
+                &format!("a number with scale {scale}"),
+                value,
+            )),
+            Some(number) if self.style == Style::Json => self.string(number.base64().as_bytes()),
+            Some(number) => {
+                number.write(self.out);
+                Ok(())
+            }
+        }
+    }
+
+    fn date(&mut self, days: i64) -> Result {
+        match self.encoding {
+            TimeEncoding::Iso => self.quoted(|out| {
+                time::iso_date(days, out);
+                out.push(b'Z');
+            }),
+            TimeEncoding::Java if self.style != Style::Json => {
+                self.java_date(days.saturating_mul(time::MILLIS_PER_DAY))
+            }
+            _ => self.literal(days),
+        }
+    }
+
+    /// Appends a time or a timestamp, which `iso` formats as a string.
+    fn time(&mut self, micros: i64, iso: fn(i64, Option<u32>, &mut Vec<u8>)) -> Result {
+        let overflow =
+            || ConvertError::new("contains a timestamp that does not fit in 64-bit nanoseconds");
+        match self.encoding {
+            TimeEncoding::Iso => self.quoted(|out| iso(micros, None, out)),
+            TimeEncoding::Java if self.style != Style::Json => {
+                self.java_date(micros.div_euclid(1000))
+            }
+            TimeEncoding::Java | TimeEncoding::Milliseconds => {
+                self.literal(micros.div_euclid(1000))
+            }
+            TimeEncoding::Microseconds => self.literal(micros),
+            TimeEncoding::Nanoseconds => {
+                self.literal(time::nanoseconds(micros).ok_or_else(overflow)?)
+            }
+        }
+    }
+
+    fn java_date(&mut self, milliseconds: i64) -> Result {
+        match self.style {
+            Style::Java => time::java_date(milliseconds, self.out),
+            _ => time::connect_date(milliseconds, self.out),
+        }
+        Ok(())
+    }
 }
 
-fn unsupported_by_string_converter(what: &str) -> ConvertError {
-    ConvertError::new(format!(
+fn only_an_address(what: &str) -> Result {
+    Err(ConvertError::new(format!(
         "is {what}, for which Kafka Connect's StringConverter writes only a memory address"
-    ))
-}
-
-/// Returns a `numeric` as a string. Non-finite values get the names from Debezium's
-/// `SpecialValueDecimal`.
-fn decimal_string(value: &[u8]) -> &[u8] {
-    match value {
-        b"NaN" => b"NAN",
-        b"Infinity" => b"POSITIVE_INFINITY",
-        b"-Infinity" => b"NEGATIVE_INFINITY",
-        number => number,
-    }
-}
-
-/// Appends a `numeric` without a declared scale as Debezium's `VariableScaleDecimal`.
-fn variable_scale_decimal(
-    style: ConverterStyle,
-    value: &[u8],
-    out: &mut Vec<u8>,
-) -> Result<(), ConvertError> {
-    if style == ConverterStyle::Java {
-        return Err(unsupported_by_string_converter("a numeric without a scale"));
-    }
-    let Some(number) = Decimal::parse(value).map(Decimal::stripped) else {
-        out.extend_from_slice(b"null");
-        return Ok(());
-    };
-    let _ = write!(out, r#"{{"scale":{},"value":""#, number.scale());
-    number.base64(out);
-    out.extend_from_slice(b"\"}");
-    Ok(())
-}
-
-fn decimal(
-    style: ConverterStyle,
-    money: bool,
-    scale: u32,
-    value: &[u8],
-    out: &mut Vec<u8>,
-) -> Result<(), ConvertError> {
-    let text: Cow<'_, [u8]> = if money {
-        // The server formats money according to lc_monetary, as in `-$1,234.50`.
-        value
-            .iter()
-            .copied()
-            .filter(|byte| byte.is_ascii_digit() || matches!(byte, b'-' | b'.'))
-            .collect()
-    } else {
-        value.into()
-    };
-    let Some(number) = Decimal::parse(&text) else {
-        out.extend_from_slice(b"null");
-        return Ok(());
-    };
-    if number.scale() != scale as usize {
-        return Err(ConvertError::new(format!(
-            "does not contain a number with scale {scale}: {}",
-            excerpt(value)
-        )));
-    }
-    match style {
-        ConverterStyle::Json => in_quotes(true, out, |out| number.base64(out)),
-        _ => number.print(out),
-    }
-    Ok(())
-}
-
-fn date(measure: TimeEncoding, style: ConverterStyle, days: i64, out: &mut Vec<u8>) {
-    match (measure, style) {
-        (TimeEncoding::Iso, _) => in_quotes(style.quotes(), out, |out| {
-            time::iso_date(days, out);
-            out.push(b'Z');
-        }),
-        (TimeEncoding::Java, ConverterStyle::Header { .. }) => {
-            time::connect_date(days.saturating_mul(86_400_000), out)
-        }
-        (TimeEncoding::Java, ConverterStyle::Java) => {
-            time::java_date(days.saturating_mul(86_400_000), out)
-        }
-        _ => digits::integer(days, out),
-    }
-}
-
-fn time_or_timestamp(
-    measure: TimeEncoding,
-    style: ConverterStyle,
-    micros: i64,
-    iso: impl FnOnce(&mut Vec<u8>),
-    out: &mut Vec<u8>,
-) -> Result<(), ConvertError> {
-    let milliseconds = micros.div_euclid(1000);
-    match (measure, style) {
-        (TimeEncoding::Iso, _) => in_quotes(style.quotes(), out, iso),
-        (TimeEncoding::Java, ConverterStyle::Header { .. }) => {
-            time::connect_date(milliseconds, out)
-        }
-        (TimeEncoding::Java, ConverterStyle::Java) => time::java_date(milliseconds, out),
-        (TimeEncoding::Milliseconds | TimeEncoding::Java, _) => digits::integer(milliseconds, out),
-        (TimeEncoding::Microseconds, _) => digits::integer(micros, out),
-        (TimeEncoding::Nanoseconds, _) => {
-            let overflow = || {
-                ConvertError::new("contains a timestamp that does not fit in 64-bit nanoseconds")
-            };
-            digits::integer(time::nanoseconds(micros).ok_or_else(overflow)?, out);
-        }
-    }
-    Ok(())
+    )))
 }
 
 /// Converts a bit string to bytes as Debezium does: the last bit is the lowest bit of the first
 /// byte, and trailing zero bytes are dropped.
 fn bits(value: &[u8]) -> Vec<u8> {
+    let significant = split_at_any(value, b"1").1;
     let byte = |bits: &[u8]| {
         bits.iter()
             .fold(0, |byte, bit| byte << 1 | u8::from(*bit == b'1'))
     };
-    let mut bytes: Vec<u8> = value.rchunks(8).map(byte).collect();
-    while bytes.last() == Some(&0) {
-        bytes.pop();
-    }
-    bytes
+    significant.rchunks(8).map(byte).collect()
 }

@@ -1,12 +1,21 @@
 //! Writes one value, or several values in an envelope, in the requested format.
 
-use super::column::{Column, ColumnType, ScalarType};
-use super::expand::{self, Expanded, ExpandedRoot};
-use super::format::{ConvertError, Format, Precision, Written};
-use super::value::{self, ConverterStyle};
-use super::{default, json, schema, text};
-use crate::core::convert::unexpanded::UnexpandedReason;
 use std::borrow::Cow;
+
+use super::column::{Column, ColumnType, ScalarType};
+use super::expand::Expanded;
+use super::format::{ConvertError, Format, Result, Written};
+use super::unexpanded::UnexpandedReason;
+use super::value::{self, Style};
+use super::{default, number, object, schema, text};
+use crate::core::json::Escapes::Jackson;
+
+/// The OIDs of these types, from `pg_type.dat`.
+const BYTEA: u32 = 17;
+const JSONB: u32 = 3802;
+
+/// The name, column and value of a field in an envelope.
+type EnvelopeField<'a> = (&'a str, &'a Column, Option<&'a [u8]>);
 
 /// Writes a column value in the given format. The output is appended to `out` only if it differs
 /// from `value`; see [`Written`].
@@ -18,289 +27,8 @@ pub fn write(
     column: &Column,
     value: Option<&[u8]>,
     out: &mut Vec<u8>,
-) -> Result<Written, ConvertError> {
-    write_payload(form, column, value, out, &mut None)
-}
-
-/// Works like [`write()`], and sets `unexpanded` if an expanded format leaves the value a string.
-pub(in crate::core) fn write_payload(
-    form: Format,
-    column: &Column,
-    value: Option<&[u8]>,
-    out: &mut Vec<u8>,
-    unexpanded: &mut Option<UnexpandedReason>,
-) -> Result<Written, ConvertError> {
-    let begin = out.len();
-    let written = match form {
-        Format::Text => Ok(write_text(column, value, out)),
-        Format::Connect(precision) => write_unquoted(
-            precision,
-            ConverterStyle::Header { part: false },
-            column,
-            value,
-            out,
-        ),
-        Format::Java(precision) => {
-            write_unquoted(precision, ConverterStyle::Java, column, value, out)
-        }
-        Format::Integer => integer(column, value, out),
-        Format::Json {
-            schema: false,
-            precision,
-        } => {
-            let shape = column.column_type();
-            let given = value;
-            let value = given.filter(|_| value::is_unchanged(shape, ConverterStyle::Json));
-            if value.is_some() {
-                Ok(Written::AsIs)
-            } else {
-                json(form, precision, column, given, out, unexpanded)
-            }
-        }
-        Format::Json { precision, .. } | Format::Expanded { precision, .. } => {
-            json(form, precision, column, value, out, unexpanded)
-        }
-        Format::ExpandedJava { precision, .. } => {
-            match ConverterInput::new(form, column, value, unexpanded) {
-                ConverterInput::Expanded { expanded, .. }
-                    if expanded.write(false, 0, out).is_ok() =>
-                {
-                    Ok(Written::Appended)
-                }
-                content => {
-                    if matches!(content, ConverterInput::Expanded { .. }) {
-                        *unexpanded = Some(UnexpandedReason::NoSchema);
-                    }
-                    out.truncate(begin);
-                    write_unquoted(precision, ConverterStyle::Java, column, value, out)
-                }
-            }
-        }
-    };
-    written.map_err(|error| {
-        out.truncate(begin);
-        error.in_column(&column.name)
-    })
-}
-
-/// Returns whether a payload is null, or a string that Java's `trim()` would make empty, as in
-/// Debezium's `EventRouterDelegate`. Binary and numeric values are never blank.
-pub fn is_blank(format: Format, column: &Column, value: Option<&[u8]>) -> bool {
-    let value = match format {
-        Format::Text => value.map(Cow::Borrowed),
-        _ => value_or_default(column, column.column_type(), precision(format), value),
-    };
-    value.is_none_or(|value| column.is_string() && value.iter().all(|byte| *byte <= b' '))
-}
-
-/// Writes a value in PostgreSQL's text format, or as raw bytes for a `bytea`.
-fn write_text(column: &Column, value: Option<&[u8]>, out: &mut Vec<u8>) -> Written {
-    const BYTEA: u32 = 17;
-    match value {
-        None => Written::Null,
-        Some(value) if column.type_oid == BYTEA => {
-            text::bytea(value, out);
-            Written::Appended
-        }
-        Some(_) => Written::AsIs,
-    }
-}
-
-/// Writes a value without JSON quoting or a schema.
-fn write_unquoted(
-    precision: Precision,
-    style: ConverterStyle,
-    column: &Column,
-    given: Option<&[u8]>,
-    out: &mut Vec<u8>,
-) -> Result<Written, ConvertError> {
-    let shape = column.column_type();
-    if given.is_some() && value::is_unchanged(shape, style) {
-        return Ok(Written::AsIs);
-    }
-    let Some(value) = value_or_default(column, shape, precision, given) else {
-        return Ok(Written::Null);
-    };
-    value::write(shape, precision, style, &value, out)?;
-    Ok(Written::Appended)
-}
-
-fn integer(
-    column: &Column,
-    given: Option<&[u8]>,
-    out: &mut Vec<u8>,
-) -> Result<Written, ConvertError> {
-    let shape = column.column_type();
-    let bytes = match shape.kind {
-        ScalarType::Int16 if !shape.array => 2,
-        ScalarType::Int32 if !shape.array => 4,
-        ScalarType::Int64 if !shape.array => 8,
-        _ => {
-            return Err(ConvertError::new(
-                "is not of type smallint, integer or bigint",
-            ));
-        }
-    };
-    let Some(value) = value_or_default(column, shape, Precision::default(), given) else {
-        return Ok(Written::Null);
-    };
-    let number: i64 = value::parse(&value)?;
-    out.extend_from_slice(&number.to_be_bytes()[8 - bytes..]);
-    Ok(Written::Appended)
-}
-
-/// Returns the value as Debezium's struct would, with the column's DEFAULT in place of a null.
-fn value_or_default<'a>(
-    column: &'a Column,
-    shape: ColumnType<'_>,
-    precision: Precision,
-    value: Option<&'a [u8]>,
-) -> Option<Cow<'a, [u8]>> {
-    value::representable(shape, precision, value)
-        .map(Cow::Borrowed)
-        .or_else(|| default::value(column, shape))
-}
-
-fn json(
-    form: Format,
-    precision: Precision,
-    column: &Column,
-    value: Option<&[u8]>,
-    out: &mut Vec<u8>,
-    unexpanded: &mut Option<UnexpandedReason>,
-) -> Result<Written, ConvertError> {
-    let schema = has_schema(form);
-    let content = ConverterInput::new(form, column, value, unexpanded);
-    if schema {
-        out.extend_from_slice(b"{\"schema\":");
-        content.schema(precision, None, 1, out)?;
-        out.extend_from_slice(b",\"payload\":");
-    }
-    content.value(precision, usize::from(schema), out)?;
-    if schema {
-        out.push(b'}');
-    }
-    Ok(Written::Appended)
-}
-
-fn precision(format: Format) -> Precision {
-    match format {
-        Format::Text | Format::Integer => Precision::default(),
-        Format::Connect(precision) | Format::Java(precision) => precision,
-        Format::Json { precision, .. }
-        | Format::Expanded { precision, .. }
-        | Format::ExpandedJava { precision, .. } => precision,
-    }
-}
-
-fn has_schema(format: Format) -> bool {
-    matches!(
-        format,
-        Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. }
-    )
-}
-
-/// The input of a converter: a column value, or an expanded JSON payload.
-enum ConverterInput<'a> {
-    Column {
-        column: &'a Column,
-        shape: ColumnType<'a>,
-        value: Option<Cow<'a, [u8]>>,
-    },
-    Expanded {
-        column: &'a Column,
-        expanded: Expanded<'a>,
-    },
-    /// An empty JSON array in an expanded format, which is written as a string without a schema.
-    EmptyArray(&'a [u8]),
-    /// An envelope field whose text is JSON, which is written unchanged. It has no schema.
-    Embedded(&'a [u8]),
-}
-
-impl<'a> ConverterInput<'a> {
-    fn new(
-        format: Format,
-        column: &'a Column,
-        value: Option<&'a [u8]>,
-        unexpanded: &mut Option<UnexpandedReason>,
-    ) -> Self {
-        let shape = column.column_type();
-        let value = value_or_default(column, shape, precision(format), value);
-        let (Format::Expanded {
-            nulls,
-            empty_arrays,
-            ..
-        }
-        | Format::ExpandedJava {
-            nulls,
-            empty_arrays,
-            ..
-        }) = format
-        else {
-            return ConverterInput::Column {
-                column,
-                shape,
-                value,
-            };
-        };
-        let text = match &value {
-            Some(Cow::Borrowed(text)) if column.is_string() => Some(*text),
-            _ => None,
-        };
-        match text
-            .and_then(|text| expand::read(text, column.is_jsonb(), nulls, empty_arrays, unexpanded))
-        {
-            None => ConverterInput::Column {
-                column,
-                shape,
-                value,
-            },
-            Some(ExpandedRoot::EmptyArray(text)) => ConverterInput::EmptyArray(text),
-            Some(ExpandedRoot::Value(expanded)) => ConverterInput::Expanded { column, expanded },
-        }
-    }
-
-    /// Writes the schema. `depth` is the number of enclosing JSON objects and arrays.
-    fn schema(
-        &self,
-        precision: Precision,
-        field: Option<&str>,
-        depth: usize,
-        out: &mut Vec<u8>,
-    ) -> Result<(), ConvertError> {
-        match self {
-            ConverterInput::Column { column, .. } => schema::write(column, precision, field, out),
-            ConverterInput::Expanded { column, expanded } => {
-                Ok(expanded.schema(&column.name, field, depth, out)?)
-            }
-            ConverterInput::EmptyArray(_) | ConverterInput::Embedded(_) => {
-                out.extend_from_slice(b"null");
-                Ok(())
-            }
-        }
-    }
-
-    fn value(
-        &self,
-        precision: Precision,
-        depth: usize,
-        out: &mut Vec<u8>,
-    ) -> Result<(), ConvertError> {
-        match self {
-            ConverterInput::Column { value: None, .. } => out.extend_from_slice(b"null"),
-            ConverterInput::Column {
-                shape,
-                value: Some(value),
-                ..
-            } => {
-                value::write(*shape, precision, ConverterStyle::Json, value, out)?;
-            }
-            ConverterInput::Expanded { expanded, .. } => expanded.write(true, depth, out)?,
-            ConverterInput::EmptyArray(text) => text::json_string(text, out),
-            ConverterInput::Embedded(text) => out.extend_from_slice(text),
-        }
-        Ok(())
-    }
+) -> Result<Written> {
+    Converter::new(form, out).write(column, value)
 }
 
 /// Writes the payload and other columns as an envelope like Debezium's:
@@ -318,195 +46,311 @@ pub fn write_envelope(
     form: Format,
     name: &str,
     payload: (&Column, Option<&[u8]>),
-    others: &[(&str, &Column, Option<&[u8]>)],
+    others: &[EnvelopeField<'_>],
     out: &mut Vec<u8>,
-) -> Result<Written, ConvertError> {
-    write_payload_envelope(form, name, payload, others, &[], out, &mut None)
-}
-
-/// Works like [`write_envelope`], and sets `unexpanded` if an expanded format leaves the payload a string.
-/// The fields that `embedded` names must contain JSON, which the formats without a schema write unchanged.
-pub(in crate::core) fn write_payload_envelope(
-    form: Format,
-    name: &str,
-    payload: (&Column, Option<&[u8]>),
-    others: &[(&str, &Column, Option<&[u8]>)],
-    embedded: &[String],
-    out: &mut Vec<u8>,
-    unexpanded: &mut Option<UnexpandedReason>,
-) -> Result<Written, ConvertError> {
+) -> Result<Written> {
     let begin = out.len();
-    let written = envelope(form, name, payload, others, embedded, out, unexpanded);
+    let written = Converter::new(form, out).write_envelope(name, payload, others, &[]);
     written.inspect_err(|_| out.truncate(begin))
 }
 
-fn envelope(
-    form: Format,
-    name: &str,
-    (column, value): (&Column, Option<&[u8]>),
-    others: &[(&str, &Column, Option<&[u8]>)],
-    embedded: &[String],
-    out: &mut Vec<u8>,
-    unexpanded: &mut Option<UnexpandedReason>,
-) -> Result<Written, ConvertError> {
-    let is_embedded = |name: &str| embedded.iter().any(|field| field == name);
-    for (_, column, value) in others.iter().filter(|(name, ..)| is_embedded(name)) {
-        let checked = value.map_or(Ok(()), json::validate);
-        checked.map_err(|error| error.in_column(&column.name))?;
-    }
-    let payload = || std::iter::once(("payload", column, value, form));
-    let fields = || {
-        payload().chain(
-            others
-                .iter()
-                .map(|&(name, column, value)| (name, column, value, without_expansion(form))),
-        )
-    };
-    let precision = match form {
-        Format::Text => return text_envelope(fields(), is_embedded, out),
-        Format::Integer => {
-            return Err(ConvertError::new(
-                "is combined with the `envelope` fields into a structure, which the \"integer\" format cannot represent",
-            )
-            .in_column(&column.name));
-        }
-        Format::Connect(precision)
-        | Format::Java(precision)
-        | Format::ExpandedJava { precision, .. } => {
-            return struct_envelope(precision, fields(), out, unexpanded);
-        }
-        Format::Json { precision, .. } | Format::Expanded { precision, .. } => precision,
-    };
-    let schema = has_schema(form);
-    let contents: Vec<_> = fields()
-        .map(|(name, column, value, form)| {
-            let content = if is_embedded(name) {
-                ConverterInput::Embedded(value.unwrap_or(b"null"))
-            } else {
-                ConverterInput::new(form, column, value, unexpanded)
-            };
-            (name, column, content)
-        })
-        .collect();
-    if let Some((_, column, _)) = contents
-        .iter()
-        .find(|(.., content)| matches!(content, ConverterInput::EmptyArray(_)))
+/// Returns whether a payload is null, or a string that Java's `trim()` would make empty, as in
+/// Debezium's `EventRouterDelegate`. Binary and numeric values are never blank.
+pub fn is_blank(format: Format, column: &Column, value: Option<&[u8]>) -> bool {
+    let shape = column.column_type();
+    value_or_default(format, column, shape, value)
+        .is_none_or(|value| shape.is_string() && value.iter().all(|byte| *byte <= b' '))
+}
+
+/// Returns the value as Debezium's struct would, with the column's DEFAULT in place of a null.
+/// [`Format::Text`] is not Debezium's, and takes the value as it is.
+fn value_or_default<'a>(
+    format: Format,
+    column: &'a Column,
+    shape: ColumnType<'_>,
+    value: Option<&'a [u8]>,
+) -> Option<Cow<'a, [u8]>> {
+    if format == Format::Text
+        || value.is_some_and(|value| !value::becomes_null(shape, format.precision(), value))
     {
-        return Err(empty_array().in_column(&column.name));
+        return value.map(Cow::Borrowed);
     }
-    if schema {
-        out.extend_from_slice(b"{\"schema\":{\"type\":\"struct\",\"fields\":");
-        list(b'[', &contents, out, |(name, _, content), out| {
-            content.schema(precision, Some(name), 3, out)
-        })?;
-        out.extend_from_slice(b",\"optional\":false,\"name\":");
-        text::json_string(name.as_bytes(), out);
-        out.extend_from_slice(b"},\"payload\":");
-    }
-    list(b'{', &contents, out, |(name, _, content), out| {
-        text::json_string(name.as_bytes(), out);
-        out.push(b':');
-        content.value(precision, 1 + usize::from(schema), out)
-    })?;
-    if schema {
-        out.push(b'}');
-    }
-    Ok(Written::Appended)
+    default::value(column, shape)
 }
 
-/// Returns the format for the envelope's other fields, because only the payload is expanded.
-fn without_expansion(format: Format) -> Format {
-    match format {
-        Format::Expanded {
-            schema, precision, ..
-        } => Format::Json { schema, precision },
-        Format::ExpandedJava { precision, .. } => Format::Java(precision),
-        form => form,
-    }
+/// The input of a converter.
+enum Content<'a> {
+    Null,
+    Value(ColumnType<'a>, Cow<'a, [u8]>),
+    Expanded(Expanded<'a>),
+    /// An empty JSON array in an expanded format, which is written as a string without a schema.
+    EmptyArray(&'a [u8]),
+    /// An envelope field whose text is JSON, which is written unchanged. It has no schema.
+    Embedded(&'a [u8]),
 }
 
-fn empty_array() -> ConvertError {
-    ConvertError::new(
-        "contains an empty JSON array, so it cannot be expanded in an envelope (a Debezium task fails on it too)",
-    )
+/// Appends values in one format to a buffer.
+pub(in crate::core) struct Converter<'o> {
+    format: Format,
+    style: Style,
+    out: &'o mut Vec<u8>,
+    /// The reason why an expanded format has left a payload a string.
+    pub unexpanded: Option<UnexpandedReason>,
 }
 
-/// Writes the fields, separated by commas, between the bracket `open` and its counterpart.
-fn list<'a>(
-    open: u8,
-    fields: &[(&str, &Column, ConverterInput<'a>)],
-    out: &mut Vec<u8>,
-    mut write: impl FnMut(
-        &(&str, &Column, ConverterInput<'a>),
-        &mut Vec<u8>,
-    ) -> Result<(), ConvertError>,
-) -> Result<(), ConvertError> {
-    out.push(open);
-    for (at, field) in fields.iter().enumerate() {
-        if at > 0 {
-            out.push(b',');
-        }
-        write(field, out).map_err(|error| error.in_column(&field.1.name))?;
-    }
-    out.push(open + 2); // in ASCII, ] and } come two after [ and {
-    Ok(())
-}
-
-type EnvelopeField<'a> = (&'a str, &'a Column, Option<&'a [u8]>, Format);
-
-fn text_envelope<'a>(
-    fields: impl Iterator<Item = EnvelopeField<'a>>,
-    is_embedded: impl Fn(&str) -> bool,
-    out: &mut Vec<u8>,
-) -> Result<Written, ConvertError> {
-    let mut separator = b'{';
-    for (name, column, value, _) in fields {
-        out.push(std::mem::replace(&mut separator, b','));
-        text::json_string(name.as_bytes(), out);
-        out.push(b':');
-        match value.filter(|_| is_embedded(name)) {
-            Some(embedded) => out.extend_from_slice(embedded),
-            None => value::as_json(column.column_type(), value, out),
+impl<'o> Converter<'o> {
+    pub(in crate::core) fn new(format: Format, out: &'o mut Vec<u8>) -> Self {
+        let style = match format {
+            Format::Connect(_) => Style::Header,
+            Format::Java(_) | Format::ExpandedJava { .. } => Style::Java,
+            _ => Style::Json,
+        };
+        Converter {
+            format,
+            style,
+            out,
+            unexpanded: None,
         }
     }
-    out.push(b'}');
-    Ok(Written::Appended)
-}
 
-/// Writes an envelope like Java's `Struct.toString()`, which omits null fields.
-fn struct_envelope<'a>(
-    precision: Precision,
-    fields: impl Iterator<Item = EnvelopeField<'a>>,
-    out: &mut Vec<u8>,
-    unexpanded: &mut Option<UnexpandedReason>,
-) -> Result<Written, ConvertError> {
-    out.extend_from_slice(b"Struct");
-    let mut separator = b'{';
-    for (name, column, value, format) in fields {
-        let shape = column.column_type();
-        let content = ConverterInput::new(format, column, value, unexpanded);
-        if let ConverterInput::Column { value: None, .. } = content {
-            continue;
-        }
-        out.push(std::mem::replace(&mut separator, b','));
-        out.extend_from_slice(name.as_bytes());
-        out.push(b'=');
-        match content {
-            ConverterInput::Column {
-                value: Some(value), ..
-            } => value::write(shape, precision, ConverterStyle::Java, &value, out),
-            ConverterInput::Column { value: None, .. } => Ok(()),
-            ConverterInput::Expanded { expanded, .. } => {
-                expanded.write(false, 1, out).map_err(Into::into)
+    /// Works like [`write()`].
+    pub(in crate::core) fn write(
+        &mut self,
+        column: &Column,
+        value: Option<&[u8]>,
+    ) -> Result<Written> {
+        let begin = self.out.len();
+        self.convert(column, value).map_err(|error| {
+            self.out.truncate(begin);
+            error.in_column(&column.name)
+        })
+    }
+
+    fn convert(&mut self, column: &Column, value: Option<&[u8]>) -> Result<Written> {
+        match (self.format, value) {
+            (Format::Text, None) => return Ok(Written::Null),
+            (Format::Text, Some(value)) if column.type_oid == BYTEA => text::bytea(value, self.out),
+            (Format::Text, _) => return Ok(Written::AsIs),
+            (Format::Integer, _) => return self.integer(column, value),
+            (Format::Json { schema: false, .. }, Some(_))
+                if self.style.keeps(column.column_type()) =>
+            {
+                return Ok(Written::AsIs);
             }
-            ConverterInput::EmptyArray(_) => Err(empty_array()),
-            ConverterInput::Embedded(_) => unreachable!("only a JSON envelope embeds a field"),
+            (Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. }, _) => {
+                let content = self.content(column, value, true);
+                self.out.extend(br#"{"schema":"#);
+                self.schema(column, &content, None, 1)?;
+                self.out.extend(br#","payload":"#);
+                self.value(&content, 1)?;
+                self.out.push(b'}');
+            }
+            (Format::Json { .. } | Format::Expanded { .. }, _) => {
+                let content = self.content(column, value, true);
+                self.value(&content, 0)?;
+            }
+            _ => return self.unquoted(column, value, true),
         }
-        .map_err(|error| error.in_column(&column.name))?;
+        Ok(Written::Appended)
     }
-    if separator == b'{' {
-        out.push(separator);
+
+    /// Writes a value without JSON quoting or a schema. A payload whose expansion fails is written
+    /// unchanged.
+    fn unquoted(
+        &mut self,
+        column: &Column,
+        value: Option<&[u8]>,
+        may_expand: bool,
+    ) -> Result<Written> {
+        let begin = self.out.len();
+        match self.content(column, value, may_expand) {
+            Content::Null => return Ok(Written::Null),
+            Content::Value(shape, _) if value.is_some() && self.style.keeps(shape) => {
+                return Ok(Written::AsIs);
+            }
+            Content::EmptyArray(_) => return self.unquoted(column, value, false),
+            Content::Expanded(expanded) => {
+                if expanded.write(false, 0, self.out).is_err() {
+                    self.unexpanded = Some(UnexpandedReason::NoSchema);
+                    self.out.truncate(begin);
+                    return self.unquoted(column, value, false);
+                }
+            }
+            content => self.value(&content, 0)?,
+        }
+        Ok(Written::Appended)
     }
-    out.push(b'}');
-    Ok(Written::Appended)
+
+    fn integer(&mut self, column: &Column, value: Option<&[u8]>) -> Result<Written> {
+        let shape @ ColumnType {
+            kind: ScalarType::Int(bits),
+            array: false,
+        } = column.column_type()
+        else {
+            return Err(ConvertError::new(
+                "is not of type smallint, integer or bigint",
+            ));
+        };
+        let Some(value) = value_or_default(self.format, column, shape, value) else {
+            return Ok(Written::Null);
+        };
+        self.out
+            .extend(&number::parse::<i64>(&value)?.to_be_bytes()[8 - bits / 8..]);
+        Ok(Written::Appended)
+    }
+
+    fn content<'a>(
+        &mut self,
+        column: &'a Column,
+        value: Option<&'a [u8]>,
+        may_expand: bool,
+    ) -> Content<'a> {
+        let shape = column.column_type();
+        let Some(value) = value_or_default(self.format, column, shape, value) else {
+            return Content::Null;
+        };
+        if let Format::Expanded {
+            nulls,
+            empty_arrays,
+            ..
+        }
+        | Format::ExpandedJava {
+            nulls,
+            empty_arrays,
+            ..
+        } = self.format
+            && let Cow::Borrowed(text @ [b'{' | b'[', ..]) = value
+            && may_expand
+            && shape.is_string()
+        {
+            match Expanded::new(text, column.type_oid == JSONB, nulls, empty_arrays) {
+                Ok(expanded) => {
+                    return expanded.map_or(Content::EmptyArray(text), Content::Expanded);
+                }
+                Err(reason) => self.unexpanded = Some(reason),
+            }
+        }
+        Content::Value(shape, value)
+    }
+
+    /// Writes a schema. `field` is its name in a struct, and `depth` is the number of enclosing JSON
+    /// objects and arrays.
+    fn schema(
+        &mut self,
+        column: &Column,
+        content: &Content<'_>,
+        field: Option<&str>,
+        depth: usize,
+    ) -> Result {
+        match content {
+            Content::Null | Content::Value(..) => {
+                schema::write(column, self.format.precision(), self.out)?
+            }
+            Content::Expanded(expanded) => expanded.write_schema(&column.name, depth, self.out)?,
+            Content::EmptyArray(_) | Content::Embedded(_) => {
+                return self.value(&Content::Null, depth);
+            }
+        }
+        if let Some(field) = field {
+            self.out.extend(br#","field":"#);
+            Jackson.quote(field, self.out);
+        }
+        self.out.push(b'}');
+        Ok(())
+    }
+
+    fn value(&mut self, content: &Content<'_>, depth: usize) -> Result {
+        match content {
+            Content::Null => self.out.extend(b"null"),
+            Content::Value(shape, value) if self.format == Format::Text => {
+                value::write_as_printed(*shape, value, self.out)?
+            }
+            Content::Value(shape, value) => {
+                value::write(*shape, self.format.precision(), self.style, value, self.out)?
+            }
+            Content::Expanded(expanded) => {
+                expanded.write(self.style == Style::Json, depth, self.out)?
+            }
+            Content::EmptyArray(text) => Jackson.quote(text, self.out),
+            Content::Embedded(text) => self.out.extend(*text),
+        }
+        Ok(())
+    }
+
+    /// Works like [`write_envelope`], but can leave a part of the envelope in the buffer. The fields
+    /// that `embedded` names must contain JSON, which the formats without a schema write unchanged.
+    pub(in crate::core) fn write_envelope(
+        &mut self,
+        name: &str,
+        (payload_column, payload): (&Column, Option<&[u8]>),
+        others: &[EnvelopeField<'_>],
+        embedded: &[String],
+    ) -> Result<Written> {
+        let (is_json, has_schema) = (
+            self.style == Style::Json,
+            self.format.json_schema() == Some(true),
+        );
+        // Only the payload is expanded.
+        let mut fields = Vec::with_capacity(others.len() + 1);
+        fields.push((
+            "payload",
+            payload_column,
+            self.content(payload_column, payload, true),
+        ));
+        for &(name, column, value) in others {
+            let mut content = self.content(column, value, false);
+            if embedded.iter().any(|field| field == name) {
+                let json = value.unwrap_or(b"null");
+                object::parse_strictly(json, true)
+                    .map_err(|error| error.in_column(&column.name))?;
+                if is_json {
+                    content = Content::Embedded(json);
+                }
+            }
+            fields.push((name, column, content));
+        }
+        let invalid = |problem| Err(ConvertError::new(problem).in_column(&payload_column.name));
+        if self.format == Format::Integer {
+            return invalid(
+                "is combined with the `envelope` fields into a structure, which the \"integer\" format cannot represent",
+            );
+        }
+        if let Content::EmptyArray(_) = fields[0].2 {
+            return invalid(
+                "contains an empty JSON array, so it cannot be expanded in an envelope (a Debezium task fails on it too)",
+            );
+        }
+        if has_schema {
+            self.out.extend(br#"{"schema":{"type":"struct","fields":["#);
+            for (index, (name, column, content)) in fields.iter().enumerate() {
+                self.out.extend((index > 0).then_some(b','));
+                self.schema(column, content, Some(name), 3)
+                    .map_err(|error| error.in_column(&column.name))?;
+            }
+            self.out.extend(br#"],"optional":false,"name":"#);
+            Jackson.quote(name, self.out);
+            self.out.extend(br#"},"payload":"#);
+        }
+        if !is_json {
+            // The other formats use Java's `Struct.toString()`, which omits null fields.
+            self.style = Style::Java;
+            self.out.extend(b"Struct");
+            fields.retain(|(.., content)| !matches!(content, Content::Null));
+        }
+        self.out.push(b'{');
+        for (index, (name, column, content)) in fields.iter().enumerate() {
+            self.out.extend((index > 0).then_some(b','));
+            if is_json {
+                Jackson.quote(name, self.out)
+            } else {
+                self.out.extend(name.as_bytes())
+            }
+            self.out.push(if is_json { b':' } else { b'=' });
+            self.value(content, 1 + usize::from(has_schema))
+                .map_err(|error| error.in_column(&column.name))?;
+        }
+        self.out
+            .extend_from_slice(if has_schema { b"}}" } else { b"}" });
+        Ok(Written::Appended)
+    }
 }

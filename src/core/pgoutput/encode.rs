@@ -49,19 +49,22 @@ pub fn relation<'a>(
     name: &str,
     columns: impl ExactSizeIterator<Item = (&'a str, u32, i32)>,
 ) -> Vec<u8> {
-    let mut out = [&b"R"[..], &oid.to_be_bytes()].concat();
-    for name in [schema, name] {
-        out.extend_from_slice(name.as_bytes());
-        out.push(0);
-    }
-    out.push(b'd');
-    out.extend(count(columns.len()));
+    let mut out = [
+        &b"R"[..],
+        &oid.to_be_bytes(),
+        format!("{schema}\0{name}\0d").as_bytes(),
+        &count(columns.len()),
+    ]
+    .concat();
     for (name, type_oid, type_modifier) in columns {
-        out.push(0);
-        out.extend_from_slice(name.as_bytes());
-        out.push(0);
-        out.extend(type_oid.to_be_bytes());
-        out.extend(type_modifier.to_be_bytes());
+        out.extend(
+            [
+                format!("\0{name}\0").as_bytes(),
+                &type_oid.to_be_bytes(),
+                &type_modifier.to_be_bytes(),
+            ]
+            .concat(),
+        );
     }
     out
 }
@@ -84,12 +87,17 @@ pub fn insert<'a>(
             None => out.push(b'n'),
             Some(text) => {
                 out.push(b't');
-                out.extend(u32::try_from(text.len()).unwrap_or(u32::MAX).to_be_bytes()); // PostgreSQL limits a value to 1 GiB
+                out.extend(length(text));
                 out.extend_from_slice(text);
             }
         }
     }
     out[at - 2..at].copy_from_slice(&count(columns));
+}
+
+/// Encodes the length of a value, which fits because PostgreSQL limits it to 1 GiB.
+pub(super) fn length(value: &[u8]) -> [u8; 4] {
+    u32::try_from(value.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 
 /// Encodes a column count, which fits because a table has at most 1600 columns.

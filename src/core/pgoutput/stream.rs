@@ -1,4 +1,4 @@
-//! Decodes and encodes what protocol version 2 adds: the messages that delimit a streamed
+//! Decodes what protocol version 2 adds: the messages that delimit a streamed
 //! transaction, and the transaction id on each of its changes.
 //!
 //! Source of the formats: PostgreSQL manual, "Logical Replication Message Formats".
@@ -44,23 +44,7 @@ impl Control {
             },
             _ => return Ok(None),
         };
-        match r.0.len() {
-            0 => Ok(Some(control)),
-            n => Err(DecodeError::Trailing(n)),
-        }
-    }
-
-    pub fn encode(&self) -> Vec<u8> {
-        match *self {
-            Control::Start { xid, is_first } => with_xid(&[b'S', is_first.into()], xid),
-            Control::Stop => vec![b'E'],
-            Control::Commit { xid, commit } => {
-                let mut bytes = with_xid(&commit.encode(), xid);
-                bytes[0] = b'c';
-                bytes
-            }
-            Control::Abort { xid, subxid } => with_xid(&with_xid(b"A", subxid), xid),
-        }
+        r.end().and(Ok(Some(control)))
     }
 }
 
@@ -93,12 +77,4 @@ impl<'a> Change<'a> {
 /// Returns the table's OID from the body of a Relation or Insert message.
 pub(crate) fn relation_oid(body: &[u8]) -> Result<u32, DecodeError> {
     Cursor(body).u32()
-}
-
-/// Returns a message of protocol version 1 as it is sent inside a block.
-///
-/// # Panics
-/// Panics if the message is empty.
-pub fn with_xid(plain: &[u8], xid: u32) -> Vec<u8> {
-    [&plain[..1], &xid.to_be_bytes(), &plain[1..]].concat()
 }

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::core::pgoutput::{Cursor, DecodeError};
+use crate::core::pgoutput::{Cursor, DecodeError, encode};
 
 /// The byte range of a non-ASCII string in a pgoutput message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,40 +27,30 @@ impl Text {
 /// message is truncated; other defects are left for the decoder to report.
 pub fn texts(message: &[u8]) -> Result<Vec<Text>, DecodeError> {
     let mut found = Finder {
-        message,
+        end: message.len(),
         reader: Cursor(message),
         texts: Vec::new(),
     };
     match found.reader.u8()? {
-        b'R' => {
-            found.reader.u32()?;
-            found.name()?;
-            found.name()?;
-            found.reader.u8()?;
-            for _ in 0..found.reader.u16()? {
+        tag @ (b'R' | b'Y') => {
+            found.name_after(4)?;
+            found.name_after(0)?;
+            if tag == b'R' {
                 found.reader.u8()?;
-                found.name()?;
-                found.reader.take(8)?;
+                for _ in 0..found.reader.u16()? {
+                    found.name_after(1)?;
+                    found.reader.take(8)?;
+                }
             }
         }
-        b'Y' => {
-            found.reader.u32()?;
-            found.name()?;
-            found.name()?;
-        }
-        b'O' => {
-            found.reader.take(8)?;
-            found.name()?;
-        }
-        b'M' => {
-            found.reader.take(9)?;
-            found.name()?;
-        }
+        b'O' => found.name_after(8)?,
+        b'M' => found.name_after(9)?,
         b'I' => {
             found.reader.take(5)?;
             for _ in 0..found.reader.u16()? {
                 if found.reader.u8()? == b't' {
-                    found.value()?;
+                    let value = found.reader.counted()?;
+                    found.add(value, 0, Text::Value);
                 }
             }
         }
@@ -76,12 +66,10 @@ pub fn replace(message: &[u8], with: &[(Text, Vec<u8>)]) -> Vec<u8> {
     let mut copied = 0;
     for (text, new) in with {
         let Range { start, end } = text.range();
-        match text {
-            Text::Name(_) => out.extend_from_slice(&message[copied..start]),
-            Text::Value(_) => {
-                out.extend_from_slice(&message[copied..start - 4]);
-                out.extend_from_slice(&u32::try_from(new.len()).unwrap_or(u32::MAX).to_be_bytes()); // PostgreSQL limits a value to 1 GiB
-            }
+        out.extend(&message[copied..start]);
+        if let Text::Value(_) = text {
+            out.truncate(out.len() - 4);
+            out.extend(encode::length(new));
         }
         out.extend_from_slice(new);
         copied = end;
@@ -123,37 +111,27 @@ pub fn display(value: &[u8]) -> Cow<'_, str> {
 }
 
 struct Finder<'a> {
-    message: &'a [u8],
+    /// The length of the message.
+    end: usize,
     reader: Cursor<'a>,
     texts: Vec<Text>,
 }
 
 impl Finder<'_> {
-    fn offset(&self) -> usize {
-        self.message.len() - self.reader.0.len()
+    /// Skips this many bytes, and reads a name.
+    fn name_after(&mut self, skipped: usize) -> Result<(), DecodeError> {
+        self.reader.take(skipped)?;
+        self.reader
+            .terminated()
+            .map(|name| self.add(name, 1, Text::Name))
     }
 
-    fn name(&mut self) -> Result<(), DecodeError> {
-        let start = self.offset();
-        let len = self
-            .reader
-            .0
-            .iter()
-            .position(|&b| b == 0)
-            .ok_or(DecodeError::UnterminatedString)?;
-        if !self.reader.take(len + 1)?.is_ascii() {
-            self.texts.push(Text::Name(start..start + len));
+    /// Adds the string that was just read with `trailing` further bytes, unless it is ASCII.
+    fn add(&mut self, text: &[u8], trailing: usize, kind: fn(Range<usize>) -> Text) {
+        let end = self.end - self.reader.0.len() - trailing;
+        if !text.is_ascii() {
+            self.texts.push(kind(end - text.len()..end));
         }
-        Ok(())
-    }
-
-    fn value(&mut self) -> Result<(), DecodeError> {
-        let len = self.reader.u32()? as usize;
-        let start = self.offset();
-        if !self.reader.take(len)?.is_ascii() {
-            self.texts.push(Text::Value(start..start + len));
-        }
-        Ok(())
     }
 }
 

@@ -8,7 +8,7 @@ use crate::core::quote;
 use crate::core::routing::UnpublishableEvent;
 
 /// The reason why the replication stream cannot continue.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RelayError {
     /// A pgoutput message is malformed, through a fault of the server or of a proxy.
     #[error("could not decode the replication stream in the transaction at {at}: {source}")]

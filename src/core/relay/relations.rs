@@ -5,68 +5,68 @@ use std::sync::Arc;
 
 use super::error::RelayError;
 use crate::core::event_position::Lsn;
-use crate::core::outbox::BindError;
 use crate::core::pgoutput::Relation;
 use crate::core::routing::Router;
 use crate::core::row::RowFormat;
 
-#[derive(Default)]
 pub(super) struct Relations {
     /// Whether to reject a row that was written while its table had a different name.
-    pub check_names: bool,
+    check_names: bool,
     by_oid: BTreeMap<u32, RelationState>,
 }
 
-/// The result of matching a Relation message against the configuration. A mismatch is stored here,
-/// because it only becomes an error once a row is inserted into that table.
+/// The result of matching a Relation message against the configuration.
 pub(super) enum RelationState {
     Outbox(Arc<RowFormat>),
     Other,
-    Unbound {
-        table: String,
-        source: BindError,
-    },
-    Swapped {
-        table: String,
-        oid: u32,
-        expected: u32,
-    },
-    Renamed {
-        table: String,
-        now: String,
-    },
+    /// A mismatch only becomes an error once a row is inserted into the table, so it has no LSN yet.
+    Mismatch(RelayError),
 }
 
 impl Relations {
+    pub(super) fn new(check_names: bool) -> Self {
+        Relations {
+            check_names,
+            by_oid: BTreeMap::new(),
+        }
+    }
+
     pub(super) fn describe(&mut self, relation: Relation, router: &Router) {
-        let oid = relation.oid;
-        let find_by_name = || {
+        let (oid, at) = (relation.oid, Lsn::from(0));
+        let by_oid = (0..)
+            .zip(&router.tables)
+            .find(|(_, plan)| plan.mapping.oid == oid);
+        let described = match (
+            by_oid,
             router
                 .tables
                 .iter()
-                .find(|table| table.is_named_as(&relation))
-        };
-        let described = match router.tables.iter().find(|table| table.mapping.oid == oid) {
-            Some(table) if self.check_names && !table.is_named_as(&relation) => {
-                RelationState::Renamed {
-                    table: table.name(),
+                .find(|plan| plan.is_named_as(&relation)),
+        ) {
+            (Some((_, plan)), _) if self.check_names && !plan.is_named_as(&relation) => {
+                Err(RelayError::Renamed {
+                    table: plan.name(),
                     now: format!("{}.{}", relation.schema, relation.name),
-                }
+                    at,
+                })
             }
-            Some(table) => match router.bind(relation).expect("the table was just found") {
-                Ok(format) => RelationState::Outbox(Arc::new(format)),
-                Err(source) => RelationState::Unbound {
-                    table: table.name(),
+            (Some((table, plan)), _) => match plan.bind(table, relation) {
+                Ok(format) => Ok(RelationState::Outbox(format.into())),
+                Err(source) => Err(RelayError::Columns {
+                    table: plan.name(),
+                    at,
                     source,
-                },
+                }),
             },
-            None => find_by_name().map_or(RelationState::Other, |table| RelationState::Swapped {
-                table: table.name(),
+            (None, Some(plan)) => Err(RelayError::Swapped {
+                table: plan.name(),
                 oid,
-                expected: table.mapping.oid,
+                expected: plan.mapping.oid,
             }),
+            (None, None) => Ok(RelationState::Other),
         };
-        self.by_oid.insert(oid, described);
+        self.by_oid
+            .insert(oid, described.unwrap_or_else(RelationState::Mismatch));
     }
 
     #[inline]
@@ -76,32 +76,30 @@ impl Relations {
 }
 
 impl RelationState {
+    /// Returns whether an insert into the table takes an ordinal.
+    #[inline]
+    pub(super) fn is_outbox(&self) -> bool {
+        matches!(
+            self,
+            Self::Outbox(_) | Self::Mismatch(RelayError::Columns { .. })
+        )
+    }
+
     /// Returns the row format of an outbox table, `None` for any other table, or the stored
-    /// mismatch as an error for the transaction with commit LSN `at`.
+    /// mismatch as an error for the transaction with this commit LSN.
     #[inline(always)]
-    pub(super) fn format(&self, at: Lsn) -> Result<Option<&Arc<RowFormat>>, RelayError> {
+    pub(super) fn format(&self, commit_lsn: Lsn) -> Result<Option<&Arc<RowFormat>>, RelayError> {
         match self {
             RelationState::Outbox(format) => Ok(Some(format)),
             RelationState::Other => Ok(None),
-            RelationState::Unbound { table, source } => Err(RelayError::Columns {
-                table: table.clone(),
-                at,
-                source: source.clone(),
-            }),
-            RelationState::Swapped {
-                table,
-                oid,
-                expected,
-            } => Err(RelayError::Swapped {
-                table: table.clone(),
-                oid: *oid,
-                expected: *expected,
-            }),
-            RelationState::Renamed { table, now } => Err(RelayError::Renamed {
-                table: table.clone(),
-                now: now.clone(),
-                at,
-            }),
+            RelationState::Mismatch(error) => {
+                let mut error = error.clone();
+                if let RelayError::Columns { at, .. } | RelayError::Renamed { at, .. } = &mut error
+                {
+                    *at = commit_lsn;
+                }
+                Err(error)
+            }
         }
     }
 }

@@ -28,9 +28,8 @@ struct LastSentEvent {
     kept: Option<Lsn>,
     /// The last event of an earlier session, which stays the last one until another is published.
     before: Option<LastPublished>,
-    row: u64,
-    message: Option<Lsn>,
-    begin: Option<Begin>,
+    /// The event's transaction and position, once this session has sent one.
+    sent: Option<(Begin, RowPosition)>,
     id: Vec<u8>,
     /// The ids of the configured prefixes.
     prefixes: Vec<u32>,
@@ -71,9 +70,7 @@ impl ReplayState {
             timeline,
             kept,
             before: None,
-            row: 0,
-            message: None,
-            begin: None,
+            sent: None,
             id: Vec::new(),
             prefixes,
         });
@@ -101,7 +98,7 @@ impl ReplayState {
                 ..published.clone()
             });
         }
-        let Some(begin) = last.begin else {
+        let Some((begin, at)) = last.sent else {
             let before = last.before.clone()?;
             set_aside.extend_from_slice(&before.set_aside);
             let through = before.through.max(position);
@@ -118,11 +115,6 @@ impl ReplayState {
             .before
             .as_ref()
             .filter(|before| before.timeline == last.timeline);
-        let at = RowPosition {
-            commit_lsn: begin.commit_lsn,
-            row: last.row,
-            message: last.message,
-        };
         Some(LastPublished {
             timeline: last.timeline,
             at,
@@ -215,9 +207,7 @@ impl ReplayState {
             self.set_aside.remove(&event.origin.row_position());
             advance_prefix(passing, event);
         } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
-            last.begin = Some(begin);
-            last.row = event.origin.row;
-            last.message = event.origin.message;
+            last.sent = Some((begin, event.origin.row_position()));
             last.id.clear();
             match event.id() {
                 Some(id) => last.id.extend_from_slice(&id),
