@@ -5,16 +5,14 @@ use std::collections::BTreeMap;
 
 use tokio_postgres::Client;
 
+use super::observe::status::PartitionCounts;
+use super::task::{AbortOnDrop, spawn};
 use crate::config::Config;
-
 use crate::core::Sources;
 use crate::error::Result;
 use crate::kafka::{ClusterMetadata, Producer, WatchedTopics};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{add_unstored, tables};
-
-use super::observe::status::PartitionCounts;
-use super::task::{AbortOnDrop, spawn};
 use crate::state::position;
 
 /// A background task that creates a producer and fetches the cluster's metadata.

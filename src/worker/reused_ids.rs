@@ -90,12 +90,8 @@ async fn search(
     let routed = timeout(KAFKA_TIMEOUT, routed_topics(config)).await;
     let mut topics =
         routed.map_err(|_| Error::transient("Kafka did not list its topics in time"))??;
-    topics.extend(
-        config
-            .topics()
-            .into_iter()
-            .chain(row.discovered_topics(config)),
-    );
+    topics.extend(config.topics());
+    topics.extend(row.discovered_topics(config));
     // The records that this worker is about to publish must not count as older ones.
     let ends = high_watermarks(&config.kafka, BTreeSet::new(), topics.clone());
     if let Ok(Ok(ends)) = timeout(KAFKA_TIMEOUT, ends).await {

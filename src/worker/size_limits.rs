@@ -22,7 +22,6 @@ const LEARNED_LIFETIME: Duration = Duration::from_secs(3600);
 const FULL_BATCH_BYTES: usize = 1_000_000;
 
 /// An event that has halted the stream because of a size limit of its topic.
-#[derive(Debug)]
 pub(crate) struct Oversized {
     event: UnpublishableEvent,
     topic: String,
@@ -46,8 +45,10 @@ impl Oversized {
     /// raised during the session.
     pub(crate) async fn refusal(&self, kafka: &KafkaConfig) -> Option<Error> {
         let Oversized { event, topic, .. } = self;
-        let settings = current_settings(kafka, std::slice::from_ref(topic)).await;
-        let settings = settings.get(topic).cloned().unwrap_or_default();
+        let settings = current_settings(kafka, std::slice::from_ref(topic))
+            .await
+            .remove(topic)
+            .unwrap_or_default();
         if let Unpublishable::TooLarge { limits, .. } = event.why
             && settings.max_message_bytes > limits.topic
         {

@@ -109,9 +109,10 @@ async fn time_to_next_pass(config: &Config, interval: Duration) -> Result<Durati
 }
 
 fn log(report: &PassReport) {
+    let compared = report.compared_events;
     match &report.first_unverified {
         Some(first) => tracing::error!(
-            compared = report.compared_events,
+            compared,
             unverified = report.unverified_events,
             "{} could not be verified in Kafka, such as event {} of {} ({}); run `outbox-tailer unverified` to list them",
             counted(report.unverified_events, "event"),
@@ -119,12 +120,7 @@ fn log(report: &PassReport) {
             quote::text(&first.table),
             first.reason.as_deref().unwrap_or(&first.verdict),
         ),
-        None if report.compared_events > 0 => {
-            tracing::info!(
-                compared = report.compared_events,
-                "verified the published events"
-            );
-        }
+        None if compared > 0 => tracing::info!(compared, "verified the published events"),
         None => tracing::debug!("found no new events to verify"),
     }
 }

@@ -49,6 +49,10 @@ pub(super) fn run(
         .build()?;
     tracing::info!(address, "metrics, health and status page");
     let sampler = Arc::new(Sampler::new(config, status));
+    let page = (
+        [(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)],
+        Html(include_str!("page.html")),
+    );
     let router = Router::new()
         .route("/", get(page))
         .route("/metrics", get(metrics))
@@ -89,13 +93,6 @@ async fn accept(listener: tokio::net::TcpListener, router: Router) {
             drop(permit);
         });
     }
-}
-
-async fn page() -> impl IntoResponse {
-    (
-        [(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)],
-        Html(include_str!("page.html")),
-    )
 }
 
 async fn metrics(sampler: State<Arc<Sampler>>) -> impl IntoResponse {
