@@ -27,14 +27,14 @@ use tokio_postgres::{Client, IsolationLevel};
 
 use crate::core::recovery::Decline;
 use crate::error::{Error, Refusal, Result};
-use crate::kafka::{self, previous_prefix::PreviousPrefix, witness::record_move};
-use crate::outbox::publisher::{Publisher, producer};
+use crate::kafka::{previous_prefix::PreviousPrefix, witness::record_move};
+use crate::outbox::publisher::Publisher;
 use crate::outbox::reading::{READ_TABLE, disable_timeouts};
 use crate::outbox::{fingerprints::Fingerprinter, rows::StoredTable, unproven::PassedWatermark};
 use crate::output::{Report, note};
 use crate::postgres::CouldNot;
 use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
-use crate::postgres::catalog::{row_filters::RowFilters, tables::tables};
+use crate::postgres::catalog::row_filters::RowFilters;
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
 use crate::state::{
@@ -253,25 +253,15 @@ impl<'a> Recovery<'a> {
     /// Describes the tables and connects to Kafka.
     async fn prepare(ctx: &Context<'a>, plan: &'a RecoveryPlan, now: &Descriptor) -> Result<Self> {
         let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
-        let (mut cluster, mut recorded_partitions) = Default::default();
-        if let Some(row) = &plan.row {
-            row.check_partitioner(config)?;
-            (cluster, recorded_partitions) = (row.kafka_cluster.as_deref(), row.partitions.clone());
+        let row = plan.row.as_ref();
+        if let Some(row) = row {
+            row.check_partitioner(config)?; // fails even if Kafka is down
         }
-        let (producer, facts) = producer(config, client, "").await?;
-        let placement = kafka::check_partition_counts(cluster, &recorded_partitions, &facts)?;
-        let bound = tables(
-            client,
-            config,
-            now,
-            &facts,
-            &placement,
-            producer.max_message_bytes,
-        )
-        .await?;
+        let (mut publisher, cluster, placement) =
+            Publisher::open(config, client, "", row, now, plan.args.rate).await?;
         let filters = RowFilters::read(client, &[ctx.publication()]).await?;
         let (mut tables, mut labels) = (Vec::new(), Vec::new());
-        for (table, source) in config.tables.iter().zip(&bound.tables) {
+        for (table, source) in config.tables.iter().zip(&publisher.sources.tables) {
             let table = StoredTable::read(client, slot, table, source.oid)
                 .await?
                 .with_row_filters(&filters);
@@ -284,7 +274,6 @@ impl<'a> Recovery<'a> {
             }
             None => None,
         };
-        let mut publisher = Publisher::new(config, bound, producer, plan.args.rate);
         if quarantine::table_exists(client).await? {
             publisher.apply_on_poison().await?;
         }
@@ -299,12 +288,12 @@ impl<'a> Recovery<'a> {
             events: Deliveries::default(),
             skips: Skips::new(&plan.args.skip, config.tables.len()),
             topics: BTreeSet::new(),
-            recorded_partitions,
+            recorded_partitions: row.map(|row| row.partitions.clone()).unwrap_or_default(),
         };
         Ok(Recovery {
             rows,
             sender: Republisher::new(publisher),
-            cluster: facts.cluster,
+            cluster,
             placement,
         })
     }

@@ -109,7 +109,7 @@ pub(crate) struct Publisher {
     /// The number of rows that were sent or parked.
     rows: u64,
     /// The outbox tables, and the topics that have been resolved so far.
-    sources: Sources,
+    pub sources: Sources,
     /// The row format of each table, by table OID.
     formats: BTreeMap<u32, Arc<RowFormat>>,
     /// Topics that cannot be created, each with the reason.

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use rdkafka::{Message as _, message::BorrowedMessage};
 
 use crate::core::Outbox;
-use crate::error::{Result, blocking};
+use crate::error::Result;
 use crate::kafka;
 use crate::outbox::digest::{Digest, fingerprint};
 use crate::outbox::record_schemas::{KeyTexts, RecordSchemas};
@@ -67,8 +67,8 @@ impl Findings {
         topics: BTreeSet<String>,
         since: Option<SystemTime>,
     ) -> Result<Self> {
-        let kafka = rows.config.kafka.clone();
-        let facts = kafka::existing_topics(&kafka, topics.iter().cloned().collect()).await?;
+        let kafka = &rows.config.kafka;
+        let facts = kafka::existing_topics(kafka, topics.iter().cloned().collect()).await?;
         let (mut starts, mut scans) = (BTreeMap::new(), BTreeMap::new());
         for topic in topics {
             // Timestamps from a column can have any value, so they cannot limit the scan.
@@ -109,14 +109,14 @@ impl Findings {
             .zip(&self.gaps)
             .map(|(labels, gaps)| Some(KeyTexts::new(labels.avro_keys?, gaps.keys())));
         let (mut keys, mut schemas) = (Vec::from_iter(keys), RecordSchemas::new(rows.config));
-        blocking("reads the Kafka topics", move || {
+        TopicReader::run(kafka, move |reader| {
             let mut added = Ok(());
             let take = |message: &BorrowedMessage<'_>| {
                 if added.is_ok() {
                     added = self.add(message, &scans[message.topic()], &mut keys, &mut schemas);
                 }
             };
-            let read = TopicReader::new(&kafka)?.read(&starts, take, |_, e| Err(e))?;
+            let read = reader.read(&starts, take, |_, e| Err(e))?;
             added?;
             for (name, scan) in scans {
                 let (is_incomplete, is_cut) = if let Some(coverage) = read.get(&name) {
@@ -134,7 +134,7 @@ impl Findings {
             }
             Ok(self)
         })
-        .await?
+        .await
     }
 
     fn add(

@@ -8,8 +8,10 @@ use tokio_postgres::{Client, SimpleQueryMessage, error::SqlState};
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
 use crate::output::Waiter;
-use crate::postgres::{Query, catalog::descriptor::table_parameters, sql_error};
+use crate::postgres::{CouldNot, Query, catalog::descriptor::table_parameters};
 use crate::state::context::Context;
+
+const MODIFY: &str = "lock or modify the outbox table";
 
 pub(crate) fn lock_command(tables: &[TableConfig]) -> String {
     if tables.is_empty() {
@@ -89,9 +91,7 @@ async fn begin_with_retry(
             Ok(answers) => return Ok(answers.into_iter().map(rows_changed).sum()),
             Err(e) => e,
         };
-        client
-            .script("roll back the transaction", "ROLLBACK")
-            .await?;
+        client.script(MODIFY, "ROLLBACK").await?;
         retry.blocked(client, tables, compatible, e).await?;
     }
 }
@@ -141,7 +141,7 @@ impl LockRetry {
         e: tokio_postgres::Error,
     ) -> Result<()> {
         if e.code() != Some(&SqlState::LOCK_NOT_AVAILABLE) {
-            return Err(sql_error("could not lock or modify the outbox table", e));
+            return Err(e).could_not(MODIFY);
         }
         let (schemas, names) = table_parameters(tables);
         // A transaction that blocked us for 800 ms is at least that old; newer ones were queued
