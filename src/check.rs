@@ -4,17 +4,15 @@
 //! [`kinds`] lists the findings, and `grants` the privileges of each command. [`run`] and [`postgres`]
 //! order the checks, which the other files hold by subject.
 
-mod brokers;
+pub(crate) mod brokers;
 mod finding;
 mod grants;
 pub(crate) mod hazards;
 pub(crate) mod kinds;
-pub(crate) mod partitioner;
 pub(crate) mod postgres;
 pub(crate) mod publication;
 pub(crate) mod schemas;
 mod server;
-mod settings;
 pub(crate) mod slot;
 pub(crate) mod tables;
 mod topics;
@@ -111,7 +109,7 @@ pub(crate) async fn run(config: &Config, scope: CheckScope<'_>) -> Vec<Finding> 
     }
     if let Some(brokers) = &brokers {
         topics::missing(kafka, &routed, brokers, row.is_some()).await;
-        partitioner::check(kafka, &brokers.current, row).await;
+        brokers::partitioning(kafka, &brokers.current, row).await;
         // Recorded offsets cannot be compared with those of a different cluster.
         if let Some(row) = row
             && !is_other_cluster(

@@ -26,10 +26,10 @@ pub(crate) fn without_advice_to_run(subcommand: &str, diagnostic: Diagnostic) ->
     if !diagnostic.hint().is_some_and(|hint| hint.contains(&advice)) {
         return diagnostic;
     }
-    diagnostic.detail().into_iter().fold(
-        Diagnostic::new(diagnostic.message()),
-        Diagnostic::with_detail,
-    )
+    diagnostic
+        .detail()
+        .into_iter()
+        .fold(diagnostic.message().into(), Diagnostic::with_detail)
 }
 
 /// Returns an error as the `found` text of a finding, without any advice to run `check`.

@@ -16,9 +16,7 @@ use Purpose::{Backfill, Cutover, Init, Prune, Recover, Run, Skip, Verify};
 /// A command with its own set of required privileges. `status` and `peek` need those of `run`.
 /// `handback`, `accept-gap`, `adopt` and `handover` need those of `cutover`. `drop` needs those
 /// of `init`.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::VariantArray, clap::ValueEnum,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, clap::ValueEnum)]
 #[strum(serialize_all = "lowercase")]
 pub enum Purpose {
     #[value(alias = "drop")]

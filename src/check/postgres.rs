@@ -8,7 +8,7 @@ use super::finding::{Finding, Findings, Severity, error_text};
 use super::grants::{Purpose, RolePrivileges};
 use super::kinds::{Fault, Warning};
 use super::server::{Server, connect_to_all, unreachable};
-use super::{publication, settings, slot, tables, undelivered, worker_role};
+use super::{publication, slot, tables, undelivered, worker_role};
 use crate::config::{Config, WitnessConfig};
 use crate::core::start_check::Slot;
 use crate::error::{Error, ErrorKind, Refusal, Result};
@@ -98,14 +98,13 @@ async fn run_checks(
         Purpose::Init
     };
     let purpose = scope.purpose.unwrap_or(next);
-    settings::check(server).await?;
+    slot::settings(server).await?;
     slot::check_failover(server, &standbys, has_slot).await?;
-    settings::open_transactions(server, Duration::from_secs(scope.old_transaction), purpose)
-        .await?;
-    settings::free_slots(server, has_slot).await?;
+    slot::open_transactions(server, Duration::from_secs(scope.old_transaction), purpose).await?;
+    slot::free_slots(server, has_slot).await?;
     let is_streaming = slot.as_ref().is_some_and(|slot| slot.active_pid.is_some());
     let mut replication = None;
-    if settings::free_senders(server, is_streaming).await? {
+    if slot::free_senders(server, is_streaming).await? {
         replication = server
             .replicate(purpose == Purpose::Run || purpose.creates_slot())
             .await;
@@ -154,7 +153,7 @@ async fn run_checks(
     if let Some(slot) = &slot
         && diagnosis::unusable(name, slot, &server.database).is_none()
     {
-        slot::check(server, slot).await?;
+        slot::check_usable(server, slot).await?;
     }
 
     let mut witness = replication.as_mut().filter(|_| has_witness);
@@ -281,13 +280,13 @@ fn unusable_witness(findings: &Findings, found: String) {
 pub(crate) async fn require_replication(config: &Config) -> Result<()> {
     let server = &Server::connect(config).await?;
     let slot = read_slot(&server.sql.client, &config.postgres.slot).await?;
-    settings::wal_level(server);
-    settings::free_slots(server, slot.is_some()).await?;
+    slot::wal_level(server);
+    slot::free_slots(server, slot.is_some()).await?;
     // Walsenders that are merely busy are a reason to try again, which the connection below reports.
     if server.number("max_wal_senders") == Some(0) {
-        settings::free_senders(server, false).await?;
+        slot::free_senders(server, false).await?;
     }
-    settings::failover_slots(server);
+    slot::failover_slots(server);
     require_no_faults(server)?;
     ReplicationSession::connect(&config.postgres, &server.sql.endpoint)
         .await

@@ -175,7 +175,7 @@ impl SchemaCheck<'_> {
         let schema = fetched.ok()?;
         let mut deletion = None;
         if !name.follows_latest() {
-            deletion = self.fetcher.deletion(name, schema.id).await.ok().flatten();
+            deletion = self.fetcher.deletion(name, schema.id).await.unwrap_or(None);
         }
         self.findings
             .list()

@@ -203,10 +203,12 @@ pub(super) async fn connect_to_all(
         );
     }
     let endpoints = postgres::endpoints(settings);
-    let logins = endpoints
-        .iter()
-        .map(|endpoint| postgres::connect_to(settings, endpoint));
-    let answers = join_all(logins).await;
+    let answers = join_all(
+        endpoints
+            .iter()
+            .map(|endpoint| postgres::connect_to(settings, endpoint)),
+    )
+    .await;
     // Once a primary is found, standby servers are expected, and an unreachable host is only a warning.
     let has_primary = answers
         .iter()

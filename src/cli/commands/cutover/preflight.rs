@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use super::drain::begin;
-use crate::check::partitioner::KeySample;
+use crate::check::brokers::KeySample;
 use crate::config::{TableConfig, WitnessConfig, qualified};
 use crate::core::quote::{self, Command};
 use crate::core::{plural::counted, router::Partitioner, row::EventOrigin};

@@ -353,7 +353,7 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> 
                                  AND EXISTS (SELECT FROM unnest($6::bytea[]) p WHERE substr(data, 11, length(p)) = p))
                 ORDER BY lsn LIMIT 1)
         FROM messages";
-    let tables: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
+    let tables = Vec::from_iter(config.tables.iter().map(|table| table.name()));
     let dropped = Vec::from_iter(config.matches.dropped.iter().map(|dropped| dropped.oid));
     let prefixes = config.prefix_ids().into_keys();
     let prefixes = Vec::from_iter(prefixes.map(|prefix| (prefix + "\0").into_bytes()));
