@@ -4,8 +4,10 @@
 //! - [`startup`] orders the steps before streaming, and [`start_check`] decides whether it is safe
 //!   to start.
 //! - [`relay`] turns the WAL ([`pgoutput`]) into events (`row`). `driver` publishes events from any
-//!   source: `routing` decides how each is handled ([`outbox`], [`router`]), and `window` tracks
-//!   the records in flight ([`progress`]).
+//!   source: `routing` decides how each is handled, `plan` drafts its record ([`outbox`], [`router`]),
+//!   and `window` tracks the records in flight ([`progress`]).
+//! - `compose` and [`convert`] produce the formats other than PostgreSQL's text, and `member` reads
+//!   values inside JSON columns. They and `avro` share the scanner in `json`.
 //! - `logical` turns a logical decoding message into a row.
 //! - `serializer` encodes keys and values as Avro, with the cached `schemas` that their `subject`
 //!   names.

@@ -224,6 +224,7 @@ impl Router {
     ) -> RoutingDecision<'a> {
         let plan = self.plan(event.table());
         let members = event.members(&mut scratch.members);
+        // Drafting a record consumes its fields, so the rare cases extract them again.
         let fields = || event.fields(&plan.mapping, members);
         let intended_topic = || {
             Some(
@@ -279,7 +280,7 @@ impl Router {
             .find(topic)
             .ok_or_else(|| self.unknown_topic(topic.clone()))
             .and_then(|topic| {
-                let draft = dead_letter::Contents {
+                let contents = dead_letter::Contents {
                     plan,
                     event,
                     fields: fields(),
@@ -288,7 +289,7 @@ impl Router {
                         .is_none_or(|rejection| !rejection.dead_letter_rejected),
                 };
                 Ok(Routed::new(
-                    draft.build(
+                    contents.build(
                         &mut quarantined,
                         self.topics.get(topic),
                         &mut scratch.letter,

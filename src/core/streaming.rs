@@ -222,17 +222,17 @@ impl StreamedTransactions {
             return Ok(());
         }
         let held = self.open.entry(top).or_default();
-        let mut ignored = IgnoredChanges::default();
-        let entry = match change.tag {
+        let (mut entry, mut ignored) = (None, IgnoredChanges::default());
+        match change.tag {
             b'R' => {
                 let (oid, message) = (relation_oid(change.body)?, change.to_plain());
                 held.is_outbox.insert(oid, is_outbox(&message, relay));
                 self.serial += 1;
-                Some(Entry::Relation {
+                entry = Some(Entry::Relation {
                     oid,
                     serial: self.serial,
                     message: message.into(),
-                })
+                });
             }
             b'I' => match held.is_outbox.get(&relation_oid(change.body)?) {
                 // A row can have a gigabyte, so do not copy one that cannot be held.
@@ -240,24 +240,18 @@ impl StreamedTransactions {
                     self.give_up(top, FallbackReason::Memory);
                     return Ok(());
                 }
-                Some(true) => Some(Entry::Insert(change.to_plain().into())),
-                Some(false) => {
-                    ignored.inserts = 1;
-                    None
-                }
+                Some(true) => entry = Some(Entry::Insert(change.to_plain().into())),
+                Some(false) => ignored.inserts = 1,
                 None => {
                     self.give_up(top, FallbackReason::Unexpected);
                     return Ok(());
                 }
             },
-            b'U' | b'D' | b'T' => {
-                ignored.updates = u64::from(change.tag == b'U');
-                ignored.deletes = u64::from(change.tag == b'D');
-                ignored.truncates = u64::from(change.tag == b'T');
-                None
-            }
+            b'U' => ignored.updates = 1,
+            b'D' => ignored.deletes = 1,
+            b'T' => ignored.truncates = 1,
             other => return Err(DecodeError::UnknownType(other)),
-        };
+        }
         self.bytes += held.push(change.xid, entry.unwrap_or(Entry::Ignored(ignored)));
         if self.bytes > limit {
             let largest = self.open.iter().max_by_key(|(_, held)| held.bytes);

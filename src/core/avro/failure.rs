@@ -12,6 +12,7 @@ use crate::core::quote;
 /// Says why a value, a record or a schema is invalid. Any data in it is shortened and escaped.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{path}{}{problem}", if path.is_empty() { "" } else { ": " })]
+#[non_exhaustive]
 pub struct AvroError {
     /// The path of the value, such as `$.items[2].price`. It is empty if the error is not about a
     /// JSON value.

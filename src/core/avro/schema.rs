@@ -43,16 +43,13 @@ fn write_header(id: u32, input: &[u8], out: &mut Vec<u8>) -> Result<(), AvroErro
 /// that fit several branches of a union.
 ///
 /// ```
-/// use outbox_tailer::core::avro::{AvroField, AvroSchema, AvroType};
+/// use outbox_tailer::core::avro::{AvroSchema, AvroType};
 ///
-/// let fields = vec![AvroField::new("id", 1), AvroField::new("count", 1).with_default("1")];
-/// let order = AvroType::Record { name: "Order".into(), fields };
-/// let schema = AvroSchema::new(vec![order, AvroType::Long])?;
-///
+/// let schema = AvroSchema::new(vec![AvroType::Array(1), AvroType::Long])?;
 /// let mut record = Vec::new();
-/// schema.encode_json(7, br#"{"id": 3}"#, &mut record)?;
-/// assert_eq!(record, [0, 0, 0, 0, 7, 6, 2]);
-/// assert_eq!(schema.decode(&record)?, r#"{"id":3,"count":1}"#);
+/// schema.encode_json(7, b"[3, 1]", &mut record)?;
+/// assert_eq!(record, [0, 0, 0, 0, 7, 4, 6, 2, 0]);
+/// assert_eq!(schema.decode(&record)?, "[3,1]");
 /// # Ok::<(), outbox_tailer::core::avro::AvroError>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]

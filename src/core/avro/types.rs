@@ -99,24 +99,6 @@ pub struct AvroField {
     pub(crate) of_type: usize,
     /// The other names that a JSON member may have.
     pub(crate) aliases: Vec<String>,
+    /// The default, as the JSON text that the schema contains.
     pub(crate) default: Option<String>,
-}
-
-impl AvroField {
-    /// Creates a field whose type has the index `of_type`.
-    pub fn new(name: impl Into<String>, of_type: usize) -> Self {
-        AvroField {
-            name: name.into(),
-            of_type,
-            aliases: Vec::new(),
-            default: None,
-        }
-    }
-
-    /// Sets the default, as the JSON text that the schema contains.
-    #[must_use]
-    pub fn with_default(self, json: impl Into<String>) -> Self {
-        let default = Some(json.into());
-        AvroField { default, ..self }
-    }
 }

@@ -10,7 +10,7 @@ use super::value::{self, Style};
 use super::{default, number, object, schema, text};
 use crate::core::json::Escapes::Jackson;
 
-/// The OIDs of these types, from `pg_type.dat`.
+/// The OIDs of `bytea` and `jsonb`, from `pg_type.dat`.
 const BYTEA: u32 = 17;
 const JSONB: u32 = 3802;
 

@@ -1,6 +1,6 @@
 //! Holds the changes of one open streamed transaction.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::core::relay::IgnoredChanges;
 
@@ -80,9 +80,6 @@ impl HeldTransaction {
     /// Returns the ids of the subtransactions of `top` that have entries.
     pub(super) fn subtransactions(&self, top: u32) -> Vec<u32> {
         let xids = self.entries.iter().map(|(xid, _)| *xid);
-        let mut xids: Vec<u32> = xids.filter(|xid| *xid != top).collect();
-        xids.sort_unstable();
-        xids.dedup();
-        xids
+        Vec::from_iter(BTreeSet::from_iter(xids.filter(|xid| *xid != top)))
     }
 }
