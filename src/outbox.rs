@@ -1,16 +1,12 @@
 //! Works with the rows that the outbox tables still hold: reads them in order, republishes them,
 //! compares them with the topics ([`verification`]) and deletes the delivered ones ([`prune`]).
 
+pub(crate) mod backfill;
 pub(crate) mod catch_up;
-pub(crate) mod clearing;
-pub(crate) mod deletes;
-pub(crate) mod digest;
 pub(crate) mod existing_rows;
 pub(crate) mod fingerprints;
 pub(crate) mod gaps;
 pub(crate) mod matching;
-pub(crate) mod offsets;
-pub(crate) mod omitted;
 pub(crate) mod order;
 mod order_check;
 pub(crate) mod prune;

@@ -370,7 +370,7 @@ impl<'a> Recovery<'a> {
         // This includes the topics that this run discovered, so that no key changes partition.
         let mut partitions = self.rows.recorded_partitions;
         partitions.extend(self.placement);
-        partitions.extend(publisher.partition_counts().clone());
+        partitions.extend(publisher.partition_counts.clone());
         position::record_kafka(&transaction, slot, &self.cluster, &partitions).await?;
         let mut descriptor = descriptor.with_partitions_traced();
         if self.rows.passed.is_some() {

@@ -285,7 +285,7 @@ impl<'a> RolePrivileges<'a> {
         let database = self.fragments(DATABASE, params).await?;
         if recovers {
             let numbered = numbered_tables(&sql.client, config).await?;
-            let sequences = Vec::from_iter(numbered.iter().filter_map(NumberedTable::sequence_oid));
+            let sequences = Vec::from_iter(numbered.iter().filter_map(NumberedTable::sequence));
             outbox.extend(self.fragments(SEQUENCES, &[&sequences]).await?);
         }
         Ok([database, own, outbox])

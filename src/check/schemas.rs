@@ -20,7 +20,7 @@ use crate::outbox::reading::{READ_TABLE, Scan};
 use crate::outbox::records::{RecordBuilder, unlimited_topic};
 use crate::outbox::schemas::{FetchError, SchemaFetcher, ambiguity, key_change, length_prefix};
 use crate::outbox::topic::{ReadStart, TopicReader};
-use crate::outbox::{omitted::omission, rows::StoredTable};
+use crate::outbox::{backfill::omission, rows::StoredTable};
 use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters};
 use crate::postgres::{self, CouldNot, Query};
 use crate::state::schema;

@@ -355,7 +355,7 @@ impl ExistingRows {
             return Ok(());
         };
         let mut counts = output.partition_counts.clone();
-        counts.extend(output.publisher.partition_counts().clone());
+        counts.extend(output.publisher.partition_counts.clone());
         position::record_kafka(client, &self.config.postgres.slot, &output.cluster, &counts).await
     }
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use tokio_postgres::Row;
 
-use super::digest::{Digest, digest, fingerprint};
 use super::reading::select_list;
 use super::record_schemas::value_encodings;
-use super::records::{NoRecord, RecordBuilder, RecordIdentity, unlimited_topic};
+use super::records::{
+    Digest, NoRecord, RecordBuilder, RecordIdentity, digest, fingerprint, unlimited_topic,
+};
 use super::rows::StoredTable;
 use crate::core::avro::AvroSchema;
 use crate::core::pgoutput::Relation;

@@ -2,9 +2,9 @@
 
 use tokio_postgres::Transaction;
 
-use super::digest::{Digest, digest_of};
 use super::order::{EventOrder, ORDER_HINT};
 use super::reading::{self, READ_TABLE, Scan, text};
+use super::records::{Digest, digest_of};
 use super::rows::StoredTable;
 use crate::config::Config;
 use crate::core::{plural::counted_as, quote};
@@ -21,7 +21,7 @@ const COMMIT_TIME_SQL: &str = "CASE WHEN (SELECT i.t_infomask & 8192 = 0
 const KEYS_SHOWN: usize = 5;
 
 impl StoredTable {
-    /// Checks that [`StoredTable::select`] returns each key's events in order. Only rows that match
+    /// Checks that [`StoredTable::scan`] returns each key's events in order. Only rows that match
     /// `condition`, and whose [digest](crate::postgres::catalog::event::EventSql::digest) `is_wanted` accepts, are considered. The error lists keys
     /// that have several events in an unknown order.
     pub(crate) async fn check_order(

@@ -6,7 +6,6 @@
 
 mod heap;
 pub(crate) mod limits;
-mod references;
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -38,7 +38,6 @@ use crate::state::position::{self, PositionRow};
 use crate::state::snapshot::identify_by_sql;
 
 mod resend;
-mod staging;
 
 use resend::{QueuedRow, Resend};
 
@@ -102,7 +101,7 @@ struct CommitMarker {
 /// Publishes stored rows in the order in which they are given.
 pub(crate) struct Publisher {
     driver: Driver,
-    producer: Producer,
+    pub producer: Producer,
     schemas: SchemaFetcher,
     config: Config,
     began: Instant,
@@ -117,7 +116,8 @@ pub(crate) struct Publisher {
     resend: Resend,
     /// Whether rows are only routed, to find unpublishable ones, and not sent.
     only_checks: bool,
-    partition_counts: BTreeMap<String, i32>,
+    /// The partition count that the partitioner uses for each topic that [`Publisher::add_topics`] resolved.
+    pub partition_counts: BTreeMap<String, i32>,
     reports: Vec<Report>,
     /// Whether other producers have been fenced yet. `None` unless `delivery = "exactly_once"`.
     fenced: Option<bool>,
@@ -209,13 +209,10 @@ impl Publisher {
         values: Vec<Option<Vec<u8>>>,
     ) -> Result<()> {
         self.keep_pace().await;
-        let format = match self.formats.get(&table.oid) {
-            Some(format) => format.clone(),
-            None => self.bind(table.relation())?,
-        };
-        self.formats
-            .entry(table.oid)
-            .or_insert_with(|| format.clone());
+        if !self.formats.contains_key(&table.oid) {
+            self.formats.insert(table.oid, self.bind(table.relation())?);
+        }
+        let format = self.formats[&table.oid].clone();
         self.resend.pending.push_back(QueuedRow { format, values });
         self.send_pending(false).await
     }
@@ -342,24 +339,18 @@ impl Publisher {
     }
 
     async fn commit(&mut self, witness: Option<EncodedWitness>) -> Result<()> {
-        let mark = self.marker.as_mut().map(
-            |CommitMarker {
-                 topic,
-                 key,
-                 rows_before,
-                 mark,
-             }| {
-                mark.rows = self.rows - *rows_before;
-                mark.offsets = self.producer.offsets().unstored().marks;
-                let value =
-                    serde_json::to_vec(mark).expect("numbers and strings can be serialized");
-                EncodedWitness {
-                    topic: topic.clone(),
-                    key: key.clone(),
-                    value,
-                }
-            },
-        );
+        let mut mark = None;
+        if let Some(marker) = &mut self.marker {
+            marker.mark.rows = self.rows - marker.rows_before;
+            marker.mark.offsets = self.producer.offsets().unstored().marks;
+            let value =
+                serde_json::to_vec(&marker.mark).expect("numbers and strings can be serialized");
+            mark = Some(EncodedWitness {
+                topic: marker.topic.clone(),
+                key: marker.key.clone(),
+                value,
+            });
+        }
         let mut commit = self.producer.commit(witness.or(mark));
         let done = wait_for(
             &self.producer,
@@ -405,14 +396,15 @@ impl Publisher {
                     continue;
                 }
                 Outcome::NeedsSchema(request) => {
-                    let schema =
-                        (self.schemas).fetch_to_publish(&request.name, Purpose::StoredRows);
-                    let schema = schema.await;
-                    let schema = schema.map_err(|error| {
-                        let table = self.driver.router.table_name(event.table());
-                        error.into_error_of(&table, &event.name())
+                    let fetched = self
+                        .schemas
+                        .fetch_to_publish(&request.name, Purpose::StoredRows)
+                        .await;
+                    let router = &mut self.driver.router;
+                    let schema = fetched.map_err(|e| {
+                        e.into_error_of(&router.table_name(event.table()), &event.name())
                     })?;
-                    (self.driver.router.schemas).add(request.name, schema, request.commit_lsn);
+                    router.schemas.add(request.name, schema, request.commit_lsn);
                     continue;
                 }
             };
@@ -486,10 +478,9 @@ impl Publisher {
     /// Returns a transient error if a topic does not exist and cannot be created.
     pub(crate) async fn add_topics(&mut self, topics: BTreeSet<String>) -> Result<()> {
         let config = &self.config;
-        let named = self.config.topics();
-        let is_new =
-            |topic: &String| !named.contains(topic) && !self.partition_counts.contains_key(topic);
-        let mut topics: Vec<String> = topics.into_iter().filter(is_new).collect();
+        let named = config.topics();
+        let mut topics = Vec::from_iter(topics);
+        topics.retain(|topic| !named.contains(topic) && !self.partition_counts.contains_key(topic));
         if topics.is_empty() {
             return Ok(());
         }
@@ -504,7 +495,20 @@ impl Publisher {
         }
         if !missing.is_empty() {
             kafka::create_topics(&config.kafka, &missing).await?;
-            found = fetch_new_topics(config, topics).await?;
+            let waiting = Waiter::new(NEW_TOPIC_TIMEOUT);
+            found = loop {
+                match kafka::preflight(&config.kafka, topics.clone()).await {
+                    // A broker might not know all of the new topics yet.
+                    Err(e)
+                        if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() =>
+                    {
+                        waiting
+                            .pause(Duration::from_millis(100), || e.line())
+                            .await?
+                    }
+                    found => break found?,
+                }
+            };
         }
         let slot = &config.postgres.slot;
         let mut sql = postgres::connect(&config.postgres).await?;
@@ -539,12 +543,6 @@ impl Publisher {
         self.sources.retention_ms.extend(found.retention_ms());
         self.partition_counts.extend(counts);
         Ok(())
-    }
-
-    /// Returns the partition count that the partitioner uses for each topic that
-    /// [`Publisher::add_topics`] resolved.
-    pub(crate) fn partition_counts(&self) -> &BTreeMap<String, i32> {
-        &self.partition_counts
     }
 
     /// Waits until every event is acknowledged.
@@ -608,7 +606,22 @@ impl Publisher {
         };
         self.prepare_resend(&fault);
         self.producer.purge();
-        Err(failed(fault, &self.producer))
+        Err(match fault {
+            DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => {
+                unpublishable_error(&poison)
+            }
+            DeliveryFault::Batch(reason) => Error::transient(
+                "the broker rejected a batch without identifying the event at fault",
+            )
+            .because(reason)
+            .with_hint(
+                "grant the DescribeConfigs ACL on the topic, so that its size limit can be read",
+            ),
+            DeliveryFault::Delivery(why) => Error::transient(self.producer.diagnose(why)),
+            DeliveryFault::Unknown(seq) => Error::bug(format!(
+                "received a delivery report for event {seq}, which is not in flight"
+            )),
+        })
     }
 }
 
@@ -647,10 +660,9 @@ fn new_driver(
     let Some(producer) = producer else {
         return Driver::new(router, None);
     };
-    sources
-        .topics
-        .iter()
-        .for_each(|topic| producer.add_topic(topic));
+    for topic in &sources.topics {
+        producer.add_topic(topic);
+    }
     let (events, bytes) = kafka::window(&config.kafka, &config.worker);
     let limits = WindowLimits {
         events,
@@ -665,49 +677,16 @@ fn new_driver(
     driver
 }
 
-/// Fetches the metadata of `topics`. If `kafka.new_topics` is set, waits for a broker that does not
-/// know all of them yet.
-async fn fetch_new_topics(config: &Config, topics: Vec<String>) -> Result<ClusterMetadata> {
-    let waiting = Waiter::new(NEW_TOPIC_TIMEOUT);
-    loop {
-        let missing = match kafka::preflight(&config.kafka, topics.clone()).await {
-            Err(e) if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() => e,
-            found => return found,
-        };
-        waiting
-            .pause(Duration::from_millis(100), || missing.line())
-            .await?;
-    }
-}
-
-fn failed(fault: DeliveryFault, producer: &Producer) -> Error {
-    match fault {
-        DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => {
-            unpublishable_error(&poison)
-        }
-        DeliveryFault::Batch(reason) => Error::transient(
-            "the broker rejected a batch without identifying the event at fault",
-        )
-        .because(reason)
-        .with_hint(
-            "grant the DescribeConfigs ACL on the topic, so that its size limit can be read",
-        ),
-        DeliveryFault::Delivery(why) => Error::transient(producer.diagnose(why)),
-        DeliveryFault::Unknown(seq) => Error::bug(format!(
-            "received a delivery report for event {seq}, which is not in flight"
-        )),
-    }
-}
-
 /// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
-fn unpublishable_error(unpublishable: &UnpublishableEvent) -> Error {
-    let UnpublishableEvent {
+fn unpublishable_error(
+    UnpublishableEvent {
         event_id,
         table,
         key,
         why,
         ..
-    } = unpublishable;
+    }: &UnpublishableEvent,
+) -> Error {
     let id = quote::value(event_id);
     let key = quote::value(key.as_deref().unwrap_or("NULL"));
     let text = format!(

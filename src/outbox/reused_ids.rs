@@ -10,9 +10,9 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 use serde::Serialize;
 use tokio_postgres::Client;
 
-use super::digest::{Digest, digest};
 use super::gaps::{add_to_ranges, range_text};
 use super::reading::{self, Scan};
+use super::records::{Digest, digest};
 use super::topic::{ReadStart, TopicReader, header, origin};
 use crate::config::{Config, TableConfig, WitnessConfig, qualified};
 use crate::core::fork::{Fork, RowOrigin, proves};
@@ -246,10 +246,6 @@ impl NumberedTable {
     /// Returns the OID of the sequence that generates the ids.
     pub(crate) fn sequence(&self) -> Option<u32> {
         Some(self.sequence.as_ref()?.oid)
-    }
-
-    pub(crate) fn sequence_oid(&self) -> Option<u32> {
-        self.sequence()
     }
 
     /// Adds the rows that might have been written after a fork to `new`. `at` is the index of this

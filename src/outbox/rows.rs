@@ -5,14 +5,16 @@
 //! the same driver and producer as a streamed event. Its record is therefore identical, the
 //! in-flight window bounds memory, and nothing more is sent after a failed delivery.
 
+use std::collections::BTreeSet;
+
 use postgres_protocol::escape::escape_identifier;
 use serde_json::json;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Transaction};
 
-use super::digest::{Digest, digest_of};
 use super::order::{EventOrder, order_of};
 use super::reading::{self, READ_TABLE, Scan, bytes, select_list, text};
+use super::records::{Digest, digest_of};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::event::Header;
 use crate::core::member::MemberType;
@@ -128,7 +130,7 @@ impl StoredTable {
             }
         };
         let (id, key) = (find(&table.id)?, find(&table.key)?);
-        let mut wanted = std::collections::BTreeSet::from([id, key]);
+        let mut wanted = BTreeSet::from([id, key]);
         for (column, may_miss) in table.columns() {
             match find(&column) {
                 Err(_) if may_miss => {}
@@ -208,17 +210,12 @@ impl StoredTable {
         self.topic.may_overlap(&other.topic)
     }
 
-    /// Returns a query for the rows that match `condition`, grouped by key and in event order.
-    pub(crate) fn select(&self, condition: &str) -> String {
-        self.select_with("", condition)
-    }
-
-    /// Reads the rows of [`StoredTable::select`].
+    /// Reads the rows that match `condition`, grouped by key and in event order.
     pub(crate) async fn scan(&self, snapshot: &Transaction<'_>, condition: &str) -> Result<Scan> {
-        Scan::start(snapshot, &self.select(condition)).await
+        Scan::start(snapshot, &self.select_with("", condition)).await
     }
 
-    /// Works like [`StoredTable::select`], and appends `more` to the select list.
+    /// Returns the query of [`StoredTable::scan`], with `more` appended to the select list.
     pub(crate) fn select_with(&self, more: &str, condition: &str) -> String {
         let columns = self.select_list() + more;
         self.in_order(&columns, &self.without_unconvertible(condition))
@@ -472,7 +469,7 @@ mod tests {
 
     #[test]
     fn rows_are_sorted_by_key_then_order_column_then_id() {
-        let sql = stored(None).select("true");
+        let sql = stored(None).select_with("", "true");
         assert!(
             sql.ends_with(r#"FROM "public"."o" r WHERE true ORDER BY r."k", r."n", r."id""#),
             "{sql}"

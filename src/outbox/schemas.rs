@@ -120,17 +120,22 @@ impl SchemaFetcher {
     ) -> Result<SchemaVersion, FetchError> {
         let version = name.version.or(recorded.map(|key| key.version));
         let fetched = self.fetch_version(&name.subject, version).await;
-        let mut schema = match (fetched, recorded.filter(|key| version == Some(key.version))) {
+        let mut schema = match (fetched, recorded) {
             // The id of a permanently deleted version lasts while another subject has the same schema.
-            (Err(error), Some(used)) if error.is(RegistryErrorKind::NotFound) => {
-                let avro = self.registry()?.by_id(used.id, &name.subject).await;
-                SchemaVersion {
-                    id: used.id,
-                    version: used.version,
-                    avro: avro.map_err(|e| match e.kind {
-                        RegistryErrorKind::NotFound => error,
-                        _ => FetchError::Registry(e),
-                    })?,
+            (
+                Err(error),
+                Some(KeySchema {
+                    id, version: used, ..
+                }),
+            ) if version == Some(used) && error.is(RegistryErrorKind::NotFound) => {
+                match self.registry()?.by_id(id, &name.subject).await {
+                    Ok(avro) => SchemaVersion {
+                        id,
+                        version: used,
+                        avro,
+                    },
+                    Err(e) if e.kind == RegistryErrorKind::NotFound => return Err(error),
+                    Err(e) => return Err(FetchError::Registry(e)),
                 }
             }
             (fetched, _) => fetched?,
@@ -219,20 +224,18 @@ impl SchemaFetcher {
             if recorded == Some(used) {
                 return Ok(schema);
             }
-            if let Some(old) = recorded.filter(|_| purpose == Purpose::StoredRows) {
-                if let Some(change) = key_change(subject, old, &schema) {
-                    tracing::warn!("{change}");
+            if recorded.is_none() || purpose == Purpose::Stream {
+                match notes::replace_key_schema(&mut sql.client, slot, subject, recorded, used)
+                    .await
+                {
+                    // The role of a command need not write notes. The worker records the schema at its first key.
+                    Err(e) if e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) => {
+                        tracing::warn!(subject, version = used.version, "{}", e.line())
+                    }
+                    Err(e) => return Err(e.into()),
+                    Ok(false) => continue,
+                    Ok(true) => {}
                 }
-                return Ok(schema);
-            }
-            match notes::replace_key_schema(&mut sql.client, slot, subject, recorded, used).await {
-                Ok(true) => {}
-                Ok(false) => continue,
-                // The role of a command need not write notes. The worker records the schema at its first key.
-                Err(e) if e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) => {
-                    tracing::warn!(subject, version = used.version, "{}", e.line());
-                }
-                Err(e) => return Err(e.into()),
             }
             if let Some(change) = recorded.and_then(|old| key_change(subject, old, &schema)) {
                 tracing::warn!("{change}");
@@ -256,8 +259,11 @@ impl SchemaFetcher {
         subject: &str,
         version: Option<u32>,
     ) -> Result<SchemaVersion, FetchError> {
-        let found = self.registry()?.by_subject(subject, version).await;
-        let found = found.map_err(FetchError::Registry)?;
+        let found = self
+            .registry()?
+            .by_subject(subject, version)
+            .await
+            .map_err(FetchError::Registry)?;
         Ok(SchemaVersion {
             id: found.id,
             version: found.version,

@@ -1,6 +1,6 @@
 //! Reads the records and offsets of Kafka topics.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -14,7 +14,7 @@ use crate::config::KafkaConfig;
 use crate::core::fork::RecordOrigin;
 use crate::error::{Error, Result, blocking};
 use crate::kafka::{self, client::REQUEST_TIMEOUT};
-use crate::output::ProgressMeter;
+use crate::output::{ProgressMeter, Waiter};
 
 /// The number of topics in one request. With thousands of topics, a round trip and a fetch for each
 /// would take minutes.
@@ -90,12 +90,6 @@ impl TopicReader {
         kafka::current_consumer(kafka, &settings, None).map(TopicReader)
     }
 
-    /// Creates a reader that also sees the records of open and aborted transactions.
-    pub(crate) fn uncommitted(kafka: &KafkaConfig) -> Result<Self> {
-        kafka::current_consumer(kafka, &[("isolation.level", "read_uncommitted")], None)
-            .map(TopicReader)
-    }
-
     /// Runs `work` with a new reader, on a thread that may block.
     pub(crate) async fn run<T: Send + 'static>(
         kafka: &KafkaConfig,
@@ -105,8 +99,8 @@ impl TopicReader {
         blocking("reads topics", move || work(&Self::new(&kafka)?)).await?
     }
 
-    /// Returns the offset up to which this reader can read each partition: the last stable offset, or the high watermark for
-    /// [`TopicReader::uncommitted`]. A topic whose error `on_error` accepts is left out.
+    /// Returns the offset up to which this reader can read each partition: the last stable offset, or the high watermark with
+    /// `read_uncommitted`. A topic whose error `on_error` accepts is left out.
     pub(crate) fn end_offsets<'a>(
         &self,
         topics: impl IntoIterator<Item = &'a String>,
@@ -387,4 +381,75 @@ pub(crate) fn origin<'a>(
 /// Returns the value of a record's header.
 pub(crate) fn header<'a>(message: &'a BorrowedMessage<'_>, name: &str) -> Option<&'a [u8]> {
     headers_of(message).find(|&(key, _)| key == name)?.1
+}
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Returns the high watermarks of the `required` topics, and of those `optional` topics that can be
+/// described.
+pub(crate) async fn high_watermarks(
+    kafka: &KafkaConfig,
+    required: BTreeSet<String>,
+    optional: BTreeSet<String>,
+) -> Result<Offsets> {
+    let kafka = kafka.clone();
+    blocking("reads end offsets", move || {
+        let settings = [("isolation.level", "read_uncommitted")];
+        TopicReader(kafka::current_consumer(&kafka, &settings, None)?).end_offsets(
+            required.union(&optional),
+            |topic, e| {
+                tracing::debug!("{}", e.line());
+                if required.contains(topic) {
+                    Err(e)
+                } else {
+                    Ok(())
+                }
+            },
+        )
+    })
+    .await?
+}
+
+/// Waits until every record below `ends` is committed or aborted. If that takes longer than `limit`, returns a description of a
+/// partition in which a transaction is still open.
+///
+/// A `read_committed` consumer reads only up to the last stable offset: the first offset of the oldest open transaction of any
+/// producer (Kafka's manual, consumer setting `isolation.level`). Committed records after it are hidden, too.
+pub(crate) async fn wait_until_stable(
+    kafka: &KafkaConfig,
+    mut ends: Offsets,
+    limit: Duration,
+) -> Result<Option<String>> {
+    let mut waiting = Waiter::new(limit);
+    let mut reader = TopicReader::new(kafka)?;
+    let open = loop {
+        let poll = move || (first_unstable(&reader, &mut ends), reader, ends);
+        let open;
+        (open, reader, ends) = blocking("reads last stable offsets", poll).await?;
+        match open {
+            Ok(Some(open)) if !waiting.has_timed_out() => {
+                if waiting.needs_note(Duration::from_secs(2)) {
+                    waiting.note_once("transaction", || format!("waiting: {open}"));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            open => break open,
+        }
+    };
+    tokio::task::spawn_blocking(move || drop(reader)); // destroying a client blocks
+    open
+}
+
+/// Removes the topics without open transactions from `ends`, and describes the first partition that
+/// has one.
+fn first_unstable(reader: &TopicReader, ends: &mut Offsets) -> Result<Option<String>> {
+    let stable = reader.end_offsets(ends.keys(), |_, e| Err(e))?;
+    let mut first = None;
+    ends.retain(|topic, ends| {
+        let open = stable[topic].iter().zip(&*ends).enumerate().find(|(_, (stable, end))| stable < end);
+        let Some((partition, (offset, _))) = open else { return false };
+        first.get_or_insert(format!("an open Kafka transaction hides the records from offset {offset} in partition {partition} of topic {topic}"));
+        true
+    });
+    Ok(first)
 }

@@ -19,7 +19,6 @@ mod history;
 pub(crate) mod locate;
 mod matching;
 mod names;
-mod order;
 pub(crate) mod pass;
 mod records;
 mod rows;
@@ -192,9 +191,7 @@ async fn compare(config: &Config, scope: Scope<'_>) -> Result<Tally> {
         while let Some([name, verdict]) = decided.pop()? {
             tally.add(name, Verdict::from_stored(verdict as u8), None, false)?;
         }
-        let ordered =
-            matching::match_records(scanned.rows, records, &logs, schemas, &hasher, &mut tally)?;
-        order::check(ordered, &mut tally)?;
+        matching::match_records(scanned.rows, records, &logs, schemas, &hasher, &mut tally)?;
         Ok(tally)
     })
     .await?

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use crate::outbox::digest::Digest;
+use crate::outbox::records::Digest;
 
 /// What the topics show about an event. All but the last count as missing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,10 +7,10 @@ use crate::core::recovery::{Decline, Evidence, approve};
 use crate::core::{Diagnostic, fork::HistoryLoss, plural::counted_as, quote};
 use crate::error::{DECLINED, Error, ErrorKind, Refusal, Result};
 use crate::kafka::{self, registry::RegistryErrorKind};
-use crate::outbox::deletes::{numbers_consecutively, unexplained_deletes};
+use crate::outbox::gaps::{numbers_consecutively, unexplained_deletes};
 use crate::outbox::reading::{self, READ_TABLE, Scan};
 use crate::outbox::reused_ids::{NumberedTable, ReusedIds, numbered_tables};
-use crate::outbox::{digest::digest_of, schemas::SchemaFetcher};
+use crate::outbox::{records::digest_of, schemas::SchemaFetcher};
 use crate::postgres::Query;
 use crate::recovery::{
     deliveries::Delivery, plan::AutomaticRun, report::RecoveryReport, rows::OutboxRows,
@@ -145,11 +145,11 @@ impl Examination<'_> {
     fn has_own_ids(&self, numbered: &[NumberedTable], found: &ReusedIds) -> bool {
         let stored = |name: &str| self.rows.tables.iter().find(|table| table.name == name);
         let own = numbered.iter().find(|table| table.name() == found.table);
-        let sequence = own.and_then(NumberedTable::sequence_oid);
+        let sequence = own.and_then(NumberedTable::sequence);
         !numbered.iter().any(|other| {
             let name = other.name();
             name != found.table
-                && (sequence.is_none() || other.sequence_oid() != sequence)
+                && (sequence.is_none() || other.sequence() != sequence)
                 && stored(&name)
                     .zip(stored(&found.table))
                     .is_some_and(|(other, own)| own.may_share_topic(other))

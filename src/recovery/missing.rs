@@ -9,11 +9,11 @@ use crate::core::Diagnostic;
 use crate::core::fork::{RowOrigin, is_random_id};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
-use crate::outbox::digest::{Digest, digest_of};
-use crate::outbox::offsets::{high_watermarks, wait_until_stable};
+use crate::outbox::records::{Digest, digest_of};
+use crate::outbox::topic::{high_watermarks, wait_until_stable};
 use crate::outbox::{
-    deletes::numbers_consecutively,
     gaps::NumberGaps,
+    gaps::numbers_consecutively,
     reading::{READ_TABLE, Scan},
     rows::StoredTable,
     topics::check_topic_count,

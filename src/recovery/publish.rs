@@ -7,7 +7,7 @@ use tokio_postgres::Transaction;
 use crate::core::{event::OnPoison, pgoutput::texts::marked, quarantine::Disposition, quote};
 use crate::error::{Error, Result};
 use crate::outbox::{
-    digest::digest_of, publisher::Publisher, reading::Scan, schemas::WITHOUT_SCHEMA,
+    publisher::Publisher, reading::Scan, records::digest_of, schemas::WITHOUT_SCHEMA,
 };
 use crate::output::{ProgressMeter, note};
 use crate::postgres::encoding::Utf8Converter;

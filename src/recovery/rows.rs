@@ -10,7 +10,7 @@ use crate::error::{Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
 use crate::outbox::{
-    fingerprints::Fingerprinter, offsets::high_watermarks, order::EventOrder, rows::StoredTable,
+    fingerprints::Fingerprinter, order::EventOrder, rows::StoredTable, topic::high_watermarks,
     unproven::PassedWatermark,
 };
 use crate::postgres::{Query, catalog::slot::database};

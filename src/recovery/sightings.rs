@@ -7,11 +7,10 @@ use crate::core::avro::{AvroSchema, schema_id};
 use crate::core::fork::{Fork, RecordOrigin, RowOrigin, proves};
 use crate::core::schemas::InputKind;
 use crate::error::Result;
-use crate::outbox::digest::{Digest, digest};
 use crate::outbox::fingerprints::{avro_fingerprint, event_digest};
 use crate::outbox::matching::{Comparable, Match, assign};
 use crate::outbox::record_schemas::{KeyTexts, RecordSchemas, key_schema_id};
-use crate::outbox::records::RecordIdentity;
+use crate::outbox::records::{Digest, RecordIdentity, digest};
 use crate::recovery::deliveries::{Deliveries, Delivery};
 
 /// A row to which a record with its fingerprint might belong.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
-use crate::outbox::digest::Digest;
+use crate::outbox::records::Digest;
 use crate::output::note;
 
 /// An error suggests at most this many of the keys that share an id.

@@ -159,7 +159,7 @@ async fn run_pipeline(
     outln!("comparing the outbox table with the topic, as `outbox-tailer verify` does");
     // The worker has stopped, so there is nothing to wait for.
     let summary = verify(config, &Selection::default(), Duration::ZERO, EVENTS_LISTED).await?;
-    print(&summary.text())?;
+    print(&summary.to_string())?;
     if summary.conclusion() == Conclusion::Discrepancies {
         return Err(Error::bug(
             "the demo's topic does not match its outbox table",

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::ops::Range;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -13,7 +12,7 @@ use crate::state::acknowledged::Heap;
 use crate::state::expired;
 
 /// The number of heap pages scanned per statement (8 MiB).
-pub(crate) const PAGES: u32 = 1024;
+const PAGES: u32 = 1024;
 
 /// The limits on which rows a prune pass deletes, how many, and how fast.
 #[derive(Debug, Clone, Copy)]
@@ -102,13 +101,6 @@ impl fmt::Display for PruneReport {
     }
 }
 
-pub(crate) fn on_pages(pages: &Range<u32>) -> String {
-    format!(
-        "r.ctid >= '({},0)'::tid AND r.ctid < '({},0)'::tid",
-        pages.start, pages.end
-    )
-}
-
 /// Walks through a heap, and shows the progress. Each item is the SQL condition for [`PAGES`] pages.
 pub(crate) fn page_ranges(heap: &Heap) -> impl DoubleEndedIterator<Item = String> + use<> {
     let pages = heap.pages;
@@ -120,6 +112,7 @@ pub(crate) fn page_ranges(heap: &Heap) -> impl DoubleEndedIterator<Item = String
     (0..pages).step_by(PAGES as usize).map(move |page| {
         progress.update(done);
         done += u64::from(PAGES);
-        on_pages(&(page..pages.min(page.saturating_add(PAGES))))
+        let end = pages.min(page.saturating_add(PAGES));
+        format!("r.ctid >= '({page},0)'::tid AND r.ctid < '({end},0)'::tid")
     })
 }

@@ -9,15 +9,15 @@ use std::time::SystemTime;
 
 use tokio_postgres::Transaction;
 
-use super::staging::Staging;
 use super::{Publisher, new_driver};
-use crate::core::UnpublishableEvent;
+use crate::config::Config;
 use crate::core::driver::{DeliveryFault, Goal};
 use crate::core::quarantine::{Disposition, QuarantinedEvent};
 use crate::core::row::{RawRow, RowFormat};
-use crate::error::Result;
+use crate::core::{EventPosition, UnpublishableEvent};
+use crate::error::{Error, Result};
 use crate::kafka::{self, Producer};
-use crate::postgres;
+use crate::postgres::{self, SqlSession};
 use crate::state::quarantine;
 
 pub(super) struct QueuedRow {
@@ -141,16 +141,15 @@ impl Publisher {
         let (window_events, window_bytes) = kafka::window(&self.config.kafka, &self.config.worker);
         loop {
             self.forget_acknowledged();
-            let (events, bytes) = self.quarantined().map_or((0, 0), Staging::unstaged);
+            let (events, bytes) = self.quarantined().map_or((0, 0), |staging| {
+                (staging.unstaged.len(), staging.unstaged_bytes)
+            });
             let is_full = events >= window_events || self.resend.sent_bytes + bytes > window_bytes;
             if is_full || drains && self.resend.pending.is_empty() {
                 self.wait(Goal::Drained, None).await?;
                 self.forget_acknowledged();
                 if let Some(staging) = &mut self.resend.quarantined {
-                    if !self.only_checks {
-                        staging.write(&self.config).await?;
-                    }
-                    staging.free_copies();
+                    staging.stage(&self.config, self.only_checks).await?;
                 }
             }
             let Some(row) = self.resend.pending.pop_front() else {
@@ -228,11 +227,9 @@ impl Publisher {
         let resend = &mut self.resend;
         resend.sent_bytes = 0;
         resend.is_needed = false;
-        resend
-            .sent
-            .drain(..)
-            .rev()
-            .for_each(|(row, _)| resend.pending.push_front(row));
+        while let Some((row, _)) = resend.sent.pop_back() {
+            resend.pending.push_front(row);
+        }
         let producer = (!self.only_checks).then_some(&mut self.producer);
         let schemas = std::mem::take(&mut self.driver.router.schemas);
         self.driver = new_driver(
@@ -276,6 +273,79 @@ impl Publisher {
             quarantine.record_rejection(event.place, event.event_id.clone(), event.why.to_string());
         }
         self.driver.quarantine = quarantine;
+        Ok(())
+    }
+}
+
+/// Holds the events that a recovery has quarantined until it commits. Like the worker, it stages
+/// them in the database whenever they fill the in-flight window. They are in row order.
+#[derive(Default)]
+pub(crate) struct Staging {
+    sql: Option<SqlSession>,
+    /// The events whose copies are no longer in memory.
+    staged: Vec<Arc<QuarantinedEvent>>,
+    unstaged: Vec<Arc<QuarantinedEvent>>,
+    unstaged_bytes: usize,
+    /// The numbers of the rows that became dead letters, in ascending order.
+    dead_letter_rows: Vec<u64>,
+}
+
+impl Staging {
+    fn add(&mut self, mut event: Arc<QuarantinedEvent>) {
+        if event.way == Disposition::DeadLetter {
+            self.dead_letter_rows.push(event.place.commit_lsn.into());
+        }
+        // A row number is not an LSN, so store an event position that no streamed event can have.
+        Arc::make_mut(&mut event).place = EventPosition {
+            commit_lsn: 0.into(),
+            ordinal: 0,
+        };
+        self.unstaged_bytes += event.bytes as usize;
+        self.unstaged.push(event);
+    }
+
+    /// Returns all events. Those that are staged have no `messages`.
+    pub(crate) fn events(&self) -> impl Iterator<Item = &QuarantinedEvent> {
+        self.staged.iter().chain(&self.unstaged).map(Arc::as_ref)
+    }
+
+    /// Returns whether the row with this number, counted from 1, became a dead letter.
+    pub(crate) fn is_dead_letter(&self, row: u64) -> bool {
+        self.dead_letter_rows.binary_search(&row).is_ok()
+    }
+
+    /// Writes the events that exist only in memory to the database, where they stay invisible until
+    /// [`Staging::commit_with`], and frees their copies. After `only_checks`, nothing can be committed.
+    async fn stage(&mut self, config: &Config, only_checks: bool) -> Result<()> {
+        if !only_checks && !self.unstaged.is_empty() {
+            let sql = match self.sql.take().filter(|sql| !sql.client.is_closed()) {
+                Some(sql) => sql,
+                None => postgres::connect(&config.postgres).await?,
+            };
+            let name = quarantine::recovery_staging_name(&config.postgres.slot);
+            quarantine::insert(&self.sql.insert(sql).client, &name, &self.unstaged).await?;
+        }
+        self.unstaged_bytes = 0;
+        for mut event in self.unstaged.drain(..) {
+            Arc::make_mut(&mut event).messages = None;
+            self.staged.push(event);
+        }
+        Ok(())
+    }
+
+    /// Assigns all events to the slot, in the transaction that writes its new position. The
+    /// publisher must have been flushed.
+    pub(crate) async fn commit_with(
+        &self,
+        transaction: &Transaction<'_>,
+        slot: &str,
+    ) -> Result<()> {
+        let name = quarantine::recovery_staging_name(slot);
+        if quarantine::adopt(transaction, &name, slot).await? != self.events().count() as u64 {
+            let message =
+                "quarantined events were deleted from outbox_tailer.set_aside during the recovery";
+            return Err(Error::transient(message).with_hint("run this command again"));
+        }
         Ok(())
     }
 }

@@ -1,8 +1,9 @@
-//! Joins the sorted rows with the sorted records.
+//! Joins the sorted rows with the sorted records, and checks the order of each key.
+
+use bytemuck::{Pod, Zeroable};
 
 use super::fingerprint::{RecordEntry, RecordHasher};
-use super::names::EventNames;
-use super::order::OrderEntry;
+use super::names::{EventNames, NameRef};
 use super::records::TopicLog;
 use super::rows::{RowEntry, RowFlag};
 use super::sorter::Sorter;
@@ -12,7 +13,7 @@ use crate::error::Result;
 use crate::outbox::matching::{Comparable, Match, assign};
 use crate::outbox::record_schemas::{RecordSchemas, value_encodings};
 
-/// Decides for every row whether its record is present, and returns the results sorted by key.
+/// Decides for every row whether its record is present and in order.
 pub(super) fn match_records(
     rows: Sorter<RowEntry>,
     records: Sorter<RecordEntry>,
@@ -20,10 +21,10 @@ pub(super) fn match_records(
     mut schemas: RecordSchemas,
     hasher: &RecordHasher,
     tally: &mut Tally,
-) -> Result<Sorter<OrderEntry>> {
+) -> Result<()> {
     let mut rows = rows.into_sorted()?;
     let mut records = records.into_sorted()?;
-    let mut results = Sorter::default();
+    let mut results = Sorter::<OrderEntry>::default();
     let mut same_rows = Vec::new();
     let mut same_records = Vec::new();
     let mut copies = Vec::new();
@@ -69,7 +70,8 @@ pub(super) fn match_records(
             })
         })?;
     }
-    Ok(results)
+    drop((rows, records)); // the next step needs their memory
+    check_order(results, tally)
 }
 
 /// Gives a record the value hash of a row whose payload it encodes as Avro. The payload is encoded
@@ -168,4 +170,153 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
         }
         _ => if_absent,
     }
+}
+
+/// The result for one row so far. Entries sort by key, with the newest event first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+#[repr(C)]
+struct OrderEntry {
+    key: u64,
+    reversed_order: [u64; 2],
+    /// Whether the order is checked. It is not for an event without a key, one that the stream did
+    /// not have to publish, or one that was republished, which is late on purpose.
+    is_checked: u8,
+    /// Whether a record after that of a newer event proves an inversion.
+    is_order_exact: u8,
+    might_have_holes: u8,
+    verdict: u8,
+    /// The partition of the record that was found, or -1.
+    partition: i32,
+    first_offset: i64,
+    last_offset: i64,
+    name: NameRef,
+}
+
+impl OrderEntry {
+    /// Describes a row whose order is not checked. `other` is the record to name in the output.
+    fn unordered(row: &RowEntry, verdict: Verdict, other: Option<&RecordEntry>) -> Self {
+        OrderEntry {
+            key: if row.has(RowFlag::HasKey) {
+                row.key
+            } else {
+                row.fingerprint.identity
+            },
+            reversed_order: row.order.map(|word| !word),
+            is_order_exact: row.has(RowFlag::ExactOrder).into(),
+            verdict: verdict as u8,
+            partition: other.map_or(-1, |record| record.partition),
+            first_offset: other.map_or(0, |record| record.offset),
+            name: row.name,
+            ..OrderEntry::zeroed()
+        }
+    }
+
+    /// Describes a row with these exact copies, which are sorted by offset.
+    fn present(row: &RowEntry, copies: &[RecordEntry], log: &TopicLog) -> Self {
+        // Offsets are comparable only within a partition, and each key schema has its own. The
+        // stream's record counts, and of those the one with an earlier schema.
+        let preference =
+            |copy: &&RecordEntry| (copy.is_republished, !copy.is_moved_from(row.partition));
+        let partition = copies
+            .iter()
+            .min_by_key(preference)
+            .unwrap_or(&copies[0])
+            .partition;
+        let has_key = row.has(RowFlag::HasKey);
+        let mut comparable = (copies.iter()).filter(|copy| !has_key || copy.partition == partition);
+        let first = comparable.next().unwrap_or(&copies[0]);
+        let is_accounted_for = Verdict::from_stored(row.if_absent).class() == "accounted_for";
+        OrderEntry {
+            is_checked: (has_key && !is_accounted_for && first.is_republished == 0).into(),
+            might_have_holes: log.might_have_holes(partition).into(),
+            last_offset: comparable.next_back().unwrap_or(first).offset,
+            ..OrderEntry::unordered(row, Verdict::Present, Some(first))
+        }
+    }
+
+    /// Returns a value that is equal for events whose order no column decides.
+    fn rank(&self) -> impl PartialEq + use<> {
+        (
+            self.key,
+            self.reversed_order,
+            self.is_checked,
+            self.partition,
+        )
+    }
+}
+
+/// The smallest first offset and the smallest last offset among some records of one partition.
+#[derive(Clone, Copy)]
+struct LowestOffsets {
+    partition: i32,
+    first: i64,
+    last: i64,
+}
+
+/// Finds or adds a partition of one key. There are several only if the key's Avro schema has changed.
+fn lowest(all: &mut Vec<LowestOffsets>, partition: i32) -> &mut LowestOffsets {
+    let at = all
+        .iter()
+        .take_while(|lowest| lowest.partition != partition)
+        .count();
+    if at == all.len() {
+        all.push(LowestOffsets {
+            partition,
+            first: i64::MAX,
+            last: i64::MAX,
+        });
+    }
+    &mut all[at]
+}
+
+/// Checks that the events of each key first appear in Kafka in the order of their rows, and gives
+/// every event its final verdict.
+fn check_order(entries: Sorter<OrderEntry>, tally: &mut Tally) -> Result<()> {
+    let mut entries = entries.into_sorted()?;
+    let mut previous = None::<OrderEntry>;
+    // The key's events so far, and those of them that are newer than the current one.
+    let (mut seen, mut newer) = (Vec::new(), Vec::new());
+    let (mut is_any_present, mut is_newer_present) = (false, false);
+    while let Some(entry) = entries.pop()? {
+        let same_key = previous.filter(|previous| previous.key == entry.key);
+        if same_key.is_none() {
+            seen.clear();
+            is_any_present = false;
+        }
+        if same_key.is_none_or(|previous| previous.reversed_order != entry.reversed_order) {
+            newer.clone_from(&seen);
+            is_newer_present = is_any_present;
+        }
+        let mut verdict = Verdict::from_stored(entry.verdict);
+        is_any_present |= verdict == Verdict::Present;
+        if entry.is_checked != 0 {
+            let (newer, seen) = (
+                lowest(&mut newer, entry.partition),
+                lowest(&mut seen, entry.partition),
+            );
+            // If the original record might be gone, the first one left can be a duplicate from a
+            // replay. That is in order if the newer events were replayed after it.
+            let limit = if entry.might_have_holes != 0 {
+                newer.last
+            } else {
+                newer.first
+            };
+            let is_late = entry.first_offset > limit;
+            let is_tied = previous
+                .iter()
+                .chain(entries.peek())
+                .any(|other| entry.rank() == other.rank());
+            if is_late && entry.is_order_exact != 0 {
+                verdict = Verdict::OutOfOrder;
+            } else if is_late || is_tied {
+                verdict = Verdict::UnknownOrder;
+            }
+            seen.first = seen.first.min(entry.first_offset);
+            seen.last = seen.last.min(entry.last_offset);
+        }
+        let record = (entry.partition >= 0).then_some((entry.partition, entry.first_offset));
+        tally.add(entry.name, verdict, record, is_newer_present)?;
+        previous = Some(entry);
+    }
+    Ok(())
 }

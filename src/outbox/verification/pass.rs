@@ -8,6 +8,7 @@
 //! An UPDATE gives a row a new transaction id, and a recreated topic has new offsets. Before a pass
 //! reports an event, it therefore searches the whole topic.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
@@ -98,8 +99,7 @@ async fn run_locked(config: &Config, client: &Client, slot: &str, rate: u32) -> 
             .ok_or_else(|| Error::usage(format!("table {name} is not set up")))?;
         tables.push(VerifiedTable::of(client, table, recorded.oid).await?);
     }
-    let topics =
-        std::collections::BTreeSet::from_iter(row.partitions.into_keys().chain(config.topics()));
+    let topics = BTreeSet::from_iter(row.partitions.into_keys().chain(config.topics()));
     // A topic that is left out is read from its start, and its error then fails the pass.
     let offsets = TopicReader::run(&config.kafka, move |reader| {
         reader.end_offsets(&topics, |_, _| Ok(()))

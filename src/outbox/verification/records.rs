@@ -19,9 +19,8 @@ use crate::config::KafkaConfig;
 use crate::core::avro::schema_id;
 use crate::error::{Error, Result};
 use crate::kafka::{cluster::retention, topics::Retention};
-use crate::outbox::offsets::{high_watermarks, wait_until_stable};
 use crate::outbox::records::headers_of;
-use crate::outbox::topic::{Offsets, TopicReader};
+use crate::outbox::topic::{Offsets, TopicReader, high_watermarks, wait_until_stable};
 use crate::output::ProgressMeter;
 use crate::postgres::time::now_ms;
 

@@ -1,11 +1,10 @@
 //! Sorts more fixed-size entries than fit in memory.
 
-mod merge;
-mod radix;
-
+use std::cmp::Reverse;
+use std::collections::binary_heap::{BinaryHeap, PeekMut};
 use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
-use std::sync::mpsc::Receiver;
+use std::io::{self, Read as _, Seek as _, Write as _};
+use std::sync::mpsc::{Receiver, sync_channel};
 
 use bytemuck::Pod;
 
@@ -60,7 +59,7 @@ impl<T: Pod + Ord + Send, const BYTES: usize> Sorter<T, BYTES> {
     }
 
     fn write_run(&mut self) -> io::Result<()> {
-        radix::sort(&mut self.entries);
+        radix_sort(&mut self.entries, FIRST_SHIFT);
         let mut file = tempfile::tempfile()?;
         file.write_all(bytemuck::cast_slice(&self.entries))?;
         file.rewind()?;
@@ -70,7 +69,7 @@ impl<T: Pod + Ord + Send, const BYTES: usize> Sorter<T, BYTES> {
     }
 
     pub(super) fn into_sorted(mut self) -> Result<Sorted<T>> {
-        radix::sort(&mut self.entries);
+        radix_sort(&mut self.entries, FIRST_SHIFT);
         let mut sorted = Sorted::<T> {
             batch: Default::default(),
             later: None,
@@ -78,7 +77,7 @@ impl<T: Pod + Ord + Send, const BYTES: usize> Sorter<T, BYTES> {
         if self.runs.is_empty() {
             sorted.batch = self.entries.into_iter();
         } else {
-            let later = merge::spawn(self.runs, self.run_len, self.entries);
+            let later = spawn_merge(self.runs, self.run_len, self.entries);
             sorted.later = Some(
                 later.map_err(|e| Error::transient("could not start a thread").with_source(e))?,
             );
@@ -127,6 +126,136 @@ impl<T> Sorted<T> {
         }
         Ok(())
     }
+}
+
+/// The size of one read from a run, and of one batch of the result.
+const BUFFER_BYTES: usize = 64 << 10;
+const QUEUED_BATCHES: usize = 32;
+
+/// Merges `files`, which have `run_len` entries each, with `last_run`, on a thread of its own while
+/// the caller processes earlier entries. The last batch is empty or an
+/// error. The thread also ends when the receiver is dropped.
+fn spawn_merge<T: Pod + Ord + Send>(
+    files: Vec<File>,
+    run_len: usize,
+    last_run: Vec<T>,
+) -> io::Result<Receiver<io::Result<Vec<T>>>> {
+    let (sender, receiver) = sync_channel(QUEUED_BATCHES);
+    let thread = std::thread::Builder::new().name("merge".to_owned());
+    thread.spawn(move || {
+        let merge = || {
+            // The runs that have entries left are boxed, so that the heap moves only pointers.
+            let mut runs = BinaryHeap::new();
+            let on_disk = files.iter().map(|_| (Vec::new(), run_len));
+            for (number, (buffer, unread)) in on_disk.chain([(last_run, 0)]).enumerate() {
+                let mut run = Run {
+                    head: T::zeroed(),
+                    number,
+                    buffer,
+                    next: 0,
+                    unread,
+                };
+                if run.advance(&files)? {
+                    runs.push(Reverse(Box::new(run)));
+                }
+            }
+            let len = BUFFER_BYTES / size_of::<T>();
+            loop {
+                let mut batch = Vec::with_capacity(len);
+                while batch.len() < len
+                    && let Some(mut run) = runs.peek_mut()
+                {
+                    batch.push(run.0.head);
+                    if !run.0.advance(&files)? {
+                        PeekMut::pop(run);
+                    }
+                }
+                if batch.is_empty() || sender.send(Ok(batch)).is_err() {
+                    return Ok(Vec::new());
+                }
+            }
+        };
+        let _ = sender.send(merge());
+    })?;
+    Ok(receiver)
+}
+
+/// A sorted run. Runs sort by their heads, and then by their numbers, which differ.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Run<T> {
+    head: T,
+    /// The index of the run's file, if it has one.
+    number: usize,
+    buffer: Vec<T>,
+    /// The index in `buffer` of the entry after `head`.
+    next: usize,
+    /// The number of entries that are left in the file.
+    unread: usize,
+}
+
+impl<T: Pod> Run<T> {
+    /// Moves `head` to the next entry, and returns whether there is one.
+    fn advance(&mut self, files: &[File]) -> io::Result<bool> {
+        if self.next == self.buffer.len() {
+            if self.unread == 0 {
+                return Ok(false);
+            }
+            let len = self.unread.min(BUFFER_BYTES / size_of::<T>());
+            self.buffer.resize(len, T::zeroed());
+            (&files[self.number]).read_exact(bytemuck::cast_slice_mut(&mut self.buffer))?;
+            self.unread -= len;
+            self.next = 0;
+        }
+        self.head = self.buffer[self.next];
+        self.next += 1;
+        Ok(true)
+    }
+}
+
+/// Slices up to this length are sorted by comparison.
+const SHORT: usize = 48;
+/// Two bytes split a run into buckets of a few entries, unless those have equal hashes.
+const FIRST_SHIFT: u32 = 56;
+const LAST_SHIFT: u32 = 48;
+
+/// Sorts in place by the leading bytes of a hash, which moves each large entry only a few times.
+fn radix_sort<T: Pod + Ord>(entries: &mut [T], shift: u32) {
+    if entries.len() <= SHORT || shift < LAST_SHIFT {
+        return entries.sort_unstable();
+    }
+    let hash = |entry: &T| bytemuck::pod_read_unaligned::<u64>(&bytemuck::bytes_of(entry)[..8]);
+    let mut start = 0;
+    for end in distribute(entries, |entry| (hash(entry) >> shift) as u8) {
+        radix_sort(&mut entries[start..end], shift - 8);
+        start = end;
+    }
+}
+
+/// Groups the entries by bucket, and returns the index at which each bucket ends.
+fn distribute<T>(entries: &mut [T], bucket_of: impl Fn(&T) -> u8) -> [usize; 256] {
+    let mut counts = [0; 256];
+    for entry in entries.iter() {
+        counts[usize::from(bucket_of(entry))] += 1;
+    }
+    let mut total = 0;
+    let ends = counts.map(|count| {
+        total += count;
+        total
+    });
+    // The entries of a bucket before this index are in their final place.
+    let mut unplaced: [usize; 256] = std::array::from_fn(|bucket| ends[bucket] - counts[bucket]);
+    // Each swap places one entry. The displaced one waits for the next round, so that the processor
+    // can overlap the cache misses of successive swaps.
+    while unplaced != ends {
+        for bucket in 0..256 {
+            for at in unplaced[bucket]..ends[bucket] {
+                let place = &mut unplaced[usize::from(bucket_of(&entries[at]))];
+                entries.swap(at, *place);
+                *place += 1;
+            }
+        }
+    }
+    ends
 }
 
 #[cfg(test)]

@@ -185,10 +185,6 @@ impl Summary {
         }
     }
 
-    pub(crate) fn text(&self) -> String {
-        self.to_string()
-    }
-
     /// Returns a line for each selected id, key and outbox that was not compared.
     pub(crate) fn not_compared(&self) -> String {
         let mut text = String::new();
