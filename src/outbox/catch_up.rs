@@ -28,12 +28,7 @@ pub(crate) async fn wait_until_published(
             .map(drop)
     };
     announce("pg_advisory_lock_shared").await?;
-    let waited = poll(client, slot, end, wait).await;
-    let released = announce("pg_advisory_unlock_shared").await;
-    waited.and(released)
-}
-
-async fn poll(client: &Client, slot: &str, end: Lsn, wait: Duration) -> Result<()> {
+    let waited = async {
     let mut waiting = Waiter::new(wait);
     loop {
         let position = position::confirmed(client, slot).await?;
@@ -54,6 +49,9 @@ async fn poll(client: &Client, slot: &str, end: Lsn, wait: Duration) -> Result<(
         };
         waiting.pause(Duration::from_millis(50), given_up).await?;
     }
+}.await;
+    let released = announce("pg_advisory_unlock_shared").await;
+    waited.and(released)
 }
 
 /// Writes 64 KiB to the WAL, because an idle worker advances its position only after that much WAL

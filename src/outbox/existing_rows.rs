@@ -143,18 +143,40 @@ impl ExistingRows {
 
     /// Returns the output, after connecting to Kafka if there is none yet.
     async fn connect(&mut self) -> Result<&mut Output> {
-        let output = match self.output.take() {
-            Some(output) => output,
-            None => {
-                Box::pin(Output::connect(
-                    &self.config,
-                    &self.sql.client,
-                    &self.descriptor,
-                ))
-                .await?
-            }
-        };
-        Ok(self.output.insert(output))
+        if let Some(output) = self.output.take() {
+            return Ok(self.output.insert(output));
+        }
+        let (config, client) = (&self.config, &self.sql.client);
+        let slot = &config.postgres.slot;
+        let row = position::read(client, slot).await?;
+        // A separate transactional id keeps this producer from fencing the running worker.
+        let (mut publisher, cluster, partition_counts) = Box::pin(Publisher::open(
+            config,
+            client,
+            "/init",
+            row.as_ref(),
+            &self.descriptor,
+            None,
+        ))
+        .await?;
+        position::record_kafka(client, slot, &cluster, &partition_counts).await?;
+        if quarantine::table_exists(client).await? {
+            quarantine::discard_earlier_recoveries(client, slot).await?;
+            publisher.apply_on_poison().await?;
+        }
+        let mut mark = None;
+        if let (WitnessConfig::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once)
+        {
+            let server = identify_by_sql(client).await?;
+            let key = witness::WitnessRecord::key(slot, &server.system.identifier) + "/init";
+            mark = Some((topic.clone(), key));
+        }
+        Ok(self.output.insert(Output {
+            publisher,
+            cluster,
+            partition_counts,
+            mark,
+        }))
     }
 
     async fn settle_unfinished_batch(&mut self) -> Result<()> {
@@ -357,33 +379,6 @@ impl ExistingRows {
         let mut counts = output.partition_counts.clone();
         counts.extend(output.publisher.partition_counts.clone());
         position::record_kafka(client, &self.config.postgres.slot, &output.cluster, &counts).await
-    }
-}
-
-impl Output {
-    async fn connect(config: &Config, client: &Client, now: &Descriptor) -> Result<Self> {
-        let slot = &config.postgres.slot;
-        let row = position::read(client, slot).await?;
-        let (mut publisher, cluster, partition_counts) =
-            Publisher::open(config, client, "/init", row.as_ref(), now, None).await?;
-        position::record_kafka(client, slot, &cluster, &partition_counts).await?;
-        if quarantine::table_exists(client).await? {
-            quarantine::discard_earlier_recoveries(client, slot).await?;
-            publisher.apply_on_poison().await?;
-        }
-        let mut mark = None;
-        if let (WitnessConfig::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once)
-        {
-            let server = identify_by_sql(client).await?;
-            let key = witness::WitnessRecord::key(slot, &server.system.identifier) + "/init";
-            mark = Some((topic.clone(), key));
-        }
-        Ok(Output {
-            publisher,
-            cluster,
-            partition_counts,
-            mark,
-        })
     }
 }
 

@@ -282,10 +282,6 @@ impl StoredTable {
         Ok(age.map(|age| format!("age(r.xmin) >= {age}")))
     }
 
-    pub(crate) fn id_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {
-        bytes(row, self.id_at)
-    }
-
     pub(crate) fn key_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {
         bytes(row, self.key_at)
     }

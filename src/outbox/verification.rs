@@ -45,7 +45,7 @@ use fingerprint::RecordHasher;
 use history::StreamHistory;
 use records::{RecordReader, RecordScope};
 use rows::{RowCondition, RowScan};
-use summary::{Summary, Tally};
+use summary::Summary;
 use verdict::Verdict;
 
 /// Which rows and which records one comparison covers.
@@ -80,18 +80,16 @@ pub(crate) async fn verify(
         limit,
         ..Scope::default()
     };
-    let mut summary = compare(config, scope).await?.summary;
-    summary.events.sort_by_key(|event| event.verdict);
-    summary.uncovered = selection.uncovered(config);
-    Ok(summary)
+    compare(config, scope).await
 }
 
 /// Gives every row in the scope one verdict.
-async fn compare(config: &Config, scope: Scope<'_>) -> Result<Tally> {
+async fn compare(config: &Config, scope: Scope<'_>) -> Result<Summary> {
     let Scope {
         selection, wait, ..
     } = scope;
     let all_tables = &config.tables;
+    let uncovered = selection.uncovered(config);
     let config = &selection.restrict(config)?;
     let sql = postgres::connect(&config.postgres).await?;
     let client = &sql.client;
@@ -161,38 +159,37 @@ async fn compare(config: &Config, scope: Scope<'_>) -> Result<Tally> {
         ..
     } = reader.read_rest(&mut scanned).await?;
 
-    let mut tally = Tally {
-        summary: Summary {
-            slot: config.postgres.slot.clone(),
-            unmatched: selection
-                .values()
-                .filter(|value| !scanned.matched.contains(value))
-                .collect(),
-            selection,
-            tables: config.tables.iter().map(|table| table.name()).collect(),
-            topics: logs
-                .iter()
-                .map(|log| (log.name.clone(), log.offsets()))
-                .collect(),
-            lsn: history.wal_end.clone(),
-            position: history.position.map(|lsn| lsn.to_string()),
-            ..Summary::default()
-        },
+    let mut summary = Summary {
+        uncovered,
+        slot: config.postgres.slot.clone(),
+        unmatched: selection
+            .values()
+            .filter(|value| !scanned.matched.contains(value))
+            .collect(),
+        selection,
+        tables: config.tables.iter().map(|table| table.name()).collect(),
+        topics: logs
+            .iter()
+            .map(|log| (log.name.clone(), log.offsets()))
+            .collect(),
+        lsn: history.wal_end.clone(),
+        position: history.position.map(|lsn| lsn.to_string()),
         scan_time: scanned.scan_time,
         names: scanned.names,
         limit: scope.limit,
         keep: scope.keep,
-        kept: Default::default(),
+        ..Summary::default()
     };
     let schemas = RecordSchemas::new(config);
     blocking("compares rows with records", move || {
-        avro_keys.finish(&tally.names, &mut records)?;
+        avro_keys.finish(&summary.names, &mut records)?;
         let mut decided = scanned.decided.into_sorted()?;
         while let Some([name, verdict]) = decided.pop()? {
-            tally.add(name, Verdict::from_stored(verdict as u8), None, false)?;
+            summary.add(name, Verdict::from_stored(verdict as u8), None, false)?;
         }
-        matching::match_records(scanned.rows, records, &logs, schemas, &hasher, &mut tally)?;
-        Ok(tally)
+        matching::match_records(scanned.rows, records, &logs, schemas, &hasher, &mut summary)?;
+        summary.events.sort_by_key(|event| event.verdict);
+        Ok(summary)
     })
     .await?
 }

@@ -458,9 +458,9 @@ impl Backfill<'_> {
                     }
                     key = Some(found.to_vec());
                 }
-                let id = table.id_of(&row).unwrap_or_default();
                 self.publisher.publish(table, &row).await?;
                 if !self.args.selection.id_keys.is_empty() {
+                    let id = reading::bytes(&row, table.id_at).unwrap_or_default();
                     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
                     self.sent
                         .push((text(id), text(if part.keyless { &[] } else { found })));

@@ -7,7 +7,7 @@ use super::names::{EventNames, NameRef};
 use super::records::TopicLog;
 use super::rows::{RowEntry, RowFlag};
 use super::sorter::Sorter;
-use super::summary::Tally;
+use super::summary::Summary;
 use super::verdict::Verdict;
 use crate::error::Result;
 use crate::outbox::matching::{Comparable, Match, assign};
@@ -20,7 +20,7 @@ pub(super) fn match_records(
     logs: &[TopicLog],
     mut schemas: RecordSchemas,
     hasher: &RecordHasher,
-    tally: &mut Tally,
+    summary: &mut Summary,
 ) -> Result<()> {
     let mut rows = rows.into_sorted()?;
     let mut records = records.into_sorted()?;
@@ -43,7 +43,7 @@ pub(super) fn match_records(
             match_avro_values(
                 &same_rows,
                 &mut same_records,
-                &tally.names,
+                &summary.names,
                 &mut schemas,
                 hasher,
             )?;
@@ -56,7 +56,7 @@ pub(super) fn match_records(
                 return Ok(());
             }
             if let Match::Own(copies) | Match::Shared(copies) = found {
-                tally.summary.duplicates += copies.len() as u64 - 1;
+                summary.duplicates += copies.len() as u64 - 1;
             }
             let log = &logs[row.topic as usize];
             let without_copy = |other| OrderEntry::unordered(row, explain(row, other, log), other);
@@ -71,7 +71,7 @@ pub(super) fn match_records(
         })?;
     }
     drop((rows, records)); // the next step needs their memory
-    check_order(results, tally)
+    check_order(results, summary)
 }
 
 /// Gives a record the value hash of a row whose payload it encodes as Avro. The payload is encoded
@@ -271,7 +271,7 @@ fn lowest(all: &mut Vec<LowestOffsets>, partition: i32) -> &mut LowestOffsets {
 
 /// Checks that the events of each key first appear in Kafka in the order of their rows, and gives
 /// every event its final verdict.
-fn check_order(entries: Sorter<OrderEntry>, tally: &mut Tally) -> Result<()> {
+fn check_order(entries: Sorter<OrderEntry>, summary: &mut Summary) -> Result<()> {
     let mut entries = entries.into_sorted()?;
     let mut previous = None::<OrderEntry>;
     // The key's events so far, and those of them that are newer than the current one.
@@ -315,7 +315,7 @@ fn check_order(entries: Sorter<OrderEntry>, tally: &mut Tally) -> Result<()> {
             seen.last = seen.last.min(entry.last_offset);
         }
         let record = (entry.partition >= 0).then_some((entry.partition, entry.first_offset));
-        tally.add(entry.name, verdict, record, is_newer_present)?;
+        summary.add(entry.name, verdict, record, is_newer_present)?;
         previous = Some(entry);
     }
     Ok(())

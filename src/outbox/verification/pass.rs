@@ -16,7 +16,7 @@ use tokio_postgres::Client;
 
 use super::records::{RecordScope, RecordSpan};
 use super::rows::RowCondition;
-use super::summary::{ComparedEvent, Tally};
+use super::summary::{ComparedEvent, Summary};
 use super::verdict::Verdict;
 use super::{Scope, compare};
 use crate::config::Config;
@@ -245,8 +245,7 @@ impl Pass<'_> {
         let mut span = self.new_records.clone();
         let mut has_waited = false;
         let mut kept = loop {
-            let tally = self.compare(rows, span.clone(), must_keep).await?;
-            let summary = &tally.summary;
+            let summary = self.compare(rows, span.clone(), must_keep).await?;
             let unverified = summary.count(Verdict::needs_operator);
             if summary.has(Verdict::OpenTransaction) {
                 return Err(Error::transient(
@@ -265,7 +264,7 @@ impl Pass<'_> {
             } else {
                 self.report.compared_events += summary.count(|_| true);
                 self.report.unverified_events += unverified;
-                break tally.into_kept()?;
+                break summary.into_kept()?;
             }
         };
         while let Some(events) = self.next_batch(&mut kept)? {
@@ -284,7 +283,7 @@ impl Pass<'_> {
         rows: RowCondition<'_>,
         span: RecordSpan,
         keep: fn(Verdict) -> bool,
-    ) -> Result<Tally> {
+    ) -> Result<Summary> {
         let scope = Scope {
             condition: Some(rows),
             committed_before: Some(self.committed_before),
@@ -297,9 +296,9 @@ impl Pass<'_> {
             keep: Some(keep),
             ..Scope::default()
         };
-        let tally = compare(self.config, scope).await?;
-        self.report.scan_time += tally.scan_time;
-        Ok(tally)
+        let summary = compare(self.config, scope).await?;
+        self.report.scan_time += summary.scan_time;
+        Ok(summary)
     }
 
     fn next_batch(

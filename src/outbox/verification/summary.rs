@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
+use strum::VariantArray as _;
 
 use super::names::{EventNames, NameRef};
 use super::sorter::SmallSorter;
-use super::verdict::{CLASSES, Verdict};
+use super::verdict::Verdict;
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::Result;
@@ -71,65 +72,6 @@ impl fmt::Display for ComparedEvent {
     }
 }
 
-/// Collects the verdicts during the comparison.
-pub(super) struct Tally {
-    pub summary: Summary,
-    /// How long the queries for the rows took.
-    pub scan_time: Duration,
-    pub names: EventNames,
-    /// The number of events that the summary names for each verdict.
-    pub limit: usize,
-    pub keep: Option<fn(Verdict) -> bool>,
-    /// The name, the verdict, the partition or -1, and the offset of each event that `keep` accepts.
-    pub kept: SmallSorter<[u64; 4]>,
-}
-
-impl Tally {
-    pub(super) fn add(
-        &mut self,
-        name: NameRef,
-        verdict: Verdict,
-        record: Option<(i32, i64)>,
-        has_newer: bool,
-    ) -> Result<()> {
-        let count = self.summary.counts.entry(verdict).or_default();
-        *count += 1;
-        if self.keep.is_some_and(|keep| keep(verdict)) {
-            let (partition, offset) = record.unwrap_or((-1, 0));
-            self.kept
-                .push([name, verdict as u64, partition as u64, offset as u64])?;
-        }
-        if verdict != Verdict::Present && *count <= self.limit as u64 {
-            self.summary.events.push(ComparedEvent::read(
-                &self.names,
-                name,
-                verdict,
-                record,
-                has_newer,
-            )?);
-        }
-        Ok(())
-    }
-
-    /// Returns the kept events in the order in which their rows were read. They need not fit in memory.
-    pub(super) fn into_kept(self) -> Result<impl Iterator<Item = Result<ComparedEvent>>> {
-        let mut kept = self.kept.into_sorted()?;
-        Ok(
-            std::iter::from_fn(move || kept.pop().transpose()).map(move |entry| {
-                let [name, verdict, partition, offset] = entry?;
-                let record = i32::try_from(partition).ok().zip(Some(offset as i64));
-                ComparedEvent::read(
-                    &self.names,
-                    name,
-                    Verdict::from_stored(verdict as u8),
-                    record,
-                    false,
-                )
-            }),
-        )
-    }
-}
-
 /// The overall result of a comparison, with its exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "UPPERCASE")]
@@ -157,9 +99,62 @@ pub(crate) struct Summary {
     pub topics: ReadOffsets,
     pub lsn: String,
     pub position: Option<String>,
+    /// How long the queries for the rows took.
+    pub scan_time: Duration,
+    pub(super) names: EventNames,
+    /// The number of `events` for each verdict.
+    pub limit: usize,
+    /// The verdicts whose events [`Summary::into_kept`] returns.
+    pub keep: Option<fn(Verdict) -> bool>,
+    /// The name, the verdict, the partition or -1, and the offset of each such event.
+    pub(super) kept: SmallSorter<[u64; 4]>,
 }
 
 impl Summary {
+    pub(super) fn add(
+        &mut self,
+        name: NameRef,
+        verdict: Verdict,
+        record: Option<(i32, i64)>,
+        has_newer: bool,
+    ) -> Result<()> {
+        let count = self.counts.entry(verdict).or_default();
+        *count += 1;
+        if self.keep.is_some_and(|keep| keep(verdict)) {
+            let (partition, offset) = record.unwrap_or((-1, 0));
+            self.kept
+                .push([name, verdict as u64, partition as u64, offset as u64])?;
+        }
+        if verdict != Verdict::Present && *count <= self.limit as u64 {
+            self.events.push(ComparedEvent::read(
+                &self.names,
+                name,
+                verdict,
+                record,
+                has_newer,
+            )?);
+        }
+        Ok(())
+    }
+
+    /// Returns the kept events in the order in which their rows were read. They need not fit in memory.
+    pub(super) fn into_kept(self) -> Result<impl Iterator<Item = Result<ComparedEvent>>> {
+        let mut kept = self.kept.into_sorted()?;
+        Ok(
+            std::iter::from_fn(move || kept.pop().transpose()).map(move |entry| {
+                let [name, verdict, partition, offset] = entry?;
+                let record = i32::try_from(partition).ok().zip(Some(offset as i64));
+                ComparedEvent::read(
+                    &self.names,
+                    name,
+                    Verdict::from_stored(verdict as u8),
+                    record,
+                    false,
+                )
+            }),
+        )
+    }
+
     pub(crate) fn count(&self, is_counted: impl Fn(Verdict) -> bool) -> u64 {
         self.counts
             .iter()
@@ -246,7 +241,8 @@ impl fmt::Display for Summary {
 
 impl Serialize for Summary {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let classes = CLASSES.map(|class| (class, self.count(|verdict| verdict.class() == class)));
+        let classes = Verdict::VARIANTS.iter().map(|verdict| verdict.class());
+        let classes = classes.map(|class| (class, self.count(|verdict| verdict.class() == class)));
         let mut reasons = json!({});
         for (verdict, &count) in &self.counts {
             if let (class, Some(reason), _) = verdict.describe() {
@@ -270,7 +266,7 @@ impl Serialize for Summary {
             "unmatched": { "ids": unmatched("id"), "keys": unmatched("key") },
             "not_compared": Vec::from_iter(self.uncovered.iter().map(|(name, _)| name)),
             "result": self.conclusion().to_string().to_lowercase(), "compared": self.count(|_| true),
-            "verdicts": BTreeMap::from(classes), "reasons": reasons, "duplicates": self.duplicates,
+            "verdicts": BTreeMap::from_iter(classes), "reasons": reasons, "duplicates": self.duplicates,
             "events": Vec::from_iter(events), "tables": self.tables, "topics": self.topics,
             "lsn": self.lsn, "position": self.position,
         })

@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use bytemuck::{CheckedBitPattern, NoUninit};
+use strum::VariantArray;
 
 use crate::state::standing::Standing;
 
 /// The result for one event, together with its reason.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, NoUninit, CheckedBitPattern)]
-#[repr(u8)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
 pub(crate) enum Verdict {
     Missing,
     DifferentValue,
@@ -33,17 +32,6 @@ pub(crate) enum Verdict {
     Pollers,
     Present,
 }
-
-/// The verdicts without their reasons, as the output names them.
-pub(crate) const CLASSES: [&str; 7] = [
-    "present",
-    "missing",
-    "different",
-    "out_of_order",
-    "pending",
-    "accounted_for",
-    "cannot_tell",
-];
 
 /// The verdict for a confirmed row without a record.
 impl From<Standing> for Verdict {
@@ -165,17 +153,17 @@ impl Verdict {
 
     /// Returns the names of the classes and reasons of the verdicts that need an operator.
     pub(crate) fn unverified_names() -> BTreeSet<&'static str> {
-        let all = (0..=Verdict::Present as u8).map(Verdict::from_stored);
-        let described = all
-            .filter(|verdict| verdict.needs_operator())
-            .map(Verdict::describe);
-        described
+        let verdicts = Verdict::VARIANTS
+            .iter()
+            .filter(|verdict| verdict.needs_operator());
+        verdicts
+            .map(|verdict| verdict.describe())
             .flat_map(|(class, reason, _)| reason.into_iter().chain([class]))
             .collect()
     }
 
     /// Converts `verdict as u8` back, which is how the sorted entries store a verdict.
     pub(super) fn from_stored(stored: u8) -> Self {
-        bytemuck::checked::cast(stored)
+        Verdict::VARIANTS[stored as usize]
     }
 }

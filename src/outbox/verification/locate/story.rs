@@ -15,7 +15,7 @@ use crate::core::quote;
 use crate::error::Result;
 use crate::kafka::reader::CommittedOffsets;
 use crate::outbox::gaps::range_text;
-use crate::outbox::verification::summary::{Conclusion, ReadOffsets, Tally};
+use crate::outbox::verification::summary::{Conclusion, ReadOffsets, Summary};
 use crate::outbox::verification::verdict::Verdict;
 use crate::output::Report;
 
@@ -70,13 +70,13 @@ impl Story {
     /// `records` are the results of [`Target::recognize`].
     pub(super) fn new(
         targets: &[Target],
-        tally: Tally,
+        summary: Summary,
         records: impl Iterator<Item = LocatedEvent>,
     ) -> Result<Self> {
-        let searched = tally.summary.topics.clone();
-        let tables = tally.summary.tables.clone();
+        let searched = summary.topics.clone();
+        let tables = summary.tables.clone();
         let mut by_row: HashMap<_, Vec<_>> = HashMap::new();
-        for event in tally.into_kept()? {
+        for event in summary.into_kept()? {
             let event = event?;
             // A record with the id of an event that is not due in Kafka belongs to another event.
             let is_due = event.verdict.has_record() || event.verdict.needs_operator();
