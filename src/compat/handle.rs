@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::core::driver::{IgnoreReason, Outcome};
+use crate::core::pgoutput::{Message, decode};
 use crate::core::progress::{InFlight, Seq};
 use crate::core::relay::PendingState;
 use crate::core::router::{Record, Topic, TopicMetadata, Unpublishable};
@@ -118,23 +119,14 @@ impl Relay {
         } else {
             self.read(bytes, now)?
         };
-        match outcome {
+        Ok(match outcome {
             Some(Outcome::Publish { seq, record } | Outcome::DeadLetter { seq, record, .. }) => {
-                Ok(Some(Output::Publish { seq, record }))
+                Some(Output::Publish { seq, record })
             }
-            Some(Outcome::Ignored(IgnoreReason::Skipped(place))) => {
-                Ok(Some(Output::Skipped(place)))
-            }
-            Some(Outcome::Unpublishable(poison)) => Err(RelayError::Poison(poison)),
-            Some(
-                Outcome::Parked(_)
-                | Outcome::Ignored(_)
-                | Outcome::NeedsTopic(_)
-                | Outcome::NeedsSchema(_)
-                | Outcome::Blocked { .. },
-            )
-            | None => Ok(None),
-        }
+            Some(Outcome::Ignored(IgnoreReason::Skipped(place))) => Some(Output::Skipped(place)),
+            Some(Outcome::Unpublishable(poison)) => return Err(RelayError::Poison(poison)),
+            _ => None,
+        })
     }
 
     /// Returns whether `bytes` is the message of the pending event.
@@ -146,16 +138,11 @@ impl Relay {
                 "the pending event needs a topic that has not been added with `Relay::meet`",
             ));
         }
-        if !matches!(
-            crate::core::pgoutput::decode(bytes),
-            Ok(crate::core::pgoutput::Message::Insert { .. })
-        ) {
-            self.pending = None;
-        }
+        let is_insert = matches!(decode(bytes), Ok(Message::Insert { .. }));
         // `refuse` gives an unpublishable event a non-empty message to mark that it will be passed
         // again.
         self.pending.take_if(|pending| {
-            pending.state == PendingState::Settled || pending.message.is_empty()
+            !is_insert || pending.state == PendingState::Settled || pending.message.is_empty()
         });
         Ok(self
             .pending

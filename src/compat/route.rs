@@ -64,8 +64,12 @@ pub fn route<'a>(
     event: OutboxEvent<'a>,
     commit_time_micros: i64,
 ) -> Result<Record<'a>, Unpublishable> {
-    let id = event.id.ok_or(Unpublishable::NullId)?;
-    event.key.ok_or(Unpublishable::NullKey)?;
+    let Some(id) = event.id else {
+        return Err(Unpublishable::NullId);
+    };
+    if event.key.is_none() {
+        return Err(Unpublishable::NullKey);
+    }
     let Topic::Fixed(topic) = &route.topic;
     let mut headers = event.headers;
     headers.insert(0, (ID_HEADER, Some(id)));

@@ -220,11 +220,10 @@ impl Outbox {
     /// member, that is the column which contains it.
     pub fn columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
         // A message that is not delayed need not have the member that would say so.
-        let may_miss = self.prefix.is_some();
         let delayed = self
             .delayed
-            .iter()
-            .map(move |d| (d.column.clone(), may_miss));
+            .clone()
+            .map(|delayed| (delayed.column, self.prefix.is_some()));
         let named = self.named_columns().chain(delayed);
         let containers = self.members.iter().filter_map(|m| m.column.clone());
         named

@@ -127,13 +127,12 @@ impl MessageSource {
             Err(defect) => Arc::new(prefix.format(router, &self.types, Some(defect))),
         };
         // A dead letter removes the marker of an unconvertible value, which this might resemble.
-        let content = match texts::unmarked(content) {
-            rest if rest.len() < content.len() => Cow::Owned(texts::marked(content)),
-            _ => Cow::Borrowed(content),
-        };
+        let marked =
+            (texts::unmarked(content).len() < content.len()).then(|| texts::marked(content));
+        let content = marked.as_deref().unwrap_or(content);
         self.insert.clear();
         self.insert.shrink_to(BUFFER_BYTES.max(2 * content.len()));
-        let values = values.iter().map(Option::as_deref).chain([Some(&*content)]);
+        let values = values.iter().map(Option::as_deref).chain([Some(content)]);
         encode::insert(prefix.id, values, &mut self.insert);
         (self.format.insert(format), &self.insert)
     }

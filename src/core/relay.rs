@@ -128,6 +128,21 @@ impl WalTransaction {
     fn has_events(&self) -> bool {
         self.events | self.messages > 0
     }
+
+    /// Returns the origin of the last insert, or of the message at this LSN that follows it.
+    #[inline]
+    fn origin(&self, message: Option<Lsn>) -> EventOrigin {
+        EventOrigin {
+            place: EventPosition {
+                commit_lsn: self.begin.commit_lsn,
+                ordinal: self.events,
+            },
+            row: self.rows,
+            message,
+            commit_time_micros: self.begin.commit_time_micros,
+            has_dead_letter: false,
+        }
+    }
 }
 
 impl Relay {
@@ -359,9 +374,11 @@ impl Relay {
         while inserts > 0 && self.replay.filter.is_some() {
             inserts -= 1;
             transaction.rows += 1;
-            let earlier = self
-                .replay
-                .classify(transaction.begin, transaction.rows, None)?;
+            let earlier = self.replay.classify(
+                transaction.begin,
+                transaction.origin(None).row_position(),
+                None,
+            )?;
             self.ignored.other_tables += u64::from(earlier != EarlierOutcome::Published);
         }
         transaction.rows += inserts;
@@ -413,16 +430,7 @@ impl Relay {
         let begin = transaction.begin;
         let is_outbox = described.is_outbox();
         transaction.rows += 1;
-        let mut origin = EventOrigin {
-            place: EventPosition {
-                commit_lsn: begin.commit_lsn,
-                ordinal: transaction.events,
-            },
-            row: transaction.rows,
-            message: None,
-            commit_time_micros: begin.commit_time_micros,
-            has_dead_letter: false,
-        };
+        let mut origin = transaction.origin(None);
         transaction.events += u64::from(is_outbox);
 
         if self.replay.filter.is_some() {
@@ -430,7 +438,9 @@ impl Relay {
             // ignored.
             let format = described.format(begin.commit_lsn).ok().flatten();
             let event = format.and_then(|format| Event::new(format, RawRow::Tuple(row), origin));
-            let earlier = self.replay.classify(begin, origin.row, event.as_ref())?;
+            let earlier = self
+                .replay
+                .classify(begin, origin.row_position(), event.as_ref())?;
             if earlier == EarlierOutcome::Published {
                 self.ignored.passed_over += u64::from(is_outbox);
                 return Ok(Outcome::Ignored(IgnoreReason::AlreadyPublished));

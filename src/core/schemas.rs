@@ -69,8 +69,8 @@ pub(super) struct CachedSchema {
 /// A bounded cache of schemas. When it is full, the subject that was added first is removed.
 #[derive(Debug, Clone, Default)]
 pub struct SchemaCache {
-    by_subject: HashMap<Box<[u8]>, Vec<CachedSchema>>,
-    subjects: VecDeque<Box<[u8]>>,
+    by_subject: HashMap<Vec<u8>, Vec<CachedSchema>>,
+    subjects: VecDeque<Vec<u8>>,
 }
 
 impl SchemaCache {
@@ -82,7 +82,7 @@ impl SchemaCache {
         schema: SchemaVersion,
         current_until: Lsn,
     ) -> Option<SchemaVersion> {
-        let subject: Box<[u8]> = name.subject.as_bytes().into();
+        let subject = name.subject.as_bytes().to_vec();
         if !self.by_subject.contains_key(&subject) {
             if self.subjects.len() >= CACHE_MAX
                 && let Some(oldest) = self.subjects.pop_front()

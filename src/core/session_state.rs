@@ -490,21 +490,12 @@ impl SessionState {
     /// Stops reading and starts the shutdown timeout. Until then the position may advance, and, if
     /// `in_flight` is set, outstanding acknowledgements are awaited.
     pub fn end(&mut self, now: Duration, in_flight: bool) {
-        let deadline = now + self.limits.shutdown_timeout;
-        let in_flight = in_flight && !self.relay.driver.has_failed();
-        let new = Ending {
-            deadline,
-            in_flight,
+        let before = self.ending.as_ref();
+        self.ending = Some(Ending {
+            deadline: before.map_or(now + self.limits.shutdown_timeout, |before| before.deadline),
+            in_flight: in_flight && !self.relay.driver.has_failed(),
             finish_transaction_until: now,
-            position: true,
-        };
-        self.ending = Some(match &self.ending {
-            Some(before) => Ending {
-                deadline: before.deadline,
-                position: before.position,
-                ..new
-            },
-            None => new,
+            position: self.moves_position(),
         });
     }
 
@@ -636,11 +627,7 @@ impl SessionState {
 
     /// Returns the standby status update to send, if one is due.
     pub fn due_status(&mut self, now: Duration) -> Option<StatusUpdate> {
-        if self.status_due {
-            self.status(now, false)
-        } else {
-            None
-        }
+        self.status_due.then(|| self.status(now, false))?
     }
 
     /// Returns a standby status update, unless an identical one was just sent; it then stays due.

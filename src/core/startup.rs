@@ -491,19 +491,12 @@ fn not_yet(why: &str) -> Result<(), StartError> {
 
 impl OwnedPositionRow {
     fn persisted(&self) -> Persisted<'_> {
-        let OwnedPositionRow {
-            system_identifier,
-            timeline,
-            position,
-            epoch,
-            instance,
-        } = self;
         Persisted {
-            system_identifier,
-            timeline: *timeline,
-            position: *position,
-            epoch: *epoch,
-            instance,
+            system_identifier: &self.system_identifier,
+            timeline: self.timeline,
+            position: self.position,
+            epoch: self.epoch,
+            instance: &self.instance,
         }
     }
 }

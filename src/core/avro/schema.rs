@@ -25,9 +25,14 @@ fn split_header(record: &[u8]) -> Option<(u32, &[u8])> {
     Some((u32::from_be_bytes(*id), datum))
 }
 
-/// Appends the header of the record for `input`, unless that is too large.
-#[inline]
-fn write_header(id: u32, input: &[u8], out: &mut Vec<u8>) -> Result<(), AvroError> {
+/// Appends the header of the record for `input`, unless that is too large, and the position of
+/// its branch in a union.
+fn write_header(
+    id: u32,
+    position: Option<usize>,
+    input: &[u8],
+    out: &mut Vec<u8>,
+) -> Result<(), AvroError> {
     if input.len() > MAX_BYTES {
         return Err(AvroError::at_root(format!(
             "the size exceeds {} MiB",
@@ -35,7 +40,10 @@ fn write_header(id: u32, input: &[u8], out: &mut Vec<u8>) -> Result<(), AvroErro
         )));
     }
     out.push(MAGIC);
-    out.extend_from_slice(&id.to_be_bytes());
+    out.extend(id.to_be_bytes());
+    if let Some(position) = position {
+        write_long(position as i64, out);
+    }
     Ok(())
 }
 
@@ -107,26 +115,30 @@ impl AvroSchema {
     /// Returns the position in the root union, if there is one, and the type of the record with this
     /// name. The namespace can be omitted if the rest is unique.
     pub fn find_record(&self, name: &[u8]) -> Option<(Option<usize>, usize)> {
-        let (branches, is_union) = self.branches(&0);
-        let named = |short: bool| {
-            (0..branches.len()).filter(move |at| match &self.nodes[branches[*at]].definition {
-                AvroType::Record { name: full, .. } => (full.as_bytes().strip_suffix(name))
-                    .is_some_and(|rest| rest.is_empty() || (short && rest.ends_with(b"."))),
-                _ => false,
-            })
+        let named = |is_short: bool| {
+            self.branches(0)
+                .filter(move |(.., definition)| match definition {
+                    AvroType::Record { name: full, .. } => (full.as_bytes().strip_suffix(name))
+                        .is_some_and(|rest| rest.is_empty() || (is_short && rest.ends_with(b"."))),
+                    _ => false,
+                })
         };
-        let mut short = named(true);
-        let unique = || short.next().filter(|_| short.next().is_none());
-        let at = named(false).next().or_else(unique)?;
-        Some((is_union.then_some(at), branches[at]))
+        let (position, of_type, _) = named(false)
+            .next()
+            .or_else(|| named(true).next().filter(|_| named(true).count() == 1))?;
+        Some((position, of_type))
     }
 
-    /// Returns the branches of a type and `true` if it is a union, or else just the type.
-    fn branches<'a>(&'a self, of_type: &'a usize) -> (&'a [usize], bool) {
-        match &self.nodes[*of_type].definition {
-            AvroType::Union(branches) => (branches, true),
-            _ => (std::slice::from_ref(of_type), false),
-        }
+    /// Returns the position, index and definition of each branch of a union, or else just the type.
+    fn branches(&self, of_type: usize) -> impl Iterator<Item = (Option<usize>, usize, &AvroType)> {
+        let (branches, own) = match &self.nodes[of_type].definition {
+            AvroType::Union(branches) => (&branches[..], None),
+            definition => (&[][..], Some((None, of_type, definition))),
+        };
+        let branches = branches.iter().enumerate();
+        branches
+            .map(|(position, &at)| (Some(position), at, &self.nodes[at].definition))
+            .chain(own)
     }
 
     /// Works like [`encode_json`](Self::encode_json), but only as the record that
@@ -139,7 +151,7 @@ impl AvroSchema {
             )));
         };
         let start = out.len();
-        self.encode(id, json, Input::Json(position, of_type), out)
+        self.encode(id, json, (position, of_type), false, out)
             .or_else(|error| {
                 // The object might be wrapped in the name of the same record.
                 let wrapped = self.encode_json(id, json, out).ok().filter(|_| {
@@ -154,13 +166,13 @@ impl AvroSchema {
 
     /// Appends the record for a JSON value to `out`, which is unchanged on failure.
     pub fn encode_json(&self, id: u32, json: &[u8], out: &mut Vec<u8>) -> Written {
-        self.encode(id, json, Input::Json(None, 0), out)
+        self.encode(id, json, (None, 0), false, out)
     }
 
     /// Appends the record for the text of a column that is not of a JSON type. The text is read as
     /// JSON only if the schema is a record, an array, a map, or a union of those.
     pub fn encode_text(&self, id: u32, text: &[u8], out: &mut Vec<u8>) -> Written {
-        self.encode(id, text, self.as_scalar(0), out)
+        self.encode_scalar(id, 0, text, out)
     }
 
     /// Works like [`encode_text`](Self::encode_text). In addition, if the schema is a record with
@@ -168,18 +180,15 @@ impl AvroSchema {
     pub fn encode_key(&self, id: u32, text: &[u8], out: &mut Vec<u8>) -> Written {
         let is_object = text.trim_ascii_start().starts_with(b"{");
         let of_type = if is_object { 0 } else { self.key_type() };
-        self.encode(id, text, self.as_scalar(of_type), out)
+        self.encode_scalar(id, of_type, text, out)
     }
 
     /// Appends the record for raw bytes. They become a `bytes`, a `fixed` or a binary UUID if the
     /// schema has one of their size, even in a union with a string. Otherwise they are read as text,
     /// by [`encode_key`](Self::encode_key) or [`encode_text`](Self::encode_text).
     pub fn encode_bytes(&self, id: u32, bytes: &[u8], is_key: bool, out: &mut Vec<u8>) -> Written {
-        let of_type = if is_key { self.key_type() } else { 0 };
-        let (branches, is_union) = self.branches(&of_type);
         let (mut has_fixed, mut has_string) = (false, false);
-        for (position, branch) in branches.iter().enumerate() {
-            let definition = &self.nodes[*branch].definition;
+        for (position, _, definition) in self.branches(if is_key { self.key_type() } else { 0 }) {
             has_fixed |= matches!(definition, AvroType::Bytes(Some(_)));
             has_string |= *definition == AvroType::String;
             let size = match *definition {
@@ -187,10 +196,7 @@ impl AvroSchema {
                 AvroType::BinaryUuid(size) if bytes.len() == 16 => size,
                 _ => continue,
             };
-            write_header(id, bytes, out)?;
-            if is_union {
-                write_long(position as i64, out);
-            }
+            write_header(id, position, bytes, out)?;
             match size {
                 None if !self.omits_length => write_bytes(bytes, out),
                 _ => out.extend_from_slice(bytes),
@@ -220,41 +226,49 @@ impl AvroSchema {
 
     /// Returns whether the schema is a string, or a union of a string and null.
     pub fn is_string(&self) -> bool {
-        let branches = self.branches(&0).0.iter();
-        let branches = branches.map(|at| &self.nodes[*at].definition);
-        (branches.filter(|branch| **branch != AvroType::Null)).eq([&AvroType::String])
+        let branches = self.branches(0).map(|(.., definition)| definition);
+        branches
+            .filter(|branch| **branch != AvroType::Null)
+            .eq([&AvroType::String])
     }
 
-    /// Chooses `of_type` if it, or one of its branches, can be read from text that is not JSON.
-    fn as_scalar(&self, of_type: usize) -> Input {
+    /// Encodes text as `of_type` if that, or one of its branches, can be read from text that is not
+    /// JSON. Otherwise the text is JSON for the whole schema.
+    fn encode_scalar(&self, id: u32, of_type: usize, text: &[u8], out: &mut Vec<u8>) -> Written {
         let node = &self.nodes[of_type];
-        let is_scalar = !node.candidates(JsonKind::Plain).is_empty()
-            || rank(&node.definition, JsonKind::Plain).is_some();
-        if is_scalar {
-            Input::Plain(of_type)
-        } else {
-            Input::Json(None, 0)
+        if node.candidates(JsonKind::Plain).is_empty()
+            && rank(&node.definition, JsonKind::Plain).is_none()
+        {
+            return self.encode_json(id, text, out);
         }
+        self.encode(id, text, (None, of_type), true, out)
     }
 
-    fn encode(&self, id: u32, text: &[u8], input: Input, out: &mut Vec<u8>) -> Written {
+    /// Encodes JSON, or one scalar without quotes if `is_plain` is set. If the type is a branch of the
+    /// root, its position comes first.
+    fn encode(
+        &self,
+        id: u32,
+        text: &[u8],
+        (position, of_type): (Option<usize>, usize),
+        is_plain: bool,
+        out: &mut Vec<u8>,
+    ) -> Written {
         str::from_utf8(text).map_err(|e| {
             AvroError::at_root(format!("invalid UTF-8 at byte {}", e.valid_up_to() + 1))
         })?;
         let start = out.len();
-        write_header(id, text, out)?;
-        if let Input::Json(Some(position), _) = input {
-            write_long(position as i64, out);
-        }
+        write_header(id, position, text, out)?;
         let mut steps = steps_for(text.len());
         let encoder = Encoder::new(&self.nodes, text, &mut steps, out);
-        let result = match input {
-            Input::Plain(of_type) => encoder.plain(of_type).map(|()| 0),
-            Input::Json(_, of_type) => encoder.json(of_type),
+        let result = if is_plain {
+            encoder.plain(of_type).and(Ok(0))
+        } else {
+            encoder.json(of_type)
         };
         let ambiguous = result.map_err(|failure| {
             out.truncate(start);
-            failure.explain(&self.nodes, text, matches!(input, Input::Plain(_)))
+            failure.explain(&self.nodes, text, is_plain)
         })?;
         if self.omits_length {
             let mut datum = &out[start + HEADER_BYTES..];
@@ -279,30 +293,24 @@ impl AvroSchema {
 
 type Written = Result<u32, AvroError>;
 
-/// The way in which a text is read, and its type.
-#[derive(Clone, Copy)]
-enum Input {
-    /// The text is one scalar without quotes.
-    Plain(usize),
-    /// The text is JSON. If its type is a branch of the root, the position of that comes first.
-    Json(Option<usize>, usize),
-}
-
 /// Checks the invariants on which the encoder and the decoder rely.
 fn validate(definition: &AvroType, types: &[AvroType]) -> Result<(), AvroError> {
     let children = definition.children();
-    let is_union = |at: &usize| matches!(types[*at], AvroType::Union(_));
     let problem = match *definition {
-        _ if children.iter().any(|at| *at >= types.len()) => "a type is not defined".to_owned(),
-        AvroType::Union(_) if children.iter().any(is_union) => {
-            "a union contains a union".to_owned()
+        _ if children.iter().any(|at| *at >= types.len()) => "a type is not defined",
+        AvroType::Union(_)
+            if children
+                .iter()
+                .any(|at| matches!(types[*at], AvroType::Union(_))) =>
+        {
+            "a union contains a union"
         }
         AvroType::Decimal {
             precision,
             scale,
             size,
         } if precision.max(scale).max(size.unwrap_or(0)) > MAX_DIGITS => {
-            format!("the precision or size of a decimal exceeds {MAX_DIGITS}")
+            &format!("the precision or size of a decimal exceeds {MAX_DIGITS}")
         }
         _ => return Ok(()),
     };

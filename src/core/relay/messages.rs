@@ -5,9 +5,8 @@ use std::time::Duration;
 use super::pending::{PendingEvent, event_in};
 use super::replay::EarlierOutcome;
 use super::{IgnoreReason, Outcome, Relay, RelayError, protocol, settle};
-use crate::core::event_position::{EventPosition, RowPosition};
+use crate::core::event_position::EventPosition;
 use crate::core::pgoutput::logical::LogicalMessage;
-use crate::core::row::EventOrigin;
 
 impl Relay {
     /// Returns the number of messages with a configured prefix that were ignored because they are not
@@ -55,30 +54,22 @@ impl Relay {
             }
             _ => return Err(protocol("transactional message outside a transaction")),
         };
-        let begin = transaction.begin;
+        let (begin, mut origin) = (transaction.begin, transaction.origin(Some(message.lsn)));
         let mut earlier = EarlierOutcome::Nothing;
         if self.replay.filter.is_some() {
             // The last published event can have a prefix that was removed since.
-            let at = RowPosition {
-                commit_lsn: begin.commit_lsn,
-                row: transaction.rows,
-                message: Some(message.lsn),
-            };
             let id = prefix.map(|prefix| self.messages.id(prefix));
-            earlier = self.replay.classify_message(begin, at, id)?;
+            earlier = self
+                .replay
+                .classify_message(begin, origin.row_position(), id)?;
         }
         let Some(prefix) = prefix else {
             return Ok(None);
         };
         let place =
             EventPosition::of_message(begin.commit_lsn, transaction.events, transaction.messages);
-        let origin = EventOrigin {
-            place: place.ok_or_else(|| protocol("transaction with more than 2^31 events"))?,
-            row: transaction.rows,
-            message: Some(message.lsn),
-            commit_time_micros: begin.commit_time_micros,
-            has_dead_letter: earlier == EarlierOutcome::DeadLetter,
-        };
+        origin.place = place.ok_or_else(|| protocol("transaction with more than 2^31 events"))?;
+        origin.has_dead_letter = earlier == EarlierOutcome::DeadLetter;
         transaction.messages += 1;
         if earlier == EarlierOutcome::Published {
             self.ignored.passed_over += 1;

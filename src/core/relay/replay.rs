@@ -128,23 +128,6 @@ impl ReplayState {
         })
     }
 
-    /// Returns how an earlier session handled row number `row` of a transaction. `event` is `None`
-    /// if the row is not a readable outbox event. Fails if a different row appears at the position
-    /// of the last published event.
-    pub(super) fn classify(
-        &mut self,
-        begin: Begin,
-        row: u64,
-        event: Option<&Event<'_>>,
-    ) -> Result<EarlierOutcome, RelayError> {
-        let at = RowPosition {
-            commit_lsn: begin.commit_lsn,
-            row,
-            message: None,
-        };
-        self.classify_at(begin, at, event)
-    }
-
     /// Works like [`Self::classify`] for a transactional message. `prefix` is the id of its prefix,
     /// if that is configured.
     pub(super) fn classify_message(
@@ -153,9 +136,9 @@ impl ReplayState {
         at: RowPosition,
         prefix: Option<u32>,
     ) -> Result<EarlierOutcome, RelayError> {
-        let earlier = self.classify_at(begin, at, None)?;
+        let earlier = self.classify(begin, at, None)?;
         let reached = self.filter.as_ref().zip(prefix);
-        let reached = reached.and_then(|(passing, id)| passing.published.prefixes.get(&id));
+        let reached = reached.and_then(|(filter, id)| filter.published.prefixes.get(&id));
         // The earlier session ignored the message if its prefix was not configured then.
         Ok(match reached {
             Some(reached) if at <= *reached => earlier,
@@ -169,18 +152,20 @@ impl ReplayState {
         self.filter.as_ref()?.published.at.message
     }
 
-    fn classify_at(
+    /// Returns how an earlier session handled the row at `at`. `event` is `None` if the row is not a
+    /// readable outbox event. Fails if a different row appears at the position of the last published event.
+    pub(super) fn classify(
         &mut self,
         begin: Begin,
         at: RowPosition,
         event: Option<&Event<'_>>,
     ) -> Result<EarlierOutcome, RelayError> {
-        let Some(passing) = self.filter.as_mut().filter(|passing| !passing.is_met) else {
+        let Some(filter) = self.filter.as_mut().filter(|filter| !filter.is_met) else {
             self.finish();
             return Ok(EarlierOutcome::Nothing);
         };
-        let published = &passing.published;
-        if passing.left.is_none() && at >= published.at {
+        let published = &filter.published;
+        if filter.left.is_none() && at >= published.at {
             let is_same = at == published.at
                 && begin.xid == published.xid
                 && begin.commit_time_micros == published.commit_time_micros
@@ -191,7 +176,7 @@ impl ReplayState {
                 return Err(RelayError::Unmet(Box::new(published.clone())));
             }
         }
-        passing.is_met = at == published.at;
+        filter.is_met = at == published.at;
         Ok(match self.set_aside.get(&at) {
             None => EarlierOutcome::Published,
             Some(Disposition::Parked) => EarlierOutcome::Nothing,
@@ -202,10 +187,18 @@ impl ReplayState {
     /// Notes the final outcome of an event. `is_sent` says whether a record was sent for it.
     #[inline]
     pub(super) fn settle(&mut self, begin: Begin, event: &Event<'_>, is_sent: bool) {
-        if let Some(passing) = &mut self.filter {
+        if let Some(filter) = &mut self.filter {
             // This event does not become the last one, because later events are already published.
-            self.set_aside.remove(&event.origin.row_position());
-            advance_prefix(passing, event);
+            let at = event.origin.row_position();
+            self.set_aside.remove(&at);
+            if at.message.is_some() {
+                let reached = filter
+                    .published
+                    .prefixes
+                    .entry(event.format.relation.oid)
+                    .or_insert(at);
+                *reached = at.max(*reached);
+            }
         } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
             last.sent = Some((begin, event.origin.row_position()));
             last.id.clear();
@@ -220,52 +213,33 @@ impl ReplayState {
     /// the last published event and did not.
     #[inline]
     pub(super) fn reach(&mut self, lsn: Lsn) -> Result<(), RelayError> {
-        if self.filter.is_none() {
-            Ok(())
-        } else {
-            self.reach_while_filtering(lsn)
-        }
-    }
-
-    #[cold]
-    fn reach_while_filtering(&mut self, lsn: Lsn) -> Result<(), RelayError> {
-        let Some(passing) = &self.filter else {
+        let Some(filter) = &self.filter else {
             return Ok(());
         };
-        if passing.is_met || passing.left.is_some_and(|left| lsn >= left) {
+        if filter.is_met || filter.left.is_some_and(|left| lsn >= left) {
             self.finish();
-        } else if passing.left.is_none() && lsn > passing.published.at.commit_lsn {
-            return Err(RelayError::Unmet(Box::new(passing.published.clone())));
+        } else if filter.left.is_none() && lsn > filter.published.at.commit_lsn {
+            return Err(RelayError::Unmet(Box::new(filter.published.clone())));
         }
         Ok(())
     }
 
     fn finish(&mut self) {
-        if let Some((passing, last)) = self.filter.take().zip(self.last.as_mut()) {
+        if let Some((filter, last)) = self.filter.take().zip(self.last.as_mut()) {
             // An event that this stream has delivered again is on the current timeline.
-            let timeline = if passing.is_met {
+            let timeline = if filter.is_met {
                 last.timeline
             } else {
-                passing.published.timeline
+                filter.published.timeline
             };
             let mut before = LastPublished {
                 timeline,
                 set_aside: Vec::from_iter(std::mem::take(&mut self.set_aside)),
-                ..passing.published
+                ..filter.published
             };
             let reached = last.prefixes.iter().map(|id| (*id, before.at));
             before.prefixes.extend(reached);
             last.before = Some(before);
         }
-    }
-}
-
-#[cold]
-fn advance_prefix(passing: &mut ReplayFilter, event: &Event<'_>) {
-    let at = event.origin.row_position();
-    if at.message.is_some() {
-        let prefix = passing.published.prefixes.entry(event.format.relation.oid);
-        let reached = prefix.or_insert(at);
-        *reached = at.max(*reached);
     }
 }
