@@ -33,7 +33,6 @@ mod broker_loss;
 pub(crate) mod client;
 pub(crate) mod cluster;
 mod delivery_errors;
-pub(crate) mod describe_configs;
 mod end_txn;
 mod fenced;
 mod health;
@@ -56,7 +55,6 @@ pub(crate) mod witness;
 
 pub(crate) use client::check_properties;
 pub(crate) use cluster::{Cluster, existing_topics, exists, preflight};
-pub(crate) use describe_configs::MetadataClient;
 pub(crate) use health::{KafkaHealth, WatchedTopics};
 pub(crate) use producer::Producer;
 pub(crate) use producer_setup::{max_message_bytes, window};

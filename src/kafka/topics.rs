@@ -6,7 +6,6 @@ use std::str::FromStr;
 
 use rdkafka::admin::ConfigResource;
 
-pub(crate) use super::cluster::current_settings;
 use crate::core::Diagnostic;
 use crate::core::plural::counted;
 use crate::core::quote::{self, Command};

@@ -15,9 +15,9 @@ mod after_id;
 mod drain;
 mod flag_values;
 mod permanent;
-pub(super) mod polled;
 mod preflight;
 mod rerun;
+pub(super) mod shared;
 mod trial;
 
 use std::time::Duration;
@@ -26,7 +26,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use self::flag_values::FlagValues;
-use self::polled::{PolledTable, active_pid, triggers_sql};
+use self::shared::{active_pid, mark_delivered, triggers_sql, update_sql};
 use crate::check::{hazards, postgres::require_replication, worker_role};
 use crate::cli::args::CutoverArgs;
 use crate::config::{Config, TableConfig};
@@ -39,7 +39,7 @@ use crate::setup::init::{self, InitOptions};
 use crate::setup::locks::{lock_command, lock_out_writers};
 use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::preconditions::refuse_other_stream;
-use crate::setup::trigger::TriggerMode;
+use crate::setup::trigger::{CutoverTable, TriggerMode};
 use crate::signals::interruptible;
 use crate::state::audit::{AuditAction, CutoverDetail};
 use crate::state::context::{Context, Lock};
@@ -91,7 +91,14 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
 
     let now = ctx.describe().await?;
     check_table_kinds(&now)?;
-    let mut tables = PolledTable::all(ctx, &now, &column, args.flag.to_flag().as_ref()).await?;
+    let mut tables = CutoverTable::all(
+        ctx.client(),
+        &config.tables,
+        &now,
+        &column,
+        args.flag.to_flag().as_ref(),
+    )
+    .await?;
     let begun = rerun::earlier_cutover(ctx, &tables).await?;
     if let Some(ownership) = &begun {
         tables.retain(|table| ownership.columns.contains_key(&table.oid)); // the other tables never had pollers
@@ -185,7 +192,11 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
 /// Returns whether no row is pending, so that the cutover is complete. The cutover LSN must not
 /// move under a running worker: that would end its streaming session and duplicate the events in
 /// flight.
-async fn is_done(ctx: &Context<'_>, ownership: &Ownership, tables: &[PolledTable]) -> Result<bool> {
+async fn is_done(
+    ctx: &Context<'_>,
+    ownership: &Ownership,
+    tables: &[CutoverTable],
+) -> Result<bool> {
     match (
         ownership.pending(ctx.client()).await?,
         active_pid(ctx).await?,
@@ -212,9 +223,9 @@ async fn is_done(ctx: &Context<'_>, ownership: &Ownership, tables: &[PolledTable
 
 /// Sets the ownership column of rows that pollers have marked as delivered only with a flag or a
 /// status. After the cutover, that column alone determines whether a row is delivered.
-async fn set_timestamps(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
+async fn set_timestamps(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
     for (table, which) in flagged_rows(tables) {
-        table.mark_delivered(ctx, &which).await?;
+        mark_delivered(ctx, table, &which).await?;
     }
     for values in FlagValues::of(ctx, tables) {
         values.refuse_pending_with_timestamp().await?; // recheck: the updates can take hours
@@ -224,7 +235,7 @@ async fn set_timestamps(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()>
 
 /// Returns each table whose pollers use a flag, with the condition for the delivered rows that lack
 /// a timestamp.
-fn flagged_rows(tables: &[PolledTable]) -> impl Iterator<Item = (&PolledTable, String)> {
+fn flagged_rows(tables: &[CutoverTable]) -> impl Iterator<Item = (&CutoverTable, String)> {
     tables
         .iter()
         .filter_map(|table| Some((table, table.only_flagged()?)))
@@ -233,7 +244,7 @@ fn flagged_rows(tables: &[PolledTable]) -> impl Iterator<Item = (&PolledTable, S
 /// Creates or recreates the cutover trigger, and records the cutover LSN in the same transaction.
 async fn install_trigger(
     ctx: &Context<'_>,
-    tables: &[PolledTable],
+    tables: &[CutoverTable],
     column: String,
     keys_move: bool,
 ) -> Result<()> {
@@ -264,7 +275,7 @@ async fn install_trigger(
 }
 
 /// Settles the poller-owned rows, once the trigger exists, and lets streaming start.
-async fn take_over(ctx: &mut Context<'_>, tables: &[PolledTable], drain: bool) -> Result<()> {
+async fn take_over(ctx: &mut Context<'_>, tables: &[CutoverTable], drain: bool) -> Result<()> {
     let ownership = Ownership::read(ctx.client(), ctx.slot_name()).await?;
     let mut ownership = ownership.ok_or_else(|| Error::bug(NO_OWNERSHIP))?;
     // The pollers delivered these rows between `set_timestamps` and the creation of the trigger,
@@ -277,11 +288,11 @@ async fn take_over(ctx: &mut Context<'_>, tables: &[PolledTable], drain: bool) -
                 return Err(Error::transient(format!("could not set the delivery timestamp of {rows} in {}", table.table))
                     .with_hint("run this command again when nothing is rewriting the table or suppressing updates"));
             }
-            table.mark_delivered(ctx, &which).await?;
+            mark_delivered(ctx, table, &which).await?;
             passes += 1;
         }
     }
-    for hold in tables.iter().filter_map(|table| table.hold_delayed_sql()) {
+    for hold in tables.iter().filter_map(CutoverTable::hold_delayed_sql) {
         let held = ctx
             .client()
             .run("leave the delayed rows to the pollers", &hold, &[])
@@ -305,7 +316,7 @@ async fn take_over(ctx: &mut Context<'_>, tables: &[PolledTable], drain: bool) -
 async fn finish_pollers(
     ctx: &mut Context<'_>,
     ownership: &Ownership,
-    tables: &[PolledTable],
+    tables: &[CutoverTable],
     drain: bool,
 ) -> Result<()> {
     let all = ownership.pending(ctx.client()).await?;
@@ -364,14 +375,14 @@ async fn require_no_gap(ctx: &Context<'_>) -> Result<()> {
     Ok(())
 }
 
-fn has_delayed(tables: &[PolledTable]) -> bool {
+fn has_delayed(tables: &[CutoverTable]) -> bool {
     tables.iter().any(|table| !table.delayed.is_empty())
 }
 
 async fn boundary(
     ctx: &Context<'_>,
     ownership: &Ownership,
-    tables: &[PolledTable],
+    tables: &[CutoverTable],
 ) -> Result<String> {
     let ours = ownership.stream_owned(ctx.client()).await?;
     let lsn = ownership
@@ -392,9 +403,9 @@ async fn boundary(
     ))
 }
 
-async fn print_plan(ctx: &Context<'_>, tables: &[PolledTable], drain: bool) -> Result<()> {
+async fn print_plan(ctx: &Context<'_>, tables: &[CutoverTable], drain: bool) -> Result<()> {
     for (table, which) in flagged_rows(tables) {
-        let update = table.update_sql(&table.table, "now()", &which);
+        let update = update_sql(table, &table.table, "now()", &which);
         out_sql!(
             "-- in batches of pages, once before the slot is created and once after the trigger:\n{update};"
         );
@@ -404,7 +415,7 @@ async fn print_plan(ctx: &Context<'_>, tables: &[PolledTable], drain: bool) -> R
         "{};\n-- record the cutover LSN, after which every new row is stream-owned\nCOMMIT;",
         triggers_sql(tables, TriggerMode::StreamOwned)
     );
-    for hold in tables.iter().filter_map(|table| table.hold_delayed_sql()) {
+    for hold in tables.iter().filter_map(CutoverTable::hold_delayed_sql) {
         out_sql!("{hold};");
     }
     let mut pending = 0;

@@ -16,7 +16,9 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::cutover::polled::{PolledTable, active_pid, position_row, script, triggers_sql};
+use super::cutover::shared::{
+    active_pid, mark_delivered, position_row, script, triggers_sql, update_sql,
+};
 use crate::check::{Purpose, postgres::require_privileges};
 use crate::cli::args::HandbackArgs;
 use crate::config::Config;
@@ -29,7 +31,7 @@ use crate::postgres::{Query, catalog::descriptor::Descriptor};
 use crate::setup::guard::{self, Cleared, Step, Undelivered};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, alter_tables, execute_with_retry, lock_command};
 use crate::setup::publication::unneeded_publication;
-use crate::setup::trigger::{TriggerMode, drop_trigger_sql};
+use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
 use crate::signals::interruptible;
 use crate::state::acknowledged::Heap;
 use crate::state::audit::{self, AuditAction};
@@ -93,7 +95,8 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
                 .with_hint("give the table its own slot, publication and configuration first"));
         }
     }
-    let tables = &PolledTable::all(ctx, &now, column.name(), None).await?;
+    let tables =
+        &CutoverTable::all(ctx.client(), &config.tables, &now, column.name(), None).await?;
     if ownership.phase == Streaming && audit::last_cutover(client, slot).await?.keys_move {
         note(
             "warning: keys will move back to other partitions, because at the cutover the pollers used a different partitioner than the worker; start the pollers only after this command has finished and consumers have caught up, or switch them to the worker's partitioner (for murmur2 in librdkafka: partitioner=murmur2_random)",
@@ -121,7 +124,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
 /// Warns of delayed rows that were skipped or given up. The handback marks them as delivered.
 async fn warn_of_delayed_rows(
     ctx: &Context<'_>,
-    table: &PolledTable,
+    table: &CutoverTable,
     now: &Descriptor,
 ) -> Result<()> {
     let mut rows = 0;
@@ -148,7 +151,7 @@ async fn warn_of_delayed_rows(
 /// set while new events are held back, which an error must mention.
 async fn run_steps(
     ctx: &Context<'_>,
-    tables: &[PolledTable],
+    tables: &[CutoverTable],
     mut ownership: Ownership,
     holds_events: &mut bool,
 ) -> Result<()> {
@@ -259,7 +262,7 @@ async fn run_steps(
 
 /// Fails if stream-owned rows are listed in `outbox_tailer.not_streamed`, as after `accept-gap`. The
 /// handback would mark them as delivered although they were never published.
-async fn check_not_streamed(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
+async fn check_not_streamed(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
     let (client, slot) = (ctx.client(), ctx.slot_name());
     for table in tables {
         let standings = Standings::read(client, &[slot], &table.config, table.oid).await?;
@@ -363,12 +366,10 @@ async fn wait_for_stream(ctx: &Context<'_>) -> Result<Lsn> {
 
 /// Replaces the stream-owned marker with the current time, for jobs that delete rows by age and for
 /// a later cutover. Then removes the trigger, the publication and the position row.
-async fn clean_up(ctx: &Context<'_>, tables: &[PolledTable], cleared: &Cleared<'_>) -> Result<()> {
+async fn clean_up(ctx: &Context<'_>, tables: &[CutoverTable], cleared: &Cleared<'_>) -> Result<()> {
     let mut marked = 0;
     for table in tables {
-        marked += table
-            .mark_delivered(ctx, &table.column.is_stream_owned())
-            .await?;
+        marked += mark_delivered(ctx, table, &table.column.is_stream_owned()).await?;
     }
     outln!("marked {} as delivered", counted(marked, "streamed event"));
     alter_tables(
@@ -401,16 +402,16 @@ fn parked_error(left: Undelivered) -> Error {
         .suggesting(Command::tailer("parked --retry"))
 }
 
-fn reset_to_pending_sql(tables: &[PolledTable], which: fn(&OwnerColumn) -> String) -> String {
+fn reset_to_pending_sql(tables: &[CutoverTable], which: fn(&OwnerColumn) -> String) -> String {
     script(tables, |table| {
-        table.update_sql(&table.table, "NULL", &which(&table.column))
+        update_sql(table, &table.table, "NULL", &which(&table.column))
     })
 }
 
 async fn print_plan(
     ctx: &Context<'_>,
     ownership: &Ownership,
-    tables: &[PolledTable],
+    tables: &[CutoverTable],
 ) -> Result<()> {
     let (slot, lock) = (ctx.slot_name(), lock_command(&ctx.config.tables));
     if ownership.phase == Streaming && active_pid(ctx).await?.is_none() {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Transaction};
 
-use super::polled::{PolledTable, position_row};
+use super::shared::{position_row, update_sql};
 use crate::core::plural::counted;
 use crate::error::{Error, Result};
 use crate::outbox::publisher::{Publisher, producer};
@@ -18,6 +18,7 @@ use crate::outbox::{rows::StoredTable, topics::topics_of_matching_rows};
 use crate::output::{ProgressMeter, print};
 use crate::postgres::{CouldNot, Query, catalog};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, LockRetry};
+use crate::setup::trigger::CutoverTable;
 use crate::state::lost_topics::{self, TopicNotes};
 use crate::state::{context::Context, expired, ownership::Ownership, position};
 
@@ -32,7 +33,7 @@ const POLLER_INTERVAL: Duration = Duration::from_secs(1);
 /// Returns a refusal for an unpublishable event, and a usage error if a poller is still running.
 pub(super) async fn deliver(
     ctx: &mut Context<'_>,
-    tables: &[PolledTable],
+    tables: &[CutoverTable],
     ownership: &Ownership,
     total: u64,
 ) -> Result<u64> {
@@ -137,7 +138,7 @@ async fn deliver_batch(
     transaction: Transaction<'_>,
     publisher: &mut Publisher,
     stored: &StoredTable,
-    table: &PolledTable,
+    table: &CutoverTable,
 ) -> Result<u64> {
     // An id need not be unique, so the rows are marked by their location, which the lock keeps fixed.
     let select = stored.select_with(", r.tableoid, r.ctid::text", &table.column.is_pending());
@@ -155,7 +156,7 @@ async fn deliver_batch(
     let marked = transaction
         .run(
             what,
-            &table.update_sql(&table.table, "now()", located),
+            &update_sql(table, &table.table, "now()", located),
             &[&heaps, &ctids],
         )
         .await?;

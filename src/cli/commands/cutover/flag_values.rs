@@ -7,12 +7,12 @@ use std::time::Duration;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::sleep;
 
-use super::polled::PolledTable;
+use super::shared::update_sql;
 use crate::core::plural::counted_as;
 use crate::error::{Error, Result};
 use crate::output::{note, visible};
 use crate::postgres::Query;
-use crate::setup::trigger::FlagColumn;
+use crate::setup::trigger::{CutoverTable, FlagColumn};
 use crate::state::{audit, context::Context, ownership};
 
 const READ_COLUMNS: &str = "read the columns of the outbox table";
@@ -22,7 +22,7 @@ const QUERY_TABLE: &str = "query the outbox table";
 /// contain. `is_unspecified`: neither `--flag` nor `--no-flag` was given.
 pub(super) async fn check(
     ctx: &Context<'_>,
-    tables: &[PolledTable],
+    tables: &[CutoverTable],
     is_unspecified: bool,
 ) -> Result<()> {
     let client = ctx.client();
@@ -61,7 +61,7 @@ pub(super) async fn check(
 }
 
 /// Fails if the trigger cannot leave the rows that `delayed` names to the pollers.
-pub(super) fn check_delayed(table: &PolledTable) -> Result<()> {
+pub(super) fn check_delayed(table: &CutoverTable) -> Result<()> {
     let cannot = Error::usage(format!(
         "cannot leave the delayed rows of {} to the pollers",
         table.table
@@ -83,7 +83,7 @@ pub(super) fn check_delayed(table: &PolledTable) -> Result<()> {
 
 /// Warns of each difference between the `delayed` setting and the rows that the trigger leaves to
 /// the pollers.
-pub(super) fn warn_of_delayed(table: &PolledTable) {
+pub(super) fn warn_of_delayed(table: &CutoverTable) {
     let warn = |text: String| note(&visible(&format!("warning: {text}")));
     let name = table.config.name();
     let names_values = table
@@ -112,7 +112,7 @@ pub(super) fn warn_of_delayed(table: &PolledTable) {
 /// `r`.
 pub(super) struct FlagValues<'a> {
     ctx: &'a Context<'a>,
-    target: &'a PolledTable,
+    target: &'a CutoverTable,
     name: &'a String,
     flag: String,
     time: String,
@@ -121,7 +121,7 @@ pub(super) struct FlagValues<'a> {
 }
 
 impl<'a> FlagValues<'a> {
-    pub(super) fn of(ctx: &'a Context, tables: &'a [PolledTable]) -> impl Iterator<Item = Self> {
+    pub(super) fn of(ctx: &'a Context, tables: &'a [CutoverTable]) -> impl Iterator<Item = Self> {
         tables.iter().filter_map(|target| {
             let FlagColumn {
                 column,
@@ -206,7 +206,7 @@ impl<'a> FlagValues<'a> {
         let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
         let hint = format!(
             "check whether --pending and --delivered are swapped; if not, drop any default of column {time} and run {}",
-            target.update_sql(&target.table, "NULL", &which)
+            update_sql(target, &target.table, "NULL", &which)
         );
         self.refuse_rows(&which, "pending", &hint).await
     }

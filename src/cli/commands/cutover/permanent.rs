@@ -1,6 +1,6 @@
 //! `cutover --for-good`: removes the cutover trigger, after which a handback is impossible.
 
-use super::{polled::active_pid, preflight};
+use super::{preflight, shared::active_pid};
 use crate::config::qualified;
 use crate::core::plural::counted_as;
 use crate::error::{Error, Result};

@@ -1,14 +1,14 @@
 //! Reads the state that an earlier cutover left, and checks that it can be resumed or repeated.
 
-use super::polled::{PolledTable, active_pid};
 use super::preflight;
+use super::shared::active_pid;
 use crate::core::quote::{self, Command};
 use crate::core::{Lsn, plural::counted};
 use crate::error::{Error, Refusal, Result};
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable, slot_changes};
 use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query};
-use crate::setup::trigger::{TriggerMode, has_cutover_trigger};
+use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger};
 use crate::setup::{errors::handback_unfinished, locks::alter_tables};
 use crate::state::acknowledged::SlotState;
 use crate::state::context::Context;
@@ -33,7 +33,7 @@ pub(super) async fn recorded_column(ctx: &Context<'_>) -> Result<String> {
 /// rules out a cutover.
 pub(super) async fn earlier_cutover(
     ctx: &Context<'_>,
-    tables: &[PolledTable],
+    tables: &[CutoverTable],
 ) -> Result<Option<Ownership>> {
     let (client, name) = (ctx.client(), ctx.slot_name());
     let row = ctx.row().await?;
@@ -97,7 +97,7 @@ fn was_bypassed(row: &PositionRow) -> bool {
 
 /// Returns whether the cutover trigger is enabled on every table and no row is known to have
 /// bypassed it.
-pub(super) async fn is_trigger_intact(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<bool> {
+pub(super) async fn is_trigger_intact(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<bool> {
     // Even if a poller has since delivered the row that bypassed the trigger, the worker needs a
     // new cutover LSN to get past it.
     let mut is_intact = !ctx.row().await?.iter().any(was_bypassed);
@@ -109,7 +109,7 @@ pub(super) async fn is_trigger_intact(ctx: &Context<'_>, tables: &[PolledTable])
 
 /// Replaces the triggers that were created with other `delayed` values. No row bypasses the trigger
 /// meanwhile, so the cutover LSN stays.
-pub(super) async fn update_triggers(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
+pub(super) async fn update_triggers(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
     for table in tables
         .iter()
         .filter(|table| table.installed_delayed != table.delayed)
@@ -158,7 +158,7 @@ pub(super) async fn require_stream_caught_up(ctx: &Context<'_>) -> Result<()> {
 /// Fails if a stream-owned event that is still in the slot precedes a pending row with the same
 /// key. This happens if the trigger was disabled twice, and then neither group can be published
 /// first.
-pub(super) async fn check_order(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
+pub(super) async fn check_order(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
     let Some(row) = position::read(ctx.client(), ctx.slot_name()).await? else {
         return Ok(());
     };

@@ -9,7 +9,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
 
-use super::polled::{PolledTable, triggers_sql};
+use super::shared::triggers_sql;
 use crate::error::{Error, ErrorKind, Result};
 use crate::output::{note, visible};
 use crate::postgres::{Query, SqlResult, errors::server_text};
@@ -30,7 +30,7 @@ const SEARCH_TIMEOUT_MS: u32 = 200;
 const TEST_TRIGGER: &str = "test the cutover trigger";
 
 /// Creates and tests the triggers in a transaction that is rolled back. A dry run asks for the table lock only once.
-pub(super) async fn rehearse(ctx: &Context<'_>, tables: &[PolledTable]) -> Result<()> {
+pub(super) async fn rehearse(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
     let client = ctx.client();
     for table in tables {
         try_update(client, table).await?;
@@ -75,12 +75,12 @@ pub(super) async fn rehearse(ctx: &Context<'_>, tables: &[PolledTable]) -> Resul
 /// must not commit after an error. Returns the tables that could not be tested.
 pub(super) async fn create_triggers<'a>(
     client: &Client,
-    tables: &'a [PolledTable],
+    tables: &'a [CutoverTable],
 ) -> Result<Vec<&'a CutoverTable>> {
     let mut trials = Vec::new();
     for table in tables {
         if !has_cutover_trigger(client, table.oid).await? {
-            trials.push((&**table, working_insert(client, table).await?));
+            trials.push((table, working_insert(client, table).await?));
         }
     }
     client
