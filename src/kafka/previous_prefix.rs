@@ -39,9 +39,7 @@ impl PreviousPrefix {
         let id = transactional_id(&self.prefix, system_identifier, &config.postgres.slot);
         for purpose in WORKER_PURPOSES {
             let id = Some(format!("{id}{purpose}"));
-            let (producer, _) =
-                Producer::with_transactions(&config.kafka, &config.worker, config.topics(), id)
-                    .await?;
+            let (producer, _) = Producer::connect(config, id).await?;
             match producer.fence().await {
                 // Nothing shows that the prefix was used, and this Kafka user could not have used it.
                 Err(e) if is_denied(&e) && !self.is_certain => return Ok(()),

@@ -15,7 +15,7 @@ use super::polled_producer::PolledProducer;
 use super::producer::{FIXED_PROPERTIES, Producer};
 use super::topics::{ClusterMetadata, TopicDescription};
 use super::{end_txn, metadata, statistics, tools};
-use crate::config::{KafkaConfig, WorkerConfig};
+use crate::config::{Config, KafkaConfig};
 use crate::core::batches::BatchLimits;
 use crate::core::router::TopicMetadata;
 use crate::error::{Result, blocking};
@@ -88,24 +88,24 @@ impl TopicSizeLimits {
 }
 
 impl Producer {
-    /// Creates the producer, and fetches the cluster id and the metadata of `topics`.
+    /// Creates the producer, and fetches the cluster id and the metadata of the configured topics.
     ///
     /// The client is created first, with Kafka's default size limits, because librdkafka needs half
     /// a second to get its producer id (it asks before a broker is connected, and again 500 ms
     /// later). It is recreated if the topics have other limits.
     ///
     /// With a `transactional.id`, nothing can be sent before [`Producer::fence`].
-    pub(crate) async fn with_transactions(
-        kafka: &KafkaConfig,
-        worker: &WorkerConfig,
-        topics: Vec<String>,
+    pub(crate) async fn connect(
+        settings: &Config,
         transactional_id: Option<String>,
     ) -> Result<(Self, ClusterMetadata)> {
-        let config_for =
-            |limits| producer_config(kafka, worker, limits, transactional_id.as_deref());
+        let kafka = &settings.kafka;
+        let config_for = |limits| producer_config(settings, limits, transactional_id.as_deref());
         let assumed = config_for(TopicSizeLimits::DEFAULT)?;
         let mut client = PolledProducer::start(&assumed, kafka)?;
-        let cluster = Cluster::through(&client).preflight(topics).await?;
+        let cluster = Cluster::through(&client)
+            .preflight(settings.topics())
+            .await?;
         // Naming a topic keeps the response small.
         let (asked, topic) = (client.clone(), cluster.topics.keys().next().cloned());
         let brokers = blocking("counts the brokers", move || {
@@ -194,7 +194,7 @@ impl Producer {
 
 /// Returns the in-flight window, in events and bytes. It is capped at half of librdkafka's queue,
 /// so that the queue is never full for long.
-pub(crate) fn window(kafka: &KafkaConfig, worker: &WorkerConfig) -> (usize, usize) {
+pub(crate) fn window(Config { kafka, worker, .. }: &Config) -> (usize, usize) {
     let cap = |window: usize, name, unit| {
         property(kafka, name).map_or(window, |queue| {
             window.min(queue.saturating_mul(unit) / 2).max(1)
@@ -208,11 +208,10 @@ pub(crate) fn window(kafka: &KafkaConfig, worker: &WorkerConfig) -> (usize, usiz
 
 /// Returns the `message.max.bytes` that a worker's producer would use for these topics.
 pub(crate) fn max_message_bytes(
-    kafka: &KafkaConfig,
-    worker: &WorkerConfig,
+    settings: &Config,
     topics: &BTreeMap<String, TopicDescription>,
 ) -> Result<usize> {
-    let config = producer_config(kafka, worker, TopicSizeLimits::of(kafka, topics), None)?;
+    let config = producer_config(settings, TopicSizeLimits::of(&settings.kafka, topics), None)?;
     Ok(client_limit_bytes(&config))
 }
 
@@ -226,8 +225,7 @@ fn client_limit_bytes(config: &ClientConfig) -> usize {
 }
 
 fn producer_config(
-    kafka: &KafkaConfig,
-    worker: &WorkerConfig,
+    Config { kafka, worker, .. }: &Config,
     limits: TopicSizeLimits,
     transactional_id: Option<&str>,
 ) -> Result<ClientConfig> {

@@ -65,7 +65,7 @@ pub(crate) async fn producer(
             transactional_id(prefix, &server.system.identifier, &config.postgres.slot) + purpose,
         );
     }
-    Producer::with_transactions(&config.kafka, &config.worker, config.topics(), id).await
+    Producer::connect(config, id).await
 }
 
 /// The rows of a batch, numbered from 1, that are in their topics. It is written to the witness
@@ -663,7 +663,7 @@ fn new_driver(
     for topic in &sources.topics {
         producer.add_topic(topic);
     }
-    let (events, bytes) = kafka::window(&config.kafka, &config.worker);
+    let (events, bytes) = kafka::window(config);
     let limits = WindowLimits {
         events,
         bytes,

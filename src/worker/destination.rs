@@ -22,15 +22,7 @@ pub(crate) type PendingProducer = AbortOnDrop<Result<(Producer, ClusterMetadata)
 /// transactions.
 pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> PendingProducer {
     let config = config.clone();
-    spawn(async move {
-        Producer::with_transactions(
-            &config.kafka,
-            &config.worker,
-            config.topics(),
-            transactional_id,
-        )
-        .await
-    })
+    spawn(async move { Producer::connect(&config, transactional_id).await })
 }
 
 pub(crate) struct Destination {

@@ -136,7 +136,7 @@ impl ParkedRetry<'_> {
             return Ok(Some((0, why.into())));
         };
         // A batch is one Kafka transaction, so it must fit into the in-flight window.
-        let (window_events, _) = kafka::window(&self.config.kafka, &self.config.worker);
+        let (window_events, _) = kafka::window(self.config);
         let (mut next, mut limit) = (0, 1);
         while next < key.ids.len() {
             if self.budget.is_zero() {

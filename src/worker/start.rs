@@ -206,7 +206,7 @@ fn limits(
     sender_timeout: Option<Duration>,
     silences: u32,
 ) -> SessionLimits {
-    let (window_events, window_bytes) = kafka::window(&config.kafka, &config.worker);
+    let (window_events, window_bytes) = kafka::window(config);
     SessionLimits {
         window_events,
         window_bytes,

@@ -32,7 +32,7 @@ use crate::cli::args::CutoverArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::output::{ProgressMeter, note, out_sql, outln, visible};
+use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{delayed, descriptor::check_table_kinds};
 use crate::postgres::{self, Query};
 use crate::setup::init::{self, InitOptions};
@@ -79,7 +79,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     refuse_other_stream(ctx).await?;
     ctx.disable_statement_timeout().await?;
     for warning in delayed::warnings(ctx.client(), config).await? {
-        note(&visible(&format!("warning: {warning}")));
+        note(&format!("warning: {warning}"));
     }
     if let Some(id) = &args.after_id {
         after_id::cutover(ctx, setup, id, args.id_column.as_deref()).await?;

@@ -26,7 +26,7 @@ use crate::core::plural::{counted, counted_as};
 use crate::core::{Lsn, quote::Command};
 use crate::error::{Error, Result};
 use crate::outbox::{catch_up::nudge, reading::READ_TABLE};
-use crate::output::{Waiter, note, out_sql, outln, visible};
+use crate::output::{Waiter, note, out_sql, outln};
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
 use crate::setup::guard::{self, Cleared, Step, Undelivered};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, alter_tables, execute_with_retry, lock_command};
@@ -138,11 +138,11 @@ async fn warn_of_delayed_rows(
         rows += ctx.client().one::<i64>(READ_TABLE, &count, &[]).await?;
     }
     if rows > 0 {
-        note(&visible(&format!(
+        note(&format!(
             "warning: table {} has {} that the worker has not published and the pollers will treat as delivered; to have such an event sent, insert it again after the handback",
             table.config.name(),
             counted(rows, "delayed event")
-        )));
+        ));
     }
     Ok(())
 }

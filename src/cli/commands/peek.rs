@@ -178,7 +178,7 @@ async fn bind(
                 ..TopicDescription::default()
             });
     }
-    let limit_bytes = kafka::max_message_bytes(&config.kafka, &config.worker, &kafka.topics)?;
+    let limit_bytes = kafka::max_message_bytes(config, &kafka.topics)?;
     tables(
         ctx.client(),
         config,

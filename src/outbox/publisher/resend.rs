@@ -114,13 +114,7 @@ impl Publisher {
                     tracing::info!("resending with a new producer: {}", e.line());
                     let config = &self.config;
                     let id = self.producer.transactional_id();
-                    (self.producer, _) = Producer::with_transactions(
-                        &config.kafka,
-                        &config.worker,
-                        config.topics(),
-                        id,
-                    )
-                    .await?;
+                    (self.producer, _) = Producer::connect(config, id).await?;
                     // The new epoch aborts the open transaction.
                     self.fenced = self.fenced.map(|_| false);
                     self.replace_driver().await?;
@@ -138,7 +132,7 @@ impl Publisher {
     }
 
     async fn try_send_pending(&mut self, drains: bool) -> Result<()> {
-        let (window_events, window_bytes) = kafka::window(&self.config.kafka, &self.config.worker);
+        let (window_events, window_bytes) = kafka::window(&self.config);
         loop {
             self.forget_acknowledged();
             let (events, bytes) = self.quarantined().map_or((0, 0), |staging| {

@@ -12,11 +12,11 @@ use tokio_postgres::{Client, Transaction};
 use super::shared::{position_row, update_sql};
 use crate::core::plural::counted;
 use crate::error::{Error, Result};
-use crate::outbox::publisher::{Publisher, producer};
+use crate::outbox::publisher::Publisher;
 use crate::outbox::reading::{READ_TABLE, Scan, disable_timeouts};
 use crate::outbox::{rows::StoredTable, topics::topics_of_matching_rows};
 use crate::output::{ProgressMeter, print};
-use crate::postgres::{CouldNot, Query, catalog};
+use crate::postgres::{CouldNot, Query};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, LockRetry};
 use crate::setup::trigger::CutoverTable;
 use crate::state::lost_topics::{self, TopicNotes};
@@ -42,22 +42,14 @@ pub(super) async fn deliver(
     let now = ctx.describe().await?;
     let (config, slot) = (ctx.config, ctx.slot_name());
     let client = &mut ctx.sql.client;
-    let (producer, cluster) = producer(config, client, "").await?;
-    let placement = row.placement(config, &cluster)?;
-    let sources = catalog::tables::tables(
-        client,
-        config,
-        &now,
-        &cluster,
-        &placement,
-        producer.max_message_bytes,
-    )
-    .await?;
+    let (mut publisher, cluster, counts) =
+        Publisher::open(config, client, "", Some(&row), &now, None).await?;
     // A marked row is never published again. So record its destination as the worker does, which
     // keeps `prune` from deleting it if that is replaced.
-    position::record_kafka(client, slot, &cluster.cluster, &placement).await?;
-    let offsets = producer.watch_offsets(&TopicNotes::read(client, config, slot).await?.marks);
-    let mut publisher = Publisher::new(config, sources, producer, None);
+    position::record_kafka(client, slot, &cluster, &counts).await?;
+    let offsets = publisher
+        .producer
+        .watch_offsets(&TopicNotes::read(client, config, slot).await?.marks);
     let mut checked = Vec::new();
     for table in tables {
         let stored = StoredTable::read(client, slot, &table.config, table.oid).await?;

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::shared::update_sql;
 use crate::core::plural::counted_as;
 use crate::error::{Error, Result};
-use crate::output::{note, visible};
+use crate::output::note;
 use crate::postgres::Query;
 use crate::setup::trigger::{CutoverTable, FlagColumn};
 use crate::state::{audit, context::Context, ownership};
@@ -48,8 +48,7 @@ pub(super) async fn check(
                 .await?;
             if let Some(column) = found {
                 note(&format!(
-                    "warning: if the pollers select pending rows by column {}, name it with --flag; otherwise every event will be published twice",
-                    visible(&column)
+                    "warning: if the pollers select pending rows by column {column}, name it with --flag; otherwise every event will be published twice"
                 ));
             }
         }
@@ -84,25 +83,24 @@ pub(super) fn check_delayed(table: &CutoverTable) -> Result<()> {
 /// Warns of each difference between the `delayed` setting and the rows that the trigger leaves to
 /// the pollers.
 pub(super) fn warn_of_delayed(table: &CutoverTable) {
-    let warn = |text: String| note(&visible(&format!("warning: {text}")));
     let name = table.config.name();
     let names_values = table
         .flag
         .iter()
         .any(|flag| !flag.delayed_values(&table.config).is_empty());
     if table.config.delayed.is_some() && !names_values {
-        warn(format!(
-            "the cutover trigger will hide the delayed rows of table {name} from the pollers, and the worker cannot publish them, so nothing will; only rows whose --flag value is named in delayed are left to the pollers"
+        note(&format!(
+            "warning: the cutover trigger will hide the delayed rows of table {name} from the pollers, and the worker cannot publish them, so nothing will; only rows whose --flag value is named in delayed are left to the pollers"
         ));
     }
     for value in &table.installed_delayed {
         if !names_values {
-            warn(format!(
-                "the cutover trigger still leaves rows of table {name} with the status {value:?} to the pollers, although delayed does not name it; restore that setting in [[outbox]]"
+            note(&format!(
+                "warning: the cutover trigger still leaves rows of table {name} with the status {value:?} to the pollers, although delayed does not name it; restore that setting in [[outbox]]"
             ));
         } else if !table.delayed.contains(value) {
-            warn(format!(
-                "delayed no longer names the status {value:?}, so new rows of table {name} with that status will be published immediately"
+            note(&format!(
+                "warning: delayed no longer names the status {value:?}, so new rows of table {name} with that status will be published immediately"
             ));
         }
     }
@@ -257,9 +255,8 @@ impl<'a> FlagValues<'a> {
             }
             waiting.note_once("", || {
                 format!(
-                    "waiting for the pollers to finish the events whose {} is {}",
-                    self.flag,
-                    visible(&found)
+                    "waiting for the pollers to finish the events whose {} is {found}",
+                    self.flag
                 )
             });
             sleep(Duration::from_secs(1)).await;
@@ -270,7 +267,7 @@ impl<'a> FlagValues<'a> {
     /// Prints a note about the rows whose flag is neither pending nor delivered, if there are any.
     pub(super) async fn note_stuck_rows(&self) -> Result<()> {
         if let Some(found) = self.values(&self.has_other_value()).await? {
-            note(&visible(&self.stuck_rows(&found).to_string()));
+            note(&self.stuck_rows(&found).to_string());
         }
         Ok(())
     }

@@ -116,8 +116,7 @@ pub(super) async fn stored_events(
             .await?;
     let topics = Vec::from_iter(topics);
     // This producer has no transactional id, so it can never fence a running worker.
-    let (producer, mut cluster) =
-        Producer::with_transactions(&config.kafka, &config.worker, config.topics(), None).await?;
+    let (producer, mut cluster) = Producer::connect(config, None).await?;
     let found = match config.kafka.new_topics {
         Some(_) => kafka::existing_topics(&config.kafka, topics).await,
         None => kafka::preflight(&config.kafka, topics).await,

@@ -58,13 +58,11 @@ pub(super) async fn earlier_cutover(
                         .with_hint(format!("use {}", quote::option("--column", column.name()))));
                 }
             }
-            let streamed = row
-                .iter()
-                .flat_map(|row| row.descriptor.tables.values().flatten());
-            if let Some(table) = tables
-                .iter()
-                .find(|table| streamed.clone().all(|known| known.oid != table.oid))
-            {
+            let is_new = |table: &&CutoverTable| {
+                row.iter()
+                    .all(|row| row.descriptor.by_oid(table.oid).is_none())
+            };
+            if let Some(table) = tables.iter().find(is_new) {
                 return Err(Error::usage(format!(
                     "replication slot {name} was created without table {}",
                     table.table

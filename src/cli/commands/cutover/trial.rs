@@ -11,7 +11,7 @@ use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::shared::triggers_sql;
 use crate::error::{Error, ErrorKind, Result};
-use crate::output::{note, visible};
+use crate::output::note;
 use crate::postgres::{Query, SqlResult, errors::server_text};
 use crate::setup::locks::lock_out_writers;
 use crate::setup::trigger::{
@@ -263,9 +263,9 @@ async fn check_untested(client: &Client, target: &CutoverTable) -> Result<()> {
         .one("read the triggers of the outbox table", sql, &[&target.oid])
         .await?;
     if let Some(trigger) = trigger {
-        note(&visible(&format!(
+        note(&format!(
             "warning: {table} has no event with which an INSERT could be tested; check that trigger {trigger:?} accepts a new row that is already marked as delivered"
-        )));
+        ));
     }
     Ok(())
 }
