@@ -21,99 +21,76 @@ use crate::postgres::{self, Query, SqlSession, catalog::slot::read_slot};
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const RELEASE_POLL: Duration = Duration::from_millis(10);
 
-/// Searches a newly started stream for the slot's consistent point, using an SQL session on the
-/// same server.
-pub(crate) struct ConsistentPointSearch<'a> {
-    pub stream: &'a mut ReplicationStream,
-    pub client: &'a Client,
-    pub config: &'a Config,
+/// Reads a newly started stream until the check has a verdict, and returns the gap if there is one.
+///
+/// It confirms nothing and leaves every decoded transaction in the stream. `client` is connected to
+/// the same server, and `warn` receives the server's warnings.
+pub(crate) async fn verify(
+    stream: &mut ReplicationStream,
+    client: &Client,
+    config: &Config,
+    check: ConsistencyCheck,
+    warn: impl FnMut(&str),
+) -> Result<Option<ConsistencyGap>> {
+    Ok(
+        match search(stream, client, config, warn, |signal| {
+            check.evaluate(signal)
+        })
+        .await?
+        {
+            Verdict::Complete => None,
+            Verdict::Gap(gap) => Some(gap),
+        },
+    )
 }
 
-impl ConsistentPointSearch<'_> {
-    /// Reads until the check has a verdict, and returns the gap if there is one.
-    ///
-    /// It confirms nothing and leaves every decoded transaction in the stream. `warn` receives the
-    /// server's warnings.
-    pub(crate) async fn verify(
-        &mut self,
-        check: ConsistencyCheck,
-        mut warn: impl FnMut(&str),
-    ) -> Result<Option<ConsistencyGap>> {
-        loop {
-            match check.evaluate(self.next_signal(&mut warn).await?) {
-                Some(Verdict::Complete) => return Ok(None),
-                Some(Verdict::Gap(gap)) => return Ok(Some(gap)),
-                None => {}
+/// Reads the signals of the walsender's search for the consistent point until `conclude` returns a result.
+async fn search<T>(
+    stream: &mut ReplicationStream,
+    client: &Client,
+    config: &Config,
+    mut warn: impl FnMut(&str),
+    conclude: impl Fn(Signal) -> Option<T>,
+) -> Result<T> {
+    let nothing = Lsn::from(0);
+    let mut last_received = Instant::now();
+    loop {
+        let signal = if let Some((signal, reply_requested)) = stream.take_signal(&mut warn)? {
+            if reply_requested {
+                stream.status(nothing, nothing, false).await?;
             }
+            signal
+        } else if let Ok(filled) = timeout(PING_INTERVAL, stream.fill(false)).await {
+            filled?;
+            last_received = Instant::now();
+            continue;
+        } else if is_blocked(client, config, stream.walsender()).await? {
+            Signal::Blocked
+        } else if last_received.elapsed() < config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
+            stream.status(nothing, nothing, true).await?;
+            continue;
+        } else {
+            let silent = last_received.elapsed().as_secs();
+            return Err(Error::transient(format!(
+                "PostgreSQL has not answered keepalive requests on the replication connection for {silent} s"
+            )));
+        };
+        if let Some(result) = conclude(signal) {
+            return Ok(result);
         }
+        last_received = Instant::now();
     }
+}
 
-    async fn next_signal(&mut self, warn: &mut impl FnMut(&str)) -> Result<Signal> {
-        let nothing = Lsn::from(0);
-        let mut last_received = Instant::now();
-        loop {
-            if let Some((signal, reply_requested)) = self.stream.take_signal(&mut *warn)? {
-                if reply_requested {
-                    self.stream.status(nothing, nothing, false).await?;
-                }
-                return Ok(signal);
-            }
-            if let Ok(filled) = timeout(PING_INTERVAL, self.stream.fill(false)).await {
-                filled?;
-                last_received = Instant::now();
-                continue;
-            }
-            if self.is_blocked().await? {
-                return Ok(Signal::Blocked);
-            }
-            let silent = last_received.elapsed();
-            if silent >= self.config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
-                return Err(Error::transient(format!(
-                    "PostgreSQL has not answered keepalive requests on the replication connection for {} s",
-                    silent.as_secs()
-                )));
-            }
-            self.stream.status(nothing, nothing, true).await?;
-        }
-    }
-
-    async fn is_blocked(&self) -> Result<bool> {
-        // Before its consistent point, a walsender waits for such a lock only in `SnapBuildWaitSnapshot`.
-        let sql = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = $1 AND locktype = 'transactionid' AND NOT granted)";
-        let limit = self.config.postgres.connect_timeout;
-        timeout(
-            limit,
-            self.client
-                .one("read pg_locks", sql, &[&self.stream.walsender()]),
-        )
-        .await
-        .map_err(|_| {
-            Error::transient("could not read pg_locks: PostgreSQL did not answer in time")
-        })?
-    }
-
-    /// Reads until the walsender has finished searching for the consistent point, and returns the
-    /// final signal.
-    async fn outcome(&mut self, limit: Duration) -> Result<Signal> {
-        let waiting = Waiter::new(limit);
-        loop {
-            let signal = self.next_signal(&mut print_warning).await?;
-            if !matches!(
-                signal,
-                Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked
-            ) {
-                return Ok(signal);
-            }
-            if waiting.has_timed_out() {
-                let (slot, limit) = (&self.config.postgres.slot, limit.as_secs());
-                return Err(Error::transient(format!(
-                    "replication slot {slot} did not reach a consistent point within {limit} s"
-                ))
-                .because("PostgreSQL waits for older transactions to end, including prepared ones")
-                .with_hint("end those transactions, or raise --wait"));
-            }
-        }
-    }
+async fn is_blocked(client: &Client, config: &Config, walsender: i32) -> Result<bool> {
+    // Before its consistent point, a walsender waits for such a lock only in `SnapBuildWaitSnapshot`.
+    let sql = "SELECT EXISTS (SELECT FROM pg_locks WHERE pid = $1 AND locktype = 'transactionid' AND NOT granted)";
+    timeout(
+        config.postgres.connect_timeout,
+        client.one("read pg_locks", sql, &[&walsender]),
+    )
+    .await
+    .map_err(|_| Error::transient("could not read pg_locks: PostgreSQL did not answer in time"))?
 }
 
 /// Ends a stream and waits until its slot is free. A walsender that waits for a transaction does not notice that its
@@ -190,13 +167,7 @@ pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>
     let from = confirmed.unwrap_or(from).max(from);
     let (mut stream, timeline) = start(config, &sql).await?;
     let check = ConsistencyCheck::new(from, row.map_or(timeline, |row| row.timeline), timeline);
-    let gap = ConsistentPointSearch {
-        stream: &mut stream,
-        client,
-        config,
-    }
-    .verify(check, print_warning)
-    .await;
+    let gap = verify(&mut stream, client, config, check, print_warning).await;
     release(stream, client, config, slot).await?;
     Ok(gap?.map(|gap| refusal(gap, slot, from)))
 }
@@ -206,14 +177,23 @@ pub(crate) async fn find_gap(config: &Config, from: Lsn) -> Result<Option<Error>
 ///
 /// The slot must not be in use, and is not advanced.
 pub(crate) async fn locate(config: &Config, sql: &SqlSession, limit: Duration) -> Result<Signal> {
+    let (client, slot) = (&sql.client, &config.postgres.slot);
     let (mut stream, _) = start(config, sql).await?;
-    let outcome = ConsistentPointSearch {
-        stream: &mut stream,
-        client: &sql.client,
-        config,
-    }
-    .outcome(limit)
-    .await;
-    release(stream, &sql.client, config, &config.postgres.slot).await?;
-    outcome
+    let waiting = Waiter::new(limit);
+    let conclude = |signal| match signal {
+        Signal::Searching(_) | Signal::ReadUpTo(_) | Signal::Blocked => {
+            waiting.has_timed_out().then(|| {
+                Err(Error::transient(format!(
+                    "replication slot {slot} did not reach a consistent point within {} s",
+                    limit.as_secs()
+                ))
+                .because("PostgreSQL waits for older transactions to end, including prepared ones")
+                .with_hint("end those transactions, or raise --wait"))
+            })
+        }
+        _ => Some(Ok(signal)),
+    };
+    let outcome = search(&mut stream, client, config, print_warning, conclude).await;
+    release(stream, client, config, slot).await?;
+    outcome?
 }

@@ -15,7 +15,7 @@ use crate::postgres::catalog::slot::read_slot;
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, Query, SqlSession};
 use crate::state::position::{self, PositionRow};
-use crate::state::{recovery, schema};
+use crate::state::recovery;
 
 pub(crate) struct Context<'a> {
     pub config: &'a Config,
@@ -139,9 +139,6 @@ impl<'a> Context<'a> {
     /// Reads the position row, even of an older schema. Returns `None` if the row or the worker's
     /// schema does not exist.
     pub(crate) async fn row(&self) -> Result<Option<PositionRow>> {
-        if !schema::exists(self.client()).await? {
-            return Ok(None);
-        }
         position::read_to_migrate(self.client(), self.slot_name()).await
     }
 

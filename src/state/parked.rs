@@ -263,13 +263,13 @@ impl ParkedStore<'_> {
     }
 }
 
-/// A parked event or dead letter, as `outbox-tailer parked --json` lists it.
+/// A parked event or dead letter, as `outbox-tailer parked --json` lists it together with [`Self::key`].
 #[apply(from_row)]
 #[derive(Serialize)]
 pub(crate) struct QuarantineEntry {
     pub event_id: String,
     pub table: String,
-    #[serde(serialize_with = "serialize_key")]
+    #[serde(skip)]
     key: Option<Vec<u8>>,
     way: String,
     /// Why the event is unpublishable, or `None` if it is parked behind an earlier event with the
@@ -298,10 +298,6 @@ impl QuarantineEntry {
 
 fn key_text(key: &Option<Vec<u8>>) -> Option<String> {
     Some(texts::display(key.as_ref()?).into_owned())
-}
-
-fn serialize_key<S: serde::Serializer>(key: &Option<Vec<u8>>, to: S) -> Result<S::Ok, S::Error> {
-    key_text(key).serialize(to)
 }
 
 /// An SQL expression for the name of the table of entry `a`. A dropped table has its name only

@@ -22,6 +22,7 @@ pub(crate) use crate::postgres::catalog::descriptor::describe;
 pub(crate) use row::{PositionRow, PositionView, read, read_to_migrate, read_view};
 
 const READ: &str = "read the position row";
+const KAFKA: &str = "record the Kafka cluster id in the position row";
 const ACCEPT: &str = "record the new publication definition";
 
 /// The key of the advisory lock that commands share while they wait for the position of slot `$1`.
@@ -364,25 +365,9 @@ pub(crate) async fn record_kafka(
     cluster: &str,
     partitions: &BTreeMap<String, i32>,
 ) -> Result<()> {
-    write_kafka(client, slot, cluster, "partitions || $3", partitions).await
-}
-
-async fn write_kafka(
-    client: &impl Query,
-    slot: &str,
-    cluster: &str,
-    becomes: &str,
-    partitions: &BTreeMap<String, i32>,
-) -> Result<()> {
-    let sql = format!(
-        "UPDATE outbox_tailer.position SET kafka_cluster = coalesce(nullif($2, ''), kafka_cluster), partitions = {becomes} WHERE slot = $1"
-    );
+    let sql = "UPDATE outbox_tailer.position SET kafka_cluster = coalesce(nullif($2, ''), kafka_cluster), partitions = partitions || $3 WHERE slot = $1";
     client
-        .write(
-            "record the Kafka cluster id in the position row",
-            &sql,
-            &[&slot, &cluster, &Json(partitions)],
-        )
+        .write(KAFKA, sql, &[&slot, &cluster, &Json(partitions)])
         .await
 }
 
@@ -394,7 +379,10 @@ pub(crate) async fn accept_kafka(
     cluster: &str,
     partitions: &BTreeMap<String, i32>,
 ) -> Result<()> {
-    write_kafka(client, slot, cluster, "$3", partitions).await
+    let sql = "UPDATE outbox_tailer.position SET kafka_cluster = coalesce(nullif($2, ''), kafka_cluster), partitions = $3 WHERE slot = $1";
+    client
+        .write(KAFKA, sql, &[&slot, &cluster, &Json(partitions)])
+        .await
 }
 
 /// Commits the partition count that the partitioner uses for a topic, before its first record is

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::Client;
 
-use super::{position, schema};
+use super::position;
 use crate::config::{Config, DroppedTable, TableConfig, TableMatches};
 use crate::core::quote::{self, Command};
 use crate::core::{Diagnostic, plural::counted_as};
@@ -34,10 +34,7 @@ pub(crate) async fn expand(client: &Client, config: &Config, scope: Scope) -> Re
     if config.patterns.is_empty() {
         return Ok(config.clone());
     }
-    let mut row = None;
-    if schema::exists(client).await? {
-        row = position::read_to_migrate(client, &config.postgres.slot).await?;
-    }
+    let row = position::read_to_migrate(client, &config.postgres.slot).await?;
     resolve(
         client,
         config,

@@ -132,9 +132,12 @@ async fn report_outcome(
 
 fn list(events: &[QuarantineEntry], json: bool) -> Result<()> {
     if json {
-        return events
-            .iter()
-            .try_for_each(|event| print(&format!("{}\n", serde_json::json!(event))).map(drop));
+        for event in events {
+            let mut line = serde_json::json!(event);
+            line["key"] = event.key().into();
+            print(&format!("{line}\n"))?;
+        }
+        return Ok(());
     }
     let parked = events.iter().filter(|event| event.is_parked()).count();
     let mut text = match events.len() - parked {

@@ -30,7 +30,7 @@ use crate::output::{Report, print, visible};
 use crate::postgres::catalog::tables::{add_unstored, tables};
 use crate::postgres::replication::{Protocol, ReplicationStream, StreamMessage};
 use crate::postgres::{catalog::slot::read_slot, encoding::Utf8Converter};
-use crate::state::consistent_point::{self, ConsistentPointSearch, print_warning};
+use crate::state::consistent_point::{self, print_warning};
 use crate::state::context::Context;
 use crate::state::diagnosis::{self, StartProblem};
 use crate::state::ownership::Ownership;
@@ -228,12 +228,9 @@ async fn stream_slot_copy(ctx: &Context<'_>, as_stored: bool) -> Result<(Replica
         )
         .await?;
     let check = ConsistencyCheck::new(from, row.timeline, system.timeline);
-    let mut search = ConsistentPointSearch {
-        stream: &mut stream,
-        client,
-        config,
-    };
-    if let Some(gap) = search.verify(check, print_warning).await? {
+    if let Some(gap) =
+        consistent_point::verify(&mut stream, client, config, check, print_warning).await?
+    {
         consistent_point::release(stream, client, config, &copy).await?;
         return Err(consistent_point::refusal(gap, name, from));
     }

@@ -13,7 +13,7 @@ const READ: &str = "read pg_replication_slots";
 /// subtransactions to `pg_decode_stream_abort`, which dereferences a null pointer. This setting
 /// disables the early discard (`ReorderBufferCheckAndTruncateAbortedTXN` in `reorderbuffer.c`), at
 /// the price of spilling each change.
-pub(crate) const PREPARE_TEST_DECODING_SQL: &str =
+const PREPARE_TEST_DECODING_SQL: &str =
     "SELECT set_config('debug_logical_replication_streaming', 'immediate', false)
      WHERE current_setting('server_version_num')::integer >= 180000";
 

@@ -139,11 +139,14 @@ pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<Posit
 }
 
 /// Reads the position row even if schema `outbox_tailer` is too old, because no migration has
-/// changed this table yet.
+/// changed this table yet. Without the schema, there is no row.
 pub(crate) async fn read_to_migrate(
     client: &impl Query,
     slot: &str,
 ) -> Result<Option<PositionRow>> {
+    if !schema::exists(client).await? {
+        return Ok(None);
+    }
     match schema::check(client).await {
         Err(e) if e.kind != ErrorKind::Usage => Err(e),
         _ => read_unchecked(client, slot).await,

@@ -26,7 +26,7 @@ use crate::postgres::catalog::{delayed, row_filters};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStream};
 use crate::setup::trigger::overwritten_delayed_values;
-use crate::state::consistent_point::{self, ConsistentPointSearch};
+use crate::state::consistent_point::{self};
 use crate::state::diagnosis::{self, StartProblem};
 use crate::state::ownership::{HELD_BACK, Ownership, OwnershipPhase};
 use crate::state::parked::ParkedStore;
@@ -457,13 +457,7 @@ impl<'a> Steps<'a> {
                 self.report_blocked(&format!("PostgreSQL sent a notice: {text}"));
             }
         };
-        let gap = ConsistentPointSearch {
-            stream: &mut stream,
-            client,
-            config,
-        }
-        .verify(check, warn)
-        .await?;
+        let gap = consistent_point::verify(&mut stream, client, config, check, warn).await?;
         let Some(gap) = gap else { return Ok(stream) };
         consistent_point::release(stream, client, config, self.slot_name).await?;
         Err(consistent_point::refusal(gap, self.slot_name, from))
