@@ -4,31 +4,22 @@
 //! default. `PG*` variables are not read. An unknown key is an error that suggests the closest
 //! known name.
 
-mod certificates;
 mod connection;
-mod environment;
-mod file;
 mod kafka;
 mod layers;
 mod logs;
-mod messages;
 mod outbox;
 mod parameters;
 mod passfile;
 mod patterns;
 mod postgres;
-mod prefixes;
-mod recover;
 mod registry;
 mod secret;
-mod size;
+mod table;
 mod text;
 pub(crate) mod tls;
-mod tls_mode;
 pub(crate) mod token;
 mod validation;
-mod verify;
-mod witness;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,25 +29,23 @@ use serde::Deserialize;
 
 use crate::core::event::{OnPoison, Time};
 use crate::core::logical::prefix_id;
-use crate::error::{Error, Result};
+use crate::error::Result;
 
-pub(crate) use file::{SEARCH_DIRECTORIES, find_config_file};
 pub(crate) use kafka::KafkaConfig;
 pub use layers::Overrides;
-pub(crate) use layers::environment;
+pub(crate) use layers::{SEARCH_DIRECTORIES, environment, find_config_file};
 pub(crate) use logs::log_filter;
-use messages::usage_error;
-pub(crate) use outbox::{TableConfig, qualified, split_name, stream_error};
+pub(crate) use outbox::sample_table;
 pub(crate) use patterns::{DroppedTable, TableMatches, TablePattern};
-pub(crate) use postgres::{PostgresConfig, TlsConfig};
+pub(crate) use postgres::PostgresConfig;
 pub(crate) use registry::{RegistryConfig, RegistryUrl};
 pub(crate) use secret::likely_mistake;
-pub(crate) use size::{check_size, read_limited};
-pub(crate) use text::decode;
-pub use tls_mode::TlsMode;
-pub(crate) use verify::VerifyConfig;
-pub(crate) use witness::WitnessConfig;
-pub(crate) use worker::{ObserveConfig, PruneConfig, WorkerConfig, duration};
+pub(crate) use table::{TableConfig, qualified, split_name, stream_error};
+pub(crate) use text::{decode, read_limited};
+pub(crate) use tls::TlsConfig;
+pub use tls::TlsMode;
+pub(crate) use validation::{reject_if, reject_with_hint};
+pub(crate) use worker::{VerifyConfig, WitnessConfig, WorkerConfig, duration};
 
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -72,9 +61,9 @@ pub struct Config {
     pub(crate) matches: TableMatches,
     pub witness: WitnessConfig,
     pub worker: WorkerConfig,
-    pub observe: ObserveConfig,
-    pub prune: PruneConfig,
-    pub recover: recover::RecoverConfig,
+    pub observe: worker::ObserveConfig,
+    pub prune: worker::PruneConfig,
+    pub recover: worker::RecoverConfig,
     /// `None` if continuous verification is off.
     pub verify: Option<VerifyConfig>,
 }
@@ -94,23 +83,16 @@ impl Config {
 
     /// Fails if every `[[outbox]]` has a prefix. `what` names the command or the key that needs rows.
     pub(crate) fn require_table(&self, what: &str) -> Result<()> {
-        if self.tables.is_empty() && self.patterns.is_empty() && !self.prefixes.is_empty() {
-            return Err(Error::usage(format!(
-                "{what} needs an outbox table: every [[outbox]] has a prefix, and logical decoding messages are not stored"
-            )));
-        }
-        Ok(())
+        reject_if(
+            self.tables.is_empty() && self.patterns.is_empty() && !self.prefixes.is_empty(),
+            format!("{what} needs an outbox table: every [[outbox]] has a prefix, and logical decoding messages are not stored"),
+        )
     }
 
     /// Returns the id of each configured prefix.
     pub(crate) fn prefix_ids(&self) -> BTreeMap<String, u32> {
-        let prefixes = self
-            .prefixes
-            .iter()
-            .filter_map(|entry| entry.prefix.as_ref());
-        prefixes
-            .map(|prefix| (prefix.clone(), prefix_id(prefix)))
-            .collect()
+        let prefixes = self.prefixes.iter().flat_map(|entry| &entry.prefix);
+        prefixes.map(|prefix| (prefix.clone(), prefix_id(prefix))).collect()
     }
 
     /// Returns the patterns in the order of the file, which is their precedence.
@@ -126,24 +108,17 @@ impl Config {
 
     /// Returns whether this recorded table matched a pattern and has been dropped.
     pub(crate) fn is_dropped(&self, name: &str) -> bool {
-        let mut dropped = self.matches.dropped.iter();
-        dropped.any(|dropped| dropped.table.name() == name)
+        self.matches.dropped.iter().any(|dropped| dropped.table.name() == name)
     }
 
-    /// Returns the outboxes and the patterns, whose topics are needed even while they match nothing.
-    fn mappings(&self) -> impl Iterator<Item = &TableConfig> {
-        let patterns = self.wildcard_patterns().map(|pattern| &pattern.mapping);
-        self.outboxes().chain(patterns)
-    }
-
-    /// Returns the topics that the configuration names. Other topics are discovered from row values
-    /// at run time.
+    /// Returns the topics that the configuration names, including those of a pattern that matches
+    /// nothing. Other topics are discovered from row values at run time.
     pub fn topics(&self) -> Vec<String> {
-        let named = self
-            .mappings()
-            .flat_map(|table| table.topic.fixed().into_iter().chain(table.topic.allowed()));
-        let named: BTreeSet<&str> = named.chain(self.dead_letter_topics()).collect();
-        named.into_iter().map(str::to_owned).collect()
+        let mut topics = BTreeSet::from_iter(self.dead_letter_topics());
+        for table in self.entries().chain(&self.tables) {
+            topics.extend(table.topic.allowed().chain(table.topic.fixed()));
+        }
+        topics.into_iter().map(str::to_owned).collect()
     }
 
     /// Returns the dead-letter topics.
@@ -161,24 +136,107 @@ impl Config {
 
     /// Returns whether any table parks or dead-letters its unpublishable events.
     pub fn uses_quarantine(&self) -> bool {
-        self.entries()
-            .any(|table| table.on_poison != OnPoison::Stop)
+        self.entries().any(|table| table.on_poison != OnPoison::Stop)
+    }
+
+    /// Checks the sections against each other.
+    fn check_combinations(&self) -> Result<()> {
+        let mut by_id = BTreeMap::new();
+        for prefix in self.prefixes.iter().flat_map(|entry| &entry.prefix) {
+            reject_with_hint(
+                self.postgres.row_filter,
+                format!("outbox prefix {prefix:?} cannot be combined with postgres.row_filter: publications do not filter messages, so every slot would publish all of them"),
+                "publish the prefix through a slot of its own",
+            )?;
+            if let Some(other) = by_id.insert(prefix_id(prefix), prefix) {
+                reject_if(other == prefix, format!("prefix {prefix:?} appears in more than one [[outbox]] section"))?;
+                return Err(validation::usage_error(
+                    format!("prefixes {other:?} and {prefix:?} have the same hash value"),
+                    "choose another prefix for one of them",
+                ));
+            }
+        }
+        if self.verify.is_some() {
+            self.require_table("verify.interval")?;
+        }
+        let witness_topic = self.witness.topic();
+        reject_if(
+            self.kafka.exactly_once && witness_topic.is_none(),
+            "kafka.delivery = \"exactly_once\" requires witness.kind = \"kafka\": the witness record is written in the same Kafka transaction as the events",
+        )?;
+        reject_with_hint(
+            self.uses_avro() && self.schema_registry.is_none(),
+            "the format \"avro\" requires a schema registry",
+            "set url in [schema_registry]",
+        )?;
+        for topic in self.dead_letter_topics() {
+            reject_with_hint(
+                witness_topic == Some(topic) || self.entries().any(|table| table.topic.fixed() == Some(topic)),
+                format!("dead_letter_topic {topic} is already used for events or witness records"),
+                "choose a different topic",
+            )?;
+        }
+        let mut names = BTreeSet::new();
+        for name in self.entries().map(|table| table.name()) {
+            let problem = format!("table {name} appears in more than one [[outbox]] section");
+            reject_if(!names.insert(name), problem)?;
+        }
+        Ok(())
     }
 }
 
-#[derive(Debug, Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
-struct RawConfig {
-    postgres: postgres::RawPostgres,
-    kafka: kafka::RawKafka,
-    schema_registry: registry::RawRegistry,
-    outbox: Vec<outbox::RawTable>,
-    witness: witness::RawWitness,
-    worker: worker::RawWorker,
-    observe: worker::RawObserve,
-    prune: worker::RawPrune,
-    recover: recover::RawRecover,
-    verify: verify::RawVerify,
+/// The sections of the file, with the other layers applied.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Sections {
+    postgres: PostgresConfig,
+    kafka: KafkaConfig,
+    schema_registry: RegistryConfig,
+    outbox: Vec<outbox::OutboxKeys>,
+    witness: worker::WitnessKeys,
+    worker: WorkerConfig,
+    observe: worker::ObserveConfig,
+    prune: worker::PruneConfig,
+    recover: worker::RecoverConfig,
+    verify: VerifyConfig,
+}
+
+impl Sections {
+    fn validate(self, has_file: bool) -> Result<Config> {
+        let mut config = Config {
+            worker: self.worker.validate()?,
+            postgres: self.postgres.validate(has_file)?,
+            kafka: self.kafka.validate()?,
+            schema_registry: self.schema_registry.validate()?,
+            witness: self.witness.validate()?,
+            observe: self.observe,
+            prune: self.prune,
+            recover: self.recover.validate()?,
+            verify: self.verify.validate()?,
+            tables: Vec::new(),
+            prefixes: Vec::new(),
+            patterns: Vec::new(),
+            matches: TableMatches::default(),
+        };
+        let mut entries = self.outbox;
+        if entries.is_empty() {
+            entries.push(outbox::OutboxKeys::of_sample_table());
+        }
+        for entry in entries {
+            let name = entry.table.clone();
+            let mut table = entry.validate()?;
+            table.outbox.partitioner = config.kafka.partitioner;
+            config.kafka.has_dynamic_topics |= table.topic.fixed().is_none();
+            config.kafka.has_column_timestamps |= matches!(table.timestamp, Time::Column(..));
+            match TablePattern::new(&name, &table) {
+                Some(pattern) => config.patterns.push(pattern),
+                None if table.prefix.is_some() => config.prefixes.push(table),
+                None => config.tables.push(table),
+            }
+        }
+        config.check_combinations()?;
+        Ok(config)
+    }
 }
 
 /// Reads the file, if there is one, applies the environment and the flags on top of it, and
@@ -195,8 +253,8 @@ pub fn load(
         path.display().to_string()
     });
     let config = parse(text.as_deref(), source_name, env, flags)?;
-    certificates::check(&config.postgres)?;
-    certificates::check_sizes(&config.kafka)?;
+    config.postgres.check_tls_files()?;
+    config.kafka.check_file_sizes()?;
     Ok(config)
 }
 
@@ -209,134 +267,17 @@ pub fn parse(
     flags: &Overrides,
 ) -> Result<Config> {
     let text = file.unwrap_or_default();
-    let mut table: toml::Table = text.parse().map_err(|e: toml::de::Error| {
-        let before = text.bytes().take(e.span().map_or(0, |span| span.start));
-        let line = 1 + before.filter(|b| *b == b'\n').count();
-        let hint = messages::typography_hint(text.lines().nth(line - 1).unwrap_or_default());
-        usage_error(format!("{source_name}, line {line}: {}", e.message()), hint)
-    })?;
+    let sections = text.parse().map_err(|e| validation::syntax_error(&source_name, text, &e))?;
+    let mut table = layers::with_defaults(sections);
     let by_environment = layers::apply_environment(&mut table, env)?;
-    layers::apply_flags(&mut table, flags);
-    let raw = RawConfig::deserialize(table).map_err(|e: toml::de::Error| {
-        // The last line of the error's text names the key.
-        let text = e.to_string();
-        let key = text
-            .lines()
-            .find_map(|line| line.strip_prefix("in `"))
-            .unwrap_or_default();
-        let key = key.trim_end_matches('`');
-        let is_there = |name: &String| name == key || key.starts_with(&format!("{name}."));
-        let by_environment =
-            by_environment.iter().any(is_there) || (file.is_none() && !by_environment.is_empty());
-        let origin = if by_environment {
-            "environment"
-        } else {
-            &source_name
-        };
-        let shown = if key.is_empty() {
-            String::new()
-        } else {
-            format!(", key `{key}`")
-        };
-        let (problem, hint) = messages::explain(key, e.message());
-        usage_error(format!("{origin}{shown}: {problem}"), hint)
+    layers::apply_flags(&mut table, flags.clone());
+    let sections = Sections::deserialize(table).map_err(|e| {
+        let key = validation::key_of(&e);
+        let sets_key = |name| file.is_none() || format!("{key}.").starts_with(&format!("{name}."));
+        let is_variable = by_environment.iter().any(sets_key);
+        validation::key_error(if is_variable { "environment" } else { &source_name }, &e)
     })?;
-    validate(raw, file.is_some())
-}
-
-/// Returns the configuration of the outbox table that `init --sample` creates.
-pub(crate) fn sample_table() -> Result<TableConfig> {
-    let mut table =
-        outbox::validate_table(outbox::RawTable::with_order_preset("public.outbox_event"))?;
-    table.is_default = true;
-    Ok(table)
-}
-
-fn validate(raw: RawConfig, has_file: bool) -> Result<Config> {
-    let mut config = Config {
-        worker: worker::validate(&raw.worker)?,
-        postgres: postgres::validate(raw.postgres, has_file)?,
-        kafka: kafka::validate(raw.kafka)?,
-        schema_registry: registry::validate(raw.schema_registry)?,
-        witness: witness::validate(raw.witness)?,
-        observe: worker::observe(raw.observe)?,
-        prune: worker::prune(raw.prune)?,
-        recover: recover::validate(&raw.recover)?,
-        verify: verify::validate(raw.verify)?,
-        tables: Vec::new(),
-        prefixes: Vec::new(),
-        patterns: Vec::new(),
-        matches: TableMatches::default(),
-    };
-    if raw.outbox.is_empty() {
-        config.tables.push(sample_table()?);
-    }
-    for entry in raw.outbox {
-        if let Some(prefix) = entry.prefix.clone() {
-            config.prefixes.push(prefixes::validate(&prefix, entry)?);
-            continue;
-        }
-        let text = entry.table.clone();
-        let table = outbox::validate_table(entry)?;
-        match TablePattern::parse(&text, &table)? {
-            Some(pattern) => config.patterns.push(pattern),
-            None => config.tables.push(table),
-        }
-    }
-    let patterns = config.patterns.iter_mut().map(|found| &mut found.mapping);
-    for entry in patterns
-        .chain(&mut config.tables)
-        .chain(&mut config.prefixes)
-    {
-        entry.outbox.partitioner = config.kafka.partitioner;
-    }
-    prefixes::check(&config.prefixes, config.postgres.row_filter)?;
-    if config.verify.is_some() {
-        config.require_table("verify.interval")?;
-    }
-    if config.kafka.exactly_once && !matches!(config.witness, WitnessConfig::Kafka { .. }) {
-        return Err(Error::usage(
-            "kafka.delivery = \"exactly_once\" requires witness.kind = \"kafka\": the witness record is written in the same Kafka transaction as the events",
-        ));
-    }
-    if config.uses_avro() && config.schema_registry.is_none() {
-        return Err(usage_error(
-            "the format \"avro\" requires a schema registry",
-            "set url in [schema_registry]",
-        ));
-    }
-    let has_dynamic_topics = config.entries().any(|table| table.topic.fixed().is_none());
-    let has_column_timestamps = config
-        .entries()
-        .any(|table| matches!(table.timestamp, Time::Column(..)));
-    config.kafka.has_dynamic_topics = has_dynamic_topics;
-    config.kafka.has_column_timestamps = has_column_timestamps;
-    for dead_letter_topic in config.dead_letter_topics() {
-        let is_witness =
-            matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == dead_letter_topic);
-        if is_witness
-            || config
-                .entries()
-                .any(|table| table.topic.fixed() == Some(dead_letter_topic))
-        {
-            return Err(usage_error(
-                format!(
-                    "dead_letter_topic {dead_letter_topic} is already used for events or witness records"
-                ),
-                "choose a different topic",
-            ));
-        }
-    }
-    let mut names = BTreeSet::new();
-    for table in config.entries() {
-        if !names.insert(table.name()) {
-            return Err(Error::usage(format!(
-                "table {} appears in more than one [[outbox]] section",
-                table.name()
-            )));
-        }
-    }
-    Ok(config)
+    sections.validate(file.is_some())
 }
 
 #[cfg(test)]

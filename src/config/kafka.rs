@@ -6,40 +6,75 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
-use super::environment::EnvType;
-use super::messages::usage_error;
-use super::secret::{Secret, command, if_empty, read_secret};
-use crate::config::token::{TokenProvider, TokenSource};
+use super::secret::{Secret, SecretCommand, if_empty, read_secret};
+use super::text::check_size;
+use super::token::{TokenProvider, TokenSource};
+use super::validation::{is_host_name, reject_if, reject_with_hint, usage_error, within};
 use crate::core::router::Partitioner;
 use crate::error::{Error, Result};
 
-#[derive(Debug, Clone)]
+const PREFIX_MAX_BYTES: usize = 128;
+
+/// The librdkafka properties that the user cannot set, because idempotence, stopping after a failed
+/// delivery and the worker's limits depend on them.
+const FIXED_PROPERTIES: &str = "
+    acks allow.auto.create.topics bootstrap.servers delivery.report.only.error delivery.timeout.ms
+    enable.gapless.guarantee enable.idempotence message.send.max.retries message.timeout.ms
+    metadata.broker.list partitioner partitioner_cb queuing.strategy request.required.acks retries
+    sasl.password topic.blacklist transactional.id";
+const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
+const MECHANISM: &str = "sasl.mechanism";
+const METHOD: &str = "sasl.oauthbearer.method";
+
+type Properties = BTreeMap<String, String>;
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct KafkaConfig {
     pub brokers: String,
-    /// The librdkafka properties that the operator set. They never include those that the delivery
-    /// guarantees depend on.
-    pub properties: BTreeMap<String, String>,
-    /// Whether the brokers can report their limits. librdkafka's mock broker cannot.
-    pub brokers_report_limits: bool,
-    /// The provider of OAUTHBEARER tokens, if they come from a file or a command.
-    pub tokens: Option<Arc<TokenProvider>>,
-    /// Whether events are published in Kafka transactions, so that `read_committed` consumers see
-    /// no duplicates.
-    pub exactly_once: bool,
+    delivery: Delivery,
+    #[serde(default)]
+    pub partitioner: Partitioner,
     /// The text with which every `transactional.id` begins.
     pub transactional_id_prefix: String,
-    pub partitioner: Partitioner,
-    /// Whether any topic name depends on row values, so that topics are discovered at run time.
-    pub has_dynamic_topics: bool,
-    /// Whether any table takes the record timestamp from a column.
-    pub has_column_timestamps: bool,
-    /// The maximum number of discovered topics, in addition to those that the configuration names.
+    sasl_password: Option<Secret>,
+    sasl_password_file: Option<PathBuf>,
+    oauth_token_file: Option<PathBuf>,
+    oauth_token_command: Option<SecretCommand>,
+    /// The librdkafka properties that the operator set. They never include those that the delivery
+    /// guarantees depend on.
+    #[serde(deserialize_with = "scalars")]
+    pub properties: Properties,
+    /// The maximum number of discovered topics, in addition to those that the configuration names. The
+    /// default is far more than an application needs, and far fewer than routing by an ID column would create.
     pub topics_max: usize,
     /// The settings for creating a missing topic. With `None`, the worker waits until the topic
     /// exists.
     pub new_topics: Option<NewTopics>,
-    sasl_password: Option<Secret>,
-    sasl_password_file: Option<PathBuf>,
+
+    /// Whether the brokers can report their limits. librdkafka's mock broker cannot.
+    #[serde(skip)]
+    pub brokers_report_limits: bool,
+    /// The provider of OAUTHBEARER tokens, if they come from a file or a command.
+    #[serde(skip)]
+    pub tokens: Option<Arc<TokenProvider>>,
+    /// Whether events are published in Kafka transactions, so that `read_committed` consumers see
+    /// no duplicates.
+    #[serde(skip)]
+    pub exactly_once: bool,
+    /// Whether any topic name depends on row values, so that topics are discovered at run time.
+    #[serde(skip)]
+    pub has_dynamic_topics: bool,
+    /// Whether any table takes the record timestamp from a column.
+    #[serde(skip)]
+    pub has_column_timestamps: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Delivery {
+    AtLeastOnce,
+    ExactlyOnce,
 }
 
 /// The `[kafka.new_topics]` section: settings for the topics that the worker creates.
@@ -52,13 +87,15 @@ pub struct NewTopics {
     #[serde(default = "brokers_default")]
     pub replication_factor: i32,
     #[serde(default, deserialize_with = "scalars")]
-    pub settings: BTreeMap<String, String>,
+    pub settings: Properties,
+}
+
+fn brokers_default() -> i32 {
+    -1
 }
 
 /// Deserializes Kafka settings, whose values are all text to Kafka.
-fn scalars<'de, D: serde::Deserializer<'de>>(
-    from: D,
-) -> Result<BTreeMap<String, String>, D::Error> {
+fn scalars<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Properties, D::Error> {
     let text = |(name, value)| match value {
         toml::Value::String(text) => Ok((name, text)),
         toml::Value::Integer(_) | toml::Value::Boolean(_) | toml::Value::Float(_) => {
@@ -74,16 +111,6 @@ fn scalars<'de, D: serde::Deserializer<'de>>(
         .collect()
 }
 
-fn brokers_default() -> i32 {
-    -1
-}
-
-/// The default of `kafka.topics_max`. It is far more than an application needs, and far fewer than
-/// routing by an ID column would create.
-const TOPICS_MAX: usize = 1000;
-
-const PREFIX_MAX_BYTES: usize = 128;
-
 impl KafkaConfig {
     /// The default of `transactional_id_prefix`.
     pub const DEFAULT_PREFIX: &str = "outbox-tailer";
@@ -97,191 +124,165 @@ impl KafkaConfig {
     /// Returns the SASL password. The password file is reread on each call, so that a new producer
     /// picks up a rotated password.
     pub fn sasl_password(&self) -> Result<Option<Secret>> {
-        read_secret(
-            self.sasl_password.as_ref(),
-            self.sasl_password_file.as_deref(),
-            "kafka.sasl_password_file",
-        )
+        read_secret(&self.sasl_password, &self.sasl_password_file, "kafka.sasl_password_file")
     }
 
     /// Returns `sasl_password_file` if that file is empty.
     pub fn empty_password_file(&self) -> Option<&Path> {
-        if_empty(self.sasl_password_file.as_deref())
+        if_empty(&self.sasl_password_file)
+    }
+
+    /// Applies the size limit to the files that librdkafka reads. The names of those properties end in `.location` or `.file`
+    /// (its CONFIGURATION.md).
+    pub(super) fn check_file_sizes(&self) -> Result<()> {
+        for (name, path) in &self.properties {
+            // An OpenSSL engine is a shared library.
+            if (name.ends_with(".location") || name.ends_with(".file")) && name != "ssl.engine.location" {
+                check_size(path.as_ref()).map_err(|e| {
+                    Error::usage(format!("kafka.properties: {name}: could not read {path}")).with_source(e)
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn validate(mut self) -> Result<Self> {
+        reject_with_hint(
+            self.brokers.trim().is_empty(),
+            "kafka.brokers is missing",
+            "set it in the configuration file, in OUTBOX_TAILER_KAFKA_BROKERS or with --brokers",
+        )?;
+        let schemes = check_brokers(&self.brokers)?;
+        self.properties = within("kafka.properties", canonical(self.properties))?;
+        if let Some(NewTopics { partitions, replication_factor, .. }) = self.new_topics {
+            reject_if(
+                [partitions, replication_factor].iter().any(|&count| count < 1 && count != brokers_default()),
+                format!("kafka.new_topics: partitions ({partitions}) and replication_factor ({replication_factor}) must be at least 1, or -1 for the broker default"),
+            )?;
+        }
+        self.tokens = self.token_source()?.map(TokenProvider::new);
+        within("kafka.properties", self.check_oauth())?;
+        if self.tokens.is_some() {
+            self.properties.insert(MECHANISM.into(), "OAUTHBEARER".into());
+        }
+        self.check_protocol(&schemes)?;
+        let prefix = self.transactional_id_prefix.as_bytes();
+        reject_with_hint(
+            !(1..=PREFIX_MAX_BYTES).contains(&prefix.len()) || !prefix.iter().all(u8::is_ascii_graphic),
+            "kafka.transactional_id_prefix is invalid",
+            format!("write 1 to {PREFIX_MAX_BYTES} visible ASCII characters, without spaces"),
+        )?;
+        self.exactly_once = self.delivery == Delivery::ExactlyOnce;
+        self.brokers_report_limits = true;
+        Ok(self)
+    }
+
+    fn token_source(&self) -> Result<Option<TokenSource>> {
+        let file = self.oauth_token_file.clone().map(TokenSource::File);
+        let Some(command) = self.oauth_token_command.clone() else {
+            return Ok(file);
+        };
+        reject_with_hint(file.is_some(), "kafka.oauth_token_file and kafka.oauth_token_command are both set", "remove one of them")?;
+        command.validate("kafka.oauth_token_command", r#"["get-token", "--for", "kafka"]"#)?;
+        Ok(Some(TokenSource::Command(command)))
+    }
+
+    /// Checks that the properties agree with the source of OAUTHBEARER tokens.
+    fn check_oauth(&self) -> Result<()> {
+        const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
+        let is = |name, value| self.properties.get(name).is_some_and(|found| found.eq_ignore_ascii_case(value));
+        let (is_oidc, is_bearer) = (is(METHOD, "oidc"), is(MECHANISM, "OAUTHBEARER"));
+        if self.tokens.is_none() {
+            reject_with_hint(
+                is_oidc && !cfg!(feature = "oidc"),
+                format!("{METHOD} = oidc is not supported by this build"),
+                "rebuild with `--features oidc`, or set kafka.oauth_token_command to a program that prints a token",
+            )?;
+            return reject_with_hint(
+                is_bearer && !is_oidc && !is("enable.sasl.oauthbearer.unsecure.jwt", "true"),
+                format!("{MECHANISM} = OAUTHBEARER requires a token source"),
+                format!("set kafka.oauth_token_file or kafka.oauth_token_command, or {METHOD} = \"oidc\" with a token endpoint"),
+            );
+        }
+        reject_with_hint(
+            is_oidc,
+            format!("{METHOD} = oidc fetches its own tokens"),
+            "remove either that property, or kafka.oauth_token_file and kafka.oauth_token_command",
+        )?;
+        reject_with_hint(
+            self.properties.contains_key(MECHANISM) && !is_bearer,
+            format!("the configured {MECHANISM} does not use OAuth tokens"),
+            "set it to OAUTHBEARER, or remove kafka.oauth_token_file and kafka.oauth_token_command",
+        )?;
+        // Only librdkafka's OIDC client reads this property, and the `rdkafka` crate sets a token without extensions
+        // (`Client::handle_oauth_refresh_event`).
+        reject_with_hint(
+            self.properties.get(EXTENSIONS).is_some_and(|list| !list.trim().is_empty()),
+            format!("{EXTENSIONS} cannot be sent with a token from kafka.oauth_token_file or kafka.oauth_token_command"),
+            format!("use {METHOD} = \"oidc\", which sends them, or another SASL mechanism; or remove the property if the brokers do not need it"),
+        )
+    }
+
+    /// Checks `security.protocol` against the other settings. Without that property, librdkafka neither
+    /// encrypts nor authenticates, whatever else is set.
+    fn check_protocol(&self, schemes: &[String]) -> Result<()> {
+        const PROTOCOL: &str = "security.protocol";
+        let protocol = self.properties.get(PROTOCOL).map_or("PLAINTEXT", String::as_str).to_uppercase();
+        if let Some(scheme) = schemes.iter().find(|scheme| **scheme != protocol) {
+            return Err(usage_error(
+                format!("kafka.brokers uses {scheme}://, but {PROTOCOL} is {protocol}"),
+                format!("set \"{PROTOCOL}\" in [kafka.properties], and remove {scheme}:// from kafka.brokers"),
+            ));
+        }
+        let is_security = |name: &String| name.starts_with("sasl.") || name.starts_with("ssl.");
+        if protocol == "PLAINTEXT" && (self.sasl_password.is_some() || self.properties.keys().any(is_security)) {
+            tracing::warn!(
+                "kafka.properties: SASL or SSL settings are ignored because {PROTOCOL} is PLAINTEXT (the default), so Kafka connections are unauthenticated and unencrypted; set it to SASL_SSL, SSL or SASL_PLAINTEXT"
+            );
+        }
+        Ok(())
     }
 
     pub fn compresses(&self) -> bool {
-        self.properties
-            .get("compression.type")
-            .is_some_and(|codec| codec != "none")
+        self.properties.get("compression.type").is_some_and(|codec| codec != "none")
     }
 }
 
-/// librdkafka's aliases and their canonical names. If both are set, librdkafka does not define
-/// which one applies.
-const ALIASES: &[(&str, &str)] = &[
-    ("compression.codec", "compression.type"),
-    ("max.in.flight", "max.in.flight.requests.per.connection"),
-    ("queue.buffering.max.ms", "linger.ms"),
-    ("sasl.mechanisms", "sasl.mechanism"),
-];
-
-/// The librdkafka properties that the user cannot set, because idempotence, stopping after a failed
-/// delivery and the worker's limits depend on them.
-const FIXED_PROPERTIES: &[&str] = &[
-    "acks",
-    "allow.auto.create.topics",
-    "bootstrap.servers",
-    "delivery.report.only.error",
-    "delivery.timeout.ms",
-    "enable.gapless.guarantee",
-    "enable.idempotence",
-    "message.send.max.retries",
-    "message.timeout.ms",
-    "metadata.broker.list",
-    "partitioner",
-    "partitioner_cb",
-    "queuing.strategy",
-    "request.required.acks",
-    "retries",
-    "sasl.password",
-    "topic.blacklist",
-    "transactional.id",
-];
-
-#[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
-#[serde(rename_all = "snake_case")]
-enum Delivery {
-    #[default]
-    AtLeastOnce,
-    ExactlyOnce,
-}
-
-#[derive(Debug, Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct RawKafka {
-    brokers: Option<String>,
-    delivery: Delivery,
-    partitioner: Partitioner,
-    transactional_id_prefix: Option<String>,
-    sasl_password: Option<Secret>,
-    sasl_password_file: Option<PathBuf>,
-    oauth_token_file: Option<PathBuf>,
-    /// The program and its arguments.
-    oauth_token_command: Option<Vec<String>>,
-    #[serde(deserialize_with = "scalars")]
-    properties: BTreeMap<String, String>,
-    topics_max: Option<usize>,
-    new_topics: Option<NewTopics>,
-}
-
-/// The keys of this section that environment variables can set.
-pub(super) const ENVIRONMENT: &[(&str, &str, EnvType)] = &[
-    ("kafka", "brokers", EnvType::Text),
-    ("kafka", "delivery", EnvType::Text),
-    ("kafka", "partitioner", EnvType::Text),
-    ("kafka", "transactional_id_prefix", EnvType::Text),
-    ("kafka", "sasl_password", EnvType::Text),
-    ("kafka", "sasl_password_file", EnvType::Text),
-    ("kafka", "oauth_token_file", EnvType::Text),
-    ("kafka", "oauth_token_command", EnvType::Literal),
-    ("kafka", "properties", EnvType::Literal),
-    ("kafka", "topics_max", EnvType::Literal),
-    ("kafka", "new_topics", EnvType::Literal),
-];
-
-pub(super) fn validate(raw: RawKafka) -> Result<KafkaConfig> {
-    let brokers = raw.brokers.unwrap_or_default();
-    if brokers.trim().is_empty() {
-        return Err(usage_error(
-            "kafka.brokers is missing",
-            "set it in the configuration file, in OUTBOX_TAILER_KAFKA_BROKERS or with --brokers",
-        ));
-    }
-    let schemes = check_brokers(&brokers)?;
-    let mut properties = BTreeMap::new();
-    for (name, text) in raw.properties {
-        if FIXED_PROPERTIES.contains(&name.as_str()) {
-            let instead = match name.as_str() {
+/// Validates the properties, and replaces librdkafka's aliases with their canonical names. If both
+/// are set, librdkafka does not define which one applies.
+fn canonical(given: Properties) -> Result<Properties> {
+    let mut properties = Properties::new();
+    for (name, value) in given {
+        reject_with_hint(
+            FIXED_PROPERTIES.split_whitespace().any(|fixed| fixed == name),
+            format!("{name} cannot be set, because outbox-tailer manages it to guarantee delivery and ordering"),
+            match &*name {
                 "bootstrap.servers" | "metadata.broker.list" => "use kafka.brokers",
-                "sasl.password" => {
-                    "use kafka.sasl_password or kafka.sasl_password_file, which are never printed"
-                }
+                "sasl.password" => "use kafka.sasl_password or kafka.sasl_password_file, which are never printed",
                 "partitioner" => "use kafka.partitioner",
                 "transactional.id" => "use kafka.transactional_id_prefix",
                 _ => "",
-            };
-            return Err(usage_error(
-                format!(
-                    "kafka.properties: {name} cannot be set, because outbox-tailer manages it to guarantee delivery and ordering"
-                ),
-                instead,
-            ));
-        }
-        let name = ALIASES
-            .iter()
-            .find(|(alias, _)| *alias == name)
-            .map_or(name, |(_, name)| (*name).to_owned());
-        if properties.insert(name.clone(), text).is_some() {
-            return Err(Error::usage(format!(
-                "kafka.properties: {name} is set twice, once through a librdkafka alias"
-            )));
-        }
+            },
+        )?;
+        let name = match &*name {
+            "compression.codec" => "compression.type",
+            "max.in.flight" => IN_FLIGHT,
+            "queue.buffering.max.ms" => "linger.ms",
+            "sasl.mechanisms" => MECHANISM,
+            name => name,
+        };
+        reject_if(
+            properties.insert(name.to_owned(), value).is_some(),
+            format!("{name} is set twice, once through a librdkafka alias"),
+        )?;
     }
-    if let Some(value) = properties.get("max.in.flight.requests.per.connection")
-        && !value.parse::<u32>().is_ok_and(|n| (1..=5).contains(&n))
-    {
-        return Err(Error::usage(format!(
-            "kafka.properties: max.in.flight.requests.per.connection = {value}: an idempotent producer allows 1 to 5 requests in flight"
-        )));
+    if let Some(value) = properties.get(IN_FLIGHT) {
+        reject_if(
+            !matches!(value.parse(), Ok(1..=5_u32)),
+            format!("{IN_FLIGHT} = {value}: an idempotent producer allows 1 to 5 requests in flight"),
+        )?;
     }
-    let is_invalid = |count: i32| count < 1 && count != brokers_default();
-    if let Some(new) = raw
-        .new_topics
-        .as_ref()
-        .filter(|new| is_invalid(new.partitions) || is_invalid(new.replication_factor))
-    {
-        return Err(Error::usage(format!(
-            "kafka.new_topics: partitions ({}) and replication_factor ({}) must be at least 1, or -1 for the broker default",
-            new.partitions, new.replication_factor
-        )));
-    }
-    let tokens = tokens(
-        raw.oauth_token_file,
-        raw.oauth_token_command,
-        &mut properties,
-    )?;
-    check_protocol(
-        &properties,
-        &schemes,
-        tokens.is_some() || raw.sasl_password.is_some(),
-    )?;
-    Ok(KafkaConfig {
-        brokers,
-        properties,
-        tokens,
-        exactly_once: raw.delivery == Delivery::ExactlyOnce,
-        transactional_id_prefix: transactional_id_prefix(raw.transactional_id_prefix)?,
-        partitioner: raw.partitioner,
-        has_dynamic_topics: false,
-        has_column_timestamps: false,
-        topics_max: raw.topics_max.unwrap_or(TOPICS_MAX),
-        new_topics: raw.new_topics,
-        brokers_report_limits: true,
-        sasl_password: raw.sasl_password,
-        sasl_password_file: raw.sasl_password_file,
-    })
-}
-
-fn transactional_id_prefix(given: Option<String>) -> Result<String> {
-    let prefix = given.unwrap_or_else(|| KafkaConfig::DEFAULT_PREFIX.to_owned());
-    let is_visible = prefix.bytes().all(|byte| byte.is_ascii_graphic());
-    if prefix.is_empty() || prefix.len() > PREFIX_MAX_BYTES || !is_visible {
-        return Err(usage_error(
-            "kafka.transactional_id_prefix is invalid",
-            format!("write 1 to {PREFIX_MAX_BYTES} visible ASCII characters, without spaces"),
-        ));
-    }
-    Ok(prefix)
+    Ok(properties)
 }
 
 /// Validates the broker addresses, because librdkafka would keep waiting for an invalid one.
@@ -301,127 +302,14 @@ fn check_brokers(brokers: &str) -> Result<Vec<String>> {
             Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, port),
             _ => (address, "9092"),
         };
-        let legal =
-            |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_' | ':' | '[' | ']' | '%');
-        if host.is_empty() || !host.chars().all(legal) || port.parse::<u16>().is_err() {
-            // Do not print the value, which might contain a password.
-            return Err(usage_error(
-                "kafka.brokers is not a valid list of addresses",
-                "write host:port,host:port, and put credentials in [kafka.properties] and kafka.sasl_password_file",
-            ));
-        }
+        // Do not print the value, which might contain a password.
+        reject_with_hint(
+            !is_host_name(host) || port.parse::<u16>().is_err(),
+            "kafka.brokers is not a valid list of addresses",
+            "write host:port,host:port, and put credentials in [kafka.properties] and kafka.sasl_password_file",
+        )?;
     }
     Ok(schemes)
-}
-
-/// Checks `security.protocol` against the other settings. Without that property, librdkafka neither
-/// encrypts nor authenticates, whatever else is set.
-fn check_protocol(
-    properties: &BTreeMap<String, String>,
-    schemes: &[String],
-    has_login: bool,
-) -> Result<()> {
-    const PROTOCOL: &str = "security.protocol";
-    let protocol = properties
-        .get(PROTOCOL)
-        .map_or("PLAINTEXT".to_owned(), |protocol| protocol.to_uppercase());
-    if let Some(scheme) = schemes.iter().find(|scheme| **scheme != protocol) {
-        return Err(usage_error(
-            format!("kafka.brokers uses {scheme}://, but {PROTOCOL} is {protocol}"),
-            format!(
-                "set \"{PROTOCOL}\" in [kafka.properties], and remove {scheme}:// from kafka.brokers"
-            ),
-        ));
-    }
-    let unused = |name: &&String| name.starts_with("sasl.") || name.starts_with("ssl.");
-    if protocol == "PLAINTEXT" && (has_login || properties.keys().any(|name| unused(&name))) {
-        tracing::warn!(
-            "kafka.properties: SASL or SSL settings are ignored because {PROTOCOL} is PLAINTEXT (the default), so Kafka connections are unauthenticated and unencrypted; set it to SASL_SSL, SSL or SASL_PLAINTEXT"
-        );
-    }
-    Ok(())
-}
-
-/// Validates the OAUTHBEARER settings, and returns a token provider if a token file or command is
-/// configured.
-fn tokens(
-    file: Option<PathBuf>,
-    command: Option<Vec<String>>,
-    properties: &mut BTreeMap<String, String>,
-) -> Result<Option<Arc<TokenProvider>>> {
-    const MECHANISM: &str = "sasl.mechanism";
-    const METHOD: &str = "sasl.oauthbearer.method";
-    const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
-    let is = |name: &str, value: &str| {
-        properties
-            .get(name)
-            .is_some_and(|v| v.eq_ignore_ascii_case(value))
-    };
-    let is_oidc = is(METHOD, "oidc");
-    let source = match (file, command) {
-        (Some(_), Some(_)) => {
-            return Err(usage_error(
-                "kafka.oauth_token_file and kafka.oauth_token_command are both set",
-                "remove one of them",
-            ));
-        }
-        (Some(file), None) => Some(TokenSource::File(file)),
-        (None, Some(program)) => {
-            let example = r#"["get-token", "--for", "kafka"]"#;
-            command::validate(&program, "kafka.oauth_token_command", example)?;
-            Some(TokenSource::Command(program))
-        }
-        (None, None) => None,
-    };
-    let Some(source) = source else {
-        if is_oidc && !cfg!(feature = "oidc") {
-            return Err(usage_error(
-                format!("kafka.properties: {METHOD} = oidc is not supported by this build"),
-                "rebuild with `--features oidc`, or set kafka.oauth_token_command to a program that prints a token",
-            ));
-        }
-        if is(MECHANISM, "OAUTHBEARER")
-            && !is_oidc
-            && !is("enable.sasl.oauthbearer.unsecure.jwt", "true")
-        {
-            return Err(usage_error(
-                format!("kafka.properties: {MECHANISM} = OAUTHBEARER requires a token source"),
-                format!(
-                    "set kafka.oauth_token_file or kafka.oauth_token_command, or {METHOD} = \"oidc\" with a token endpoint"
-                ),
-            ));
-        }
-        return Ok(None);
-    };
-    if is_oidc {
-        return Err(usage_error(
-            format!("kafka.properties: {METHOD} = oidc fetches its own tokens"),
-            "remove either that property, or kafka.oauth_token_file and kafka.oauth_token_command",
-        ));
-    }
-    if properties.contains_key(MECHANISM) && !is(MECHANISM, "OAUTHBEARER") {
-        return Err(usage_error(
-            format!("kafka.properties: the configured {MECHANISM} does not use OAuth tokens"),
-            "set it to OAUTHBEARER, or remove kafka.oauth_token_file and kafka.oauth_token_command",
-        ));
-    }
-    // Only librdkafka's OIDC client reads this property, and the `rdkafka` crate sets a token without extensions
-    // (`Client::handle_oauth_refresh_event`).
-    if properties
-        .get(EXTENSIONS)
-        .is_some_and(|list| !list.trim().is_empty())
-    {
-        return Err(usage_error(
-            format!(
-                "kafka.properties: {EXTENSIONS} cannot be sent with a token from kafka.oauth_token_file or kafka.oauth_token_command"
-            ),
-            format!(
-                "use {METHOD} = \"oidc\", which sends them, or another SASL mechanism; or remove the property if the brokers do not need it"
-            ),
-        ));
-    }
-    properties.insert(MECHANISM.to_owned(), "OAUTHBEARER".to_owned());
-    Ok(Some(TokenProvider::new(source)))
 }
 
 #[cfg(test)]

@@ -1,85 +1,107 @@
-//! Applies environment variables and flags on top of the configuration file.
+//! The layers of the configuration, from the lowest: defaults, file, environment and flags.
 
-use std::path::Path;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
-use super::messages::{did_you_mean, shortened, usage_error};
-use super::{kafka, parameters, text};
-use crate::config::environment::EnvType;
-use crate::error::{Error, Result};
+use super::validation::{did_you_mean, reject_if, reject_with_hint, shortened, usage_error};
+use super::{connection, text};
+use crate::core::quote;
+use crate::error::Result;
 
-/// The keys that environment variables can set. A variable's name is `OUTBOX_TAILER_`, the section
-/// and the key, in upper case.
-const ENVIRONMENT: &[(&str, &str, EnvType)] = {
-    use EnvType::{Literal, Text};
-    &[
-        ("postgres", "url", Text),
-        ("postgres", "url_file", Text),
-        ("postgres", "user_file", Text),
-        ("postgres", "password", Text),
-        ("postgres", "password_file", Text),
-        ("postgres", "password_command", Literal),
-        ("postgres", "tls_mode", Text),
-        ("postgres", "tls_ca_file", Text),
-        ("postgres", "tls_certificate_file", Text),
-        ("postgres", "tls_key_file", Text),
-        ("postgres", "slot", Text),
-        ("postgres", "publication", Text),
-        ("postgres", "worker_role", Text),
-        ("postgres", "row_filter", Literal),
-        ("postgres", "failover", Literal),
-        ("postgres", "connect_timeout_ms", Literal),
-        ("postgres", "silence_timeout_ms", Literal),
-        ("postgres", "receive_buffer_bytes", Literal),
-        ("schema_registry", "url", Text),
-        ("schema_registry", "user", Text),
-        ("schema_registry", "password", Text),
-        ("schema_registry", "password_file", Text),
-        ("schema_registry", "token", Text),
-        ("schema_registry", "token_file", Text),
-        ("schema_registry", "headers", Literal),
-        ("schema_registry", "tls_ca_file", Text),
-        ("schema_registry", "tls_certificate_file", Text),
-        ("schema_registry", "tls_key_file", Text),
-        ("schema_registry", "timeout_ms", Literal),
-        ("schema_registry", "refresh_interval_ms", Literal),
-        ("schema_registry", "key_length_prefix", Literal),
-        ("", "outbox", Literal),
-        ("witness", "kind", Text),
-        ("witness", "topic", Text),
-        ("witness", "file", Text),
-        ("worker", "instance", Text),
-        ("worker", "window_events", Literal),
-        ("worker", "window_bytes", Literal),
-        ("worker", "streaming", Literal),
-        ("worker", "streaming_buffer_bytes", Literal),
-        ("worker", "position_interval_ms", Literal),
-        ("worker", "idle_interval_ms", Literal),
-        ("worker", "shutdown_timeout_ms", Literal),
-        ("worker", "reconnect_max_ms", Literal),
-        ("worker", "exit_on_refusal", Literal),
-        ("worker", "watermark_interval_ms", Literal),
-        ("worker", "set_aside_max_events", Literal),
-        ("worker", "set_aside_max_bytes", Literal),
-        ("observe", "listen", Text),
-        ("observe", "wal_budget_bytes", Literal),
-        ("prune", "retention", Text),
-        ("recover", "automatic", Literal),
-        ("recover", "max_per_day", Literal),
-        ("verify", "interval", Text),
-        ("verify", "rate", Literal),
-    ]
-};
+/// The lowest layer. A key that is not listed is optional.
+const DEFAULTS: &str = r#"
+outbox = []
 
-/// The variables that are named after a flag, each with the key that it sets. The key's own
-/// variable takes precedence.
-pub(super) const FLAGS: &[(&str, &str, &str)] = &[
-    ("DATABASE_URL", "postgres", "url"),
-    ("BROKERS", "kafka", "brokers"),
-    ("SLOT", "postgres", "slot"),
-    ("PUBLICATION", "postgres", "publication"),
-    ("EXIT_ON_REFUSAL", "worker", "exit_on_refusal"),
+[postgres]
+slot = "outbox_tailer"
+publication = "outbox_tailer"
+row_filter = false
+silence_timeout_ms = 30_000
+
+[kafka]
+brokers = ""
+delivery = "at_least_once"
+transactional_id_prefix = "outbox-tailer"
+properties = {}
+topics_max = 1000
+
+[schema_registry]
+url = ""
+timeout_ms = 10_000
+refresh_interval_ms = 60_000
+
+[witness]
+kind = "kafka"
+
+[worker]
+window_events = 10_000
+window_bytes = 16_777_216
+streaming = true
+streaming_buffer_bytes = 8_388_608
+position_interval_ms = 100
+idle_interval_ms = 10_000
+shutdown_timeout_ms = 10_000
+reconnect_max_ms = 10_000
+exit_on_refusal = false
+watermark_interval_ms = 60_000
+set_aside_max_events = 10_000
+set_aside_max_bytes = 1_073_741_824
+
+[observe]
+listen = "127.0.0.1:9464"
+
+[prune]
+
+[recover]
+automatic = false
+max_per_day = 20
+
+[verify]
+rate = 10_000
+"#;
+
+/// The keys that environment variables can set: a section, its keys whose variable is taken as text,
+/// and those whose variable is a TOML value, such as a number, `true` or `{ "linger.ms" = 5 }`.
+const VARIABLES: &[(&str, &str, &str)] = &[
+    (
+        "postgres",
+        "url url_file user_file password password_file tls_mode tls_ca_file tls_certificate_file tls_key_file slot publication worker_role",
+        "password_command row_filter failover connect_timeout_ms silence_timeout_ms receive_buffer_bytes",
+    ),
+    (
+        "schema_registry",
+        "url user password password_file token token_file tls_ca_file tls_certificate_file tls_key_file",
+        "headers timeout_ms refresh_interval_ms key_length_prefix",
+    ),
+    ("", "", "outbox"),
+    ("witness", "kind topic file", ""),
+    (
+        "worker",
+        "instance",
+        "window_events window_bytes streaming streaming_buffer_bytes position_interval_ms idle_interval_ms shutdown_timeout_ms reconnect_max_ms exit_on_refusal watermark_interval_ms set_aside_max_events set_aside_max_bytes",
+    ),
+    ("observe", "listen", "wal_budget_bytes"),
+    ("prune", "retention", ""),
+    ("recover", "", "automatic max_per_day"),
+    ("verify", "interval", "rate"),
+    (
+        "kafka",
+        "brokers delivery partitioner transactional_id_prefix sasl_password sasl_password_file oauth_token_file",
+        "oauth_token_command properties topics_max new_topics",
+    ),
+];
+
+/// The variables that are named after a flag, each with the key that it sets, in the order of
+/// [`Overrides`]. The key's own variable takes precedence.
+pub(super) const FLAGS: [(&str, Key); 5] = [
+    ("DATABASE_URL", ("postgres", "url")),
+    ("BROKERS", ("kafka", "brokers")),
+    ("SLOT", ("postgres", "slot")),
+    ("PUBLICATION", ("postgres", "publication")),
+    ("EXIT_ON_REFUSAL", ("worker", "exit_on_refusal")),
 ];
 /// The variables that the argument parser reads, which are not configuration keys.
 pub(super) const COMMAND_LINE: &[&str] = &["CONFIG", "LOG", "LOG_FORMAT"];
@@ -99,19 +121,16 @@ const SECRETS: &[(&str, &[&str])] = &[
     ("schema_registry", &["token", "token_file"]),
 ];
 
-const SECTIONS: [&str; 10] = [
-    "POSTGRES_",
-    "KAFKA_",
-    "SCHEMA_REGISTRY_",
-    "WITNESS_",
-    "WORKER_",
-    "OBSERVE_",
-    "PRUNE_",
-    "RECOVER_",
-    "VERIFY_",
-    "OUTBOX",
-];
 pub(super) const ENV_PREFIX: &str = "OUTBOX_TAILER_";
+
+const DEFAULT_FILE: &str = "outbox-tailer.toml";
+/// The directories to search, in order. Packages install the file in the second one.
+pub(crate) const SEARCH_DIRECTORIES: [&str; 2] = [".", "/etc/outbox-tailer"];
+
+/// A section and the name of a key in it.
+type Key = (&'static str, &'static str);
+/// The settings from the environment or from the flags.
+type Layer = BTreeMap<Key, Value>;
 
 /// Values from the command line, which override the environment and the file.
 #[derive(Debug, Default, Clone)]
@@ -130,129 +149,134 @@ pub(crate) fn environment() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os().map(move |(name, value)| (text(name), text(value)))
 }
 
-pub(super) type Variable = (&'static str, &'static str, EnvType);
-
-pub(super) fn variables() -> impl Iterator<Item = &'static Variable> {
-    ENVIRONMENT.iter().chain(kafka::ENVIRONMENT)
+/// Returns each key that a variable can set, and whether the variable is taken as text.
+pub(super) fn variables() -> Vec<(Key, bool)> {
+    let mut all = Vec::new();
+    for &(section, text, literal) in VARIABLES {
+        for (keys, is_text) in [(text, true), (literal, false)] {
+            all.extend(keys.split_whitespace().map(|key| ((section, key), is_text)));
+        }
+    }
+    all
 }
 
-pub(super) fn env_name(section: &str, key: &str) -> String {
-    let parts = [section, key].into_iter().filter(|part| !part.is_empty());
-    parts.map(str::to_uppercase).collect::<Vec<_>>().join("_")
+/// Returns the name of a key's variable.
+pub(super) fn env_name((section, key): (&str, &str)) -> String {
+    ENV_PREFIX.to_owned() + format!("{section}_{key}").to_uppercase().trim_start_matches('_')
 }
 
-/// The section, key and value of one setting from the environment or the flags.
-type Setting = (&'static str, &'static str, Value);
+/// Returns the configuration file in the first directory that has one, unless flags or environment
+/// variables specify both PostgreSQL and Kafka. Such a configuration is complete, and a file that
+/// happens to be present must not change it.
+///
+/// Fails if another user could have written the file.
+pub(crate) fn find_config_file(
+    folders: &[&str],
+    env: &[(String, String)],
+    flags: &Overrides,
+) -> Result<Option<PathBuf>> {
+    let (mut has_url, mut has_brokers) = (flags.url.is_some(), flags.brokers.is_some());
+    for (name, value) in env.iter().filter(|(_, value)| !value.is_empty()) {
+        match name.strip_prefix(ENV_PREFIX) {
+            Some("POSTGRES_URL" | "POSTGRES_URL_FILE" | "DATABASE_URL") => has_url = true,
+            Some("KAFKA_BROKERS" | "BROKERS") => has_brokers = !value.trim().is_empty(),
+            _ => {}
+        }
+    }
+    for folder in folders {
+        let path = Path::new(folder).join(DEFAULT_FILE);
+        // The owner of the directory entry matters, even if it is a symbolic link.
+        let Some(entry) = path.symlink_metadata().ok().filter(|entry| !entry.is_dir()) else {
+            continue;
+        };
+        let name = path.strip_prefix(".").unwrap_or(&path).display();
+        let option = quote::option("--config", &name);
+        if has_url && has_brokers {
+            tracing::info!(
+                "ignoring {name} because flags or environment variables specify both PostgreSQL and Kafka; pass {option} to read it"
+            );
+            continue;
+        }
+        // The file must be trusted, because it can name programs to run.
+        let has_trusted_owner = [0, rustix::process::geteuid().as_raw()].contains(&entry.uid());
+        reject_with_hint(
+            !has_trusted_owner || path.metadata().is_ok_and(|file| file.mode() & 0o002 != 0),
+            format!("configuration file {name} is owned by another user or is world-writable"),
+            format!("if you trust it, pass {option}"),
+        )?;
+        return Ok(Some(path));
+    }
+    Ok(None)
+}
+
+/// Applies the sections of the file on top of the defaults.
+pub(super) fn with_defaults(file: Table) -> Table {
+    let mut table = DEFAULTS.parse().expect("the defaults are valid TOML");
+    for (section, keys) in file {
+        merge(&mut table, &section, keys);
+    }
+    table
+}
 
 /// Applies the environment variables to `table`, and returns the keys that they set.
 pub(super) fn apply_environment(
     table: &mut Table,
     env: impl Iterator<Item = (String, String)>,
 ) -> Result<Vec<String>> {
-    let mut flag_aliases: Vec<Setting> = Vec::new();
-    let mut settings: Vec<Setting> = Vec::new();
-    for (name, value) in env {
+    let mut layer = Layer::new();
+    for (name, text) in env {
         let Some(rest) = name.strip_prefix(ENV_PREFIX) else {
             continue;
         };
-        let flag = FLAGS.iter().find(|(flag, ..)| *flag == rest);
-        let known = variables().find(|(section, key, _)| match flag {
-            Some((_, of, named)) => (section, key) == (of, named),
-            None => env_name(section, key) == rest,
-        });
-        let Some((section, key, kind)) = known else {
-            check_unknown_variable(&name, rest, &value)?;
+        let is_named = |&(key, _): &_| FLAGS.contains(&(rest, key)) || env_name(key) == name;
+        let Some((key, is_text)) = variables().into_iter().find(is_named) else {
+            check_unknown_variable(&name, rest, &text)?;
             continue;
         };
-        if value.contains(char::REPLACEMENT_CHARACTER) {
-            return Err(Error::usage(format!(
-                "environment variable {name} is not valid UTF-8"
-            )));
-        }
+        reject_if(
+            text.contains(char::REPLACEMENT_CHARACTER),
+            format!("environment variable {name} is not valid UTF-8"),
+        )?;
         // Treat an empty value, as from `${CA:-}` in a template, as unset.
-        if value.is_empty() && (key.ends_with("_file") || *key == "tls_mode") {
+        if text.is_empty() && (key.1.ends_with("_file") || key.1 == "tls_mode") {
             continue;
         }
-        let layer = if flag.is_some() {
-            &mut flag_aliases
-        } else {
-            &mut settings
-        };
-        layer.push((section, key, parse_value(&name, value, *kind)?));
+        let value = if is_text { text.into() } else { literal(&name, &text)? };
+        if env_name(key) == name || !layer.contains_key(&key) {
+            layer.insert(key, value);
+        }
     }
-    flag_aliases
-        .retain(|(section, key, _)| !settings.iter().any(|(s, k, _)| (s, k) == (section, key)));
-    settings.extend(flag_aliases);
-    let names = settings
-        .iter()
-        .map(|(section, key, _)| [*section, *key].join(".").trim_matches('.').to_owned());
-    let names = names.collect();
     // Each layer is flattened by itself, or one dotted key would replace all that share its first word.
-    for (key, value) in table
-        .get_mut("kafka")
-        .and_then(Value::as_table_mut)
-        .into_iter()
-        .flatten()
-    {
-        join_dotted_names(key, value)?;
+    if let Some(Value::Table(kafka)) = table.get_mut("kafka") {
+        for (key, value) in kafka {
+            join_dotted_names(key, value)?;
+        }
     }
-    for (_, key, value) in &mut settings {
+    let mut names = Vec::new();
+    for ((section, key), value) in &mut layer {
         join_dotted_names(key, value)?;
+        names.push(format!("{section}.{key}").trim_matches('.').to_owned());
     }
-    apply_layer(table, settings);
+    apply_layer(table, layer);
     Ok(names)
 }
 
-pub(super) fn apply_flags(table: &mut Table, flags: &Overrides) {
-    let text = |value: &Option<String>| value.clone().map(Value::String);
-    let settings = [
-        ("postgres", "url", text(&flags.url)),
-        ("kafka", "brokers", text(&flags.brokers)),
-        ("postgres", "slot", text(&flags.slot)),
-        ("postgres", "publication", text(&flags.publication)),
-        (
-            "worker",
-            "exit_on_refusal",
-            flags.exit_on_refusal.then_some(Value::Boolean(true)),
-        ),
-    ];
-    let given = settings
-        .into_iter()
-        .filter_map(|(section, key, value)| Some((section, key, value?)));
+pub(super) fn apply_flags(table: &mut Table, flags: Overrides) {
+    let text = [flags.url, flags.brokers, flags.slot, flags.publication];
+    let values = text.into_iter().map(|text| text.map(Value::String));
+    let values = values.chain([flags.exit_on_refusal.then_some(true.into())]);
+    let given = values.zip(FLAGS).filter_map(|(value, (_, key))| Some((key, value?)));
     apply_layer(table, given.collect());
 }
 
-/// Returns whether the environment and the flags specify both PostgreSQL and Kafka, so that no file
-/// is needed.
-pub(super) fn specifies_both_servers(
-    env: impl Iterator<Item = (String, String)>,
-    flags: &Overrides,
-) -> bool {
-    let mut url = flags.url.is_some();
-    let mut brokers = flags.brokers.is_some();
-    for (name, value) in env.filter(|(_, value)| !value.is_empty()) {
-        match name.strip_prefix(ENV_PREFIX) {
-            Some("POSTGRES_URL" | "POSTGRES_URL_FILE" | "DATABASE_URL") => url = true,
-            Some("KAFKA_BROKERS" | "BROKERS") => brokers = !value.trim().is_empty(),
-            _ => {}
-        }
-    }
-    url && brokers
-}
-
-fn parse_value(name: &str, value: String, kind: EnvType) -> Result<Value> {
-    let literal = match kind {
-        EnvType::Text => return Ok(Value::String(value)),
-        EnvType::Literal => format!("value = {value}").parse::<Table>().ok(),
-    };
-    literal
-        .and_then(|mut table| table.remove("value"))
-        .ok_or_else(|| {
-            usage_error(
-                format!("environment variable {name} is not a TOML value"),
-                "write a number, a boolean, an array or an inline table",
-            )
-        })
+fn literal(name: &str, text: &str) -> Result<Value> {
+    let mut table: Table = format!("value = {text}").parse().unwrap_or_default();
+    table.remove("value").ok_or_else(|| {
+        usage_error(
+            format!("environment variable {name} is not a TOML value"),
+            "write a number, a boolean, an array or an inline table",
+        )
+    })
 }
 
 /// Handles an unknown variable. It is an error if its name starts with a section name, because that
@@ -261,13 +285,12 @@ fn check_unknown_variable(name: &str, rest: &str, value: &str) -> Result<()> {
     if is_kubernetes_service_variable(rest, value) || COMMAND_LINE.contains(&rest) {
         return Ok(());
     }
-    let has_section_prefix = SECTIONS.iter().any(|section| rest.starts_with(section));
-    let names = variables().map(|(section, key, _)| env_name(section, key));
-    let known: Vec<String> = names.map(|name| format!("{ENV_PREFIX}{name}")).collect();
+    let starts_with = |section| name.starts_with(&env_name((section, "")));
+    let has_section = VARIABLES.iter().any(|&(section, ..)| !section.is_empty() && starts_with(section));
+    let known = Vec::from_iter(variables().into_iter().map(|(key, _)| env_name(key)));
     let unknown = format!("unknown environment variable {}", shortened(name));
-    if has_section_prefix {
-        return Err(usage_error(unknown, did_you_mean(name, &known)));
-    }
+    let hint = did_you_mean(name, &Vec::from_iter(known.iter().map(String::as_str)));
+    reject_with_hint(has_section || rest.starts_with("OUTBOX"), &unknown, hint)?;
     tracing::warn!("ignoring {unknown}");
     Ok(())
 }
@@ -277,25 +300,16 @@ fn check_unknown_variable(name: &str, rest: &str, value: &str) -> Result<()> {
 /// `..._SERVICE_PORT`, `..._SERVICE_PORT_<NAME>`, `..._PORT`, and `..._PORT_<NUMBER>_TCP` with an
 /// optional `_PROTO`, `_PORT` or `_ADDR`.
 fn is_kubernetes_service_variable(rest: &str, value: &str) -> bool {
-    let protocol = |text: &str| ["TCP", "UDP", "SCTP"].contains(&text);
-    let is_port_suffix = |suffix: &str| {
-        let mut parts = suffix.split('_');
-        let number = parts
-            .next()
-            .is_some_and(|number| number.parse::<u16>().is_ok());
-        number
-            && parts.next().is_some_and(protocol)
-            && parts
-                .next()
-                .is_none_or(|part| ["PROTO", "PORT", "ADDR"].contains(&part))
-            && parts.next().is_none()
-    };
-    rest == "SERVICE_HOST"
-        || rest.ends_with("_SERVICE_HOST")
-        || format!("_{rest}_").contains("_SERVICE_PORT_")
+    let words = Vec::from_iter(rest.split('_'));
+    match words[..] {
+        [.., "SERVICE", "HOST"] => true,
+        _ if words.windows(2).any(|pair| pair == ["SERVICE", "PORT"]) => true,
+        [.., "PORT", port, protocol, "PROTO" | "PORT" | "ADDR"] | [.., "PORT", port, protocol]
+            if port.parse::<u16>().is_ok() && matches!(protocol, "TCP" | "UDP" | "SCTP") => true,
         // Kubernetes sets `..._PORT` to a URL. A plain number means that a user set it.
-        || (format!("_{rest}").ends_with("_PORT") && value.contains("://"))
-        || format!("_{rest}").match_indices("_PORT_").any(|(at, found)| is_port_suffix(&rest[at + found.len() - 1..]))
+        [.., "PORT"] => value.contains("://"),
+        _ => false,
+    }
 }
 
 /// Returns whether this setting provides the secret of a group in [`SECRETS`]. A connection string can contain several.
@@ -308,50 +322,42 @@ fn provides(key: &str, value: &Value, group: &[&str]) -> bool {
         ("url_file", Some(path)) => text::read(Path::new(path), key).unwrap_or_default(),
         _ => return false,
     };
-    (group.contains(&"password") && parameters::has_password(&url))
-        || (group.contains(&"user_file") && parameters::has_user(&url))
+    let url = connection::parse(&url).unwrap_or_default();
+    let has = |name| url.last(name).is_some_and(|value| !value.is_empty());
+    match group {
+        ["password", ..] => has("password") || has("passfile"),
+        ["user_file"] => has("user") || has("username"),
+        _ => false,
+    }
 }
 
-fn apply_layer(table: &mut Table, layer: Vec<Setting>) {
-    let sets_any = |section: &str, keys: &[&str]| {
-        layer
-            .iter()
-            .any(|(of, key, value)| *of == section && provides(key, value, keys))
-    };
-    for (section, keys) in SECRETS
-        .iter()
-        .filter(|(section, keys)| sets_any(section, keys))
-    {
-        if let Some(lower) = table.get_mut(*section).and_then(Value::as_table_mut) {
-            lower.retain(|key, _| !keys.contains(&key));
+fn apply_layer(table: &mut Table, layer: Layer) {
+    for (section, group) in SECRETS {
+        if layer.iter().any(|((of, key), value)| of == section && provides(key, value, group))
+            && let Some(Value::Table(lower)) = table.get_mut(*section)
+        {
+            lower.retain(|key, _| !group.contains(&key));
         }
     }
-    for (section, key, value) in layer {
+    for ((section, key), value) in layer {
         // An empty URL stays an error: the lower layer's might be another role's or another server's.
-        let no_secret = value.as_str() == Some("")
-            && key != "url"
-            && SECRETS.iter().any(|(_, keys)| keys.contains(&key));
-        if !no_secret {
-            set(table, section, key, value);
+        if value.as_str() == Some("") && key != "url" && SECRETS.iter().any(|(_, group)| group.contains(&key)) {
+            continue;
+        }
+        match table.get_mut(section) {
+            _ if section.is_empty() => merge(table, key, value),
+            Some(Value::Table(keys)) => merge(keys, key, value),
+            _ => {} // deserialization reports a section that is not a table
         }
     }
 }
 
-fn set(table: &mut Table, section: &str, key: &str, value: Value) {
-    let target = match section {
-        "" => Some(table),
-        _ => table
-            .entry(section)
-            .or_insert_with(|| Value::Table(Table::new()))
-            .as_table_mut(),
-    };
-    // Deserialization reports a section that is not a table.
-    let Some(target) = target else { return };
-    match (target.get_mut(key), value) {
-        // Merge the tables, so that overriding one property does not remove authentication or TLS
-        // settings.
+/// Sets a key. Tables are merged, so that overriding one property does not remove authentication or
+/// TLS settings.
+fn merge(table: &mut Table, key: &str, value: Value) {
+    match (table.get_mut(key), value) {
         (Some(Value::Table(lower)), Value::Table(value)) => lower.extend(value),
-        (_, value) => drop(target.insert(key.to_owned(), value)),
+        (_, value) => drop(table.insert(key.to_owned(), value)),
     }
 }
 
@@ -363,34 +369,70 @@ fn join_dotted_names(key: &str, value: &mut Value) -> Result<()> {
         "new_topics" => ("new_topics.settings", value.get_mut("settings")),
         _ => (key, None),
     };
-    let Some(properties) = properties.and_then(Value::as_table_mut) else {
+    let Some(Value::Table(properties)) = properties else {
         return Ok(());
     };
-    let mut joined = Table::new();
-    let mut left: Vec<(String, Value)> = std::mem::take(properties).into_iter().collect();
+    let mut left = Vec::from_iter(std::mem::take(properties));
     while let Some((name, value)) = left.pop() {
         if let Value::Table(inner) = value {
-            left.extend(
-                inner
-                    .into_iter()
-                    .map(|(part, value)| (format!("{name}.{part}"), value)),
-            );
-        } else if joined.insert(name.clone(), value).is_some() {
-            return Err(Error::usage(format!(
-                "kafka.{key}: {} is set twice",
-                shortened(&name)
-            )));
+            left.extend(inner.into_iter().map(|(part, value)| (format!("{name}.{part}"), value)));
+        } else {
+            let problem = format!("kafka.{key}: {} is set twice", shortened(&name));
+            reject_if(properties.insert(name, value).is_some(), problem)?;
         }
     }
-    *properties = joined;
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::super::parse;
     use super::super::tests::{BASE, error_of, with};
-    use super::super::{Overrides, parse};
     use super::*;
+
+
+    #[test]
+    fn the_default_file_is_used_only_if_needed_and_trusted() {
+        let folder =
+            std::env::temp_dir().join(format!("outbox-tailer-beside-{}", std::process::id()));
+        std::fs::create_dir_all(&folder).unwrap();
+        let find = |env: &[(&str, &str)], flags: &Overrides| {
+            let env = env.iter().map(|&(name, value)| (name.into(), value.into()));
+            find_config_file(&[folder.to_str().unwrap()], &Vec::from_iter(env), flags)
+        };
+        let none = Overrides::default();
+        assert_eq!(find(&[], &none).unwrap(), None);
+        let in_both =
+            || find_config_file(&["/nowhere", folder.to_str().unwrap()], &[], &none).unwrap();
+        assert_eq!(in_both(), None);
+        let file = folder.join(DEFAULT_FILE);
+        std::fs::write(&file, "").unwrap();
+        assert_eq!(find(&[], &none).unwrap(), Some(file.clone()));
+        assert_eq!(in_both(), Some(file.clone()));
+        let url = ("OUTBOX_TAILER_POSTGRES_URL", "postgres://u@h/d");
+        assert_eq!(find(&[url], &none).unwrap(), Some(file.clone()));
+        assert_eq!(
+            find(&[url, ("OUTBOX_TAILER_KAFKA_BROKERS", "")], &none).unwrap(),
+            Some(file.clone())
+        );
+        assert_eq!(
+            find(&[url, ("OUTBOX_TAILER_BROKERS", "k")], &none).unwrap(),
+            None
+        );
+        let flags = Overrides {
+            brokers: Some("k".to_owned()),
+            ..Overrides::default()
+        };
+        assert_eq!(find(&[url], &flags).unwrap(), None);
+        // A world-writable directory is accepted, but a world-writable file is not.
+        std::fs::set_permissions(&folder, std::fs::Permissions::from_mode(0o777)).unwrap();
+        assert_eq!(find(&[], &none).unwrap(), Some(file.clone()));
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o666)).unwrap();
+        assert!(find(&[], &none).unwrap_err().line().contains("--config"));
+        std::fs::remove_dir_all(&folder).unwrap();
+    }
 
     #[test]
     fn the_environment_wins_over_the_file_and_is_taken_literally() {

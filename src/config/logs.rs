@@ -1,83 +1,55 @@
 //! Parses `--log`, which takes a log level or `tracing` filter directives.
 
+use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
 
-use super::messages::usage_error;
+use super::validation::usage_error;
 use crate::error::Result;
 
-/// Common aliases of the log levels.
-const LEVEL_ALIASES: &[(&str, &str)] = &[
-    ("critical", "error"),
-    ("disabled", "off"),
-    ("err", "error"),
-    ("fatal", "error"),
-    ("information", "info"),
-    ("none", "off"),
-    ("notice", "info"),
-    ("verbose", "debug"),
-    ("warning", "warn"),
-];
 /// The crates that write logs. `tracing` would treat any other bare word as a target, which would
 /// silence all logs.
-const TARGETS: &[&str] = &[
-    "axum",
-    "hyper",
-    "hyper_util",
-    "librdkafka",
-    "mio",
-    "outbox_tailer",
-    "rdkafka",
-    "refinery_core",
-    "rustls",
-    "tokio",
-    "tokio_postgres",
-    "tokio_util",
-];
+const TARGETS: &str = "axum hyper hyper_util librdkafka mio outbox_tailer rdkafka refinery_core
+                       rustls tokio tokio_postgres tokio_util";
 
 /// Parses a log filter. Rejects a filter that `tracing` would accept but that is probably a typo.
 pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
-    let invalid = || {
-        usage_error(
-            format!("--log {given:?} is not a valid log filter"),
-            "use error, warn, info, debug, trace or off, or directives such as info,outbox_tailer::worker=debug",
-        )
-    };
-    let given_directives = given
-        .split(',')
-        .map(str::trim)
-        .filter(|directive| !directive.is_empty());
-    let directives: Vec<String> = given_directives.map(directive).collect();
+    let invalid = usage_error(
+        format!("--log {given:?} is not a valid log filter"),
+        "use error, warn, info, debug, trace or off, or directives such as info,outbox_tailer::worker=debug",
+    );
+    let directives = given.split(',').map(str::trim).filter(|text| !text.is_empty());
+    let directives = Vec::from_iter(directives.map(directive));
     let is_known = |directive: &String| {
-        let (target, has_level) = directive
-            .split_once('=')
-            .map_or((&**directive, false), |(t, _)| (t, true));
-        let level = target
-            .parse::<tracing::level_filters::LevelFilter>()
-            .is_ok();
-        let crate_name = target.split("::").next().unwrap_or_default();
         // Square brackets introduce a span filter.
-        has_level || level || target.contains('[') || TARGETS.contains(&crate_name)
+        directive.contains(['=', '['])
+            || directive.parse::<LevelFilter>().is_ok()
+            || TARGETS.split_whitespace().any(|name| directive.split("::").next() == Some(name))
     };
     if directives.is_empty() || !directives.iter().all(is_known) {
-        return Err(invalid());
+        return Err(invalid);
     }
-    EnvFilter::try_new(directives.join(",")).map_err(|e| invalid().with_source(e))
+    EnvFilter::try_new(directives.join(",")).map_err(|e| invalid.with_source(e))
 }
 
 fn directive(given: &str) -> String {
-    let level = |text: &str| {
-        let known = LEVEL_ALIASES
-            .iter()
-            .find(|(name, _)| name.eq_ignore_ascii_case(text.trim()));
-        known.map_or(text.trim(), |(_, level)| level).to_owned()
-    };
     match given.rsplit_once('=') {
         // Log targets use underscores where crate names have hyphens.
         Some((target, text)) if !target.contains('[') => {
-            format!("{}={}", target.trim().replace('-', "_"), level(text))
+            format!("{}={}", target.trim().replace('-', "_"), level(text.trim()))
         }
-        Some(_) => given.to_owned(),
-        None => level(given),
+        _ => level(given).to_owned(),
+    }
+}
+
+/// Replaces a common alias of a log level with its name.
+fn level(text: &str) -> &str {
+    match &*text.to_ascii_lowercase() {
+        "disabled" | "none" => "off",
+        "critical" | "err" | "fatal" => "error",
+        "warning" => "warn",
+        "information" | "notice" => "info",
+        "verbose" => "debug",
+        _ => text,
     }
 }
 

@@ -1,214 +1,82 @@
-//! The `[[outbox]]` sections: the outbox tables, and how their columns map to Kafka records.
+//! The keys of an `[[outbox]]` section: a table or a prefix of logical decoding messages, and how its
+//! columns map to Kafka records.
 
-mod avro;
 mod members;
 
 use std::collections::BTreeMap;
-use std::ops::Deref;
 
-use postgres_protocol::escape::escape_identifier;
 use serde::Deserialize;
 
-use super::messages::usage_error;
-use super::validation::{check_identifier, check_topic_name};
+use self::members::{DelayedKeys, MemberKeys, Names};
+use super::table::{DEFAULT_TOPIC, TableConfig, split_name};
+use super::validation::{check_identifier, check_topic_name, reject_if, reject_with_hint, usage_error, within};
 use crate::core::convert::{Decimals, EmptyArrays, Format, Nulls, Precision, Unit};
 use crate::core::event::{Header, NullKey, OnPoison, Outbox, Time};
+use crate::core::hazards::OWN_PREFIX;
 use crate::core::member::Member;
-use crate::core::outbox::{BindError, ColumnName};
+use crate::core::outbox::ColumnName;
 use crate::core::router::ID_HEADER;
+use crate::core::subject::{SchemaChoice, SubjectTemplate};
 use crate::core::topics::TopicPattern;
-use crate::core::{Diagnostic, RelayError};
-use crate::error::{Error, Result, from_relay_error};
+use crate::error::{Error, Result};
 
-/// The configuration of one outbox table: its record mapping, and the settings for reading its
-/// stored rows.
-#[derive(Debug, Clone)]
-pub struct TableConfig {
-    pub outbox: Outbox,
-    /// The column that orders the stored events of a key. With `None`, the primary key orders them.
-    pub order: Option<ColumnName>,
-    pub decimals: Decimals,
-    /// Whether the publication's row filter is meant to leave out rows that no worker publishes.
-    pub has_other_rows: bool,
-    /// The pattern that selected this table, or `None` if the configuration names it.
-    pub pattern: Option<String>,
-    preset: Preset,
-    /// The columns that the preset supplied, each with the key that would override it.
-    pub(super) preset_columns: Vec<(&'static str, ColumnName)>,
-    /// Whether this is the table that applies if the configuration has no `[[outbox]]` section.
-    pub(super) is_default: bool,
-}
+const PREFIX_BYTES_MAX: usize = 200;
+const DEFAULT_DEAD_LETTER_TOPIC: &str = "outbox-tailer.dead-letters";
+/// The header whose column numbers the events of a key, unless `order` names another column.
+const ORDER_HEADER: &str = "revision";
 
-impl TableConfig {
-    /// Returns the name of the table's `[[outbox]]` entry: the pattern, or else the table's name.
-    pub(crate) fn entry(&self) -> String {
-        self.pattern.clone().unwrap_or_else(|| self.name())
-    }
-
-    /// Returns the topic, unless it is a template or a default, which unrelated services can have in
-    /// common.
-    pub(crate) fn own_topic(&self) -> Option<&str> {
-        self.topic
-            .fixed()
-            .filter(|topic| Some(*topic) != Preset::Order.topic())
-    }
-
-    /// Returns whether the events have a key, without which they have no order to preserve.
-    pub(crate) fn has_key(&self) -> bool {
-        self.member(&self.key)
-            .is_none_or(|key| key.column.is_some())
-    }
-
-    /// Reports that the table does not exist, with a hint if the user did not write its name.
-    pub(crate) fn not_found(&self) -> Diagnostic {
-        let problem = Diagnostic::new(format!("table {} does not exist", self.name()));
-        if self.is_default {
-            problem.with_hint("this is the default table, because the configuration has no [[outbox]] section: add one that names your outbox table")
-        } else {
-            problem
-        }
-    }
-
-    /// Adds a hint to a problem with `column` if the user did not write that column's name. The
-    /// hint names the preset that
-    /// supplied the column, and the keys that override it.
-    pub fn with_preset_hint(
-        &self,
-        column: &ColumnName,
-        problem: impl Into<Diagnostic>,
-    ) -> Diagnostic {
-        let supplied = self
-            .preset_columns
-            .iter()
-            .filter(|(_, supplied)| supplied == column);
-        let keys: Vec<&str> = supplied.map(|(key, _)| *key).collect();
-        if keys.is_empty() {
-            return problem.into();
-        }
-        let default = if self.preset == Preset::default() {
-            "the default "
-        } else {
-            ""
-        };
-        problem.into().with_hint(format!(
-                "column {column} comes from {default}preset {:?}: set {} in [[outbox]] to override it, or choose another preset",
-                self.preset.name(),
-                keys.iter().map(|key| format!("{key} = ...")).collect::<Vec<_>>().join(" and ")
-            ))
-    }
-}
-
-/// Converts a [`RelayError`] to an [`Error`], with the preset hint if a row in the WAL lacks a column.
-pub(crate) fn stream_error(tables: &[TableConfig], error: RelayError) -> Error {
-    let missing = match &error {
-        RelayError::Columns {
-            table: name,
-            source: BindError::NoColumn(column),
-            ..
-        } => tables
-            .iter()
-            .find(|table| table.name() == *name)
-            .map(|table| (table, column.clone())),
-        _ => None,
-    };
-    let error = from_relay_error(error);
-    match missing {
-        Some((table, column)) => Error::new(
-            error.kind,
-            table.with_preset_hint(&column, error.diagnostic()),
-        ),
-        None => error,
-    }
-}
-
-impl Deref for TableConfig {
-    type Target = Outbox;
-
-    fn deref(&self) -> &Outbox {
-        &self.outbox
-    }
-}
-
-#[derive(Debug, Deserialize, Default)]
+#[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
-pub(super) struct RawTable {
-    pub(super) table: String,
-    pub(super) prefix: Option<String>,
+pub(super) struct OutboxKeys {
+    pub table: String,
+    prefix: Option<String>,
     preset: Option<Preset>,
     topic: Option<String>,
     topic_regex: Option<String>,
     topic_replacement: Option<String>,
     topics: Option<Vec<String>>,
-    id: Option<ColumnNames>,
+    id: Option<Names>,
     id_header: Option<String>,
-    key: Option<RawKey>,
-    key_format: RawFormat,
+    key: Option<KeyColumn>,
+    key_format: FormatName,
     key_subject: Option<String>,
-    key_schema_version: Option<avro::RawVersion>,
-    null_key: RawNullKey,
-    partition: Option<ColumnNames>,
-    payload: Option<ColumnNames>,
-    payload_format: RawFormat,
+    key_schema_version: Option<Version>,
+    null_key: NullKey,
+    partition: Option<Names>,
+    payload: Option<Names>,
+    payload_format: FormatName,
     payload_subject: Option<String>,
     payload_record: Option<String>,
-    payload_schema_version: Option<avro::RawVersion>,
+    payload_schema_version: Option<Version>,
     expanded_keeps: Vec<ExpandedKeep>,
-    empty_payload: EmptyPayload,
-    envelope: Vec<RawHeader>,
+    empty_payload: Option<EmptyPayload>,
+    envelope: Vec<HeaderKeys>,
     envelope_schema: String,
-    headers: Option<Vec<RawHeader>>,
-    header_format: RawFormat,
-    time_precision: RawPrecision,
-    decimals: RawDecimals,
-    missing_columns: MissingColumns,
-    timestamp: RawTimestamp,
-    timestamp_column: Option<ColumnNames>,
-    timestamp_unit: RawUnit,
-    on_poison: RawOnPoison,
+    headers: Option<Vec<HeaderKeys>>,
+    header_format: FormatName,
+    time_precision: Precision,
+    decimals: Decimals,
+    missing_columns: Option<MissingColumns>,
+    timestamp: Option<Timestamp>,
+    timestamp_column: Option<Names>,
+    timestamp_unit: Unit,
+    on_poison: Option<PoisonPolicy>,
     dead_letter_topic: Option<String>,
-    pub(super) order: Option<ColumnNames>,
-    members: BTreeMap<String, members::RawMember>,
-    delayed: Option<members::RawDelayed>,
+    order: Option<Names>,
+    members: BTreeMap<String, MemberKeys>,
+    delayed: Option<DelayedKeys>,
     other_rows: bool,
+    /// Whether this stands in for the section of a configuration that has none.
+    #[serde(skip)]
+    is_default: bool,
 }
 
-#[derive(Debug, Deserialize, Clone)]
-#[serde(
-    untagged,
-    expecting = "expected a column name, a list of names, or false"
-)]
-enum RawKey {
-    Column(ColumnNames),
-    /// Only `false` is valid.
-    Exists(bool),
-}
-
-#[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
-#[serde(rename_all = "kebab-case")]
-enum Preset {
-    #[default]
-    Order,
-    Debezium,
-    /// The defaults of Debezium's outbox event router.
-    DebeziumRouter,
-    /// The table that Debezium's outbox extension for Quarkus writes.
-    Quarkus,
-    /// The CloudEvents Kafka protocol binding, in binary content mode.
-    Cloudevents,
-}
-
-#[derive(Debug, Deserialize, Clone)]
-#[serde(untagged)]
-pub(super) enum ColumnNames {
-    One(String),
-    Several(Vec<String>),
-}
-
-#[derive(Debug, Deserialize, Default)]
+/// A header, or a field of the envelope.
+#[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]
-struct RawHeader {
+struct HeaderKeys {
     name: String,
-    column: Option<ColumnNames>,
+    column: Option<Names>,
     value: Option<String>,
     spread: bool,
     span_context: bool,
@@ -216,9 +84,24 @@ struct RawHeader {
     json: bool,
 }
 
-#[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a column name, a list of names, or false")]
+enum KeyColumn {
+    Column(Names),
+    /// Only `false` is valid.
+    Exists(bool),
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a version number or \"latest\"")]
+enum Version {
+    Number(i64),
+    Text(String),
+}
+
+#[derive(Deserialize, Default, Clone, Copy, PartialEq)]
 #[serde(rename_all = "kebab-case")]
-enum RawFormat {
+enum FormatName {
     #[default]
     Text,
     Bytes,
@@ -235,673 +118,382 @@ enum RawFormat {
 }
 
 /// The fields that an expanded payload keeps, although Debezium omits them by default.
-#[derive(Debug, Deserialize, Clone, Copy, PartialEq, Eq)]
+#[derive(Deserialize, PartialEq)]
 #[serde(rename_all = "snake_case")]
 enum ExpandedKeep {
     Nulls,
     EmptyArrays,
 }
 
-#[derive(Debug, Deserialize, Default, Clone, Copy)]
+#[derive(Deserialize, PartialEq)]
 #[serde(rename_all = "snake_case")]
-enum RawPrecision {
-    #[default]
-    Adaptive,
-    AdaptiveTimeMicroseconds,
-    Connect,
-    Isostring,
-    Microseconds,
-    Nanoseconds,
-}
-
-#[derive(Debug, Deserialize, Default, Clone, Copy)]
-#[serde(rename_all = "snake_case")]
-enum RawDecimals {
-    #[default]
-    Precise,
-    String,
-    Double,
-}
-
-#[derive(Debug, Deserialize, Default, Clone, Copy)]
-#[serde(rename_all = "kebab-case")]
-enum RawNullKey {
-    #[default]
-    Refuse,
-    Spread,
-}
-
-#[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
-#[serde(rename_all = "kebab-case")]
 enum EmptyPayload {
-    #[default]
     Keep,
     Tombstone,
 }
 
-#[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "snake_case")]
 enum MissingColumns {
-    #[default]
     Refuse,
     Ignore,
 }
 
-#[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
-#[serde(rename_all = "kebab-case")]
-enum RawTimestamp {
-    #[default]
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "snake_case")]
+enum Timestamp {
     Produce,
     Commit,
 }
 
-#[derive(Debug, Deserialize, Default, Clone, Copy, PartialEq, Eq)]
+#[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum RawOnPoison {
-    #[default]
+enum PoisonPolicy {
     Stop,
     ParkKey,
     DeadLetter,
 }
 
-#[derive(Debug, Deserialize, Default, Clone, Copy)]
-enum RawUnit {
-    #[default]
-    #[serde(rename = "ms")]
-    Milliseconds,
-    #[serde(rename = "us")]
-    Microseconds,
+#[derive(Deserialize, Clone, Copy, PartialEq, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+enum Preset {
+    Order,
+    Debezium,
+    /// The defaults of Debezium's outbox event router.
+    DebeziumRouter,
+    /// The table that Debezium's outbox extension for Quarkus writes.
+    Quarkus,
+    /// The CloudEvents Kafka protocol binding, in binary content mode.
+    Cloudevents,
 }
-
-impl RawTable {
-    pub(super) fn with_order_preset(table: &str) -> Self {
-        RawTable {
-            table: table.to_owned(),
-            ..RawTable::default()
-        }
-    }
-
-    fn preset(&self) -> Preset {
-        let default = match self.prefix {
-            Some(_) => Preset::DebeziumRouter,
-            None => Preset::default(),
-        };
-        self.preset.unwrap_or(default)
-    }
-
-    /// Returns the columns that come from the preset because their key is not set, each with that key.
-    fn preset_columns(&self) -> Vec<(&'static str, ColumnName)> {
-        let (id, key, _, headers) = self.preset().columns();
-        let own = [
-            ("id", self.id.is_some(), id),
-            ("key", self.key.is_some(), key),
-            ("payload", self.payload.is_some(), "payload"),
-        ];
-        let unset = own.into_iter().filter(|(_, is_given, _)| !is_given);
-        let mut columns: Vec<_> = unset
-            .map(|(key, _, column)| (key, ColumnName::new(column)))
-            .collect();
-        if self.headers.is_none() {
-            columns.extend(
-                headers
-                    .iter()
-                    .filter_map(Header::column)
-                    .map(|column| ("headers", column.clone())),
-            );
-        }
-        let topic = self.preset().topic().filter(|_| self.topic.is_none());
-        if let Some(pattern) = topic.and_then(|topic| TopicPattern::parse(topic).ok()) {
-            columns.extend(
-                pattern
-                    .columns()
-                    .map(|column| ("topic", ColumnName::new(column))),
-            );
-        }
-        if self.preset() == Preset::Quarkus
-            && self.timestamp == RawTimestamp::Produce
-            && self.timestamp_column.is_none()
-        {
-            columns.push(("timestamp_column", ColumnName::new(QUARKUS_TIMESTAMP)));
-        }
-        columns
-    }
-}
-
-impl RawFormat {
-    fn to_format(self, precision: Precision, kept: &[ExpandedKeep]) -> Format {
-        let nulls = if kept.contains(&ExpandedKeep::Nulls) {
-            Nulls::OptionalBytes
-        } else {
-            Nulls::Ignore
-        };
-        let empty_arrays = if kept.contains(&ExpandedKeep::EmptyArrays) {
-            EmptyArrays::OptionalString
-        } else {
-            EmptyArrays::Ignore
-        };
-        let expanded = |schema| Format::Expanded {
-            schema,
-            precision,
-            nulls,
-            empty_arrays,
-        };
-        match self {
-            // The text format already writes a `bytea` column as raw bytes.
-            RawFormat::Text | RawFormat::Bytes => Format::Text,
-            // The text is encoded afterwards, with the schema that the event's subject has.
-            RawFormat::Avro => Format::Text,
-            RawFormat::Connect => Format::Connect(precision),
-            RawFormat::Integer => Format::Integer,
-            RawFormat::Json => Format::Json {
-                schema: false,
-                precision,
-            },
-            RawFormat::JsonSchema => Format::Json {
-                schema: true,
-                precision,
-            },
-            RawFormat::Java => Format::Java(precision),
-            RawFormat::ExpandedJava => Format::ExpandedJava {
-                precision,
-                nulls,
-                empty_arrays,
-            },
-            RawFormat::Expanded => expanded(false),
-            RawFormat::ExpandedSchema => expanded(true),
-        }
-    }
-}
-
-impl From<RawPrecision> for Precision {
-    fn from(raw: RawPrecision) -> Self {
-        match raw {
-            RawPrecision::Adaptive => Precision::Adaptive,
-            RawPrecision::AdaptiveTimeMicroseconds => Precision::AdaptiveTimeMicroseconds,
-            RawPrecision::Connect => Precision::Connect,
-            RawPrecision::Isostring => Precision::Isostring,
-            RawPrecision::Microseconds => Precision::Microseconds,
-            RawPrecision::Nanoseconds => Precision::Nanoseconds,
-        }
-    }
-}
-
-const DEFAULT_DEAD_LETTER_TOPIC: &str = "outbox-tailer.dead-letters";
-
-/// The column from which the `quarkus` preset takes the record timestamp.
-const QUARKUS_TIMESTAMP: &str = "timestamp";
-
-/// The header whose column numbers the events of a key, unless `order` names another column.
-const ORDER_HEADER: &str = "revision";
 
 impl Preset {
-    fn name(self) -> &'static str {
+    /// Returns the preset's `topic`, its `id`, `key` and `id_header`, and its `headers`.
+    fn defaults(self) -> (Option<&'static str>, [&'static str; 3], Vec<Header>) {
+        let column = |name: &str, column| Header::Column(name.into(), ColumnName::new(column));
+        let constant = |name: &str, value: &str| Header::Constant(name.into(), value.into());
+        let routed = Some("outbox.event.{aggregatetype}");
+        let debezium = ["id", "aggregateid", ID_HEADER];
+        let event_type = column("eventType", "type");
         match self {
-            Preset::Order => "order",
-            Preset::Debezium => "debezium",
-            Preset::DebeziumRouter => "debezium-router",
-            Preset::Quarkus => "quarkus",
-            Preset::Cloudevents => "cloudevents",
-        }
-    }
-    /// Returns the preset's ID column, key column, ID header name and other headers.
-    fn columns(self) -> (&'static str, &'static str, &'static str, Vec<Header>) {
-        let column = |name: &str, column| Header::Column(name.to_owned(), ColumnName::new(column));
-        let constant =
-            |name: &str, value: &str| Header::Constant(name.to_owned(), value.to_owned());
-        match self {
-            Preset::Order => {
-                let headers = vec![
-                    column("eventType", "event_type"),
-                    column(ORDER_HEADER, "revision"),
-                ];
-                ("event_id", "order_id", ID_HEADER, headers)
-            }
-            Preset::Debezium => (
-                "id",
-                "aggregateid",
-                ID_HEADER,
-                vec![column("eventType", "type")],
+            Preset::Order => (
+                Some(DEFAULT_TOPIC),
+                ["event_id", "order_id", ID_HEADER],
+                vec![column("eventType", "event_type"), column(ORDER_HEADER, "revision")],
             ),
-            Preset::DebeziumRouter => ("id", "aggregateid", ID_HEADER, vec![]),
-            Preset::Quarkus => {
-                let trace = Header::SpanContext(ColumnName::new("tracingspancontext"));
-                (
-                    "id",
-                    "aggregateid",
-                    ID_HEADER,
-                    vec![column("eventType", "type"), trace],
-                )
-            }
-            Preset::Cloudevents => {
-                let headers = vec![
+            Preset::Debezium => (None, debezium, vec![event_type]),
+            Preset::DebeziumRouter => (routed, debezium, vec![]),
+            Preset::Quarkus => (
+                routed,
+                debezium,
+                vec![event_type, Header::SpanContext(ColumnName::new("tracingspancontext"))],
+            ),
+            Preset::Cloudevents => (
+                routed,
+                ["id", "aggregateid", "ce_id"],
+                vec![
                     constant("ce_specversion", "1.0"),
                     column("ce_source", "aggregatetype"),
                     column("ce_type", "type"),
                     column("ce_subject", "aggregateid"),
                     constant("content-type", "application/json"),
-                ];
-                ("id", "aggregateid", "ce_id", headers)
-            }
-        }
-    }
-
-    fn topic(self) -> Option<&'static str> {
-        match self {
-            Preset::Order => Some("outbox.event.order"),
-            Preset::Debezium => None,
-            Preset::DebeziumRouter | Preset::Quarkus | Preset::Cloudevents => {
-                Some("outbox.event.{aggregatetype}")
-            }
+                ],
+            ),
         }
     }
 }
 
-pub(super) fn validate_table(raw: RawTable) -> Result<TableConfig> {
-    let ((schema, name), context) = match &raw.prefix {
-        Some(prefix) => (Default::default(), format!("outbox prefix {prefix:?}")),
-        None if raw.table.is_empty() => {
-            return Err(usage_error(
+/// Returns the configuration of the outbox table that `init --sample` creates.
+pub(crate) fn sample_table() -> Result<TableConfig> {
+    OutboxKeys::of_sample_table().validate()
+}
+
+impl OutboxKeys {
+    pub(super) fn of_sample_table() -> Self {
+        OutboxKeys { is_default: true, ..Self::of("public.outbox_event") }
+    }
+
+    /// Returns a section that only names a table.
+    pub(super) fn of(table: &str) -> Self {
+        OutboxKeys { table: table.to_owned(), ..Self::default() }
+    }
+
+    pub(super) fn validate(self) -> Result<TableConfig> {
+        let Some(prefix) = &self.prefix else {
+            reject_with_hint(
+                self.table.is_empty(),
                 "[[outbox]]: table is missing",
-                "write table = \"public.outbox\", or prefix = \"...\" for logical decoding messages",
-            ));
-        }
-        None => (
-            split_name(&raw.table)?,
-            format!("outbox table {}", raw.table),
-        ),
-    };
-    let preset = raw.preset();
-    let preset_columns = raw.preset_columns();
-    let (id, key, id_header, headers) = preset.columns();
-    let column = |given: Option<ColumnNames>, default: &str, key: &str| match given {
-        Some(names) => column_name(names, &format!("{context}: {key}")),
-        None => Ok(ColumnName::new(default)),
-    };
-    let optional_column = |given: Option<ColumnNames>, key: &str| {
-        given
-            .map(|names| column_name(names, &format!("{context}: {key}")))
-            .transpose()
-    };
-    let headers = match raw.headers {
-        None => headers,
-        Some(given) => given
-            .into_iter()
-            .map(|raw| header(raw, &context))
-            .collect::<Result<_>>()?,
-    };
-    let id_header = raw.id_header.unwrap_or_else(|| id_header.to_owned());
-    let mut names = vec![id_header.as_str()];
-    for name in headers
-        .iter()
-        .map(Header::name)
-        .filter(|name| !name.is_empty())
-    {
-        if names.contains(&name) {
-            return Err(Error::usage(format!(
-                "{context}: header name {name:?} is already in use"
-            )));
-        }
-        names.push(name);
+                r#"write table = "public.outbox", or prefix = "..." for logical decoding messages"#,
+            )?;
+            let (schema, table) = split_name(&self.table)?;
+            return within(&format!("outbox table {}", self.table), self.mapping(&schema, &table, Preset::Order));
+        };
+        reject_with_hint(!self.table.is_empty(), "[[outbox]]: table and prefix are both set", "write one section for each")?;
+        // The server does not always convert a prefix to UTF-8, and ASCII is the same in its encodings.
+        reject_if(
+            prefix.contains(|c| !matches!(c, ' '..='~')) || !(1..=PREFIX_BYTES_MAX).contains(&prefix.len()),
+            format!("[[outbox]]: prefix must consist of 1 to {PREFIX_BYTES_MAX} printable ASCII characters"),
+        )?;
+        reject_with_hint(
+            prefix == OWN_PREFIX,
+            format!("[[outbox]]: prefix {OWN_PREFIX:?} is reserved for this program's own messages"),
+            "choose another prefix",
+        )?;
+        within(&format!("outbox prefix {prefix:?}"), self.mapping("", "", Preset::DebeziumRouter))
     }
-    let embedded = raw.envelope.iter().filter(|field| field.json);
-    let embedded_json = embedded.map(|field| field.name.clone()).collect();
-    let envelope = envelope(raw.envelope, &context)?;
-    let revision_column = headers
-        .iter()
-        .find(|header| header.name() == ORDER_HEADER)
-        .and_then(Header::column)
-        .cloned();
-    let timestamp_column = optional_column(raw.timestamp_column, "timestamp_column")?;
-    let timestamp = timestamp(
-        timestamp_column,
-        raw.timestamp_unit,
-        raw.timestamp,
-        preset,
-        &context,
-    )?;
-    let topic = topic(
-        raw.topic.as_deref().or(preset.topic()),
-        raw.topic_regex,
-        raw.topic_replacement,
-        raw.topics,
-        &context,
-    )?;
-    let precision = raw.time_precision.into();
-    let mut outbox = Outbox::new(&schema, &name, topic);
-    outbox.prefix = raw.prefix;
-    outbox.id = column(raw.id, id, "id")?;
-    outbox.members = members::members(raw.members, &context)?;
-    let is_keyless = matches!(raw.key, Some(RawKey::Exists(false)));
-    outbox.key = match raw.key {
-        None => ColumnName::new(key),
-        Some(RawKey::Column(names)) => column_name(names, &format!("{context}: key"))?,
-        Some(RawKey::Exists(false)) if raw.key_format == RawFormat::Text => {
-            outbox.members.push(Member::no_key());
-            ColumnName::new(&Member::no_key().name)
-        }
-        Some(RawKey::Exists(false)) => {
-            return Err(Error::usage(format!(
-                "{context}: key_format cannot be set together with key = false"
-            )));
-        }
-        Some(RawKey::Exists(true)) => {
-            return Err(usage_error(
-                format!("{context}: key = true is invalid"),
-                "name the key's column, or write key = false if the table has none",
-            ));
-        }
-    };
-    outbox.payload = column(raw.payload, "payload", "payload")?;
-    outbox.key_form = raw.key_format.to_format(precision, &raw.expanded_keeps);
-    outbox.payload_form = raw.payload_format.to_format(precision, &raw.expanded_keeps);
-    outbox.header_form = raw.header_format.to_format(precision, &raw.expanded_keeps);
-    if raw.header_format == RawFormat::Avro {
-        return Err(Error::usage(format!(
-            "{context}: header_format cannot be \"avro\", which is only for keys and payloads"
-        )));
-    }
-    let key_schema = avro::RawSchema {
-        part: "key",
-        is_avro: raw.key_format == RawFormat::Avro,
-        subject: raw.key_subject,
-        version: raw.key_schema_version,
-    };
-    let payload_schema = avro::RawSchema {
-        part: "payload",
-        is_avro: raw.payload_format == RawFormat::Avro,
-        subject: raw.payload_subject,
-        version: raw.payload_schema_version,
-    };
-    outbox.key_schema = key_schema.validate(&context)?;
-    outbox.payload_record = payload_schema.record(raw.payload_record, &context)?;
-    outbox.payload_schema = payload_schema.validate(&context)?;
-    outbox.null_key = match raw.null_key {
-        RawNullKey::Refuse if !is_keyless => NullKey::Refuse,
-        RawNullKey::Refuse | RawNullKey::Spread => NullKey::Spread,
-    };
-    outbox.partition = optional_column(raw.partition, "partition")?;
-    outbox.tombstones = raw.empty_payload == EmptyPayload::Tombstone;
-    outbox.leaves_out_missing =
-        raw.missing_columns == MissingColumns::Ignore || preset == Preset::Quarkus;
-    (outbox.id_header, outbox.headers) = (id_header, headers);
-    (outbox.envelope, outbox.timestamp) = (envelope, timestamp);
-    outbox.envelope_schema = raw.envelope_schema;
-    outbox.on_poison = on_poison(raw.on_poison, raw.dead_letter_topic, &context)?;
-    outbox.embedded_json = embedded_json;
-    let delayed = raw.delayed.map(|delayed| delayed.validate(&context));
-    outbox.delayed = delayed.transpose()?;
-    if raw.other_rows && outbox.prefix.is_some() {
-        return Err(Error::usage(format!(
-            "{context}: other_rows is only for tables"
-        )));
-    }
-    let order = optional_column(raw.order, "order")?.or(revision_column);
-    members::check_uses(&outbox, order.as_ref(), &context)?;
-    let decimals = match raw.decimals {
-        RawDecimals::Precise => Decimals::Precise,
-        RawDecimals::String => Decimals::String,
-        RawDecimals::Double => Decimals::Double,
-    };
-    Ok(TableConfig {
-        outbox,
-        order,
-        decimals,
-        has_other_rows: raw.other_rows,
-        pattern: None,
-        preset,
-        preset_columns,
-        is_default: false,
-    })
-}
 
-fn envelope(members: Vec<RawHeader>, context: &str) -> Result<Vec<(String, ColumnName)>> {
-    let mut envelope: Vec<(String, ColumnName)> = Vec::new();
-    for RawHeader {
-        name,
-        column,
-        base64,
-        ..
-    } in members
-    {
-        if base64 {
-            return Err(Error::usage(format!(
-                "{context}: envelope field {name:?}: base64 is only for headers"
-            )));
+    fn mapping(self, schema: &str, table: &str, default: Preset) -> Result<TableConfig> {
+        if self.prefix.is_some() {
+            reject_with_hint(self.order.is_some(), "order applies only to the stored rows of a table", "remove it")?;
+            reject_if(self.other_rows, "other_rows is only for tables")?;
         }
-        let column = column
-            .map(|names| column_name(names, &format!("{context}: envelope")))
-            .transpose()?;
-        match column {
-            Some(_) if name == "payload" || envelope.iter().any(|(taken, _)| *taken == name) => {
-                return Err(Error::usage(format!(
-                    "{context}: envelope: field name {name:?} is already in use"
-                )));
-            }
-            Some(column) if !name.is_empty() => envelope.push((name, column)),
-            _ => {
-                return Err(usage_error(
-                    format!("{context}: each envelope entry needs a name and a column"),
-                    "write envelope = [{ name = \"eventType\", column = \"type\" }]",
-                ));
-            }
-        }
-    }
-    Ok(envelope)
-}
+        let preset = self.preset.unwrap_or(default);
+        let (topic, [id, key, id_header], headers) = preset.defaults();
+        let mut outbox = Outbox::new(schema, table, self.topic(topic)?);
+        let mut preset_columns = Vec::new();
+        let mut from_preset = |key, column: &str| {
+            preset_columns.push((key, ColumnName::new(column)));
+            ColumnName::new(column)
+        };
 
-fn timestamp(
-    column: Option<ColumnName>,
-    unit: RawUnit,
-    source: RawTimestamp,
-    preset: Preset,
-    context: &str,
-) -> Result<Time> {
-    let unit = Unit::from(unit);
-    match (column, preset, source) {
-        (Some(_), _, RawTimestamp::Commit) => Err(usage_error(
-            format!("{context}: timestamp = \"commit\" and timestamp_column are both set"),
+        outbox.members = members::members(&self.members)?;
+        outbox.null_key = self.null_key;
+        outbox.id = column(&self.id, "id")?.unwrap_or_else(|| from_preset("id", id));
+        outbox.key = match &self.key {
+            None => from_preset("key", key),
+            Some(KeyColumn::Column(names)) => names.column("key")?,
+            Some(KeyColumn::Exists(exists)) => {
+                reject_with_hint(*exists, "key = true is invalid", "name the key's column, or write key = false if the table has none")?;
+                reject_if(self.key_format != FormatName::Text, "key_format cannot be set together with key = false")?;
+                outbox.members.push(Member::no_key());
+                outbox.null_key = NullKey::Spread;
+                ColumnName::new(&Member::no_key().name)
+            }
+        };
+        outbox.payload = column(&self.payload, "payload")?.unwrap_or_else(|| from_preset("payload", "payload"));
+        outbox.partition = column(&self.partition, "partition")?;
+
+        outbox.headers = match &self.headers {
+            Some(given) => given.iter().map(HeaderKeys::header).collect::<Result<_>>()?,
+            None => {
+                for column in headers.iter().filter_map(Header::column) {
+                    from_preset("headers", &column.0[0]);
+                }
+                headers
+            }
+        };
+        outbox.id_header = self.id_header.as_deref().unwrap_or(id_header).to_owned();
+        let mut names = vec![&*outbox.id_header];
+        for name in outbox.headers.iter().map(Header::name) {
+            reject_if(!name.is_empty() && names.contains(&name), format!("header name {name:?} is already in use"))?;
+            names.push(name);
+        }
+        for field in &self.envelope {
+            field.add_to_envelope(&mut outbox)?;
+        }
+        for column in outbox.topic.columns().filter(|_| self.topic.is_none()) {
+            from_preset("topic", column);
+        }
+
+        let is_commit = self.timestamp == Some(Timestamp::Commit);
+        let mut time_column = column(&self.timestamp_column, "timestamp_column")?;
+        if preset == Preset::Quarkus && !is_commit {
+            time_column.get_or_insert_with(|| from_preset("timestamp_column", "timestamp"));
+        }
+        reject_with_hint(
+            time_column.is_some() && is_commit,
+            r#"timestamp = "commit" and timestamp_column are both set"#,
             "remove one of them",
-        )),
-        (Some(column), ..) => Ok(Time::Column(column, unit)),
-        (None, Preset::Quarkus, RawTimestamp::Produce) => {
-            Ok(Time::Column(ColumnName::new(QUARKUS_TIMESTAMP), unit))
+        )?;
+        reject_if(time_column.is_none() && self.timestamp_unit != Unit::default(), "timestamp_unit requires timestamp_column")?;
+        outbox.timestamp = match time_column {
+            Some(column) => Time::Column(column, self.timestamp_unit),
+            None if is_commit => Time::Commit,
+            None => Time::Produce,
+        };
+
+        self.set_formats(&mut outbox)?;
+        outbox.on_poison = match (self.on_poison, self.dead_letter_topic) {
+            (Some(PoisonPolicy::DeadLetter), topic) => {
+                let topic = topic.unwrap_or(DEFAULT_DEAD_LETTER_TOPIC.to_owned());
+                check_topic_name(&topic, "dead_letter_topic")?;
+                OnPoison::DeadLetter(topic)
+            }
+            (_, Some(_)) => return Err(Error::usage(r#"dead_letter_topic requires on_poison = "dead_letter""#)),
+            (Some(PoisonPolicy::ParkKey), None) => OnPoison::ParkKey,
+            (Some(PoisonPolicy::Stop) | None, None) => OnPoison::Stop,
+        };
+        outbox.prefix = self.prefix;
+        outbox.envelope_schema = self.envelope_schema;
+        outbox.tombstones = self.empty_payload == Some(EmptyPayload::Tombstone);
+        outbox.leaves_out_missing = self.missing_columns == Some(MissingColumns::Ignore) || preset == Preset::Quarkus;
+        outbox.delayed = within("delayed", self.delayed.map(DelayedKeys::validate).transpose())?;
+        let revision = outbox.headers.iter().find(|header| header.name() == ORDER_HEADER);
+        let order = column(&self.order, "order")?.or_else(|| revision?.column().cloned());
+        members::check_uses(&outbox, order.as_ref())?;
+        let default = if preset == Preset::Order { "the default " } else { "" };
+        Ok(TableConfig {
+            outbox,
+            order,
+            decimals: self.decimals,
+            has_other_rows: self.other_rows,
+            pattern: None,
+            preset: format!("{default}preset \"{preset}\""),
+            preset_columns,
+            is_default: self.is_default,
+        })
+    }
+
+    fn topic(&self, default: Option<&str>) -> Result<TopicPattern> {
+        let text = self.topic.as_deref().or(default).ok_or(Error::usage("topic is missing"))?;
+        let invalid = |key, text: &str, why| Error::usage(format!("{key}: {text:?}: {why}"));
+        let mut pattern = TopicPattern::parse(text).map_err(|why| invalid("topic", text, why))?;
+        for column in pattern.columns() {
+            check_identifier(column, "topic")?;
         }
-        (None, ..) if unit != Unit::default() => Err(Error::usage(format!(
-            "{context}: timestamp_unit requires timestamp_column"
-        ))),
-        (None, _, RawTimestamp::Produce) => Ok(Time::Produce),
-        (None, _, RawTimestamp::Commit) => Ok(Time::Commit),
+        let (key, constant) = match (&self.topic_regex, &self.topic_replacement) {
+            (None, None) => ("topic", text),
+            (Some(regex), Some(replacement)) => {
+                pattern = within("topic_regex", pattern.rewritten(regex, replacement).map_err(Error::usage))?;
+                ("topic_replacement", &**replacement)
+            }
+            _ => return Err(Error::usage("topic_regex: must be set together with topic_replacement")),
+        };
+        match pattern.fixed() {
+            Some(fixed) => check_topic_name(fixed, "topic"),
+            None => pattern.check_constant_text().map_err(|why| invalid(key, constant, why)),
+        }?;
+        let Some(only) = self.topics.clone() else {
+            return Ok(pattern);
+        };
+        for topic in &only {
+            check_topic_name(topic, "topics")?;
+        }
+        if let Some(fixed) = pattern.fixed() {
+            reject_if(!only.contains(&fixed.into()), format!("topics: the list does not include the configured topic {fixed}"))?;
+        }
+        Ok(pattern.only(only))
+    }
+
+    /// Sets the formats of the key, the payload and the headers, and their Avro schemas.
+    fn set_formats(&self, outbox: &mut Outbox) -> Result<()> {
+        outbox.key_form = self.format(self.key_format);
+        outbox.payload_form = self.format(self.payload_format);
+        outbox.header_form = self.format(self.header_format);
+        reject_if(
+            self.header_format == FormatName::Avro,
+            r#"header_format cannot be "avro", which is only for keys and payloads"#,
+        )?;
+        outbox.key_schema = schema("key", self.key_format, &self.key_subject, &self.key_schema_version)?;
+        if let Some(text) = &self.payload_record {
+            reject_if(self.payload_format != FormatName::Avro, r#"payload_record requires payload_format = "avro""#)?;
+            reject_if(text.contains("<topic>"), "payload_record cannot contain <topic>")?;
+            outbox.payload_record = Some(template(text, "payload_record", "{column}")?);
+        }
+        outbox.payload_schema = schema("payload", self.payload_format, &self.payload_subject, &self.payload_schema_version)?;
+        Ok(())
+    }
+
+    fn format(&self, name: FormatName) -> Format {
+        let keeps = |kept| self.expanded_keeps.contains(&kept);
+        let nulls = if keeps(ExpandedKeep::Nulls) { Nulls::OptionalBytes } else { Nulls::Ignore };
+        let empty_arrays = if keeps(ExpandedKeep::EmptyArrays) { EmptyArrays::OptionalString } else { EmptyArrays::Ignore };
+        let precision = self.time_precision;
+        let schema = matches!(name, FormatName::JsonSchema | FormatName::ExpandedSchema);
+        match name {
+            // The text format already writes a `bytea` column as raw bytes. For Avro, the text is encoded
+            // afterwards, with the schema that the event's subject has.
+            FormatName::Text | FormatName::Bytes | FormatName::Avro => Format::Text,
+            FormatName::Connect => Format::Connect(precision),
+            FormatName::Integer => Format::Integer,
+            FormatName::Json | FormatName::JsonSchema => Format::Json { schema, precision },
+            FormatName::Java => Format::Java(precision),
+            FormatName::Expanded | FormatName::ExpandedSchema => Format::Expanded { schema, precision, nulls, empty_arrays },
+            FormatName::ExpandedJava => Format::ExpandedJava { precision, nulls, empty_arrays },
+        }
     }
 }
 
-fn on_poison(
-    raw: RawOnPoison,
-    dead_letter_topic: Option<String>,
-    context: &str,
-) -> Result<OnPoison> {
-    match (raw, dead_letter_topic) {
-        (RawOnPoison::Stop, None) => Ok(OnPoison::Stop),
-        (RawOnPoison::ParkKey, None) => Ok(OnPoison::ParkKey),
-        (RawOnPoison::DeadLetter, topic) => {
-            let topic = topic.unwrap_or_else(|| DEFAULT_DEAD_LETTER_TOPIC.to_owned());
-            check_topic_name(&topic, &format!("{context}: dead_letter_topic"))?;
-            Ok(OnPoison::DeadLetter(topic))
+impl HeaderKeys {
+    fn header(&self) -> Result<Header> {
+        let name = self.name.clone();
+        reject_if(name.contains('\0'), format!("header name {name:?} contains a NUL character"))?;
+        let column = column(&self.column, &format!("header {name}"))?;
+        reject_if(self.json, format!("header {name:?}: json is only for envelope fields"))?;
+        let is_named = !name.is_empty();
+        Ok(match (column, self.value.clone(), is_named, self.spread, self.span_context) {
+            (Some(column), None, true, false, false) if self.base64 => Header::Base64(name, column),
+            (Some(column), None, true, false, false) => Header::Column(name, column),
+            (Some(column), None, false, true, false) if self.base64 => Header::SpreadBase64(column),
+            (Some(column), None, false, true, false) => Header::Spread(column),
+            (Some(column), None, false, false, true) if !self.base64 => Header::SpanContext(column),
+            (None, Some(value), true, false, false) if !self.base64 => Header::Constant(name, value),
+            _ => {
+                let hint = if self.base64 {
+                    "write { name, column, base64 = true } or { column, spread = true, base64 = true }"
+                } else {
+                    "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }"
+                };
+                return Err(usage_error(format!("header {name:?} has an invalid combination of keys"), hint));
+            }
+        })
+    }
+
+    fn add_to_envelope(&self, outbox: &mut Outbox) -> Result<()> {
+        let name = &self.name;
+        reject_if(self.base64, format!("envelope field {name:?}: base64 is only for headers"))?;
+        let column = column(&self.column, "envelope")?.filter(|_| !name.is_empty()).ok_or(usage_error(
+            "each envelope entry needs a name and a column",
+            r#"write envelope = [{ name = "eventType", column = "type" }]"#,
+        ))?;
+        reject_if(
+            name == "payload" || outbox.envelope.iter().any(|(taken, _)| taken == name),
+            format!("envelope: field name {name:?} is already in use"),
+        )?;
+        outbox.envelope.push((name.clone(), column));
+        if self.json {
+            outbox.embedded_json.push(name.clone());
         }
-        (_, Some(_)) => Err(Error::usage(format!(
-            "{context}: dead_letter_topic requires on_poison = \"dead_letter\""
-        ))),
+        Ok(())
     }
 }
 
-impl From<RawUnit> for Unit {
-    fn from(raw: RawUnit) -> Self {
-        match raw {
-            RawUnit::Milliseconds => Unit::Milliseconds,
-            RawUnit::Microseconds => Unit::Microseconds,
-        }
-    }
+/// Validates the column that `key` names, if the key is set.
+fn column(names: &Option<Names>, key: &str) -> Result<Option<ColumnName>> {
+    names.as_ref().map(|names| names.column(key)).transpose()
 }
 
-fn topic(
-    text: Option<&str>,
-    regex: Option<String>,
-    replacement: Option<String>,
-    only: Option<Vec<String>>,
-    context: &str,
-) -> Result<TopicPattern> {
-    let text = text.ok_or_else(|| Error::usage(format!("{context}: topic is missing")))?;
-    let invalid = |key: &str, why: String| Error::usage(format!("{context}: {key}: {why}"));
-    let mut pattern =
-        TopicPattern::parse(text).map_err(|why| invalid("topic", format!("{text:?}: {why}")))?;
-    pattern
-        .columns()
-        .try_for_each(|column| check_identifier(column, &format!("{context}: topic")))?;
-    let (key, constant) = replacement
-        .as_deref()
-        .map_or(("topic", text), |text| ("topic_replacement", text));
-    match (regex, &replacement) {
-        (None, None) => {}
-        (Some(regex), Some(replacement)) => {
-            pattern = pattern
-                .rewritten(&regex, replacement)
-                .map_err(|why| invalid("topic_regex", why))?;
-        }
-        _ => {
-            return Err(invalid(
-                "topic_regex",
-                "must be set together with topic_replacement".to_owned(),
-            ));
-        }
+/// Returns the Avro schema of `part`, which is `key` or `payload`, or `None` if it has another format.
+fn schema(part: &str, format: FormatName, subject: &Option<String>, version: &Option<Version>) -> Result<Option<SchemaChoice>> {
+    if format != FormatName::Avro {
+        let key = if subject.is_some() { "subject" } else { "schema_version" };
+        reject_if(subject.is_some() || version.is_some(), format!("{part}_{key} requires {part}_format = \"avro\""))?;
+        return Ok(None);
     }
-    if let Some(fixed) = pattern.fixed() {
-        check_topic_name(fixed, &format!("{context}: topic"))?;
-    } else {
-        pattern
-            .check_constant_text()
-            .map_err(|why| invalid(key, format!("{constant:?}: {why}")))?;
-    }
-    let Some(only) = only else { return Ok(pattern) };
-    only.iter()
-        .try_for_each(|topic| check_topic_name(topic, &format!("{context}: topics")))?;
-    if let Some(fixed) = pattern
-        .fixed()
-        .filter(|fixed| !only.iter().any(|topic| topic == fixed))
-    {
-        return Err(invalid(
-            "topics",
-            format!("the list does not include the configured topic {fixed}"),
-        ));
-    }
-    Ok(pattern.only(only))
-}
-
-fn header(raw: RawHeader, context: &str) -> Result<Header> {
-    let RawHeader {
-        name,
-        column,
-        value,
-        spread,
-        span_context,
-        base64,
-        json,
-    } = raw;
-    if name.contains('\0') {
-        return Err(Error::usage(format!(
-            "{context}: header name {name:?} contains a NUL character"
-        )));
-    }
-    let column = column
-        .map(|names| column_name(names, &format!("{context}: header {name}")))
-        .transpose()?;
-    match (column, value, spread, span_context) {
-        _ if json => Err(Error::usage(format!(
-            "{context}: header {name:?}: json is only for envelope fields"
-        ))),
-        (Some(column), None, false, false) if base64 && !name.is_empty() => {
-            Ok(Header::Base64(name, column))
-        }
-        (Some(column), None, true, false) if base64 && name.is_empty() => {
-            Ok(Header::SpreadBase64(column))
-        }
-        _ if base64 => Err(usage_error(
-            format!("{context}: header {name:?} has an invalid combination of keys"),
-            "write { name, column, base64 = true } or { column, spread = true, base64 = true }",
-        )),
-        (Some(column), None, false, false) if !name.is_empty() => Ok(Header::Column(name, column)),
-        (None, Some(value), false, false) if !name.is_empty() => Ok(Header::Constant(name, value)),
-        (Some(column), None, true, false) if name.is_empty() => Ok(Header::Spread(column)),
-        (Some(column), None, false, true) if name.is_empty() => Ok(Header::SpanContext(column)),
-        _ => Err(usage_error(
-            format!("{context}: header {name:?} has an invalid combination of keys"),
-            "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }",
-        )),
-    }
-}
-
-fn column_name(names: ColumnNames, context: &str) -> Result<ColumnName> {
-    let names = match names {
-        ColumnNames::One(name) => vec![name],
-        ColumnNames::Several(names) => names,
+    let default = if part == "key" { "<topic>-key" } else { "<topic>-value" };
+    let subject = template(subject.as_deref().unwrap_or(default), &format!("{part}_subject"), default)?;
+    let number = match version {
+        Some(Version::Number(number)) => Some(*number),
+        Some(Version::Text(text)) if text != "latest" => Some(text.parse().unwrap_or(0)),
+        _ => None,
     };
-    if names.is_empty() {
-        return Err(Error::usage(format!(
-            "{context}: the list of column names is empty"
-        )));
-    }
-    names
-        .iter()
-        .try_for_each(|name| check_identifier(name, context))?;
-    Ok(ColumnName(names))
+    reject_with_hint(
+        !matches!(number, None | Some(1..=2_147_483_647)),
+        format!("{part}_schema_version is not a version"),
+        r#"write a number from 1 to 2147483647, or "latest""#,
+    )?;
+    Ok(Some(SchemaChoice { subject, version: number.map(|number| number as u32) }))
 }
 
-/// Splits `schema.table` into its parts; the schema defaults to `public`. A part that contains a
-/// dot or a quote must be in double quotes. Case is preserved.
-pub(crate) fn split_name(text: &str) -> Result<(String, String)> {
-    let [schema, table] = split_pieces(text)?.map(|pieces| pieces.join("*"));
-    check_identifier(&schema, "outbox table")?;
-    check_identifier(&table, "outbox table")?;
-    Ok((schema, table))
-}
-
-/// Works like [`split_name`], and splits both parts at each `*` that is not in double quotes.
-pub(super) fn split_pieces(text: &str) -> Result<[Vec<String>; 2]> {
-    let bad = || {
-        usage_error(
-            format!("invalid outbox table name {text:?}"),
-            "write schema.table, with double quotes around a part that contains a dot",
-        )
-    };
-    let mut parts = vec![vec![String::new()]];
-    let mut chars = text.chars().peekable();
-    let mut quoted = false;
-    while let Some(c) = chars.next() {
-        let part = parts.last_mut().expect("parts starts with one element");
-        let is_start = *part == [""];
-        let piece = part.last_mut().expect("a part starts with one piece");
-        match c {
-            '"' if quoted && chars.next_if_eq(&'"').is_some() => piece.push('"'),
-            '"' if quoted || is_start => quoted = !quoted,
-            '.' if !quoted => parts.push(vec![String::new()]),
-            '*' if !quoted => part.push(String::new()),
-            other => piece.push(other),
-        }
+fn template(text: &str, key: &str, example: &str) -> Result<SubjectTemplate> {
+    let template = SubjectTemplate::parse(text).map_err(|why| {
+        usage_error(format!("{key}: {text:?} {why}"), format!(r#"write "{example}", or "com.example.{{column}}""#))
+    })?;
+    for column in template.columns() {
+        check_identifier(column, key)?;
     }
-    if parts.len() == 1 {
-        parts.insert(0, vec!["public".to_owned()]);
-    }
-    match <[Vec<String>; 2]>::try_from(parts) {
-        Ok(parts) if !quoted => Ok(parts),
-        _ => Err(bad()),
-    }
-}
-
-/// Returns the table's schema-qualified name, quoted for SQL.
-pub(crate) fn qualified(table: &TableConfig) -> String {
-    format!(
-        "{}.{}",
-        escape_identifier(&table.schema),
-        escape_identifier(&table.table)
-    )
+    Ok(template)
 }
 
 #[cfg(test)]

@@ -16,89 +16,51 @@ pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<
     let user = url.get_user().unwrap_or_default();
     let database = url.get_dbname().unwrap_or(user);
     let ports = url.get_ports();
-    let mut found: Vec<String> = Vec::new();
-    for (i, host) in url.get_hosts().iter().enumerate() {
+    let mut found = Vec::new();
+    for (at, host) in url.get_hosts().iter().enumerate() {
         let host = match host {
             Host::Tcp(name) => name.clone(),
             Host::Unix(path) => path.display().to_string(),
         };
-        let port = ports
-            .get(i)
-            .or(ports.first())
-            .copied()
-            .unwrap_or(5432)
-            .to_string();
-        let entry = text
-            .lines()
-            .find_map(|line| entry(line, [&host, &port, database, user]));
-        found.extend(entry.filter(|password| !found.contains(password)));
+        let port = ports.get(at).or(ports.first()).unwrap_or(&5432).to_string();
+        found.extend(text.lines().find_map(|line| entry(line, [&host, &port, database, user])));
     }
-    let invalid = |what: &str| {
-        Error::usage(format!(
-            "postgres.url: passfile {} has {what}",
-            path.display()
-        ))
+    found.dedup();
+    let problem = match found.len() {
+        0 => "no entry for this host, port, database and user",
+        1 => return Ok(found.remove(0).into_bytes()),
+        _ => "different passwords for the listed hosts, but the worker needs the same password for all of them",
     };
-    match found.len() {
-        0 => Err(invalid("no entry for this host, port, database and user")),
-        1 => Ok(found.remove(0).into_bytes()),
-        _ => Err(invalid(
-            "different passwords for the listed hosts, but the worker needs the same password for all of them",
-        )),
-    }
+    Err(Error::usage(format!("postgres.url: passfile {} has {problem}", path.display())))
 }
 
 /// Returns the password from `~/.pgpass`. Like libpq, it ignores that file if other users have
 /// access to it.
 pub(super) fn password_from_pgpass(home: &Path, url: &tokio_postgres::Config) -> Option<Vec<u8>> {
     let path = home.join(".pgpass");
-    let is_private =
-        std::fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 == 0);
-    if is_private {
-        password(&path, url).ok()
-    } else {
-        None
-    }
+    let is_private = path.metadata().ok()?.permissions().mode() & 0o077 == 0;
+    is_private.then(|| password(&path, url).ok())?
 }
 
 /// Returns the password in a line, if the line matches the wanted host, port, database and user.
 fn entry(line: &str, wanted: [&str; 4]) -> Option<String> {
-    if line.starts_with('#') {
-        return None;
-    }
-    let mut rest = line.trim_end_matches('\r');
+    let mut chars = line.trim_end_matches('\r').chars();
     for wanted in wanted {
-        let (field, remainder) = field(rest)?;
+        let is_wildcard = chars.as_str().starts_with("*:");
+        let field = unescape_until(&mut chars, Some(':'));
         // In a password file, `localhost` also matches Unix sockets.
-        let same = field == wanted || (wanted.starts_with('/') && field == "localhost");
-        if !same && !rest.starts_with("*:") {
+        if !(is_wildcard || field == wanted || (wanted.starts_with('/') && field == "localhost")) {
             return None;
         }
-        rest = remainder;
     }
-    Some(unescaped(rest)).filter(|password| !password.is_empty())
+    Some(unescape_until(&mut chars, None)).filter(|password| !password.is_empty() && !line.starts_with('#'))
 }
 
-/// Splits `text` at the first unescaped colon, and returns the unescaped field and the remainder.
-fn field(text: &str) -> Option<(String, &str)> {
-    let mut escaped = false;
-    let end = text.find(|c| {
-        let ends = c == ':' && !escaped;
-        escaped = c == '\\' && !escaped;
-        ends
-    })?;
-    Some((unescaped(&text[..end]), &text[end + 1..]))
-}
-
-fn unescaped(text: &str) -> String {
-    let mut chars = text.chars();
+/// Consumes and returns the text up to an unescaped `end`.
+fn unescape_until(chars: &mut std::str::Chars<'_>, end: Option<char>) -> String {
     let mut plain = String::new();
-    while let Some(c) = chars.next() {
-        plain.push(if c == '\\' {
-            chars.next().unwrap_or(c)
-        } else {
-            c
-        });
+    while let Some(c) = chars.next().filter(|c| Some(*c) != end) {
+        plain.push(if c == '\\' { chars.next().unwrap_or(c) } else { c });
     }
     plain
 }

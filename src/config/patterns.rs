@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use super::outbox::{RawTable, TableConfig, split_pieces, validate_table};
-use crate::error::Result;
+use super::outbox::OutboxKeys;
+use super::table::{TableConfig, split_pieces};
 
 /// An `[[outbox]]` entry that stands for every table with a matching name.
 #[derive(Debug, Clone)]
@@ -48,20 +48,19 @@ pub(crate) struct DroppedTable {
 
 impl TablePattern {
     /// Returns the pattern of an entry whose `table` is `text`, or `None` if that has no wildcard.
-    pub(super) fn parse(text: &str, mapping: &TableConfig) -> Result<Option<Self>> {
-        let [schema, table] = split_pieces(text)?;
-        Ok((schema.len() > 1 || table.len() > 1).then(|| TablePattern {
+    pub(super) fn new(text: &str, mapping: &TableConfig) -> Option<Self> {
+        let [schema, table] = split_pieces(text).ok()?;
+        (schema.len() > 1 || table.len() > 1).then(|| TablePattern {
             mapping: mapping.clone(),
             is_literal: false,
             schema: Glob(schema),
             table: Glob(table),
-        }))
+        })
     }
 
     /// Returns a pattern with default settings, or `None` if `text` is not a valid pattern.
     pub(crate) fn of(text: &str) -> Option<Self> {
-        let mapping = validate_table(RawTable::with_order_preset(text)).ok()?;
-        Self::parse(text, &mapping).ok()?
+        Self::new(text, &OutboxKeys::of(text).validate().ok()?)
     }
 
     pub(crate) fn matches(&self, schema: &str, table: &str) -> bool {
@@ -100,17 +99,10 @@ struct Glob(Vec<String>);
 impl Glob {
     fn matches(&self, name: &str) -> bool {
         let [first, middle @ .., last] = &self.0[..] else {
-            return self.0.first().is_some_and(|only| only == name);
+            return self.0 == [name];
         };
-        let rest = name
-            .strip_prefix(first.as_str())
-            .and_then(|rest| rest.strip_suffix(last.as_str()));
-        rest.and_then(|rest| {
-            middle
-                .iter()
-                .try_fold(rest, |rest, piece| Some(rest.split_once(piece.as_str())?.1))
-        })
-        .is_some()
+        let inner = name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
+        middle.iter().fold(inner, |rest, piece| Some(rest?.split_once(piece)?.1)).is_some()
     }
 
     fn like(&self) -> String {

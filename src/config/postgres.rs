@@ -4,29 +4,32 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
+use tokio_postgres::config::Host;
 
-use super::messages::usage_error;
-use super::parameters::ConnectionParameters;
-use super::secret::command::{self, COMMAND_TIMEOUT};
-use super::secret::{Secret, if_empty, read_secret};
-use super::validation::{check_identifier, positive_ms};
-use super::{parameters, passfile, text};
-use crate::config::TlsMode;
-use crate::core::Diagnostic;
+use super::parameters::{self, ConnectionParameters};
+use super::secret::{COMMAND_TIMEOUT, Secret, SecretCommand, if_empty, read_secret};
+use super::tls::{TlsConfig, TlsMode};
+use super::validation::{check_identifier, millis, reject_if, reject_with_hint, reject_zero, usage_error};
+use super::{passfile, text};
 use crate::error::{Error, Result};
 
-#[derive(Debug, Clone)]
+const PASSWORD_COMMAND: &str = "postgres.password_command";
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct PostgresConfig {
-    /// The hosts, ports, user and database. It has a password only if the connection string
-    /// contains one. With `url_file` or `user_file`, only [`PostgresConfig::reread`] returns the current values.
-    pub url: tokio_postgres::Config,
-    pub tls: TlsConfig,
-    url_file: Option<UrlFile>,
+    /// The key `url`. Validation takes it, because `Debug` would print its password.
+    #[serde(rename = "url")]
+    connection_string: Option<String>,
+    url_file: Option<PathBuf>,
     user_file: Option<PathBuf>,
     password: Option<Secret>,
     password_file: Option<PathBuf>,
-    password_command: Option<Vec<String>>,
-    passfile: Option<PathBuf>,
+    password_command: Option<SecretCommand>,
+    tls_mode: Option<TlsMode>,
+    tls_ca_file: Option<PathBuf>,
+    tls_certificate_file: Option<PathBuf>,
+    tls_key_file: Option<PathBuf>,
     pub slot: String,
     pub publication: String,
     /// The role to which the setup commands grant the worker's privileges.
@@ -34,60 +37,150 @@ pub struct PostgresConfig {
     /// Whether the publication has a row filter, so that other slots stream the remaining events.
     pub row_filter: bool,
     pub failover: Option<bool>,
-    pub connect_timeout: Duration,
+    connect_timeout_ms: Option<u64>,
     /// The time after which a connection that does not respond is closed.
+    #[serde(rename = "silence_timeout_ms", deserialize_with = "millis")]
     pub silence_timeout: Duration,
     /// `SO_RCVBUF` of the replication connection. 0 keeps the kernel's default.
     pub receive_buffer_bytes: Option<usize>,
-}
 
-/// The file that holds the connection string.
-#[derive(Debug, Clone)]
-struct UrlFile {
-    path: PathBuf,
-    /// The database that the file named when the configuration was loaded.
-    database: Option<String>,
-    /// The `tls_*` keys, which override the file's parameters.
-    tls_keys: TlsConfig,
+    /// The hosts, ports, user and database. It has a password only if the connection string
+    /// contains one. With `url_file` or `user_file`, only [`PostgresConfig::reread`] returns the current values.
+    #[serde(skip)]
+    pub url: tokio_postgres::Config,
+    /// The `tls_*` keys, completed with the parameters of the connection string.
+    #[serde(skip)]
+    pub tls: TlsConfig,
+    #[serde(skip)]
+    pub connect_timeout: Duration,
+    #[serde(skip)]
+    passfile: Option<PathBuf>,
+    /// The database that the connection string named when the configuration was loaded.
+    #[serde(skip)]
+    first_database: Option<String>,
 }
-
-const PASSWORD_COMMAND: &str = "postgres.password_command";
 
 impl PostgresConfig {
+    /// `has_file` says whether a configuration file was read, which affects the error for a missing URL.
+    pub(super) fn validate(mut self, has_file: bool) -> Result<Self> {
+        let hint = |file| format!("set it in {file}, in OUTBOX_TAILER_POSTGRES_URL or with --database-url");
+        let given = match (self.connection_string.take(), &self.url_file) {
+            (Some(url), None) => parameters::parse(&url),
+            (None, Some(path)) => read_url_file(path),
+            (Some(_), Some(_)) => Err(usage_error("postgres.url and postgres.url_file are both set", "remove one of them")),
+            _ if has_file => Err(usage_error("postgres.url is missing", hint("the configuration file"))),
+            _ => Err(usage_error(
+                "postgres.url is missing, and there is no outbox-tailer.toml in the current directory or in /etc/outbox-tailer",
+                hint("a file passed with --config"),
+            )),
+        }?;
+        self.check_user(&given)?;
+        if let Some(command) = &self.password_command {
+            command.validate(PASSWORD_COMMAND, r#"["get-password", "--for", "postgres"]"#)?;
+            reject_with_hint(
+                self.password.is_some() || self.password_file.is_some(),
+                format!("{PASSWORD_COMMAND} is set together with postgres.password or postgres.password_file"),
+                "remove one of them",
+            )?;
+        }
+        let slot = &self.slot;
+        reject_if(
+            !(1..=63).contains(&slot.len()) || slot.contains(|c| !matches!(c, 'a'..='z' | '0'..='9' | '_')),
+            format!("postgres.slot = {slot:?}: a replication slot name must have 1 to 63 characters from a-z, 0-9 and _"),
+        )?;
+        check_identifier(&self.publication, "postgres.publication")?;
+        if let Some(role) = &self.worker_role {
+            check_identifier(role, "postgres.worker_role")?;
+        }
+        if self.tls_mode.is_some() && self.tls_mode < given.tls.mode {
+            tracing::warn!("postgres.tls_mode overrides the stricter sslmode in postgres.url");
+        }
+        self.use_connection_string(&given)?;
+        for (why, names) in given.ignored {
+            tracing::info!("postgres.url: ignoring {names}: {why}");
+        }
+        self.first_database = self.url.get_dbname().map(str::to_owned);
+        let timeout = self.connect_timeout_ms.take().map(Duration::from_millis);
+        self.connect_timeout = timeout.or(given.connect_timeout).unwrap_or(Duration::from_secs(10));
+        reject_zero(self.connect_timeout, "postgres.connect_timeout_ms")?;
+        reject_zero(self.silence_timeout, "postgres.silence_timeout_ms")?;
+        Ok(self)
+    }
+
+    /// Checks that some setting names the user, and that the database does not default to a user name that can change.
+    fn check_user(&self, given: &ConnectionParameters) -> Result<()> {
+        let key = if self.url_file.is_some() { "postgres.url_file" } else { "postgres.url" };
+        reject_if(
+            given.url.get_user().is_none() && self.user_file.is_none(),
+            format!("{key} does not specify a user"),
+        )?;
+        reject_with_hint(
+            given.url.get_dbname().is_none() && (self.url_file.is_some() || self.user_file.is_some()),
+            format!("{key} does not specify a database"),
+            "add it, because the default is the user's name, which can change",
+        )
+    }
+
+    /// Takes the servers, the login and the TLS settings from a connection string. The `tls_*` keys take
+    /// precedence, so that a URL copied from an application cannot weaken the configured TLS mode.
+    fn use_connection_string(&mut self, given: &ConnectionParameters) -> Result<()> {
+        let defaults = given.tls.clone();
+        self.url = given.url.clone();
+        self.passfile = given.passfile.clone();
+        self.tls = TlsConfig {
+            mode: self.tls_mode.or(defaults.mode),
+            ca_file: self.tls_ca_file.clone().or(defaults.ca_file),
+            certificate_file: self.tls_certificate_file.clone().or(defaults.certificate_file),
+            key_file: self.tls_key_file.clone().or(defaults.key_file),
+        };
+        reject_if(
+            self.tls.certificate_file.is_some() != self.tls.key_file.is_some(),
+            "postgres.tls_certificate_file and postgres.tls_key_file must be set together",
+        )?;
+        let verifies_host_name = matches!(self.tls.mode, None | Some(TlsMode::VerifyFull));
+        reject_if(
+            self.tls.uses_system_cas() && !verifies_host_name,
+            "postgres.url: sslrootcert=system requires sslmode=verify-full, because anyone can obtain a certificate from a public CA",
+        )?;
+        reject_with_hint(
+            given.has_host_and_address && verifies_host_name,
+            "postgres.url: hostaddr together with host is not supported with sslmode=verify-full",
+            "remove hostaddr, so that the host name is resolved",
+        )
+    }
+
+    /// Checks the certificate and key files before any connection is opened, unless none will use them.
+    pub(super) fn check_tls_files(&self) -> Result<()> {
+        let uses_tcp = self.url.get_hosts().iter().any(|host| matches!(host, Host::Tcp(_)));
+        if uses_tcp && self.tls.mode != Some(TlsMode::Disable) {
+            self.tls.check_files()?;
+        }
+        Ok(())
+    }
+
     /// Returns the settings with the current contents of `url_file` and `user_file`. The database and the timeouts never change.
     pub fn reread(&self) -> Result<Self> {
         let mut current = self.clone();
-        if let Some(file) = &self.url_file {
-            let given = read_url_file(&file.path)?;
-            check_user(&given, true, self.user_file.is_some())?;
-            if given.url.get_dbname() != file.database.as_deref() {
-                return Err(usage_error(
-                    format!(
-                        "postgres.url_file {} now names another database",
-                        file.path.display()
-                    ),
-                    "correct the file, or restart outbox-tailer to use that database",
-                ));
-            }
-            current.tls = file.tls_keys.with_defaults_from(&given)?;
-            (current.url, current.passfile) = (given.url, given.passfile);
+        if let Some(path) = &self.url_file {
+            let given = read_url_file(path)?;
+            self.check_user(&given)?;
+            reject_with_hint(
+                given.url.get_dbname() != self.first_database.as_deref(),
+                format!("postgres.url_file {} now names another database", path.display()),
+                "correct the file, or restart outbox-tailer to use that database",
+            )?;
+            current.use_connection_string(&given)?;
             // `demo` works in a database of its own.
-            current
-                .url
-                .dbname(self.url.get_dbname().unwrap_or_default());
+            current.url.dbname(self.url.get_dbname().unwrap_or_default());
         }
         if let Some(path) = &self.user_file {
             let text = text::read(path, "postgres.user_file")?;
             let user = text.trim();
-            if user.is_empty() || user.contains(char::is_control) {
-                return Err(usage_error(
-                    format!(
-                        "postgres.user_file {} does not contain a user name",
-                        path.display()
-                    ),
-                    "write the name on one line, and nothing else",
-                ));
-            }
+            reject_with_hint(
+                user.is_empty() || user.contains(char::is_control),
+                format!("postgres.user_file {} does not contain a user name", path.display()),
+                "write the name on one line, and nothing else",
+            )?;
             current.url.user(user);
         }
         Ok(current)
@@ -95,27 +188,24 @@ impl PostgresConfig {
 
     /// Returns the password for a login at this host. Blocks while `password_command` runs.
     pub fn password_for(&self, host: &str, port: u16) -> Result<Option<Vec<u8>>> {
-        let Some(program) = &self.password_command else {
+        let Some(command) = &self.password_command else {
             return self.password();
         };
         let user = self.url.get_user().unwrap_or_default();
-        let port = port.to_string();
         let variables = [
             ("PGHOST", host),
-            ("PGPORT", port.as_str()),
+            ("PGPORT", &port.to_string()),
             ("PGUSER", user),
             ("PGDATABASE", self.url.get_dbname().unwrap_or(user)),
         ];
-        let output = command::output(program, &variables, PASSWORD_COMMAND)?;
-        let line = output.strip_suffix(b"\n").unwrap_or(&output);
-        let password = line.strip_suffix(b"\r").unwrap_or(line);
+        let mut password = command.output(&variables, PASSWORD_COMMAND)?;
+        password.pop_if(|last| *last == b'\n');
+        password.pop_if(|last| *last == b'\r');
         if password.is_empty() || password.contains(&b'\n') || password.contains(&0) {
-            return Err(Error::transient(
-                Diagnostic::new(format!("{PASSWORD_COMMAND} did not print a password"))
-                    .with_hint("it must print the password on one line, and nothing else"),
-            ));
+            return Err(Error::transient(format!("{PASSWORD_COMMAND} did not print a password"))
+                .with_hint("it must print the password on one line, and nothing else"));
         }
-        Ok(Some(password.to_vec()))
+        Ok(Some(password))
     }
 
     /// Returns how long it may take to obtain a password, which a timeout around a login must allow for.
@@ -128,25 +218,18 @@ impl PostgresConfig {
     /// Returns the password from any source but `password_command`. Password files are reread on each call, so that a new
     /// connection picks up a rotated password.
     pub fn password(&self) -> Result<Option<Vec<u8>>> {
-        let given = read_secret(
-            self.password.as_ref(),
-            self.password_file.as_deref(),
-            "postgres.password_file",
-        )?;
-        match (given, self.url.get_password(), &self.passfile) {
-            (Some(secret), ..) => Ok(Some(secret.0.into_bytes())),
-            (None, Some(password), _) => Ok(Some(password.to_vec())),
-            (None, None, Some(path)) => passfile::password(path, &self.url).map(Some),
-            (None, None, None) => {
-                let home = std::env::home_dir();
-                Ok(home.and_then(|home| passfile::password_from_pgpass(&home, &self.url)))
-            }
-        }
+        let given = read_secret(&self.password, &self.password_file, "postgres.password_file")?;
+        Ok(match (given, self.url.get_password(), &self.passfile) {
+            (Some(secret), ..) => Some(secret.0.into_bytes()),
+            (_, Some(password), _) => Some(password.to_vec()),
+            (.., Some(path)) => Some(passfile::password(path, &self.url)?),
+            _ => std::env::home_dir().and_then(|home| passfile::password_from_pgpass(&home, &self.url)),
+        })
     }
 
     /// Returns `password_file` if that file is empty.
     pub fn empty_password_file(&self) -> Option<&Path> {
-        if_empty(self.password_file.as_deref())
+        if_empty(&self.password_file)
     }
 
     /// Returns the configured file that the password comes from, for use in messages.
@@ -160,227 +243,21 @@ impl PostgresConfig {
     }
 }
 
-#[derive(Debug, Clone, Default)]
-pub struct TlsConfig {
-    /// The TLS mode. `None` means `prefer` for loopback addresses and Unix sockets, and
-    /// `verify-full` otherwise.
-    pub mode: Option<TlsMode>,
-    /// The CA bundle. The value `system` selects the system's CAs regardless of other settings,
-    /// like libpq's `sslrootcert=system`.
-    pub ca_file: Option<PathBuf>,
-    pub certificate_file: Option<PathBuf>,
-    pub key_file: Option<PathBuf>,
-}
-
-impl TlsConfig {
-    /// Completes these keys with the parameters of a connection string, and validates the result. The keys take precedence, so
-    /// that a URL copied from an application cannot weaken the configured TLS mode.
-    fn with_defaults_from(&self, given: &ConnectionParameters) -> Result<Self> {
-        let file = |key: &Option<PathBuf>, parameter: &Option<PathBuf>| {
-            key.as_ref().or(parameter.as_ref()).cloned()
-        };
-        let tls = TlsConfig {
-            mode: self.mode.or(given.tls_mode),
-            ca_file: file(&self.ca_file, &given.ca_file),
-            certificate_file: file(&self.certificate_file, &given.certificate_file),
-            key_file: file(&self.key_file, &given.key_file),
-        };
-        check_tls(&tls, given.has_host_and_address)?;
-        Ok(tls)
-    }
-}
-
-#[derive(Debug, Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct RawPostgres {
-    url: Option<String>,
-    url_file: Option<PathBuf>,
-    user_file: Option<PathBuf>,
-    password: Option<Secret>,
-    password_file: Option<PathBuf>,
-    /// The program and its arguments.
-    password_command: Option<Vec<String>>,
-    tls_mode: Option<TlsMode>,
-    tls_ca_file: Option<PathBuf>,
-    tls_certificate_file: Option<PathBuf>,
-    tls_key_file: Option<PathBuf>,
-    slot: Option<String>,
-    publication: Option<String>,
-    worker_role: Option<String>,
-    row_filter: Option<bool>,
-    failover: Option<bool>,
-    connect_timeout_ms: Option<u64>,
-    silence_timeout_ms: Option<u64>,
-    receive_buffer_bytes: Option<usize>,
-}
-
-/// Validates the section. `has_file` says whether a configuration file was read, which affects the
-/// error for a missing URL.
-pub(super) fn validate(raw: RawPostgres, has_file: bool) -> Result<PostgresConfig> {
-    let given = match (&raw.url, &raw.url_file) {
-        (Some(url), None) => parameters::parse(url)?,
-        (None, Some(path)) => read_url_file(path)?,
-        (Some(_), Some(_)) => {
-            return Err(usage_error(
-                "postgres.url and postgres.url_file are both set",
-                "remove one of them",
-            ));
-        }
-        (None, None) => return Err(missing_url(has_file)),
-    };
-    check_user(&given, raw.url_file.is_some(), raw.user_file.is_some())?;
-    if let Some(program) = &raw.password_command {
-        let example = r#"["get-password", "--for", "postgres"]"#;
-        command::validate(program, PASSWORD_COMMAND, example)?;
-        if raw.password.is_some() || raw.password_file.is_some() {
-            return Err(usage_error(
-                format!(
-                    "{PASSWORD_COMMAND} is set together with postgres.password or postgres.password_file"
-                ),
-                "remove one of them",
-            ));
-        }
-    }
-    let slot = raw.slot.unwrap_or_else(|| "outbox_tailer".to_owned());
-    let slot_ok = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-    if slot.is_empty() || slot.len() > 63 || !slot.chars().all(slot_ok) {
-        return Err(Error::usage(format!(
-            "postgres.slot = {slot:?}: a replication slot name must have 1 to 63 characters from a-z, 0-9 and _"
-        )));
-    }
-    let publication = raw
-        .publication
-        .unwrap_or_else(|| "outbox_tailer".to_owned());
-    check_identifier(&publication, "postgres.publication")?;
-    if let Some(role) = &raw.worker_role {
-        check_identifier(role, "postgres.worker_role")?;
-    }
-    if let (Some(mode), Some(url_mode)) = (raw.tls_mode, given.tls_mode)
-        && (mode as u8) < url_mode as u8
-    {
-        tracing::warn!("postgres.tls_mode overrides the stricter sslmode in postgres.url");
-    }
-    let tls_keys = TlsConfig {
-        mode: raw.tls_mode,
-        ca_file: raw.tls_ca_file,
-        certificate_file: raw.tls_certificate_file,
-        key_file: raw.tls_key_file,
-    };
-    let tls = tls_keys.with_defaults_from(&given)?;
-    for note in &given.notes {
-        tracing::info!("postgres.url: ignoring {note}");
-    }
-    let connect_timeout = match (raw.connect_timeout_ms, given.connect_timeout) {
-        (None, Some(limit)) => limit,
-        (ms, _) => positive_ms(ms, 10_000, "postgres.connect_timeout_ms")?,
-    };
-    Ok(PostgresConfig {
-        url_file: raw.url_file.map(|path| UrlFile {
-            path,
-            database: given.url.get_dbname().map(str::to_owned),
-            tls_keys,
-        }),
-        url: given.url,
-        tls,
-        user_file: raw.user_file,
-        password_command: raw.password_command,
-        password: raw.password,
-        password_file: raw.password_file,
-        passfile: given.passfile,
-        slot,
-        publication,
-        worker_role: raw.worker_role,
-        row_filter: raw.row_filter.unwrap_or(false),
-        failover: raw.failover,
-        connect_timeout,
-        silence_timeout: positive_ms(
-            raw.silence_timeout_ms,
-            30_000,
-            "postgres.silence_timeout_ms",
-        )?,
-        receive_buffer_bytes: raw.receive_buffer_bytes,
-    })
-}
-
-fn missing_url(has_file: bool) -> Error {
-    let (problem, file) = if has_file {
-        ("postgres.url is missing", "the configuration file")
-    } else {
-        (
-            "postgres.url is missing, and there is no outbox-tailer.toml in the current directory or in /etc/outbox-tailer",
-            "a file passed with --config",
-        )
-    };
-    usage_error(
-        problem,
-        format!("set it in {file}, in OUTBOX_TAILER_POSTGRES_URL or with --database-url"),
-    )
-}
-
 fn read_url_file(path: &Path) -> Result<ConnectionParameters> {
     let text = text::read(path, "postgres.url_file")?;
-    let invalid = Diagnostic::new(format!(
-        "postgres.url_file {} does not contain a valid connection string",
-        path.display()
-    ));
+    let invalid = Error::usage(format!("postgres.url_file {} does not contain a valid connection string", path.display()));
     if text.trim().is_empty() {
-        return Err(Error::usage(invalid.with_detail("the file is empty")));
+        return Err(invalid.because("the file is empty"));
     }
-    parameters::parse(&text).map_err(|e| Error::usage(invalid.with_detail(e.line())))
-}
-
-/// Checks that some setting names the user, and that the database does not default to a user name that can change.
-fn check_user(given: &ConnectionParameters, is_from_file: bool, has_user_file: bool) -> Result<()> {
-    let key = if is_from_file {
-        "postgres.url_file"
-    } else {
-        "postgres.url"
-    };
-    if given.url.get_user().is_none() && !has_user_file {
-        return Err(Error::usage(format!("{key} does not specify a user")));
-    }
-    if given.url.get_dbname().is_none() && (is_from_file || has_user_file) {
-        return Err(usage_error(
-            format!("{key} does not specify a database"),
-            "add it, because the default is the user's name, which can change",
-        ));
-    }
-    Ok(())
-}
-
-fn check_tls(tls: &TlsConfig, has_host_and_address: bool) -> Result<()> {
-    if tls.certificate_file.is_some() != tls.key_file.is_some() {
-        return Err(Error::usage(
-            "postgres.tls_certificate_file and postgres.tls_key_file must be set together",
-        ));
-    }
-    let verifies_host_name = matches!(tls.mode, None | Some(TlsMode::VerifyFull));
-    if tls
-        .ca_file
-        .as_ref()
-        .is_some_and(|file| file.as_os_str() == "system")
-        && !verifies_host_name
-    {
-        return Err(Error::usage(
-            "postgres.url: sslrootcert=system requires sslmode=verify-full, because anyone can obtain a certificate from a public CA",
-        ));
-    }
-    if has_host_and_address && verifies_host_name {
-        return Err(usage_error(
-            "postgres.url: hostaddr together with host is not supported with sslmode=verify-full",
-            "remove hostaddr, so that the host name is resolved",
-        ));
-    }
-    Ok(())
+    parameters::parse(&text).map_err(|e| invalid.because(e.line()))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::super::tests::{BASE, error_of, with};
     use super::super::{Overrides, parse};
     use super::*;
+
 
     #[test]
     fn the_error_for_a_malformed_url_omits_the_password() {

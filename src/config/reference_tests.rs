@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use serde::Deserialize as _;
 
-use super::layers::{COMMAND_LINE, ENV_PREFIX, FLAGS, env_name, variables};
-use super::{RawConfig, tests::with};
+use super::layers::{COMMAND_LINE, ENV_PREFIX, FLAGS, env_name, variables, with_defaults};
+use super::{Sections, tests::with};
 
 /// A row of a table in `docs/configuration.md`.
 struct DocumentedKey {
@@ -85,7 +85,7 @@ fn known(section: &str) -> BTreeSet<String> {
         format!("[{section}]")
     };
     let file: toml::Table = format!("{table}\nno_such_key = 1").parse().unwrap();
-    let error = RawConfig::deserialize(file).unwrap_err();
+    let error = Sections::deserialize(with_defaults(file)).err().unwrap();
     let (_, expected) = error.message().split_once("expected").unwrap();
     code(expected).into_iter().collect()
 }
@@ -108,15 +108,14 @@ fn the_page_has_every_variable_and_no_other() {
         .filter(|row| row.section != "outbox")
         .map(|row| row.variable.clone())
         .collect();
-    let read = variables().filter(|(section, ..)| !section.is_empty());
-    let read: BTreeSet<String> = read
-        .map(|(section, key, _)| format!("{ENV_PREFIX}{}", env_name(section, key)))
-        .collect();
+    let read = variables().into_iter().map(|(key, _)| key);
+    let read = read.filter(|(section, _)| !section.is_empty());
+    let read: BTreeSet<String> = read.map(env_name).collect();
     assert_eq!(shown, read);
     for row in rows.iter().filter(|row| row.section != "outbox") {
         assert_eq!(
             row.variable,
-            format!("{ENV_PREFIX}{}", env_name(row.section, &row.keys[0]))
+            env_name((row.section, &row.keys[0]))
         );
     }
     let text = page();

@@ -8,52 +8,117 @@ use hyper::Uri;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::Deserialize;
 
-use super::messages::usage_error;
 use super::secret::{Secret, read_secret};
-use super::validation::positive_ms;
+use super::validation::{millis, reject_if, reject_with_hint, reject_zero, usage_error};
 use crate::error::{Error, Result};
 
-const MIN_REFRESH_INTERVAL_MS: u64 = 100;
+const MIN_REFRESH_INTERVAL_MS: u128 = 100;
 
 /// The settings for a schema registry that has Confluent's REST API.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct RegistryConfig {
-    /// The instances of the registry. There is at least one.
-    pub(crate) urls: Vec<RegistryUrl>,
+    url: String,
     user: Option<String>,
     password: Option<Secret>,
     password_file: Option<PathBuf>,
     token: Option<Secret>,
     token_file: Option<PathBuf>,
-    /// The extra headers of each request. They are marked as sensitive, so `Debug` hides their values.
-    pub(crate) headers: HeaderMap,
+    /// The key `headers`. Validation takes it, because `Debug` would print its values.
+    #[serde(rename = "headers")]
+    header_table: Option<toml::Value>,
     pub(crate) tls_ca_file: Option<PathBuf>,
-    /// The files of the client's certificate and of its key.
-    pub(crate) tls_identity: Option<(PathBuf, PathBuf)>,
+    tls_certificate_file: Option<PathBuf>,
+    tls_key_file: Option<PathBuf>,
     /// The time limit of one request to one instance.
+    #[serde(rename = "timeout_ms", deserialize_with = "millis")]
     pub timeout: Duration,
     /// The pause between two requests for the latest version of a subject.
+    #[serde(rename = "refresh_interval_ms", deserialize_with = "millis")]
     pub refresh_interval: Duration,
     /// Whether a key whose schema is `bytes` begins with its length. `None` keeps what the slot has used.
     pub(crate) key_length_prefix: Option<bool>,
+
+    /// The instances of the registry. There is at least one.
+    #[serde(skip)]
+    pub(crate) urls: Vec<RegistryUrl>,
+    /// The extra headers of each request. They are marked as sensitive, so `Debug` hides their values.
+    #[serde(skip)]
+    pub(crate) headers: HeaderMap,
+    /// The files of the client's certificate and of its key.
+    #[serde(skip)]
+    pub(crate) tls_identity: Option<(PathBuf, PathBuf)>,
 }
 
 impl RegistryConfig {
+    /// Returns `None` if no URL is set.
+    pub(super) fn validate(mut self) -> Result<Option<Self>> {
+        reject_zero(self.timeout, "schema_registry.timeout_ms")?;
+        let refresh_ms = self.refresh_interval.as_millis();
+        reject_if(
+            refresh_ms < MIN_REFRESH_INTERVAL_MS,
+            format!("schema_registry.refresh_interval_ms = {refresh_ms}: must be at least {MIN_REFRESH_INTERVAL_MS}"),
+        )?;
+        if self.url.trim().is_empty() {
+            return Ok(None);
+        }
+        reject_with_hint(
+            self.url.contains('@'),
+            "schema_registry.url must not contain credentials",
+            "set schema_registry.user and schema_registry.password instead",
+        )?;
+        // The error does not quote the URL, because it might contain a password.
+        let urls: Option<_> = self.url.split(',').map(RegistryUrl::parse).collect();
+        self.urls = urls.ok_or(usage_error(
+            "schema_registry.url is not an HTTP or HTTPS URL without a query",
+            r#"write a URL such as "https://registry.example.com:8081""#,
+        ))?;
+        self.user.take_if(|user| user.is_empty());
+        if let Some(problem) = self.conflict() {
+            return Err(Error::usage(format!("schema_registry: {problem}")));
+        }
+        if let Some(table) = self.header_table.take() {
+            self.headers = headers(&table).map_err(|problem| {
+                usage_error(format!("schema_registry.headers {problem}"), r#"write headers = { target-sr-cluster = "lsrc-123" }"#)
+            })?;
+        }
+        self.tls_identity = self.tls_certificate_file.take().zip(self.tls_key_file.take());
+        Ok(Some(self))
+    }
+
+    /// Returns why the credentials or the TLS settings do not go together.
+    fn conflict(&self) -> Option<&str> {
+        let passwords = self.password.iter().len() + self.password_file.iter().len();
+        let tokens = self.token.iter().len() + self.token_file.iter().len();
+        let has_certificate = self.tls_certificate_file.is_some();
+        Some(if passwords + tokens > 1 {
+            "set only one of password, password_file, token and token_file"
+        } else if self.user.is_some() != (passwords == 1) {
+            "basic authentication requires both user and either password or password_file"
+        } else if self.user.as_ref().is_some_and(|user| user.contains(':')) {
+            // RFC 7617, section 2.
+            "user must not contain a colon; put the part after it in password"
+        } else if has_certificate != self.tls_key_file.is_some() {
+            "tls_certificate_file and tls_key_file must be set together"
+        } else if (has_certificate || self.tls_ca_file.is_some()) && self.urls.iter().any(|url| !url.uses_tls) {
+            "the TLS files require that every url begins with https://"
+        } else {
+            return None;
+        })
+    }
+
     /// Returns the URLs for use in a message. They contain no secrets.
     pub fn shown_urls(&self) -> String {
-        let urls = self.urls.iter().map(RegistryUrl::to_string);
-        urls.collect::<Vec<_>>().join(", ")
+        Vec::from_iter(self.urls.iter().map(RegistryUrl::to_string)).join(", ")
     }
 
     /// Returns the value of the `Authorization` header. Each call reads the secret's file again.
     pub(crate) fn authorization(&self) -> Result<Option<Secret>> {
         let Some(user) = &self.user else {
-            let key = "schema_registry.token_file";
-            let token = read_secret(self.token.as_ref(), self.token_file.as_deref(), key)?;
-            return Ok(token.map(|token| Secret(format!("Bearer {}", token.reveal().trim()))));
+            let token = read_secret(&self.token, &self.token_file, "schema_registry.token_file")?;
+            return Ok(token.map(|token| Secret(format!("Bearer {}", token.0.trim()))));
         };
-        let key = "schema_registry.password_file";
-        let password = read_secret(self.password.as_ref(), self.password_file.as_deref(), key)?;
+        let password = read_secret(&self.password, &self.password_file, "schema_registry.password_file")?;
         let pair = format!("{user}:{}", password.as_ref().map_or("", Secret::reveal));
         let encoded = openssl::base64::encode_block(pair.as_bytes());
         Ok(Some(Secret(format!("Basic {encoded}"))))
@@ -74,32 +139,19 @@ pub(crate) struct RegistryUrl {
 }
 
 impl RegistryUrl {
-    /// Parses a URL. Errors do not quote it, because it might contain a password.
-    fn parse(text: &str) -> Result<Self> {
-        let invalid = || {
-            usage_error(
-                "schema_registry.url is not an HTTP or HTTPS URL without a query",
-                "write a URL such as \"https://registry.example.com:8081\"",
-            )
+    fn parse(text: &str) -> Option<Self> {
+        let uri: Uri = text.trim().parse().ok()?;
+        let (uses_tls, default_port) = match uri.scheme_str()? {
+            "http" => (false, 80),
+            "https" => (true, 443),
+            _ => return None,
         };
-        let uri: Uri = text.trim().parse().map_err(|_| invalid())?;
-        let (uses_tls, default_port) = match uri.scheme_str() {
-            Some("http") => (false, 80),
-            Some("https") => (true, 443),
-            _ => return Err(invalid()),
-        };
-        let authority = uri.authority().ok_or_else(invalid)?;
-        let port = match authority.port_u16() {
-            None if authority.as_str() == authority.host() => default_port,
-            port => port.filter(|port| *port != 0).ok_or_else(invalid)?,
-        };
-        if authority.host().is_empty() || text.contains(['?', '#']) {
-            return Err(invalid());
-        }
-        Ok(RegistryUrl {
+        let (authority, host) = (uri.authority()?.as_str(), uri.host()?);
+        let port = if authority == host { default_port } else { uri.port_u16()? };
+        (port != 0 && !host.is_empty() && !text.contains(['?', '#'])).then(|| RegistryUrl {
             uses_tls,
-            authority: authority.to_string(),
-            host: authority.host().trim_matches(['[', ']']).to_owned(),
+            authority: authority.to_owned(),
+            host: host.trim_matches(['[', ']']).to_owned(),
             port,
             base_path: uri.path().trim_end_matches('/').to_owned(),
         })
@@ -113,115 +165,22 @@ impl fmt::Display for RegistryUrl {
     }
 }
 
-#[derive(Debug, Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct RawRegistry {
-    url: String,
-    user: Option<String>,
-    password: Option<Secret>,
-    password_file: Option<PathBuf>,
-    token: Option<Secret>,
-    token_file: Option<PathBuf>,
-    headers: Option<toml::Value>,
-    tls_ca_file: Option<PathBuf>,
-    tls_certificate_file: Option<PathBuf>,
-    tls_key_file: Option<PathBuf>,
-    timeout_ms: Option<u64>,
-    refresh_interval_ms: Option<u64>,
-    key_length_prefix: Option<bool>,
-}
-
-/// Returns `None` if no URL is set.
-pub(super) fn validate(raw: RawRegistry) -> Result<Option<RegistryConfig>> {
-    let timeout = positive_ms(raw.timeout_ms, 10_000, "schema_registry.timeout_ms")?;
-    let refresh_ms = raw.refresh_interval_ms.unwrap_or(60_000);
-    if refresh_ms < MIN_REFRESH_INTERVAL_MS {
-        return Err(Error::usage(format!(
-            "schema_registry.refresh_interval_ms = {refresh_ms}: must be at least {MIN_REFRESH_INTERVAL_MS}"
-        )));
-    }
-    if raw.url.trim().is_empty() {
-        return Ok(None);
-    }
-    if raw.url.contains('@') {
-        return Err(usage_error(
-            "schema_registry.url must not contain credentials",
-            "set schema_registry.user and schema_registry.password instead",
-        ));
-    }
-    let urls = raw.url.split(',').map(RegistryUrl::parse);
-    let urls = urls.collect::<Result<Vec<_>>>()?;
-    let user = raw.user.clone().filter(|user| !user.is_empty());
-    if let Some(problem) = conflict(&raw, user.as_deref(), &urls) {
-        return Err(Error::usage(format!("schema_registry: {problem}")));
-    }
-    Ok(Some(RegistryConfig {
-        urls,
-        user,
-        password: raw.password,
-        password_file: raw.password_file,
-        token: raw.token,
-        token_file: raw.token_file,
-        headers: raw.headers.map(headers).transpose()?.unwrap_or_default(),
-        tls_ca_file: raw.tls_ca_file,
-        tls_identity: raw.tls_certificate_file.zip(raw.tls_key_file),
-        timeout,
-        refresh_interval: Duration::from_millis(refresh_ms),
-        key_length_prefix: raw.key_length_prefix,
-    }))
-}
-
 /// Validates `headers`. Errors quote nothing but a valid name, because the rest might be a secret.
-fn headers(table: toml::Value) -> Result<HeaderMap> {
-    const RESERVED: [&str; 5] = [
-        "authorization",
-        "connection",
-        "content-length",
-        "host",
-        "transfer-encoding",
-    ];
-    let invalid = |problem: &str| {
-        usage_error(
-            format!("schema_registry.headers {problem}"),
-            "write headers = { target-sr-cluster = \"lsrc-123\" }",
-        )
-    };
+fn headers(table: &toml::Value) -> Result<HeaderMap, String> {
     let mut headers = HeaderMap::new();
-    for (name, value) in table.as_table().ok_or_else(|| invalid("is not a table"))? {
-        let name = HeaderName::try_from(name).map_err(|_| invalid("has an invalid name"))?;
+    for (name, value) in table.as_table().ok_or("is not a table")? {
+        let name = HeaderName::try_from(name).or(Err("has an invalid name"))?;
         let value = value.as_str().and_then(|text| text.parse().ok());
-        let mut value: HeaderValue =
-            value.ok_or_else(|| invalid(&format!("needs one line of text for {name}")))?;
+        let mut value: HeaderValue = value.ok_or(format!("needs one line of text for {name}"))?;
         value.set_sensitive(true);
-        if RESERVED.contains(&name.as_str()) {
-            return Err(invalid(&format!("cannot set {name}")));
+        if let "authorization" | "connection" | "content-length" | "host" | "transfer-encoding" = name.as_str() {
+            return Err(format!("cannot set {name}"));
         }
         if !matches!(headers.try_insert(&name, value), Ok(None)) {
-            return Err(invalid(&format!("has {name} twice, or too many entries")));
+            return Err(format!("has {name} twice, or too many entries"));
         }
     }
     Ok(headers)
-}
-
-/// Returns why the credentials or the TLS settings do not go together.
-fn conflict(raw: &RawRegistry, user: Option<&str>, urls: &[RegistryUrl]) -> Option<&'static str> {
-    let passwords = u8::from(raw.password.is_some()) + u8::from(raw.password_file.is_some());
-    let tokens = u8::from(raw.token.is_some()) + u8::from(raw.token_file.is_some());
-    let has_tls_files = raw.tls_ca_file.is_some() || raw.tls_certificate_file.is_some();
-    Some(if passwords + tokens > 1 {
-        "set only one of password, password_file, token and token_file"
-    } else if user.is_some() != (passwords == 1) {
-        "basic authentication requires both user and either password or password_file"
-    } else if user.is_some_and(|user| user.contains(':')) {
-        // RFC 7617, section 2.
-        "user must not contain a colon; put the part after it in password"
-    } else if raw.tls_certificate_file.is_some() != raw.tls_key_file.is_some() {
-        "tls_certificate_file and tls_key_file must be set together"
-    } else if has_tls_files && urls.iter().any(|url| !url.uses_tls) {
-        "the TLS files require that every url begins with https://"
-    } else {
-        return None;
-    })
 }
 
 #[cfg(test)]

@@ -1,16 +1,20 @@
-//! The `[worker]`, `[observe]` and `[prune]` sections.
+//! The sections about the worker itself: `[worker]`, `[witness]`, `[observe]`, `[prune]`, `[recover]`
+//! and `[verify]`.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer};
 
-use super::validation::positive_ms;
+use super::validation::{check_topic_name, from_text, millis, reject_if, reject_zero};
 use crate::core::quarantine::Limit;
 use crate::error::{Error, Result};
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct WorkerConfig {
     /// The name of this process in logs, in the position row and in its PostgreSQL sessions.
+    #[serde(default = "default_instance")]
     pub instance: String,
     /// The maximum number of events in the in-flight window. A quarter of the default gives the
     /// same throughput with less memory.
@@ -21,164 +25,202 @@ pub struct WorkerConfig {
     /// The maximum memory for the outbox rows of those transactions.
     pub streaming_buffer_bytes: usize,
     /// The minimum time between two writes of the position row.
+    #[serde(rename = "position_interval_ms", deserialize_with = "millis")]
     pub position_interval: Duration,
     /// The minimum time between two position writes that only advance past WAL without outbox
     /// events.
+    #[serde(rename = "idle_interval_ms", deserialize_with = "millis")]
     pub idle_interval: Duration,
     /// How long to wait for broker acknowledgements at shutdown.
+    #[serde(rename = "shutdown_timeout_ms", deserialize_with = "millis")]
     pub shutdown_timeout: Duration,
+    #[serde(rename = "reconnect_max_ms", deserialize_with = "millis")]
     pub reconnect_max: Duration,
     pub exit_on_refusal: bool,
     /// The minimum time between two watermarks, from which `prune` determines the age of rows.
+    #[serde(rename = "watermark_interval_ms", deserialize_with = "millis")]
     pub watermark_interval: Duration,
+    set_aside_max_events: u64,
+    set_aside_max_bytes: u64,
     /// The limit on parked and dead-lettered events, above which the worker halts.
+    #[serde(skip, default = "nothing_quarantined")]
     pub quarantine_limit: Limit,
 }
 
-/// The settings for the worker's automatic deletion of published outbox rows.
-#[derive(Debug, Clone)]
-pub struct PruneConfig {
-    /// The age after which published events are deleted. With `None`, the worker deletes nothing.
-    pub retention: Option<Duration>,
+impl WorkerConfig {
+    pub(super) fn validate(mut self) -> Result<Self> {
+        reject_zero(self.window_events, "worker.window_events")?;
+        reject_zero(self.window_bytes, "worker.window_bytes")?;
+        reject_zero(self.streaming_buffer_bytes, "worker.streaming_buffer_bytes")?;
+        reject_zero(self.reconnect_max, "worker.reconnect_max_ms")?;
+        self.window_events = self.window_events.min(1_000_000);
+        self.quarantine_limit = Limit::new(self.set_aside_max_events, self.set_aside_max_bytes);
+        Ok(self)
+    }
 }
 
-#[derive(Debug, Clone)]
+fn nothing_quarantined() -> Limit {
+    Limit::new(0, 0)
+}
+
+fn default_instance() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
+    format!("{}:{}", host.as_deref().map_or("worker", str::trim), std::process::id())
+}
+
+/// Where the witness record is stored. That record keeps a copy of the published position outside
+/// the database, to detect events lost in a failover or a restore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WitnessConfig {
+    /// A compacted topic in the same Kafka cluster as the events.
+    Kafka {
+        topic: String,
+    },
+    File(PathBuf),
+    /// No witness record. Only a worker that keeps running through a failover or a restore can then
+    /// detect lost events.
+    None,
+}
+
+impl WitnessConfig {
+    pub(crate) fn topic(&self) -> Option<&str> {
+        match self {
+            WitnessConfig::Kafka { topic } => Some(topic),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct WitnessKeys {
+    kind: WitnessKind,
+    topic: Option<String>,
+    file: Option<PathBuf>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum WitnessKind {
+    Kafka,
+    File,
+    None,
+}
+
+impl WitnessKeys {
+    pub(super) fn validate(self) -> Result<WitnessConfig> {
+        let problem = match (self.kind, self.topic, self.file) {
+            (WitnessKind::Kafka, topic, None) => {
+                let topic = topic.unwrap_or("outbox-tailer.witness".to_owned());
+                check_topic_name(&topic, "witness.topic")?;
+                return Ok(WitnessConfig::Kafka { topic });
+            }
+            (WitnessKind::File, None, Some(file)) => return Ok(WitnessConfig::File(file)),
+            (WitnessKind::None, None, None) => return Ok(WitnessConfig::None),
+            (WitnessKind::File, None, None) => r#"witness.kind = "file" requires witness.file"#,
+            (WitnessKind::Kafka, ..) | (_, None, _) => r#"witness.file requires witness.kind = "file""#,
+            _ => r#"witness.topic requires witness.kind = "kafka""#,
+        };
+        Err(Error::usage(problem))
+    }
+}
+
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ObserveConfig {
     /// The `host:port` that serves metrics, health checks and the status page. `None` disables the
     /// HTTP server.
+    #[serde(deserialize_with = "listen")]
     pub listen: Option<String>,
     /// The amount of WAL that the slot is allowed to retain, for monitoring when the server sets no
     /// limit.
     pub wal_budget_bytes: Option<u64>,
 }
 
-#[derive(Debug, Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct RawWorker {
-    instance: Option<String>,
-    window_events: Option<usize>,
-    window_bytes: Option<usize>,
-    streaming: Option<bool>,
-    streaming_buffer_bytes: Option<usize>,
-    position_interval_ms: Option<u64>,
-    idle_interval_ms: Option<u64>,
-    shutdown_timeout_ms: Option<u64>,
-    reconnect_max_ms: Option<u64>,
-    exit_on_refusal: Option<bool>,
-    watermark_interval_ms: Option<u64>,
-    set_aside_max_events: Option<u64>,
-    set_aside_max_bytes: Option<u64>,
-}
-
-#[derive(Debug, Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct RawPrune {
-    retention: Option<String>,
-}
-
-#[derive(Debug, Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct RawObserve {
-    listen: Option<String>,
-    wal_budget_bytes: Option<u64>,
-}
-
-pub(super) fn validate(raw: &RawWorker) -> Result<WorkerConfig> {
-    let ms = |given: Option<u64>, default: u64| Duration::from_millis(given.unwrap_or(default));
-    Ok(WorkerConfig {
-        instance: raw.instance.clone().unwrap_or_else(default_instance),
-        window_events: at_least(
-            raw.window_events.unwrap_or(10_000),
-            1,
-            "worker.window_events",
-        )?
-        .min(1_000_000),
-        window_bytes: at_least(
-            raw.window_bytes.unwrap_or(16 << 20),
-            1,
-            "worker.window_bytes",
-        )?,
-        streaming: raw.streaming.unwrap_or(true),
-        streaming_buffer_bytes: at_least(
-            raw.streaming_buffer_bytes.unwrap_or(8 << 20),
-            1,
-            "worker.streaming_buffer_bytes",
-        )?,
-        position_interval: ms(raw.position_interval_ms, 100),
-        idle_interval: ms(raw.idle_interval_ms, 10_000),
-        shutdown_timeout: ms(raw.shutdown_timeout_ms, 10_000),
-        reconnect_max: positive_ms(raw.reconnect_max_ms, 10_000, "worker.reconnect_max_ms")?,
-        exit_on_refusal: raw.exit_on_refusal.unwrap_or(false),
-        watermark_interval: ms(raw.watermark_interval_ms, 60_000),
-        quarantine_limit: Limit {
-            events: raw.set_aside_max_events.unwrap_or(10_000),
-            bytes: raw.set_aside_max_bytes.unwrap_or(1 << 30),
-        },
+fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    from_text(from, |text| match text.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(Some(text.to_owned())),
+        _ if text == "off" => Ok(None),
+        _ => Err(r#"must be host:port, or "off""#.into()),
     })
 }
 
-fn at_least(value: usize, minimum: usize, key: &str) -> Result<usize> {
-    if value >= minimum {
-        Ok(value)
-    } else {
-        Err(Error::usage(format!(
-            "{key} = {value}: must be at least {minimum}"
-        )))
+/// The settings for the worker's automatic deletion of published outbox rows.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PruneConfig {
+    /// The age after which published events are deleted. With `None`, the worker deletes nothing.
+    #[serde(default, deserialize_with = "retention")]
+    pub retention: Option<Duration>,
+}
+
+fn retention<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    from_text(from, duration).map(Some)
+}
+
+/// The settings of automatic recovery.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RecoverConfig {
+    /// Whether the worker replaces a lost slot by itself.
+    pub automatic: bool,
+    /// The number of automatic recoveries that may start within 24 hours.
+    pub max_per_day: u32,
+}
+
+impl RecoverConfig {
+    pub(super) fn validate(self) -> Result<Self> {
+        reject_if(
+            self.max_per_day == 0,
+            "recover.max_per_day = 0: must be at least 1; to turn automatic recovery off, set recover.automatic = false",
+        )?;
+        Ok(self)
     }
 }
 
-pub(super) fn observe(raw: RawObserve) -> Result<ObserveConfig> {
-    let listen = raw.listen.unwrap_or_else(|| "127.0.0.1:9464".to_owned());
-    let port = |address: &str| {
-        address
-            .rsplit_once(':')
-            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
-    };
-    if listen != "off" && !port(&listen) {
-        return Err(Error::usage(format!(
-            "observe.listen = {listen:?}: must be host:port, or \"off\""
-        )));
-    }
-    Ok(ObserveConfig {
-        listen: (listen != "off").then_some(listen),
-        wal_budget_bytes: raw.wal_budget_bytes,
-    })
+/// The settings of continuous verification.
+#[derive(Debug, Clone, Copy, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct VerifyConfig {
+    /// The pause between two passes.
+    #[serde(default, deserialize_with = "interval")]
+    pub interval: Duration,
+    /// The maximum number of records that a pass reads from Kafka per second.
+    pub rate: u32,
 }
 
-pub(super) fn prune(raw: RawPrune) -> Result<PruneConfig> {
-    let retention = raw.retention.map(|text| {
-        duration(&text).map_err(|e| Error::usage(format!("prune.retention = {text:?}: {e}")))
-    });
-    Ok(PruneConfig {
-        retention: retention.transpose()?,
+impl VerifyConfig {
+    /// Returns `None` if no interval is set.
+    pub(super) fn validate(self) -> Result<Option<Self>> {
+        reject_zero(self.rate, "verify.rate")?;
+        Ok((!self.interval.is_zero()).then_some(self))
+    }
+}
+
+fn interval<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+    from_text(from, |text| match duration(text)? {
+        Duration::ZERO => Err("must be at least 1s; remove the key to turn verification off".into()),
+        interval => Ok(interval),
     })
 }
 
 /// Parses a duration such as `90s`, `45min`, `12h` or `7d`. The error describes the expected
 /// syntax.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let seconds = match &text[digits..] {
-        "s" => Some(1),
-        "min" => Some(60),
-        "h" => Some(3600),
-        "d" => Some(24 * 3600),
-        _ => None,
+    const SYNTAX: &str = "expected a number and a unit, such as 90s, 45min, 12h or 7d";
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).ok_or(SYNTAX)?);
+    let unit = match unit {
+        "s" => 1,
+        "min" => 60,
+        "h" => 3600,
+        "d" => 24 * 3600,
+        _ => return Err(SYNTAX.into()),
     };
-    let (unit, number) = seconds
-        .zip(text[..digits].parse::<u64>().ok())
-        .ok_or("expected a number and a unit, such as 90s, 45min, 12h or 7d")?;
     // The cap of about a thousand years keeps the result within PostgreSQL's timestamp range.
-    match number.saturating_mul(unit) {
+    match number.parse::<u64>().or(Err(SYNTAX))?.saturating_mul(unit) {
         seconds if seconds <= 365_000 * 24 * 3600 => Ok(Duration::from_secs(seconds)),
-        _ => Err("expected a number and a unit, up to 365000d".to_owned()),
+        _ => Err("expected a number and a unit, up to 365000d".into()),
     }
-}
-
-fn default_instance() -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .unwrap_or_else(|_| "worker".to_owned());
-    format!("{}:{}", host.trim(), std::process::id())
 }
 
 #[cfg(test)]
@@ -214,5 +256,27 @@ mod tests {
             message.contains("prune.retention = \"7 days\": expected a number and a unit"),
             "{message}"
         );
+    }
+
+    #[test]
+    fn recovery_is_automatic_only_on_request_and_with_a_positive_limit() {
+        assert!(!with(BASE, &[]).unwrap().recover.automatic);
+        let on = [("OUTBOX_TAILER_RECOVER_AUTOMATIC", "true")];
+        assert!(with(BASE, &on).unwrap().recover.automatic);
+        let file = format!("{BASE}[recover]\nmax_per_day = 0");
+        assert!(error_of(&file, &on).contains("at least 1"));
+    }
+
+    #[test]
+    fn verification_is_on_only_with_a_positive_interval() {
+        let file = |keys: &str| format!("{BASE}[verify]\n{keys}");
+        assert!(with(&file("rate = 5"), &[]).unwrap().verify.is_none());
+        let verify = with(&file("interval = '2min'"), &[])
+            .unwrap()
+            .verify
+            .unwrap();
+        assert_eq!((verify.interval.as_secs(), verify.rate), (120, 10_000));
+        assert!(error_of(&file("interval = '0s'"), &[]).contains("at least 1s"));
+        assert!(error_of(&file("interval = '1s'\nrate = 0"), &[]).contains("at least 1"));
     }
 }
