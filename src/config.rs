@@ -35,7 +35,7 @@ pub(crate) use kafka::KafkaConfig;
 pub use layers::Overrides;
 pub(crate) use layers::{SEARCH_DIRECTORIES, environment, find_config_file};
 pub(crate) use logs::log_filter;
-pub(crate) use outbox::sample_table;
+pub(crate) use outbox::{FormatName, sample_table};
 pub(crate) use patterns::{DroppedTable, TableMatches, TablePattern};
 pub(crate) use postgres::PostgresConfig;
 pub(crate) use registry::{RegistryConfig, RegistryUrl};
@@ -85,14 +85,18 @@ impl Config {
     pub(crate) fn require_table(&self, what: &str) -> Result<()> {
         reject_if(
             self.tables.is_empty() && self.patterns.is_empty() && !self.prefixes.is_empty(),
-            format!("{what} needs an outbox table: every [[outbox]] has a prefix, and logical decoding messages are not stored"),
+            format!(
+                "{what} needs an outbox table: every [[outbox]] has a prefix, and logical decoding messages are not stored"
+            ),
         )
     }
 
     /// Returns the id of each configured prefix.
     pub(crate) fn prefix_ids(&self) -> BTreeMap<String, u32> {
         let prefixes = self.prefixes.iter().flat_map(|entry| &entry.prefix);
-        prefixes.map(|prefix| (prefix.clone(), prefix_id(prefix))).collect()
+        prefixes
+            .map(|prefix| (prefix.clone(), prefix_id(prefix)))
+            .collect()
     }
 
     /// Returns the patterns in the order of the file, which is their precedence.
@@ -108,7 +112,10 @@ impl Config {
 
     /// Returns whether this recorded table matched a pattern and has been dropped.
     pub(crate) fn is_dropped(&self, name: &str) -> bool {
-        self.matches.dropped.iter().any(|dropped| dropped.table.name() == name)
+        self.matches
+            .dropped
+            .iter()
+            .any(|dropped| dropped.table.name() == name)
     }
 
     /// Returns the topics that the configuration names, including those of a pattern that matches
@@ -136,7 +143,8 @@ impl Config {
 
     /// Returns whether any table parks or dead-letters its unpublishable events.
     pub fn uses_quarantine(&self) -> bool {
-        self.entries().any(|table| table.on_poison != OnPoison::Stop)
+        self.entries()
+            .any(|table| table.on_poison != OnPoison::Stop)
     }
 
     /// Checks the sections against each other.
@@ -145,11 +153,16 @@ impl Config {
         for prefix in self.prefixes.iter().flat_map(|entry| &entry.prefix) {
             reject_with_hint(
                 self.postgres.row_filter,
-                format!("outbox prefix {prefix:?} cannot be combined with postgres.row_filter: publications do not filter messages, so every slot would publish all of them"),
+                format!(
+                    "outbox prefix {prefix:?} cannot be combined with postgres.row_filter: publications do not filter messages, so every slot would publish all of them"
+                ),
                 "publish the prefix through a slot of its own",
             )?;
             if let Some(other) = by_id.insert(prefix_id(prefix), prefix) {
-                reject_if(other == prefix, format!("prefix {prefix:?} appears in more than one [[outbox]] section"))?;
+                reject_if(
+                    other == prefix,
+                    format!("prefix {prefix:?} appears in more than one [[outbox]] section"),
+                )?;
                 return Err(validation::usage_error(
                     format!("prefixes {other:?} and {prefix:?} have the same hash value"),
                     "choose another prefix for one of them",
@@ -171,7 +184,10 @@ impl Config {
         )?;
         for topic in self.dead_letter_topics() {
             reject_with_hint(
-                witness_topic == Some(topic) || self.entries().any(|table| table.topic.fixed() == Some(topic)),
+                witness_topic == Some(topic)
+                    || self
+                        .entries()
+                        .any(|table| table.topic.fixed() == Some(topic)),
                 format!("dead_letter_topic {topic} is already used for events or witness records"),
                 "choose a different topic",
             )?;
@@ -267,7 +283,9 @@ pub fn parse(
     flags: &Overrides,
 ) -> Result<Config> {
     let text = file.unwrap_or_default();
-    let sections = text.parse().map_err(|e| validation::syntax_error(&source_name, text, &e))?;
+    let sections = text
+        .parse()
+        .map_err(|e| validation::syntax_error(&source_name, text, &e))?;
     let mut table = layers::with_defaults(sections);
     let by_environment = layers::apply_environment(&mut table, env)?;
     layers::apply_flags(&mut table, flags.clone());
@@ -275,7 +293,14 @@ pub fn parse(
         let key = validation::key_of(&e);
         let sets_key = |name| file.is_none() || format!("{key}.").starts_with(&format!("{name}."));
         let is_variable = by_environment.iter().any(sets_key);
-        validation::key_error(if is_variable { "environment" } else { &source_name }, &e)
+        validation::key_error(
+            if is_variable {
+                "environment"
+            } else {
+                &source_name
+            },
+            &e,
+        )
     })?;
     sections.validate(file.is_some())
 }

@@ -2,12 +2,11 @@
 //! each produces.
 
 mod avro;
-pub(crate) mod columns;
+mod columns;
 pub(crate) mod compare;
 pub(crate) mod connector;
 mod converters;
 mod database;
-mod delivery;
 pub(crate) mod differences;
 mod event_router;
 mod file;
@@ -17,7 +16,8 @@ mod outbox;
 mod patterns;
 pub(crate) mod plan;
 mod predicates;
-mod server;
+mod rules;
+mod servers;
+mod settings;
 mod tables;
-mod tracker;
 mod transforms;

@@ -32,13 +32,24 @@ pub(super) struct Parameter {
 impl ParsedConnectionString {
     /// Returns the last value of a parameter, which is the one that libpq uses.
     pub(super) fn last(&self, name: &str) -> Option<&[u8]> {
-        Some(&self.parameters.iter().rfind(|parameter| parameter.name == name)?.value)
+        Some(
+            &self
+                .parameters
+                .iter()
+                .rfind(|parameter| parameter.name == name)?
+                .value,
+        )
     }
 
     fn push(&mut self, name: &str, value: impl Into<Vec<u8>>) {
         // The name that follows a password might really be the rest of that password.
-        let follows_password = self.parameters.last().is_some_and(|last| last.name == "password");
-        let is_word = name.chars().all(|c| c.is_ascii_alphabetic() || "-_.".contains(c));
+        let follows_password = self
+            .parameters
+            .last()
+            .is_some_and(|last| last.name == "password");
+        let is_word = name
+            .chars()
+            .all(|c| c.is_ascii_alphabetic() || "-_.".contains(c));
         self.parameters.push(Parameter {
             name: name.to_owned(),
             value: value.into(),
@@ -57,11 +68,21 @@ pub(super) fn parse(text: &str) -> Result<ParsedConnectionString> {
         "the connection string starts with a quote",
         "remove the surrounding quotes",
     )?;
-    let jdbc = text.get(..5).is_some_and(|start| start.eq_ignore_ascii_case("jdbc:"));
+    let jdbc = text
+        .get(..5)
+        .is_some_and(|start| start.eq_ignore_ascii_case("jdbc:"));
     let url = if jdbc { &text[5..] } else { text };
     let (scheme, rest) = url.split_once("://").unwrap_or_default();
-    if scheme.is_empty() || !scheme.chars().all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c)) {
-        reject_with_hint(jdbc, "invalid JDBC URL", "write jdbc:postgresql://host:5432/database?user=...&password=...")?;
+    if scheme.is_empty()
+        || !scheme
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "+-.".contains(c))
+    {
+        reject_with_hint(
+            jdbc,
+            "invalid JDBC URL",
+            "write jdbc:postgresql://host:5432/database?user=...&password=...",
+        )?;
         return parse_pairs(text);
     }
     match scheme.to_ascii_lowercase().split('+').next() {
@@ -71,7 +92,10 @@ pub(super) fn parse(text: &str) -> Result<ParsedConnectionString> {
 }
 
 fn parse_url(rest: &str, jdbc: bool) -> Result<ParsedConnectionString> {
-    let mut given = ParsedConnectionString { jdbc, parameters: Vec::new() };
+    let mut given = ParsedConnectionString {
+        jdbc,
+        parameters: Vec::new(),
+    };
     let decoded = |text: &str| Vec::from_iter(percent_decode_str(text));
     let (login, rest) = split_credentials(rest);
     let user = login.and_then(|login| login.split(':').next());
@@ -79,15 +103,25 @@ fn parse_url(rest: &str, jdbc: bool) -> Result<ParsedConnectionString> {
     let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
     let (hosts, database) = location.split_once('/').unwrap_or((location, ""));
     // With such an @, the apparent host is really part of the password.
-    reject_with_hint(password.is_some() && database.contains('@'), "the URL has an @ after the host", ENCODE)?;
+    reject_with_hint(
+        password.is_some() && database.contains('@'),
+        "the URL has an @ after the host",
+        ENCODE,
+    )?;
     let (mut names, mut ports) = (Vec::new(), Vec::new());
     for host in hosts.split(',') {
-        let with_port = host.rsplit_once(':').filter(|(_, port)| !port.contains(']'));
+        let with_port = host
+            .rsplit_once(':')
+            .filter(|(_, port)| !port.contains(']'));
         let (name, port) = with_port.unwrap_or((host, ""));
         names.push(name.trim_matches(['[', ']']));
         ports.push(port);
     }
-    for (name, value) in [("host", &*names.join(",")), ("port", &ports.join(",")), ("dbname", database)] {
+    for (name, value) in [
+        ("host", &*names.join(",")),
+        ("port", &ports.join(",")),
+        ("dbname", database),
+    ] {
         if !value.is_empty() {
             given.push(name, decoded(value));
         }
@@ -96,11 +130,18 @@ fn parse_url(rest: &str, jdbc: bool) -> Result<ParsedConnectionString> {
         given.push("user", decoded(user));
     }
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
-        reject_with_hint(!jdbc && !pair.contains('='), "a query parameter has no value", password.map_or("", |_| ENCODE))?;
+        reject_with_hint(
+            !jdbc && !pair.contains('='),
+            "a query parameter has no value",
+            password.map_or("", |_| ENCODE),
+        )?;
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
         // pgjdbc uses `URLDecoder`, which decodes + as a space; libpq does not.
         let value = value.replace('+', if jdbc { " " } else { "+" });
-        given.push(&percent_decode_str(name).decode_utf8_lossy(), decoded(&value));
+        given.push(
+            &percent_decode_str(name).decode_utf8_lossy(),
+            decoded(&value),
+        );
     }
     for parameter in &mut given.parameters {
         // An @ in the query might precede the real host, in which case the text before it is a password.
@@ -141,7 +182,11 @@ fn parse_pairs(mut text: &str) -> Result<ParsedConnectionString> {
         reject_with_hint(
             !text.contains('=') || name.contains(char::is_whitespace),
             "expected a URL or key=value pairs",
-            if is_first { FORM } else { "put a value that contains spaces in quotes: password='two words'" },
+            if is_first {
+                FORM
+            } else {
+                "put a value that contains spaces in quotes: password='two words'"
+            },
         )?;
         let quoted = rest.strip_prefix('\'');
         let mut chars = quoted.unwrap_or(rest).chars();
@@ -152,7 +197,12 @@ fn parse_pairs(mut text: &str) -> Result<ParsedConnectionString> {
                 (Some('\''), Some(_)) | (None, None) => break,
                 (Some(c), None) if c.is_whitespace() => break,
                 (Some(c), _) => value.push(c),
-                (None, Some(_)) => return Err(usage_error("unterminated quoted value", r"write \' for a ' inside a value")),
+                (None, Some(_)) => {
+                    return Err(usage_error(
+                        "unterminated quoted value",
+                        r"write \' for a ' inside a value",
+                    ));
+                }
             }
         }
         reject_with_hint(

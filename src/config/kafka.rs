@@ -124,7 +124,11 @@ impl KafkaConfig {
     /// Returns the SASL password. The password file is reread on each call, so that a new producer
     /// picks up a rotated password.
     pub fn sasl_password(&self) -> Result<Option<Secret>> {
-        read_secret(&self.sasl_password, &self.sasl_password_file, "kafka.sasl_password_file")
+        read_secret(
+            &self.sasl_password,
+            &self.sasl_password_file,
+            "kafka.sasl_password_file",
+        )
     }
 
     /// Returns `sasl_password_file` if that file is empty.
@@ -137,9 +141,12 @@ impl KafkaConfig {
     pub(super) fn check_file_sizes(&self) -> Result<()> {
         for (name, path) in &self.properties {
             // An OpenSSL engine is a shared library.
-            if (name.ends_with(".location") || name.ends_with(".file")) && name != "ssl.engine.location" {
+            if (name.ends_with(".location") || name.ends_with(".file"))
+                && name != "ssl.engine.location"
+            {
                 check_size(path.as_ref()).map_err(|e| {
-                    Error::usage(format!("kafka.properties: {name}: could not read {path}")).with_source(e)
+                    Error::usage(format!("kafka.properties: {name}: could not read {path}"))
+                        .with_source(e)
                 })?;
             }
         }
@@ -154,21 +161,32 @@ impl KafkaConfig {
         )?;
         let schemes = check_brokers(&self.brokers)?;
         self.properties = within("kafka.properties", canonical(self.properties))?;
-        if let Some(NewTopics { partitions, replication_factor, .. }) = self.new_topics {
+        if let Some(NewTopics {
+            partitions,
+            replication_factor,
+            ..
+        }) = self.new_topics
+        {
             reject_if(
-                [partitions, replication_factor].iter().any(|&count| count < 1 && count != brokers_default()),
-                format!("kafka.new_topics: partitions ({partitions}) and replication_factor ({replication_factor}) must be at least 1, or -1 for the broker default"),
+                [partitions, replication_factor]
+                    .iter()
+                    .any(|&count| count < 1 && count != brokers_default()),
+                format!(
+                    "kafka.new_topics: partitions ({partitions}) and replication_factor ({replication_factor}) must be at least 1, or -1 for the broker default"
+                ),
             )?;
         }
         self.tokens = self.token_source()?.map(TokenProvider::new);
         within("kafka.properties", self.check_oauth())?;
         if self.tokens.is_some() {
-            self.properties.insert(MECHANISM.into(), "OAUTHBEARER".into());
+            self.properties
+                .insert(MECHANISM.into(), "OAUTHBEARER".into());
         }
         self.check_protocol(&schemes)?;
         let prefix = self.transactional_id_prefix.as_bytes();
         reject_with_hint(
-            !(1..=PREFIX_MAX_BYTES).contains(&prefix.len()) || !prefix.iter().all(u8::is_ascii_graphic),
+            !(1..=PREFIX_MAX_BYTES).contains(&prefix.len())
+                || !prefix.iter().all(u8::is_ascii_graphic),
             "kafka.transactional_id_prefix is invalid",
             format!("write 1 to {PREFIX_MAX_BYTES} visible ASCII characters, without spaces"),
         )?;
@@ -182,15 +200,26 @@ impl KafkaConfig {
         let Some(command) = self.oauth_token_command.clone() else {
             return Ok(file);
         };
-        reject_with_hint(file.is_some(), "kafka.oauth_token_file and kafka.oauth_token_command are both set", "remove one of them")?;
-        command.validate("kafka.oauth_token_command", r#"["get-token", "--for", "kafka"]"#)?;
+        reject_with_hint(
+            file.is_some(),
+            "kafka.oauth_token_file and kafka.oauth_token_command are both set",
+            "remove one of them",
+        )?;
+        command.validate(
+            "kafka.oauth_token_command",
+            r#"["get-token", "--for", "kafka"]"#,
+        )?;
         Ok(Some(TokenSource::Command(command)))
     }
 
     /// Checks that the properties agree with the source of OAUTHBEARER tokens.
     fn check_oauth(&self) -> Result<()> {
         const EXTENSIONS: &str = "sasl.oauthbearer.extensions";
-        let is = |name, value| self.properties.get(name).is_some_and(|found| found.eq_ignore_ascii_case(value));
+        let is = |name, value| {
+            self.properties
+                .get(name)
+                .is_some_and(|found| found.eq_ignore_ascii_case(value))
+        };
         let (is_oidc, is_bearer) = (is(METHOD, "oidc"), is(MECHANISM, "OAUTHBEARER"));
         if self.tokens.is_none() {
             reject_with_hint(
@@ -201,7 +230,9 @@ impl KafkaConfig {
             return reject_with_hint(
                 is_bearer && !is_oidc && !is("enable.sasl.oauthbearer.unsecure.jwt", "true"),
                 format!("{MECHANISM} = OAUTHBEARER requires a token source"),
-                format!("set kafka.oauth_token_file or kafka.oauth_token_command, or {METHOD} = \"oidc\" with a token endpoint"),
+                format!(
+                    "set kafka.oauth_token_file or kafka.oauth_token_command, or {METHOD} = \"oidc\" with a token endpoint"
+                ),
             );
         }
         reject_with_hint(
@@ -217,9 +248,15 @@ impl KafkaConfig {
         // Only librdkafka's OIDC client reads this property, and the `rdkafka` crate sets a token without extensions
         // (`Client::handle_oauth_refresh_event`).
         reject_with_hint(
-            self.properties.get(EXTENSIONS).is_some_and(|list| !list.trim().is_empty()),
-            format!("{EXTENSIONS} cannot be sent with a token from kafka.oauth_token_file or kafka.oauth_token_command"),
-            format!("use {METHOD} = \"oidc\", which sends them, or another SASL mechanism; or remove the property if the brokers do not need it"),
+            self.properties
+                .get(EXTENSIONS)
+                .is_some_and(|list| !list.trim().is_empty()),
+            format!(
+                "{EXTENSIONS} cannot be sent with a token from kafka.oauth_token_file or kafka.oauth_token_command"
+            ),
+            format!(
+                "use {METHOD} = \"oidc\", which sends them, or another SASL mechanism; or remove the property if the brokers do not need it"
+            ),
         )
     }
 
@@ -227,15 +264,23 @@ impl KafkaConfig {
     /// encrypts nor authenticates, whatever else is set.
     fn check_protocol(&self, schemes: &[String]) -> Result<()> {
         const PROTOCOL: &str = "security.protocol";
-        let protocol = self.properties.get(PROTOCOL).map_or("PLAINTEXT", String::as_str).to_uppercase();
+        let protocol = self
+            .properties
+            .get(PROTOCOL)
+            .map_or("PLAINTEXT", String::as_str)
+            .to_uppercase();
         if let Some(scheme) = schemes.iter().find(|scheme| **scheme != protocol) {
             return Err(usage_error(
                 format!("kafka.brokers uses {scheme}://, but {PROTOCOL} is {protocol}"),
-                format!("set \"{PROTOCOL}\" in [kafka.properties], and remove {scheme}:// from kafka.brokers"),
+                format!(
+                    "set \"{PROTOCOL}\" in [kafka.properties], and remove {scheme}:// from kafka.brokers"
+                ),
             ));
         }
         let is_security = |name: &String| name.starts_with("sasl.") || name.starts_with("ssl.");
-        if protocol == "PLAINTEXT" && (self.sasl_password.is_some() || self.properties.keys().any(is_security)) {
+        if protocol == "PLAINTEXT"
+            && (self.sasl_password.is_some() || self.properties.keys().any(is_security))
+        {
             tracing::warn!(
                 "kafka.properties: SASL or SSL settings are ignored because {PROTOCOL} is PLAINTEXT (the default), so Kafka connections are unauthenticated and unencrypted; set it to SASL_SSL, SSL or SASL_PLAINTEXT"
             );
@@ -244,7 +289,9 @@ impl KafkaConfig {
     }
 
     pub fn compresses(&self) -> bool {
-        self.properties.get("compression.type").is_some_and(|codec| codec != "none")
+        self.properties
+            .get("compression.type")
+            .is_some_and(|codec| codec != "none")
     }
 }
 
@@ -254,11 +301,17 @@ fn canonical(given: Properties) -> Result<Properties> {
     let mut properties = Properties::new();
     for (name, value) in given {
         reject_with_hint(
-            FIXED_PROPERTIES.split_whitespace().any(|fixed| fixed == name),
-            format!("{name} cannot be set, because outbox-tailer manages it to guarantee delivery and ordering"),
+            FIXED_PROPERTIES
+                .split_whitespace()
+                .any(|fixed| fixed == name),
+            format!(
+                "{name} cannot be set, because outbox-tailer manages it to guarantee delivery and ordering"
+            ),
             match &*name {
                 "bootstrap.servers" | "metadata.broker.list" => "use kafka.brokers",
-                "sasl.password" => "use kafka.sasl_password or kafka.sasl_password_file, which are never printed",
+                "sasl.password" => {
+                    "use kafka.sasl_password or kafka.sasl_password_file, which are never printed"
+                }
                 "partitioner" => "use kafka.partitioner",
                 "transactional.id" => "use kafka.transactional_id_prefix",
                 _ => "",
@@ -279,7 +332,9 @@ fn canonical(given: Properties) -> Result<Properties> {
     if let Some(value) = properties.get(IN_FLIGHT) {
         reject_if(
             !matches!(value.parse(), Ok(1..=5_u32)),
-            format!("{IN_FLIGHT} = {value}: an idempotent producer allows 1 to 5 requests in flight"),
+            format!(
+                "{IN_FLIGHT} = {value}: an idempotent producer allows 1 to 5 requests in flight"
+            ),
         )?;
     }
     Ok(properties)

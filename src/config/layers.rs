@@ -162,7 +162,10 @@ pub(super) fn variables() -> Vec<(Key, bool)> {
 
 /// Returns the name of a key's variable.
 pub(super) fn env_name((section, key): (&str, &str)) -> String {
-    ENV_PREFIX.to_owned() + format!("{section}_{key}").to_uppercase().trim_start_matches('_')
+    ENV_PREFIX.to_owned()
+        + format!("{section}_{key}")
+            .to_uppercase()
+            .trim_start_matches('_')
 }
 
 /// Returns the configuration file in the first directory that has one, unless flags or environment
@@ -241,7 +244,11 @@ pub(super) fn apply_environment(
         if text.is_empty() && (key.1.ends_with("_file") || key.1 == "tls_mode") {
             continue;
         }
-        let value = if is_text { text.into() } else { literal(&name, &text)? };
+        let value = if is_text {
+            text.into()
+        } else {
+            literal(&name, &text)?
+        };
         if env_name(key) == name || !layer.contains_key(&key) {
             layer.insert(key, value);
         }
@@ -265,7 +272,9 @@ pub(super) fn apply_flags(table: &mut Table, flags: Overrides) {
     let text = [flags.url, flags.brokers, flags.slot, flags.publication];
     let values = text.into_iter().map(|text| text.map(Value::String));
     let values = values.chain([flags.exit_on_refusal.then_some(true.into())]);
-    let given = values.zip(FLAGS).filter_map(|(value, (_, key))| Some((key, value?)));
+    let given = values
+        .zip(FLAGS)
+        .filter_map(|(value, (_, key))| Some((key, value?)));
     apply_layer(table, given.collect());
 }
 
@@ -286,7 +295,9 @@ fn check_unknown_variable(name: &str, rest: &str, value: &str) -> Result<()> {
         return Ok(());
     }
     let starts_with = |section| name.starts_with(&env_name((section, "")));
-    let has_section = VARIABLES.iter().any(|&(section, ..)| !section.is_empty() && starts_with(section));
+    let has_section = VARIABLES
+        .iter()
+        .any(|&(section, ..)| !section.is_empty() && starts_with(section));
     let known = Vec::from_iter(variables().into_iter().map(|(key, _)| env_name(key)));
     let unknown = format!("unknown environment variable {}", shortened(name));
     let hint = did_you_mean(name, &Vec::from_iter(known.iter().map(String::as_str)));
@@ -305,7 +316,10 @@ fn is_kubernetes_service_variable(rest: &str, value: &str) -> bool {
         [.., "SERVICE", "HOST"] => true,
         _ if words.windows(2).any(|pair| pair == ["SERVICE", "PORT"]) => true,
         [.., "PORT", port, protocol, "PROTO" | "PORT" | "ADDR"] | [.., "PORT", port, protocol]
-            if port.parse::<u16>().is_ok() && matches!(protocol, "TCP" | "UDP" | "SCTP") => true,
+            if port.parse::<u16>().is_ok() && matches!(protocol, "TCP" | "UDP" | "SCTP") =>
+        {
+            true
+        }
         // Kubernetes sets `..._PORT` to a URL. A plain number means that a user set it.
         [.., "PORT"] => value.contains("://"),
         _ => false,
@@ -333,7 +347,9 @@ fn provides(key: &str, value: &Value, group: &[&str]) -> bool {
 
 fn apply_layer(table: &mut Table, layer: Layer) {
     for (section, group) in SECRETS {
-        if layer.iter().any(|((of, key), value)| of == section && provides(key, value, group))
+        if layer
+            .iter()
+            .any(|((of, key), value)| of == section && provides(key, value, group))
             && let Some(Value::Table(lower)) = table.get_mut(*section)
         {
             lower.retain(|key, _| !group.contains(&key));
@@ -341,7 +357,10 @@ fn apply_layer(table: &mut Table, layer: Layer) {
     }
     for ((section, key), value) in layer {
         // An empty URL stays an error: the lower layer's might be another role's or another server's.
-        if value.as_str() == Some("") && key != "url" && SECRETS.iter().any(|(_, group)| group.contains(&key)) {
+        if value.as_str() == Some("")
+            && key != "url"
+            && SECRETS.iter().any(|(_, group)| group.contains(&key))
+        {
             continue;
         }
         match table.get_mut(section) {
@@ -375,7 +394,11 @@ fn join_dotted_names(key: &str, value: &mut Value) -> Result<()> {
     let mut left = Vec::from_iter(std::mem::take(properties));
     while let Some((name, value)) = left.pop() {
         if let Value::Table(inner) = value {
-            left.extend(inner.into_iter().map(|(part, value)| (format!("{name}.{part}"), value)));
+            left.extend(
+                inner
+                    .into_iter()
+                    .map(|(part, value)| (format!("{name}.{part}"), value)),
+            );
         } else {
             let problem = format!("kafka.{key}: {} is set twice", shortened(&name));
             reject_if(properties.insert(name, value).is_some(), problem)?;
@@ -391,7 +414,6 @@ mod tests {
     use super::super::parse;
     use super::super::tests::{BASE, error_of, with};
     use super::*;
-
 
     #[test]
     fn the_default_file_is_used_only_if_needed_and_trusted() {

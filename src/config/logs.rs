@@ -17,13 +17,18 @@ pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
         format!("--log {given:?} is not a valid log filter"),
         "use error, warn, info, debug, trace or off, or directives such as info,outbox_tailer::worker=debug",
     );
-    let directives = given.split(',').map(str::trim).filter(|text| !text.is_empty());
+    let directives = given
+        .split(',')
+        .map(str::trim)
+        .filter(|text| !text.is_empty());
     let directives = Vec::from_iter(directives.map(directive));
     let is_known = |directive: &String| {
         // Square brackets introduce a span filter.
         directive.contains(['=', '['])
             || directive.parse::<LevelFilter>().is_ok()
-            || TARGETS.split_whitespace().any(|name| directive.split("::").next() == Some(name))
+            || TARGETS
+                .split_whitespace()
+                .any(|name| directive.split("::").next() == Some(name))
     };
     if directives.is_empty() || !directives.iter().all(is_known) {
         return Err(invalid);

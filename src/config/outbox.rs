@@ -9,7 +9,9 @@ use serde::Deserialize;
 
 use self::members::{DelayedKeys, MemberKeys, Names};
 use super::table::{DEFAULT_TOPIC, TableConfig, split_name};
-use super::validation::{check_identifier, check_topic_name, reject_if, reject_with_hint, usage_error, within};
+use super::validation::{
+    check_identifier, check_topic_name, reject_if, reject_with_hint, usage_error, within,
+};
 use crate::core::convert::{Decimals, EmptyArrays, Format, Nulls, Precision, Unit};
 use crate::core::event::{Header, NullKey, OnPoison, Outbox, Time};
 use crate::core::hazards::OWN_PREFIX;
@@ -85,7 +87,10 @@ struct HeaderKeys {
 }
 
 #[derive(Deserialize)]
-#[serde(untagged, expecting = "expected a column name, a list of names, or false")]
+#[serde(
+    untagged,
+    expecting = "expected a column name, a list of names, or false"
+)]
 enum KeyColumn {
     Column(Names),
     /// Only `false` is valid.
@@ -99,9 +104,11 @@ enum Version {
     Text(String),
 }
 
-#[derive(Deserialize, Default, Clone, Copy, PartialEq)]
+/// The values of `key_format`, `payload_format` and `header_format`.
+#[derive(Deserialize, Default, Clone, Copy, PartialEq, strum::Display)]
 #[serde(rename_all = "kebab-case")]
-enum FormatName {
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum FormatName {
     #[default]
     Text,
     Bytes,
@@ -115,6 +122,22 @@ enum FormatName {
     ExpandedSchema,
     ExpandedJava,
     Avro,
+}
+
+impl FormatName {
+    pub(crate) fn has_json_schema(&self) -> bool {
+        matches!(self, Self::JsonSchema | Self::ExpandedSchema)
+    }
+
+    /// Returns the variant of this format that expands a JSON payload, if there is one.
+    pub(crate) fn expanded(self) -> Option<Self> {
+        match self {
+            Self::Java => Some(Self::ExpandedJava),
+            Self::Json => Some(Self::Expanded),
+            Self::JsonSchema => Some(Self::ExpandedSchema),
+            _ => None,
+        }
+    }
 }
 
 /// The fields that an expanded payload keeps, although Debezium omits them by default.
@@ -180,14 +203,20 @@ impl Preset {
             Preset::Order => (
                 Some(DEFAULT_TOPIC),
                 ["event_id", "order_id", ID_HEADER],
-                vec![column("eventType", "event_type"), column(ORDER_HEADER, "revision")],
+                vec![
+                    column("eventType", "event_type"),
+                    column(ORDER_HEADER, "revision"),
+                ],
             ),
             Preset::Debezium => (None, debezium, vec![event_type]),
             Preset::DebeziumRouter => (routed, debezium, vec![]),
             Preset::Quarkus => (
                 routed,
                 debezium,
-                vec![event_type, Header::SpanContext(ColumnName::new("tracingspancontext"))],
+                vec![
+                    event_type,
+                    Header::SpanContext(ColumnName::new("tracingspancontext")),
+                ],
             ),
             Preset::Cloudevents => (
                 routed,
@@ -211,12 +240,18 @@ pub(crate) fn sample_table() -> Result<TableConfig> {
 
 impl OutboxKeys {
     pub(super) fn of_sample_table() -> Self {
-        OutboxKeys { is_default: true, ..Self::of("public.outbox_event") }
+        OutboxKeys {
+            is_default: true,
+            ..Self::of("public.outbox_event")
+        }
     }
 
     /// Returns a section that only names a table.
     pub(super) fn of(table: &str) -> Self {
-        OutboxKeys { table: table.to_owned(), ..Self::default() }
+        OutboxKeys {
+            table: table.to_owned(),
+            ..Self::default()
+        }
     }
 
     pub(super) fn validate(self) -> Result<TableConfig> {
@@ -227,30 +262,49 @@ impl OutboxKeys {
                 r#"write table = "public.outbox", or prefix = "..." for logical decoding messages"#,
             )?;
             let (schema, table) = split_name(&self.table)?;
-            return within(&format!("outbox table {}", self.table), self.mapping(&schema, &table, Preset::Order));
+            return within(
+                &format!("outbox table {}", self.table),
+                self.mapping(&schema, &table, Preset::Order),
+            );
         };
-        reject_with_hint(!self.table.is_empty(), "[[outbox]]: table and prefix are both set", "write one section for each")?;
+        reject_with_hint(
+            !self.table.is_empty(),
+            "[[outbox]]: table and prefix are both set",
+            "write one section for each",
+        )?;
         // The server does not always convert a prefix to UTF-8, and ASCII is the same in its encodings.
         reject_if(
-            prefix.contains(|c| !matches!(c, ' '..='~')) || !(1..=PREFIX_BYTES_MAX).contains(&prefix.len()),
-            format!("[[outbox]]: prefix must consist of 1 to {PREFIX_BYTES_MAX} printable ASCII characters"),
+            prefix.contains(|c| !matches!(c, ' '..='~'))
+                || !(1..=PREFIX_BYTES_MAX).contains(&prefix.len()),
+            format!(
+                "[[outbox]]: prefix must consist of 1 to {PREFIX_BYTES_MAX} printable ASCII characters"
+            ),
         )?;
         reject_with_hint(
             prefix == OWN_PREFIX,
-            format!("[[outbox]]: prefix {OWN_PREFIX:?} is reserved for this program's own messages"),
+            format!(
+                "[[outbox]]: prefix {OWN_PREFIX:?} is reserved for this program's own messages"
+            ),
             "choose another prefix",
         )?;
-        within(&format!("outbox prefix {prefix:?}"), self.mapping("", "", Preset::DebeziumRouter))
+        within(
+            &format!("outbox prefix {prefix:?}"),
+            self.mapping("", "", Preset::DebeziumRouter),
+        )
     }
 
     fn mapping(self, schema: &str, table: &str, default: Preset) -> Result<TableConfig> {
         if self.prefix.is_some() {
-            reject_with_hint(self.order.is_some(), "order applies only to the stored rows of a table", "remove it")?;
+            reject_with_hint(
+                self.order.is_some(),
+                "order applies only to the stored rows of a table",
+                "remove it",
+            )?;
             reject_if(self.other_rows, "other_rows is only for tables")?;
         }
         let preset = self.preset.unwrap_or(default);
         let (topic, [id, key, id_header], headers) = preset.defaults();
-        let mut outbox = Outbox::new(schema, table, self.topic(topic)?);
+        let mut outbox = Outbox::new(schema, table, TopicPattern::constant(""));
         let mut preset_columns = Vec::new();
         let mut from_preset = |key, column: &str| {
             preset_columns.push((key, ColumnName::new(column)));
@@ -264,18 +318,29 @@ impl OutboxKeys {
             None => from_preset("key", key),
             Some(KeyColumn::Column(names)) => names.column("key")?,
             Some(KeyColumn::Exists(exists)) => {
-                reject_with_hint(*exists, "key = true is invalid", "name the key's column, or write key = false if the table has none")?;
-                reject_if(self.key_format != FormatName::Text, "key_format cannot be set together with key = false")?;
+                reject_with_hint(
+                    *exists,
+                    "key = true is invalid",
+                    "name the key's column, or write key = false if the table has none",
+                )?;
+                reject_if(
+                    self.key_format != FormatName::Text,
+                    "key_format cannot be set together with key = false",
+                )?;
                 outbox.members.push(Member::no_key());
                 outbox.null_key = NullKey::Spread;
                 ColumnName::new(&Member::no_key().name)
             }
         };
-        outbox.payload = column(&self.payload, "payload")?.unwrap_or_else(|| from_preset("payload", "payload"));
+        outbox.payload =
+            column(&self.payload, "payload")?.unwrap_or_else(|| from_preset("payload", "payload"));
         outbox.partition = column(&self.partition, "partition")?;
 
         outbox.headers = match &self.headers {
-            Some(given) => given.iter().map(HeaderKeys::header).collect::<Result<_>>()?,
+            Some(given) => given
+                .iter()
+                .map(HeaderKeys::header)
+                .collect::<Result<_>>()?,
             None => {
                 for column in headers.iter().filter_map(Header::column) {
                     from_preset("headers", &column.0[0]);
@@ -286,14 +351,14 @@ impl OutboxKeys {
         outbox.id_header = self.id_header.as_deref().unwrap_or(id_header).to_owned();
         let mut names = vec![&*outbox.id_header];
         for name in outbox.headers.iter().map(Header::name) {
-            reject_if(!name.is_empty() && names.contains(&name), format!("header name {name:?} is already in use"))?;
+            reject_if(
+                !name.is_empty() && names.contains(&name),
+                format!("header name {name:?} is already in use"),
+            )?;
             names.push(name);
         }
         for field in &self.envelope {
             field.add_to_envelope(&mut outbox)?;
-        }
-        for column in outbox.topic.columns().filter(|_| self.topic.is_none()) {
-            from_preset("topic", column);
         }
 
         let is_commit = self.timestamp == Some(Timestamp::Commit);
@@ -306,13 +371,20 @@ impl OutboxKeys {
             r#"timestamp = "commit" and timestamp_column are both set"#,
             "remove one of them",
         )?;
-        reject_if(time_column.is_none() && self.timestamp_unit != Unit::default(), "timestamp_unit requires timestamp_column")?;
+        reject_if(
+            time_column.is_none() && self.timestamp_unit != Unit::default(),
+            "timestamp_unit requires timestamp_column",
+        )?;
         outbox.timestamp = match time_column {
             Some(column) => Time::Column(column, self.timestamp_unit),
             None if is_commit => Time::Commit,
             None => Time::Produce,
         };
 
+        outbox.topic = self.topic(topic)?;
+        for column in outbox.topic.columns().filter(|_| self.topic.is_none()) {
+            from_preset("topic", column);
+        }
         self.set_formats(&mut outbox)?;
         outbox.on_poison = match (self.on_poison, self.dead_letter_topic) {
             (Some(PoisonPolicy::DeadLetter), topic) => {
@@ -320,19 +392,34 @@ impl OutboxKeys {
                 check_topic_name(&topic, "dead_letter_topic")?;
                 OnPoison::DeadLetter(topic)
             }
-            (_, Some(_)) => return Err(Error::usage(r#"dead_letter_topic requires on_poison = "dead_letter""#)),
+            (_, Some(_)) => {
+                return Err(Error::usage(
+                    r#"dead_letter_topic requires on_poison = "dead_letter""#,
+                ));
+            }
             (Some(PoisonPolicy::ParkKey), None) => OnPoison::ParkKey,
             (Some(PoisonPolicy::Stop) | None, None) => OnPoison::Stop,
         };
         outbox.prefix = self.prefix;
         outbox.envelope_schema = self.envelope_schema;
         outbox.tombstones = self.empty_payload == Some(EmptyPayload::Tombstone);
-        outbox.leaves_out_missing = self.missing_columns == Some(MissingColumns::Ignore) || preset == Preset::Quarkus;
-        outbox.delayed = within("delayed", self.delayed.map(DelayedKeys::validate).transpose())?;
-        let revision = outbox.headers.iter().find(|header| header.name() == ORDER_HEADER);
+        outbox.leaves_out_missing =
+            self.missing_columns == Some(MissingColumns::Ignore) || preset == Preset::Quarkus;
+        outbox.delayed = within(
+            "delayed",
+            self.delayed.map(DelayedKeys::validate).transpose(),
+        )?;
+        let revision = outbox
+            .headers
+            .iter()
+            .find(|header| header.name() == ORDER_HEADER);
         let order = column(&self.order, "order")?.or_else(|| revision?.column().cloned());
         members::check_uses(&outbox, order.as_ref())?;
-        let default = if preset == Preset::Order { "the default " } else { "" };
+        let default = if preset == Preset::Order {
+            "the default "
+        } else {
+            ""
+        };
         Ok(TableConfig {
             outbox,
             order,
@@ -346,7 +433,11 @@ impl OutboxKeys {
     }
 
     fn topic(&self, default: Option<&str>) -> Result<TopicPattern> {
-        let text = self.topic.as_deref().or(default).ok_or(Error::usage("topic is missing"))?;
+        let text = self
+            .topic
+            .as_deref()
+            .or(default)
+            .ok_or(Error::usage("topic is missing"))?;
         let invalid = |key, text: &str, why| Error::usage(format!("{key}: {text:?}: {why}"));
         let mut pattern = TopicPattern::parse(text).map_err(|why| invalid("topic", text, why))?;
         for column in pattern.columns() {
@@ -355,14 +446,23 @@ impl OutboxKeys {
         let (key, constant) = match (&self.topic_regex, &self.topic_replacement) {
             (None, None) => ("topic", text),
             (Some(regex), Some(replacement)) => {
-                pattern = within("topic_regex", pattern.rewritten(regex, replacement).map_err(Error::usage))?;
+                pattern = within(
+                    "topic_regex",
+                    pattern.rewritten(regex, replacement).map_err(Error::usage),
+                )?;
                 ("topic_replacement", &**replacement)
             }
-            _ => return Err(Error::usage("topic_regex: must be set together with topic_replacement")),
+            _ => {
+                return Err(Error::usage(
+                    "topic_regex: must be set together with topic_replacement",
+                ));
+            }
         };
         match pattern.fixed() {
             Some(fixed) => check_topic_name(fixed, "topic"),
-            None => pattern.check_constant_text().map_err(|why| invalid(key, constant, why)),
+            None => pattern
+                .check_constant_text()
+                .map_err(|why| invalid(key, constant, why)),
         }?;
         let Some(only) = self.topics.clone() else {
             return Ok(pattern);
@@ -371,7 +471,10 @@ impl OutboxKeys {
             check_topic_name(topic, "topics")?;
         }
         if let Some(fixed) = pattern.fixed() {
-            reject_if(!only.contains(&fixed.into()), format!("topics: the list does not include the configured topic {fixed}"))?;
+            reject_if(
+                !only.contains(&fixed.into()),
+                format!("topics: the list does not include the configured topic {fixed}"),
+            )?;
         }
         Ok(pattern.only(only))
     }
@@ -385,22 +488,46 @@ impl OutboxKeys {
             self.header_format == FormatName::Avro,
             r#"header_format cannot be "avro", which is only for keys and payloads"#,
         )?;
-        outbox.key_schema = schema("key", self.key_format, &self.key_subject, &self.key_schema_version)?;
+        outbox.key_schema = schema(
+            "key",
+            self.key_format,
+            &self.key_subject,
+            &self.key_schema_version,
+        )?;
         if let Some(text) = &self.payload_record {
-            reject_if(self.payload_format != FormatName::Avro, r#"payload_record requires payload_format = "avro""#)?;
-            reject_if(text.contains("<topic>"), "payload_record cannot contain <topic>")?;
+            reject_if(
+                self.payload_format != FormatName::Avro,
+                r#"payload_record requires payload_format = "avro""#,
+            )?;
+            reject_if(
+                text.contains("<topic>"),
+                "payload_record cannot contain <topic>",
+            )?;
             outbox.payload_record = Some(template(text, "payload_record", "{column}")?);
         }
-        outbox.payload_schema = schema("payload", self.payload_format, &self.payload_subject, &self.payload_schema_version)?;
+        outbox.payload_schema = schema(
+            "payload",
+            self.payload_format,
+            &self.payload_subject,
+            &self.payload_schema_version,
+        )?;
         Ok(())
     }
 
     fn format(&self, name: FormatName) -> Format {
         let keeps = |kept| self.expanded_keeps.contains(&kept);
-        let nulls = if keeps(ExpandedKeep::Nulls) { Nulls::OptionalBytes } else { Nulls::Ignore };
-        let empty_arrays = if keeps(ExpandedKeep::EmptyArrays) { EmptyArrays::OptionalString } else { EmptyArrays::Ignore };
+        let nulls = if keeps(ExpandedKeep::Nulls) {
+            Nulls::OptionalBytes
+        } else {
+            Nulls::Ignore
+        };
+        let empty_arrays = if keeps(ExpandedKeep::EmptyArrays) {
+            EmptyArrays::OptionalString
+        } else {
+            EmptyArrays::Ignore
+        };
         let precision = self.time_precision;
-        let schema = matches!(name, FormatName::JsonSchema | FormatName::ExpandedSchema);
+        let schema = name.has_json_schema();
         match name {
             // The text format already writes a `bytea` column as raw bytes. For Avro, the text is encoded
             // afterwards, with the schema that the event's subject has.
@@ -409,8 +536,17 @@ impl OutboxKeys {
             FormatName::Integer => Format::Integer,
             FormatName::Json | FormatName::JsonSchema => Format::Json { schema, precision },
             FormatName::Java => Format::Java(precision),
-            FormatName::Expanded | FormatName::ExpandedSchema => Format::Expanded { schema, precision, nulls, empty_arrays },
-            FormatName::ExpandedJava => Format::ExpandedJava { precision, nulls, empty_arrays },
+            FormatName::Expanded | FormatName::ExpandedSchema => Format::Expanded {
+                schema,
+                precision,
+                nulls,
+                empty_arrays,
+            },
+            FormatName::ExpandedJava => Format::ExpandedJava {
+                precision,
+                nulls,
+                empty_arrays,
+            },
         }
     }
 }
@@ -418,35 +554,65 @@ impl OutboxKeys {
 impl HeaderKeys {
     fn header(&self) -> Result<Header> {
         let name = self.name.clone();
-        reject_if(name.contains('\0'), format!("header name {name:?} contains a NUL character"))?;
+        reject_if(
+            name.contains('\0'),
+            format!("header name {name:?} contains a NUL character"),
+        )?;
         let column = column(&self.column, &format!("header {name}"))?;
-        reject_if(self.json, format!("header {name:?}: json is only for envelope fields"))?;
+        reject_if(
+            self.json,
+            format!("header {name:?}: json is only for envelope fields"),
+        )?;
         let is_named = !name.is_empty();
-        Ok(match (column, self.value.clone(), is_named, self.spread, self.span_context) {
-            (Some(column), None, true, false, false) if self.base64 => Header::Base64(name, column),
-            (Some(column), None, true, false, false) => Header::Column(name, column),
-            (Some(column), None, false, true, false) if self.base64 => Header::SpreadBase64(column),
-            (Some(column), None, false, true, false) => Header::Spread(column),
-            (Some(column), None, false, false, true) if !self.base64 => Header::SpanContext(column),
-            (None, Some(value), true, false, false) if !self.base64 => Header::Constant(name, value),
-            _ => {
-                let hint = if self.base64 {
-                    "write { name, column, base64 = true } or { column, spread = true, base64 = true }"
-                } else {
-                    "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }"
-                };
-                return Err(usage_error(format!("header {name:?} has an invalid combination of keys"), hint));
-            }
-        })
+        Ok(
+            match (
+                column,
+                self.value.clone(),
+                is_named,
+                self.spread,
+                self.span_context,
+            ) {
+                (Some(column), None, true, false, false) if self.base64 => {
+                    Header::Base64(name, column)
+                }
+                (Some(column), None, true, false, false) => Header::Column(name, column),
+                (Some(column), None, false, true, false) if self.base64 => {
+                    Header::SpreadBase64(column)
+                }
+                (Some(column), None, false, true, false) => Header::Spread(column),
+                (Some(column), None, false, false, true) if !self.base64 => {
+                    Header::SpanContext(column)
+                }
+                (None, Some(value), true, false, false) if !self.base64 => {
+                    Header::Constant(name, value)
+                }
+                _ => {
+                    let hint = if self.base64 {
+                        "write { name, column, base64 = true } or { column, spread = true, base64 = true }"
+                    } else {
+                        "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }"
+                    };
+                    return Err(usage_error(
+                        format!("header {name:?} has an invalid combination of keys"),
+                        hint,
+                    ));
+                }
+            },
+        )
     }
 
     fn add_to_envelope(&self, outbox: &mut Outbox) -> Result<()> {
         let name = &self.name;
-        reject_if(self.base64, format!("envelope field {name:?}: base64 is only for headers"))?;
-        let column = column(&self.column, "envelope")?.filter(|_| !name.is_empty()).ok_or(usage_error(
-            "each envelope entry needs a name and a column",
-            r#"write envelope = [{ name = "eventType", column = "type" }]"#,
-        ))?;
+        reject_if(
+            self.base64,
+            format!("envelope field {name:?}: base64 is only for headers"),
+        )?;
+        let column = column(&self.column, "envelope")?
+            .filter(|_| !name.is_empty())
+            .ok_or(usage_error(
+                "each envelope entry needs a name and a column",
+                r#"write envelope = [{ name = "eventType", column = "type" }]"#,
+            ))?;
         reject_if(
             name == "payload" || outbox.envelope.iter().any(|(taken, _)| taken == name),
             format!("envelope: field name {name:?} is already in use"),
@@ -465,14 +631,34 @@ fn column(names: &Option<Names>, key: &str) -> Result<Option<ColumnName>> {
 }
 
 /// Returns the Avro schema of `part`, which is `key` or `payload`, or `None` if it has another format.
-fn schema(part: &str, format: FormatName, subject: &Option<String>, version: &Option<Version>) -> Result<Option<SchemaChoice>> {
+fn schema(
+    part: &str,
+    format: FormatName,
+    subject: &Option<String>,
+    version: &Option<Version>,
+) -> Result<Option<SchemaChoice>> {
     if format != FormatName::Avro {
-        let key = if subject.is_some() { "subject" } else { "schema_version" };
-        reject_if(subject.is_some() || version.is_some(), format!("{part}_{key} requires {part}_format = \"avro\""))?;
+        let key = if subject.is_some() {
+            "subject"
+        } else {
+            "schema_version"
+        };
+        reject_if(
+            subject.is_some() || version.is_some(),
+            format!("{part}_{key} requires {part}_format = \"avro\""),
+        )?;
         return Ok(None);
     }
-    let default = if part == "key" { "<topic>-key" } else { "<topic>-value" };
-    let subject = template(subject.as_deref().unwrap_or(default), &format!("{part}_subject"), default)?;
+    let default = if part == "key" {
+        "<topic>-key"
+    } else {
+        "<topic>-value"
+    };
+    let subject = template(
+        subject.as_deref().unwrap_or(default),
+        &format!("{part}_subject"),
+        default,
+    )?;
     let number = match version {
         Some(Version::Number(number)) => Some(*number),
         Some(Version::Text(text)) if text != "latest" => Some(text.parse().unwrap_or(0)),
@@ -483,12 +669,18 @@ fn schema(part: &str, format: FormatName, subject: &Option<String>, version: &Op
         format!("{part}_schema_version is not a version"),
         r#"write a number from 1 to 2147483647, or "latest""#,
     )?;
-    Ok(Some(SchemaChoice { subject, version: number.map(|number| number as u32) }))
+    Ok(Some(SchemaChoice {
+        subject,
+        version: number.map(|number| number as u32),
+    }))
 }
 
 fn template(text: &str, key: &str, example: &str) -> Result<SubjectTemplate> {
     let template = SubjectTemplate::parse(text).map_err(|why| {
-        usage_error(format!("{key}: {text:?} {why}"), format!(r#"write "{example}", or "com.example.{{column}}""#))
+        usage_error(
+            format!("{key}: {text:?} {why}"),
+            format!(r#"write "{example}", or "com.example.{{column}}""#),
+        )
     })?;
     for column in template.columns() {
         check_identifier(column, key)?;

@@ -7,7 +7,9 @@ use tokio_postgres::config::ChannelBinding;
 
 use super::connection::{self, ParsedConnectionString};
 use super::tls::{TlsConfig, TlsMode};
-use super::validation::{did_you_mean, is_host_name, reject_if, reject_with_hint, usage_error, within};
+use super::validation::{
+    did_you_mean, is_host_name, reject_if, reject_with_hint, usage_error, within,
+};
 use crate::error::{Error, Result};
 
 const FOR_DRIVERS: &str = "only an application's driver or connection pool uses this";
@@ -20,7 +22,10 @@ const IGNORED: &[(&str, &str)] = &[
          keepalives keepalives_count keepalives_idle keepalives_interval keepalives_retries
          replication sockettimeout socket_timeout tcp_user_timeout tcpkeepalive",
     ),
-    ("the schema is part of outbox.table", "currentschema schema schema_search_path search_path"),
+    (
+        "the schema is part of outbox.table",
+        "currentschema schema schema_search_path search_path",
+    ),
     (
         "the worker tries the hosts in order to find the primary",
         "load_balance_hosts loadbalancehosts target_session_attrs targetservertype",
@@ -69,7 +74,10 @@ pub(super) struct ConnectionParameters {
 pub(super) fn parse(text: &str) -> Result<ConnectionParameters> {
     let mut parameters = ConnectionParameters::default();
     within("postgres.url", parameters.apply_all(text))?;
-    reject_if(parameters.url.get_hosts().is_empty(), "postgres.url does not specify a host")?;
+    reject_if(
+        parameters.url.get_hosts().is_empty(),
+        "postgres.url does not specify a host",
+    )?;
     Ok(parameters)
 }
 
@@ -78,7 +86,9 @@ impl ConnectionParameters {
         let given = connection::parse(text)?;
         for (at, parameter) in given.parameters.iter().enumerate() {
             let name = &parameter.name;
-            let is_repeated = given.parameters[at + 1..].iter().any(|later| later.name == *name);
+            let is_repeated = given.parameters[at + 1..]
+                .iter()
+                .any(|later| later.name == *name);
             if is_repeated || (parameter.value.is_empty() && name != "sslmode") {
                 continue; // the last value applies, and an empty value means unset
             }
@@ -86,14 +96,21 @@ impl ConnectionParameters {
                 self.url.password(&parameter.value);
                 continue;
             }
-            let shown = if parameter.is_name_printable { name } else { "..." };
+            let shown = if parameter.is_name_printable {
+                name
+            } else {
+                "..."
+            };
             let value = str::from_utf8(&parameter.value)
                 .map_err(|_| Error::usage(format!("the value of {shown} is not valid UTF-8")))?;
             let lower = name.to_ascii_lowercase();
             if self.apply(&lower, value, given.jdbc)? {
                 continue;
             }
-            let why = match IGNORED.iter().find(|(_, names)| names.split_whitespace().any(|name| name == lower)) {
+            let why = match IGNORED
+                .iter()
+                .find(|(_, names)| names.split_whitespace().any(|name| name == lower))
+            {
                 Some((why, _)) => why,
                 None if given.jdbc && parameter.is_name_printable => FOR_DRIVERS,
                 None => return Err(unsupported(&lower, parameter.is_name_printable)),
@@ -122,14 +139,19 @@ impl ConnectionParameters {
                 let invalid = |_| Error::usage(format!("{name} must be a whole number of seconds"));
                 let seconds: i64 = value.trim().parse().map_err(invalid)?;
                 // Zero or less means no limit in libpq. Here the configured timeout applies.
-                self.connect_timeout = (seconds > 0).then_some(Duration::from_secs(seconds.unsigned_abs()));
+                self.connect_timeout =
+                    (seconds > 0).then_some(Duration::from_secs(seconds.unsigned_abs()));
             }
             "channel_binding" | "channelbinding" => {
                 self.url.channel_binding(match value {
                     "disable" => ChannelBinding::Disable,
                     "prefer" => ChannelBinding::Prefer,
                     "require" => ChannelBinding::Require,
-                    _ => return Err(Error::usage("channel_binding must be disable, prefer or require")),
+                    _ => {
+                        return Err(Error::usage(
+                            "channel_binding must be disable, prefer or require",
+                        ));
+                    }
                 });
             }
             "sslmode" => self.tls.mode = Some(sslmode(value)?),
@@ -145,7 +167,10 @@ impl ConnectionParameters {
                 "set ssl_min_protocol_version on the server instead",
             )?,
             "gssencmode" if value == "require" => {
-                return Err(usage_error("gssencmode=require is not supported", "remove it, and use TLS instead of GSSAPI"));
+                return Err(usage_error(
+                    "gssencmode=require is not supported",
+                    "remove it, and use TLS instead of GSSAPI",
+                ));
             }
             _ => return Ok(false),
         }
@@ -158,14 +183,21 @@ impl ConnectionParameters {
             Some(Ok(list)) => Ok(list.split(',').collect()),
             Some(Err(_)) => Err(Error::usage(format!("{name} is not valid UTF-8"))),
         };
-        let (names, addresses, ports): (Vec<&str>, _, _) = (list("host")?, list("hostaddr")?, list("port")?);
+        let (names, addresses, ports): (Vec<&str>, _, _) =
+            (list("host")?, list("hostaddr")?, list("port")?);
         reject_with_hint(
-            addresses.iter().any(|address| address.parse::<std::net::IpAddr>().is_err()),
+            addresses
+                .iter()
+                .any(|address| address.parse::<std::net::IpAddr>().is_err()),
             "hostaddr must be a list of IP addresses, such as 10.1.2.3",
             "use host for a host name",
         )?;
         self.has_host_and_address = !names.is_empty() && !addresses.is_empty();
-        let hosts = if addresses.is_empty() { names } else { addresses };
+        let hosts = if addresses.is_empty() {
+            names
+        } else {
+            addresses
+        };
         if hosts.is_empty() {
             return Ok(());
         }
@@ -178,9 +210,16 @@ impl ConnectionParameters {
             )?;
             self.url.host(host);
         }
-        reject_if(ports.len() > 1 && ports.len() != hosts.len(), "there must be either one port, or one port for each host")?;
+        reject_if(
+            ports.len() > 1 && ports.len() != hosts.len(),
+            "there must be either one port, or one port for each host",
+        )?;
         for port in ports {
-            let number = if port.is_empty() { 5432 } else { port.parse().unwrap_or(0) };
+            let number = if port.is_empty() {
+                5432
+            } else {
+                port.parse().unwrap_or(0)
+            };
             // Do not print the port: in a URL without a host, it is the password.
             reject_with_hint(
                 number == 0,
@@ -198,17 +237,27 @@ impl ConnectionParameters {
 fn unsupported(name: &str, is_printable: bool) -> Error {
     let hint = match name {
         "oauth_client_id" | "oauth_issuer" => "use password or certificate authentication",
-        "require_auth" => "use channel_binding=require to ensure that only the real server can request the password",
+        "require_auth" => {
+            "use channel_binding=require to ensure that only the real server can request the password"
+        }
         "requirepeer" => "remove it",
         "scram_client_key" | "scram_server_key" => "provide the password instead",
-        "service" | "servicefile" => "copy the parameters from the service file into the connection string",
+        "service" | "servicefile" => {
+            "copy the parameters from the service file into the connection string"
+        }
         "sslcrl" | "sslcrldir" => "remove it, because certificate revocation lists are not checked",
         "sslcertmode" => {
-            return usage_error("this value of parameter sslcertmode is not supported", "use sslcertmode=disable or sslcertmode=allow");
+            return usage_error(
+                "this value of parameter sslcertmode is not supported",
+                "use sslcertmode=disable or sslcertmode=allow",
+            );
         }
         _ if is_printable => {
             let known = Vec::from_iter(SUPPORTED.split_whitespace());
-            return usage_error(format!("unknown parameter `{name}`"), did_you_mean(name, &known));
+            return usage_error(
+                format!("unknown parameter `{name}`"),
+                did_you_mean(name, &known),
+            );
         }
         _ => {
             return usage_error(
@@ -230,7 +279,9 @@ fn sslmode(text: &str) -> Result<TlsMode> {
         "verify-full" => TlsMode::VerifyFull,
         _ => {
             // After a missing value or an unbalanced quote, the text might include the password.
-            let is_word = text.chars().all(|c| c.is_ascii_alphabetic() || "-_".contains(c));
+            let is_word = text
+                .chars()
+                .all(|c| c.is_ascii_alphabetic() || "-_".contains(c));
             let shown = if is_word { text } else { "..." };
             return Err(Error::usage(format!(
                 "sslmode={shown} is not one of disable, prefer, require, verify-ca, verify-full"
@@ -243,8 +294,13 @@ fn sslmode(text: &str) -> Result<TlsMode> {
 /// in pgjdbc. Other drivers accept a mode name.
 fn ssl(value: &str, jdbc: bool) -> Result<TlsMode> {
     match value.to_ascii_lowercase().as_str() {
-        "true" | "1" | "on" => Ok(if jdbc { TlsMode::VerifyFull } else { TlsMode::Require }),
+        "true" | "1" | "on" => Ok(if jdbc {
+            TlsMode::VerifyFull
+        } else {
+            TlsMode::Require
+        }),
         "false" | "0" | "off" => Ok(TlsMode::Prefer),
-        _ => sslmode(value).map_err(|_| usage_error("ssl must be true or false", "use sslmode for finer control")),
+        _ => sslmode(value)
+            .map_err(|_| usage_error("ssl must be true or false", "use sslmode for finer control")),
     }
 }

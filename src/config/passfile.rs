@@ -23,15 +23,23 @@ pub(super) fn password(path: &Path, url: &tokio_postgres::Config) -> Result<Vec<
             Host::Unix(path) => path.display().to_string(),
         };
         let port = ports.get(at).or(ports.first()).unwrap_or(&5432).to_string();
-        found.extend(text.lines().find_map(|line| entry(line, [&host, &port, database, user])));
+        found.extend(
+            text.lines()
+                .find_map(|line| entry(line, [&host, &port, database, user])),
+        );
     }
     found.dedup();
     let problem = match found.len() {
         0 => "no entry for this host, port, database and user",
         1 => return Ok(found.remove(0).into_bytes()),
-        _ => "different passwords for the listed hosts, but the worker needs the same password for all of them",
+        _ => {
+            "different passwords for the listed hosts, but the worker needs the same password for all of them"
+        }
     };
-    Err(Error::usage(format!("postgres.url: passfile {} has {problem}", path.display())))
+    Err(Error::usage(format!(
+        "postgres.url: passfile {} has {problem}",
+        path.display()
+    )))
 }
 
 /// Returns the password from `~/.pgpass`. Like libpq, it ignores that file if other users have
@@ -53,14 +61,19 @@ fn entry(line: &str, wanted: [&str; 4]) -> Option<String> {
             return None;
         }
     }
-    Some(unescape_until(&mut chars, None)).filter(|password| !password.is_empty() && !line.starts_with('#'))
+    Some(unescape_until(&mut chars, None))
+        .filter(|password| !password.is_empty() && !line.starts_with('#'))
 }
 
 /// Consumes and returns the text up to an unescaped `end`.
 fn unescape_until(chars: &mut std::str::Chars<'_>, end: Option<char>) -> String {
     let mut plain = String::new();
     while let Some(c) = chars.next().filter(|c| Some(*c) != end) {
-        plain.push(if c == '\\' { chars.next().unwrap_or(c) } else { c });
+        plain.push(if c == '\\' {
+            chars.next().unwrap_or(c)
+        } else {
+            c
+        });
     }
     plain
 }

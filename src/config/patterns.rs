@@ -101,8 +101,13 @@ impl Glob {
         let [first, middle @ .., last] = &self.0[..] else {
             return self.0 == [name];
         };
-        let inner = name.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
-        middle.iter().fold(inner, |rest, piece| Some(rest?.split_once(piece)?.1)).is_some()
+        let inner = name
+            .strip_prefix(first)
+            .and_then(|rest| rest.strip_suffix(last));
+        middle
+            .iter()
+            .fold(inner, |rest, piece| Some(rest?.split_once(piece)?.1))
+            .is_some()
     }
 
     fn like(&self) -> String {

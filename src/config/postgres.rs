@@ -9,7 +9,9 @@ use tokio_postgres::config::Host;
 use super::parameters::{self, ConnectionParameters};
 use super::secret::{COMMAND_TIMEOUT, Secret, SecretCommand, if_empty, read_secret};
 use super::tls::{TlsConfig, TlsMode};
-use super::validation::{check_identifier, millis, reject_if, reject_with_hint, reject_zero, usage_error};
+use super::validation::{
+    check_identifier, millis, reject_if, reject_with_hint, reject_zero, usage_error,
+};
 use super::{passfile, text};
 use crate::error::{Error, Result};
 
@@ -63,12 +65,20 @@ pub struct PostgresConfig {
 impl PostgresConfig {
     /// `has_file` says whether a configuration file was read, which affects the error for a missing URL.
     pub(super) fn validate(mut self, has_file: bool) -> Result<Self> {
-        let hint = |file| format!("set it in {file}, in OUTBOX_TAILER_POSTGRES_URL or with --database-url");
+        let hint = |file| {
+            format!("set it in {file}, in OUTBOX_TAILER_POSTGRES_URL or with --database-url")
+        };
         let given = match (self.connection_string.take(), &self.url_file) {
             (Some(url), None) => parameters::parse(&url),
             (None, Some(path)) => read_url_file(path),
-            (Some(_), Some(_)) => Err(usage_error("postgres.url and postgres.url_file are both set", "remove one of them")),
-            _ if has_file => Err(usage_error("postgres.url is missing", hint("the configuration file"))),
+            (Some(_), Some(_)) => Err(usage_error(
+                "postgres.url and postgres.url_file are both set",
+                "remove one of them",
+            )),
+            _ if has_file => Err(usage_error(
+                "postgres.url is missing",
+                hint("the configuration file"),
+            )),
             _ => Err(usage_error(
                 "postgres.url is missing, and there is no outbox-tailer.toml in the current directory or in /etc/outbox-tailer",
                 hint("a file passed with --config"),
@@ -79,14 +89,19 @@ impl PostgresConfig {
             command.validate(PASSWORD_COMMAND, r#"["get-password", "--for", "postgres"]"#)?;
             reject_with_hint(
                 self.password.is_some() || self.password_file.is_some(),
-                format!("{PASSWORD_COMMAND} is set together with postgres.password or postgres.password_file"),
+                format!(
+                    "{PASSWORD_COMMAND} is set together with postgres.password or postgres.password_file"
+                ),
                 "remove one of them",
             )?;
         }
         let slot = &self.slot;
         reject_if(
-            !(1..=63).contains(&slot.len()) || slot.contains(|c| !matches!(c, 'a'..='z' | '0'..='9' | '_')),
-            format!("postgres.slot = {slot:?}: a replication slot name must have 1 to 63 characters from a-z, 0-9 and _"),
+            !(1..=63).contains(&slot.len())
+                || slot.contains(|c| !matches!(c, 'a'..='z' | '0'..='9' | '_')),
+            format!(
+                "postgres.slot = {slot:?}: a replication slot name must have 1 to 63 characters from a-z, 0-9 and _"
+            ),
         )?;
         check_identifier(&self.publication, "postgres.publication")?;
         if let Some(role) = &self.worker_role {
@@ -101,7 +116,9 @@ impl PostgresConfig {
         }
         self.first_database = self.url.get_dbname().map(str::to_owned);
         let timeout = self.connect_timeout_ms.take().map(Duration::from_millis);
-        self.connect_timeout = timeout.or(given.connect_timeout).unwrap_or(Duration::from_secs(10));
+        self.connect_timeout = timeout
+            .or(given.connect_timeout)
+            .unwrap_or(Duration::from_secs(10));
         reject_zero(self.connect_timeout, "postgres.connect_timeout_ms")?;
         reject_zero(self.silence_timeout, "postgres.silence_timeout_ms")?;
         Ok(self)
@@ -109,13 +126,18 @@ impl PostgresConfig {
 
     /// Checks that some setting names the user, and that the database does not default to a user name that can change.
     fn check_user(&self, given: &ConnectionParameters) -> Result<()> {
-        let key = if self.url_file.is_some() { "postgres.url_file" } else { "postgres.url" };
+        let key = if self.url_file.is_some() {
+            "postgres.url_file"
+        } else {
+            "postgres.url"
+        };
         reject_if(
             given.url.get_user().is_none() && self.user_file.is_none(),
             format!("{key} does not specify a user"),
         )?;
         reject_with_hint(
-            given.url.get_dbname().is_none() && (self.url_file.is_some() || self.user_file.is_some()),
+            given.url.get_dbname().is_none()
+                && (self.url_file.is_some() || self.user_file.is_some()),
             format!("{key} does not specify a database"),
             "add it, because the default is the user's name, which can change",
         )
@@ -130,7 +152,10 @@ impl PostgresConfig {
         self.tls = TlsConfig {
             mode: self.tls_mode.or(defaults.mode),
             ca_file: self.tls_ca_file.clone().or(defaults.ca_file),
-            certificate_file: self.tls_certificate_file.clone().or(defaults.certificate_file),
+            certificate_file: self
+                .tls_certificate_file
+                .clone()
+                .or(defaults.certificate_file),
             key_file: self.tls_key_file.clone().or(defaults.key_file),
         };
         reject_if(
@@ -151,7 +176,11 @@ impl PostgresConfig {
 
     /// Checks the certificate and key files before any connection is opened, unless none will use them.
     pub(super) fn check_tls_files(&self) -> Result<()> {
-        let uses_tcp = self.url.get_hosts().iter().any(|host| matches!(host, Host::Tcp(_)));
+        let uses_tcp = self
+            .url
+            .get_hosts()
+            .iter()
+            .any(|host| matches!(host, Host::Tcp(_)));
         if uses_tcp && self.tls.mode != Some(TlsMode::Disable) {
             self.tls.check_files()?;
         }
@@ -166,19 +195,27 @@ impl PostgresConfig {
             self.check_user(&given)?;
             reject_with_hint(
                 given.url.get_dbname() != self.first_database.as_deref(),
-                format!("postgres.url_file {} now names another database", path.display()),
+                format!(
+                    "postgres.url_file {} now names another database",
+                    path.display()
+                ),
                 "correct the file, or restart outbox-tailer to use that database",
             )?;
             current.use_connection_string(&given)?;
             // `demo` works in a database of its own.
-            current.url.dbname(self.url.get_dbname().unwrap_or_default());
+            current
+                .url
+                .dbname(self.url.get_dbname().unwrap_or_default());
         }
         if let Some(path) = &self.user_file {
             let text = text::read(path, "postgres.user_file")?;
             let user = text.trim();
             reject_with_hint(
                 user.is_empty() || user.contains(char::is_control),
-                format!("postgres.user_file {} does not contain a user name", path.display()),
+                format!(
+                    "postgres.user_file {} does not contain a user name",
+                    path.display()
+                ),
                 "write the name on one line, and nothing else",
             )?;
             current.url.user(user);
@@ -202,8 +239,10 @@ impl PostgresConfig {
         password.pop_if(|last| *last == b'\n');
         password.pop_if(|last| *last == b'\r');
         if password.is_empty() || password.contains(&b'\n') || password.contains(&0) {
-            return Err(Error::transient(format!("{PASSWORD_COMMAND} did not print a password"))
-                .with_hint("it must print the password on one line, and nothing else"));
+            return Err(
+                Error::transient(format!("{PASSWORD_COMMAND} did not print a password"))
+                    .with_hint("it must print the password on one line, and nothing else"),
+            );
         }
         Ok(Some(password))
     }
@@ -218,12 +257,17 @@ impl PostgresConfig {
     /// Returns the password from any source but `password_command`. Password files are reread on each call, so that a new
     /// connection picks up a rotated password.
     pub fn password(&self) -> Result<Option<Vec<u8>>> {
-        let given = read_secret(&self.password, &self.password_file, "postgres.password_file")?;
+        let given = read_secret(
+            &self.password,
+            &self.password_file,
+            "postgres.password_file",
+        )?;
         Ok(match (given, self.url.get_password(), &self.passfile) {
             (Some(secret), ..) => Some(secret.0.into_bytes()),
             (_, Some(password), _) => Some(password.to_vec()),
             (.., Some(path)) => Some(passfile::password(path, &self.url)?),
-            _ => std::env::home_dir().and_then(|home| passfile::password_from_pgpass(&home, &self.url)),
+            _ => std::env::home_dir()
+                .and_then(|home| passfile::password_from_pgpass(&home, &self.url)),
         })
     }
 
@@ -245,7 +289,10 @@ impl PostgresConfig {
 
 fn read_url_file(path: &Path) -> Result<ConnectionParameters> {
     let text = text::read(path, "postgres.url_file")?;
-    let invalid = Error::usage(format!("postgres.url_file {} does not contain a valid connection string", path.display()));
+    let invalid = Error::usage(format!(
+        "postgres.url_file {} does not contain a valid connection string",
+        path.display()
+    ));
     if text.trim().is_empty() {
         return Err(invalid.because("the file is empty"));
     }
@@ -257,7 +304,6 @@ mod tests {
     use super::super::tests::{BASE, error_of, with};
     use super::super::{Overrides, parse};
     use super::*;
-
 
     #[test]
     fn the_error_for_a_malformed_url_omits_the_password() {

@@ -113,10 +113,7 @@ fn the_page_has_every_variable_and_no_other() {
     let read: BTreeSet<String> = read.map(env_name).collect();
     assert_eq!(shown, read);
     for row in rows.iter().filter(|row| row.section != "outbox") {
-        assert_eq!(
-            row.variable,
-            env_name((row.section, &row.keys[0]))
-        );
+        assert_eq!(row.variable, env_name((row.section, &row.keys[0])));
     }
     let text = page();
     for name in FLAGS

@@ -57,7 +57,9 @@ impl RegistryConfig {
         let refresh_ms = self.refresh_interval.as_millis();
         reject_if(
             refresh_ms < MIN_REFRESH_INTERVAL_MS,
-            format!("schema_registry.refresh_interval_ms = {refresh_ms}: must be at least {MIN_REFRESH_INTERVAL_MS}"),
+            format!(
+                "schema_registry.refresh_interval_ms = {refresh_ms}: must be at least {MIN_REFRESH_INTERVAL_MS}"
+            ),
         )?;
         if self.url.trim().is_empty() {
             return Ok(None);
@@ -79,10 +81,16 @@ impl RegistryConfig {
         }
         if let Some(table) = self.header_table.take() {
             self.headers = headers(&table).map_err(|problem| {
-                usage_error(format!("schema_registry.headers {problem}"), r#"write headers = { target-sr-cluster = "lsrc-123" }"#)
+                usage_error(
+                    format!("schema_registry.headers {problem}"),
+                    r#"write headers = { target-sr-cluster = "lsrc-123" }"#,
+                )
             })?;
         }
-        self.tls_identity = self.tls_certificate_file.take().zip(self.tls_key_file.take());
+        self.tls_identity = self
+            .tls_certificate_file
+            .take()
+            .zip(self.tls_key_file.take());
         Ok(Some(self))
     }
 
@@ -100,7 +108,9 @@ impl RegistryConfig {
             "user must not contain a colon; put the part after it in password"
         } else if has_certificate != self.tls_key_file.is_some() {
             "tls_certificate_file and tls_key_file must be set together"
-        } else if (has_certificate || self.tls_ca_file.is_some()) && self.urls.iter().any(|url| !url.uses_tls) {
+        } else if (has_certificate || self.tls_ca_file.is_some())
+            && self.urls.iter().any(|url| !url.uses_tls)
+        {
             "the TLS files require that every url begins with https://"
         } else {
             return None;
@@ -118,7 +128,11 @@ impl RegistryConfig {
             let token = read_secret(&self.token, &self.token_file, "schema_registry.token_file")?;
             return Ok(token.map(|token| Secret(format!("Bearer {}", token.0.trim()))));
         };
-        let password = read_secret(&self.password, &self.password_file, "schema_registry.password_file")?;
+        let password = read_secret(
+            &self.password,
+            &self.password_file,
+            "schema_registry.password_file",
+        )?;
         let pair = format!("{user}:{}", password.as_ref().map_or("", Secret::reveal));
         let encoded = openssl::base64::encode_block(pair.as_bytes());
         Ok(Some(Secret(format!("Basic {encoded}"))))
@@ -147,7 +161,11 @@ impl RegistryUrl {
             _ => return None,
         };
         let (authority, host) = (uri.authority()?.as_str(), uri.host()?);
-        let port = if authority == host { default_port } else { uri.port_u16()? };
+        let port = if authority == host {
+            default_port
+        } else {
+            uri.port_u16()?
+        };
         (port != 0 && !host.is_empty() && !text.contains(['?', '#'])).then(|| RegistryUrl {
             uses_tls,
             authority: authority.to_owned(),
@@ -173,7 +191,9 @@ fn headers(table: &toml::Value) -> Result<HeaderMap, String> {
         let value = value.as_str().and_then(|text| text.parse().ok());
         let mut value: HeaderValue = value.ok_or(format!("needs one line of text for {name}"))?;
         value.set_sensitive(true);
-        if let "authorization" | "connection" | "content-length" | "host" | "transfer-encoding" = name.as_str() {
+        if let "authorization" | "connection" | "content-length" | "host" | "transfer-encoding" =
+            name.as_str()
+        {
             return Err(format!("cannot set {name}"));
         }
         if !matches!(headers.try_insert(&name, value), Ok(None)) {

@@ -46,7 +46,11 @@ impl fmt::Debug for Secret {
 
 /// Returns the content of `file` if there is one, and `value` otherwise. `key` names the file in
 /// errors.
-pub(super) fn read_secret(value: &Option<Secret>, file: &Option<PathBuf>, key: &str) -> Result<Option<Secret>> {
+pub(super) fn read_secret(
+    value: &Option<Secret>,
+    file: &Option<PathBuf>,
+    key: &str,
+) -> Result<Option<Secret>> {
     let Some(path) = file else {
         return Ok(value.clone());
     };
@@ -95,45 +99,47 @@ impl SecretCommand {
     /// A program that does not exist or is not executable is a configuration error. Every other failure is transient.
     pub(super) fn output(&self, variables: &[(&str, &str)], key: &str) -> Result<Vec<u8>> {
         let program = &self.0[0];
-    let failed = |e: std::io::Error| {
-        let message = format!("{key}: could not run {program}");
-        match e.kind() {
-            ErrorKind::NotFound | ErrorKind::PermissionDenied => Error::usage(message),
-            _ => Error::transient(message),
-        }
-        .with_source(e)
-    };
+        let failed = |e: std::io::Error| {
+            let message = format!("{key}: could not run {program}");
+            match e.kind() {
+                ErrorKind::NotFound | ErrorKind::PermissionDenied => Error::usage(message),
+                _ => Error::transient(message),
+            }
+            .with_source(e)
+        };
         let mut child = Command::new(program)
             .args(&self.0[1..])
-        .envs(variables.iter().copied())
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(failed)?;
+            .envs(variables.iter().copied())
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .map_err(failed)?;
         let stdout = read_in_background(child.stdout.take());
         let stderr = read_in_background(child.stderr.take());
-    let until = Instant::now() + COMMAND_TIMEOUT;
-    let status = loop {
-        if let Some(status) = child.try_wait().map_err(failed)? {
-            break status;
-        }
-        if Instant::now() > until {
-            let _ = child.kill();
-            let _ = child.wait();
-            let seconds = COMMAND_TIMEOUT.as_secs();
-            return Err(Error::transient(format!(
-                "{key}: {program} did not exit within {seconds} s"
-            )));
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    };
+        let until = Instant::now() + COMMAND_TIMEOUT;
+        let status = loop {
+            if let Some(status) = child.try_wait().map_err(failed)? {
+                break status;
+            }
+            if Instant::now() > until {
+                let _ = child.kill();
+                let _ = child.wait();
+                let seconds = COMMAND_TIMEOUT.as_secs();
+                return Err(Error::transient(format!(
+                    "{key}: {program} did not exit within {seconds} s"
+                )));
+            }
+            std::thread::sleep(Duration::from_millis(10));
+        };
         if status.success() {
             return Ok(stdout());
         }
         let stderr = String::from_utf8_lossy(&stderr()).into_owned();
         let last = stderr.trim().lines().last().unwrap_or_default();
-        Err(Error::transient(format!("{key}: {program} failed with {status}: {last}")))
+        Err(Error::transient(format!(
+            "{key}: {program} failed with {status}: {last}"
+        )))
     }
 }
 

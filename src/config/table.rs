@@ -64,8 +64,15 @@ impl TableConfig {
 
     /// Adds a hint to a problem with `column` if the user did not write that column's name. The
     /// hint names the preset that supplied the column, and the keys that override it.
-    pub fn with_preset_hint(&self, column: &ColumnName, problem: impl Into<Diagnostic>) -> Diagnostic {
-        let supplied = self.preset_columns.iter().filter(|(_, supplied)| supplied == column);
+    pub fn with_preset_hint(
+        &self,
+        column: &ColumnName,
+        problem: impl Into<Diagnostic>,
+    ) -> Diagnostic {
+        let supplied = self
+            .preset_columns
+            .iter()
+            .filter(|(_, supplied)| supplied == column);
         let keys = Vec::from_iter(supplied.map(|(key, _)| format!("{key} = ..."))).join(" and ");
         if keys.is_empty() {
             return problem.into();
@@ -87,11 +94,18 @@ impl Deref for TableConfig {
 
 /// Converts a [`RelayError`] to an [`Error`], with the preset hint if a row in the WAL lacks a column.
 pub(crate) fn stream_error(tables: &[TableConfig], error: RelayError) -> Error {
-    if let RelayError::Columns { table: name, source: BindError::NoColumn(column), .. } = &error
+    if let RelayError::Columns {
+        table: name,
+        source: BindError::NoColumn(column),
+        ..
+    } = &error
         && let Some(table) = tables.iter().find(|table| table.name() == *name)
     {
         let (column, error) = (column.clone(), from_relay_error(error));
-        return Error::new(error.kind, table.with_preset_hint(&column, error.diagnostic()));
+        return Error::new(
+            error.kind,
+            table.with_preset_hint(&column, error.diagnostic()),
+        );
     }
     from_relay_error(error)
 }

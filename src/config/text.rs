@@ -46,7 +46,8 @@ pub(crate) fn check_size(path: &Path) -> io::Result<()> {
 pub(super) fn read(path: &Path, what: &str) -> Result<String> {
     let file = format!("{what} {}", path.display());
     let file = file.trim();
-    let bytes = read_limited(path).map_err(|e| Error::usage(format!("could not read {file}")).with_source(e))?;
+    let bytes = read_limited(path)
+        .map_err(|e| Error::usage(format!("could not read {file}")).with_source(e))?;
     decode(&bytes).map_err(|e| Error::usage(format!("{file}{e}")))
 }
 
@@ -67,8 +68,14 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
 
 fn as_utf8(bytes: &[u8]) -> Result<String, String> {
     // A code page cannot be detected reliably, and a wrong guess would change names and passwords.
-    let (at, problem) = match (bytes.iter().position(|byte| *byte == 0), str::from_utf8(bytes)) {
-        (Some(at), _) => (at, "found a NUL byte, which suggests UTF-16 without a byte order mark"),
+    let (at, problem) = match (
+        bytes.iter().position(|byte| *byte == 0),
+        str::from_utf8(bytes),
+    ) {
+        (Some(at), _) => (
+            at,
+            "found a NUL byte, which suggests UTF-16 without a byte order mark",
+        ),
         (None, Err(e)) => (e.valid_up_to(), "invalid UTF-8"),
         (None, Ok(text)) => return Ok(text.to_owned()),
     };

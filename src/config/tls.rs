@@ -43,20 +43,33 @@ pub struct TlsConfig {
 
 impl TlsConfig {
     pub(super) fn uses_system_cas(&self) -> bool {
-        self.ca_file.as_ref().is_some_and(|file| file.as_os_str() == "system")
+        self.ca_file
+            .as_ref()
+            .is_some_and(|file| file.as_os_str() == "system")
     }
 
     /// Checks that the files that a connection will use are readable, unencrypted PEM files.
     pub(super) fn check_files(&self) -> Result<()> {
         let reads_ca_file = self.mode != Some(TlsMode::Prefer) && !self.uses_system_cas();
         for (file, key, label, command) in [
-            (if reads_ca_file { &self.ca_file } else { &None }, "tls_ca_file", "CERTIFICATE-----", "x509"),
-            (&self.certificate_file, "tls_certificate_file", "CERTIFICATE-----", "x509"),
+            (
+                if reads_ca_file { &self.ca_file } else { &None },
+                "tls_ca_file",
+                "CERTIFICATE-----",
+                "x509",
+            ),
+            (
+                &self.certificate_file,
+                "tls_certificate_file",
+                "CERTIFICATE-----",
+                "x509",
+            ),
             (&self.key_file, "tls_key_file", "PRIVATE KEY-----", "pkey"),
         ] {
             let Some(file) = file else { continue };
             let shown = file.display();
-            let failed = |e| Error::usage(format!("postgres.{key}: could not read {shown}")).with_source(e);
+            let failed =
+                |e| Error::usage(format!("postgres.{key}: could not read {shown}")).with_source(e);
             let bytes = read_limited(file).map_err(failed)?;
             let text = String::from_utf8_lossy(&bytes);
             let input = quote::option("-in", &shown);
@@ -66,9 +79,13 @@ impl TlsConfig {
                 format!("decrypt it: openssl pkey {input} -out plain.key"),
             )?;
             reject_with_hint(
-                !text.lines().any(|line| line.starts_with("-----BEGIN ") && line.contains(label)),
+                !text
+                    .lines()
+                    .any(|line| line.starts_with("-----BEGIN ") && line.contains(label)),
                 format!("postgres.{key}: {shown} is not a PEM file with a -----BEGIN {label} line"),
-                format!("if it is in DER format, convert it: openssl {command} -inform der {input} -out new.pem"),
+                format!(
+                    "if it is in DER format, convert it: openssl {command} -inform der {input} -out new.pem"
+                ),
             )?;
         }
         Ok(())
@@ -125,12 +142,20 @@ fn set_identity(context: &mut SslContextBuilder, certificate: &Path, key: &Path)
     // Without a passphrase, OpenSSL would ask for one on the terminal.
     let private = PKey::private_key_from_pem_passphrase(&pem, b"").map_err(bad_key)?;
     reject_if(
-        !own.public_key().map_err(bad_certificate)?.public_eq(&private),
-        format!("private key {} does not match certificate {}", key.display(), certificate.display()),
+        !own.public_key()
+            .map_err(bad_certificate)?
+            .public_eq(&private),
+        format!(
+            "private key {} does not match certificate {}",
+            key.display(),
+            certificate.display()
+        ),
     )?;
     context.set_certificate(&own).map_err(bad_certificate)?;
     for issuer in chain {
-        context.add_extra_chain_cert(issuer).map_err(bad_certificate)?;
+        context
+            .add_extra_chain_cert(issuer)
+            .map_err(bad_certificate)?;
     }
     context.set_private_key(&private).map_err(bad_key)
 }
@@ -159,7 +184,10 @@ fn certificates(path: &Path) -> Result<Vec<X509>> {
     let pem = read_limited(path).map_err(|e| unreadable(path, "certificate", e))?;
     let certificates =
         X509::stack_from_pem(&pem).map_err(|e| unreadable(path, "certificate", e))?;
-    reject_if(certificates.is_empty(), format!("{} contains no PEM certificate", path.display()))?;
+    reject_if(
+        certificates.is_empty(),
+        format!("{} contains no PEM certificate", path.display()),
+    )?;
     Ok(certificates)
 }
 

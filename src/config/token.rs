@@ -58,7 +58,10 @@ struct Claims {
 
 impl TokenProvider {
     pub(super) fn new(source: TokenSource) -> Arc<Self> {
-        Arc::new(TokenProvider { source, cache: Mutex::default() })
+        Arc::new(TokenProvider {
+            source,
+            cache: Mutex::default(),
+        })
     }
 
     /// Returns an unexpired token. librdkafka asks again after 80% of the remaining lifetime, so
@@ -78,7 +81,11 @@ impl TokenProvider {
     fn cached(self: &Arc<Self>) -> Result<BearerToken> {
         let mut cache = self.cache.lock();
         let now = now_ms();
-        let Some(token) = cache.token.clone().filter(|token| token.expires_ms - now > MIN_REMAINING_MS) else {
+        let Some(token) = cache
+            .token
+            .clone()
+            .filter(|token| token.expires_ms - now > MIN_REMAINING_MS)
+        else {
             // Hold the lock, so that other clients wait for this token instead of running the command too.
             return Ok(cache.token.insert(self.source.fetch()?).clone());
         };
@@ -107,7 +114,10 @@ impl TokenSource {
         let (key, bytes) = match self {
             TokenSource::File(path) => {
                 let key = "kafka.oauth_token_file";
-                let failed = |e| Error::transient(format!("{key}: could not read {}", path.display())).with_source(e);
+                let failed = |e| {
+                    Error::transient(format!("{key}: could not read {}", path.display()))
+                        .with_source(e)
+                };
                 (key, read_limited(path).map_err(failed)?)
             }
             TokenSource::Command(command) => {
@@ -118,13 +128,21 @@ impl TokenSource {
         let text = String::from_utf8_lossy(&bytes).trim().to_owned();
         // librdkafka would accept an invalid token (RFC 6750, b64token), and the broker would
         // disconnect without an error.
-        if text.is_empty() || !text.chars().all(|c| c.is_ascii_alphanumeric() || "-._~+/=".contains(c)) {
+        if text.is_empty()
+            || !text
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-._~+/=".contains(c))
+        {
             let size = counted(text.len(), "byte");
-            return Err(Error::transient(format!("{key} did not provide a valid bearer token (got {size})")));
+            return Err(Error::transient(format!(
+                "{key} did not provide a valid bearer token (got {size})"
+            )));
         }
         let claims = claims(&text).unwrap_or_default();
         let fetched_ms = now_ms();
-        let expires_ms = claims.exp.map_or(fetched_ms + DEFAULT_LIFETIME_MS, |exp| (exp * 1000.0) as i64);
+        let expires_ms = claims.exp.map_or(fetched_ms + DEFAULT_LIFETIME_MS, |exp| {
+            (exp * 1000.0) as i64
+        });
         if expires_ms <= fetched_ms {
             return Err(Error::transient(format!("{key} provided an expired token")));
         }
@@ -152,7 +170,9 @@ mod tests {
     use super::*;
 
     fn command(words: &[&str]) -> Arc<TokenProvider> {
-        TokenProvider::new(TokenSource::Command(SecretCommand(words.iter().map(|word| (*word).to_owned()).collect())))
+        TokenProvider::new(TokenSource::Command(SecretCommand(
+            words.iter().map(|word| (*word).to_owned()).collect(),
+        )))
     }
 
     #[test]

@@ -26,7 +26,11 @@ pub(crate) fn reject_if(is_invalid: bool, problem: impl Into<String>) -> Result<
 }
 
 /// Works like [`reject_if`], and adds a hint.
-pub(crate) fn reject_with_hint(is_invalid: bool, problem: impl Into<String>, hint: impl AsRef<str>) -> Result<()> {
+pub(crate) fn reject_with_hint(
+    is_invalid: bool,
+    problem: impl Into<String>,
+    hint: impl AsRef<str>,
+) -> Result<()> {
     if is_invalid {
         return Err(usage_error(problem, hint));
     }
@@ -35,17 +39,27 @@ pub(crate) fn reject_with_hint(is_invalid: bool, problem: impl Into<String>, hin
 
 /// Begins the message of a configuration error with the section or key that it is about.
 pub(super) fn within<T>(place: &str, result: Result<T>) -> Result<T> {
-    result.map_err(|e| usage_error(format!("{place}: {}", e.cause()), e.diagnostic().hint().unwrap_or_default()))
+    result.map_err(|e| {
+        usage_error(
+            format!("{place}: {}", e.cause()),
+            e.diagnostic().hint().unwrap_or_default(),
+        )
+    })
 }
 
 pub(super) fn reject_zero<T: Default + PartialEq>(value: T, key: &str) -> Result<()> {
-    reject_if(value == T::default(), format!("{key} = 0: must be at least 1"))
+    reject_if(
+        value == T::default(),
+        format!("{key} = 0: must be at least 1"),
+    )
 }
 
 pub(super) fn check_topic_name(topic: &str, key: &str) -> Result<()> {
     reject_if(
         !is_legal(topic),
-        format!("{key} {topic:?} is not a valid Kafka topic name: it must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'"),
+        format!(
+            "{key} {topic:?} is not a valid Kafka topic name: it must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'"
+        ),
     )
 }
 
@@ -53,13 +67,18 @@ pub(super) fn check_identifier(name: &str, key: &str) -> Result<()> {
     // The limit is NAMEDATALEN - 1. The server would truncate a longer name with only a notice.
     reject_if(
         name.is_empty() || name.len() > 63 || name.contains('\0'),
-        format!("{key} = {name:?}: a PostgreSQL identifier must have 1 to 63 bytes, and no NUL character"),
+        format!(
+            "{key} = {name:?}: a PostgreSQL identifier must have 1 to 63 bytes, and no NUL character"
+        ),
     )
 }
 
 /// Returns whether `host` can be a host name or an IP address.
 pub(super) fn is_host_name(host: &str) -> bool {
-    !host.is_empty() && host.chars().all(|c| c.is_alphanumeric() || ".-_:%[]".contains(c))
+    !host.is_empty()
+        && host
+            .chars()
+            .all(|c| c.is_alphanumeric() || ".-_:%[]".contains(c))
 }
 
 pub(super) fn millis<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
@@ -82,9 +101,8 @@ pub(super) fn syntax_error(file: &str, text: &str, error: &toml::de::Error) -> E
     let at = before.filter(|byte| *byte == b'\n').count();
     let problem = Error::usage(format!("{file}, line {}: {}", at + 1, error.message()));
     match text.lines().nth(at) {
-        Some(line) if line.contains(|c| TYPOGRAPHIC.contains(c)) => {
-            problem.with_hint("replace the typographic quotes or spaces on that line with ASCII ones")
-        }
+        Some(line) if line.contains(|c| TYPOGRAPHIC.contains(c)) => problem
+            .with_hint("replace the typographic quotes or spaces on that line with ASCII ones"),
         _ => problem,
     }
 }
@@ -112,9 +130,15 @@ pub(super) fn key_error(origin: &str, error: &toml::de::Error) -> Error {
         && kind.starts_with("unknown ")
     {
         let known = Vec::from_iter(rest.iter().copied().skip(1).step_by(2));
-        report(&format!("{kind}`{}`", shortened(unknown)), &did_you_mean(unknown, &known))
+        report(
+            &format!("{kind}`{}`", shortened(unknown)),
+            &did_you_mean(unknown, &known),
+        )
     } else if key == "outbox" && line.contains("expected a sequence") {
-        report("expected an array of tables", "write [[outbox]] with double brackets, once for each table")
+        report(
+            "expected an array of tables",
+            "write [[outbox]] with double brackets, once for each table",
+        )
     } else if line.contains("HeaderKeys") || key.ends_with("headers") {
         report(
             "expected a list of inline tables",
@@ -123,7 +147,10 @@ pub(super) fn key_error(origin: &str, error: &toml::de::Error) -> Error {
     } else if is_string_for("expected u") || is_string_for("expected i") {
         report("the value is a string", "write a number without quotes")
     } else if is_string_for("expected a boolean") {
-        report("the value is a string", "write true or false without quotes")
+        report(
+            "the value is a string",
+            "write true or false without quotes",
+        )
     } else if let Some(("invalid type" | "invalid value", rest)) = line.split_once(": ")
         && let Some((_, wanted)) = line.rsplit_once(", expected ")
     {
@@ -133,7 +160,11 @@ pub(super) fn key_error(origin: &str, error: &toml::de::Error) -> Error {
             _ => wanted,
         };
         // Omit the value, which might be a secret under the wrong key.
-        let found = rest.split(' ').next().unwrap_or_default().replace("unit", "another type");
+        let found = rest
+            .split(' ')
+            .next()
+            .unwrap_or_default()
+            .replace("unit", "another type");
         report(&format!("expected {wanted}, found {found}"), "")
     } else {
         report(&line, "")

@@ -65,7 +65,11 @@ fn nothing_quarantined() -> Limit {
 
 fn default_instance() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
-    format!("{}:{}", host.as_deref().map_or("worker", str::trim), std::process::id())
+    format!(
+        "{}:{}",
+        host.as_deref().map_or("worker", str::trim),
+        std::process::id()
+    )
 }
 
 /// Where the witness record is stored. That record keeps a copy of the published position outside
@@ -118,7 +122,9 @@ impl WitnessKeys {
             (WitnessKind::File, None, Some(file)) => return Ok(WitnessConfig::File(file)),
             (WitnessKind::None, None, None) => return Ok(WitnessConfig::None),
             (WitnessKind::File, None, None) => r#"witness.kind = "file" requires witness.file"#,
-            (WitnessKind::Kafka, ..) | (_, None, _) => r#"witness.file requires witness.kind = "file""#,
+            (WitnessKind::Kafka, ..) | (_, None, _) => {
+                r#"witness.file requires witness.kind = "file""#
+            }
             _ => r#"witness.topic requires witness.kind = "kafka""#,
         };
         Err(Error::usage(problem))
@@ -139,7 +145,9 @@ pub struct ObserveConfig {
 
 fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
     from_text(from, |text| match text.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(Some(text.to_owned())),
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
+            Ok(Some(text.to_owned()))
+        }
         _ if text == "off" => Ok(None),
         _ => Err(r#"must be host:port, or "off""#.into()),
     })
@@ -199,7 +207,9 @@ impl VerifyConfig {
 
 fn interval<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     from_text(from, |text| match duration(text)? {
-        Duration::ZERO => Err("must be at least 1s; remove the key to turn verification off".into()),
+        Duration::ZERO => {
+            Err("must be at least 1s; remove the key to turn verification off".into())
+        }
         interval => Ok(interval),
     })
 }

@@ -7,12 +7,10 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use super::file::ConnectSettings;
 use super::outbox::OutboxSection;
-use super::server::set;
-use super::tracker::{SettingTracker, split_list};
+use super::settings::Outcome::{self, Differs, Note};
+use super::settings::{ConnectSettings, SettingTracker, is_listed, unqualified};
 
-const CONFLUENT_URL: &str = "schema.registry.url";
 const APICURIO_URL: &str = "apicurio.registry.url";
 
 /// A URL whose groups are its scheme, its credentials and the rest.
@@ -21,29 +19,42 @@ static URL: LazyLock<Regex> = LazyLock::new(|| {
         .expect("the expression is valid")
 });
 
-/// Options that have no effect on the bytes of a record with a given schema, by the start of their
-/// names without `schema.registry.` or `apicurio.registry.`.
-const NOT_NEEDED: &[&str] = &[
-    "auto-register",
-    "auto.register.schemas",
-    "avro.remove.java.properties",
-    "check-period-ms",
-    "connect.meta.data",
-    "enhanced.avro.schema.support",
-    "find-latest",
-    "http.",
-    "id.compatibility.strict",
-    "latest.",
-    "max.",
-    "normalize.schemas",
-    "retries.",
-    "retry-",
-    "schemas.",
-    "use.latest.version",
+// The keys of `[schema_registry]` that the user has to fill in.
+const PASSWORD: &str = "# user = \"\"\n# password_file = \"/run/secrets/registry\"\n";
+const TOKEN: &str = "# token_file = \"/run/secrets/registry-token\"\n";
+const CA: &str = "# tls_ca_file = \"\"\n";
+const CERTIFICATE: &str = "# tls_certificate_file = \"\"\n# tls_key_file = \"\"\n";
+
+/// The options without a translation: their names without `schema.registry.` or `apicurio.registry.`, the
+/// keys that replace them, the outcome and the explanation. The first row that matches applies.
+const OPTIONS: &[(&str, &str, Outcome, &str)] = &[
+    ("basic.auth.* auth.username* auth.password*", PASSWORD, Note, "not copied; set schema_registry.user and schema_registry.password_file"),
+    ("bearer.auth.token", TOKEN, Note, "not copied; store the token in a file and set schema_registry.token_file"),
+    ("bearer.auth.logical.cluster", "", Note, "not copied; set it as target-sr-cluster in schema_registry.headers"),
+    ("bearer.auth.identity.pool.id", "", Note, "not copied; set it as Confluent-Identity-Pool-Id in schema_registry.headers"),
+    ("request.header*", "", Note, "not copied; set it in schema_registry.headers"),
+    ("bearer.auth.* auth.*", TOKEN, Note, "not copied: outbox-tailer sends only the token in schema_registry.token_file, which another program must obtain and renew"),
+    ("ssl.truststore.* request.ssl.truststore.*", CA, Note, "not copied; export the CA as PEM and set schema_registry.tls_ca_file"),
+    ("ssl.key* request.ssl.key*", CERTIFICATE, Note, "not copied; export the certificate and its key as PEM, and set schema_registry.tls_certificate_file and tls_key_file"),
+    ("ssl.* proxy.*", "", Note, "not copied: there is no equivalent; `outbox-tailer check` shows whether the registry is reachable without it"),
+    // These have no effect on the bytes of a record with a given schema.
+    (
+        "auto-register* auto.register.schemas* avro.remove.java.properties* check-period-ms*
+         connect.meta.data* enhanced.avro.schema.support* find-latest* http.* id.compatibility.strict*
+         latest.* max.* normalize.schemas* retries.* retry-* schemas.* use.latest.version*",
+        "",
+        Note,
+        "not needed",
+    ),
+    ("use.schema.id use.latest.with.metadata artifact.version", "", Differs, "outbox-tailer uses the latest version; set outbox.key_schema_version or payload_schema_version to the version of this schema"),
+    ("artifact.artifact-id artifact.group-id context.name.strategy", "", Differs, "outbox-tailer names the subject after the topic; set outbox.key_subject or payload_subject to the subject of this schema"),
+    ("key.schema.id.serializer value.schema.id.serializer", "", Differs, "outbox-tailer writes the schema id before the data, never in a header"),
+    ("avro.encoding", "", Differs, "outbox-tailer writes only Avro's binary encoding"),
+    ("rule.*", "", Differs, "outbox-tailer executes no rules, so it neither encrypts, transforms nor validates fields"),
 ];
 
 /// The Avro converter of the key or of the value.
-pub(crate) struct AvroConverter {
+pub(super) struct AvroConverter {
     /// The converter's setting: `key.converter` or `value.converter`.
     name: &'static str,
     /// The options that are still untranslated.
@@ -51,41 +62,39 @@ pub(crate) struct AvroConverter {
     is_apicurio: bool,
 }
 
-/// The contents of `[schema_registry]`.
-#[derive(Default)]
-struct RegistrySection {
-    url: Option<String>,
-    has_password: bool,
-    has_token: bool,
-    has_ca: bool,
-    has_certificate: bool,
-}
-
-/// Reports on the converters, sets the subjects in `outbox`, and returns the section `[schema_registry]`
-/// if there is a converter. `is_object` is true if Debezium's payload is a structure rather than text.
-pub(crate) fn read(
+/// Reports on the converters, sets the subjects in `outbox`, and writes `[schema_registry]` if there is
+/// a converter. `is_object` is true if Debezium's payload is a structure rather than text.
+pub(super) fn read(
     tracker: &mut SettingTracker,
     converters: Vec<AvroConverter>,
     is_object: bool,
     outbox: &mut OutboxSection,
-) -> String {
+) {
     if converters.is_empty() {
-        return String::new();
+        return;
     }
-    let mut section = RegistrySection::default();
+    let (mut url, mut needed_keys) = (None, Vec::new());
     for mut converter in converters {
         converter.schemas(tracker, is_object, outbox);
         if converter.is_apicurio {
             converter.apicurio_format(tracker);
         }
-        converter.url(tracker, &mut section);
-        converter.other_options(tracker, &mut section);
+        converter.url(tracker, &mut url, &mut needed_keys);
+        converter.other_options(tracker, &mut needed_keys);
     }
-    section.text()
+    tracker.file += "\n[schema_registry]\n";
+    if url.is_none() {
+        tracker.file += "# Set this to the URL of the registry's Confluent-compatible API\n";
+    }
+    tracker.write("url", &url.unwrap_or_default());
+    let keys = [PASSWORD, TOKEN, CA, CERTIFICATE].into_iter();
+    tracker
+        .file
+        .extend(keys.filter(|keys| needed_keys.contains(keys)));
 }
 
 impl AvroConverter {
-    pub(crate) fn new(name: &'static str, class: &str, options: ConnectSettings) -> Self {
+    pub(super) fn new(name: &'static str, class: &str, options: ConnectSettings) -> Self {
         AvroConverter {
             name,
             is_apicurio: class.contains("apicurio") || options.contains_key(APICURIO_URL),
@@ -97,15 +106,6 @@ impl AvroConverter {
         format!("{}.{option}", self.name)
     }
 
-    fn take(&mut self, option: &str) -> Option<String> {
-        Some(self.options.remove(option)?.trim().to_owned())
-    }
-
-    fn is(&self, option: &str, value: &str) -> bool {
-        let found = self.options.get(option);
-        found.is_some_and(|found| found.trim().eq_ignore_ascii_case(value))
-    }
-
     /// Reports how the choice of a schema differs, and translates the strategy that names subjects.
     fn schemas(
         &mut self,
@@ -114,16 +114,33 @@ impl AvroConverter {
         outbox: &mut OutboxSection,
     ) {
         let is_key = self.name == "key.converter";
-        let (theirs, ours) = if is_key {
-            ("key", "key")
+        let (theirs, ours, subject, effect) = if is_key {
+            (
+                "key",
+                "key",
+                &mut outbox.key_subject,
+                "The schema id is part of the key, so keys move to other partitions unless it is the id in Debezium's records",
+            )
         } else {
-            ("value", "payload")
+            (
+                "value",
+                "payload",
+                &mut outbox.payload_subject,
+                "An event that does not fit is unpublishable",
+            )
         };
-        let uses_latest = if self.is_apicurio {
-            self.is("apicurio.registry.find-latest", "true")
-                && !self.is("apicurio.registry.auto-register", "true")
+        let is = |option, value| self.options.is(option, value);
+        let (uses_latest, option) = if self.is_apicurio {
+            (
+                is("apicurio.registry.find-latest", "true")
+                    && !is("apicurio.registry.auto-register", "true"),
+                "apicurio.registry.artifact-resolver-strategy",
+            )
         } else {
-            self.is("use.latest.version", "true") && self.is("auto.register.schemas", "false")
+            (
+                is("use.latest.version", "true") && is("auto.register.schemas", "false"),
+                &*format!("{theirs}.subject.name.strategy"),
+            )
         };
         let choice = if uses_latest {
             "both use the latest version of the subject"
@@ -134,42 +151,25 @@ impl AvroConverter {
         } else {
             "Debezium derives the schema from the columns' types, and writes a JSON payload as one Avro string. outbox-tailer uses the latest version of the subject, and registers none"
         };
-        let effect = if is_key {
-            "The schema id is part of the key, so keys move to other partitions unless it is the id in Debezium's records"
-        } else {
-            "An event that does not fit is unpublishable"
-        };
         tracker.differs(
             self.name,
-            &format!("becomes outbox.{ours}_format = \"avro\"; {choice}. {effect}. The stream waits at a topic whose subject does not exist"),
+            format!(r#"becomes outbox.{ours}_format = "avro"; {choice}. {effect}. The stream waits at a topic whose subject does not exist"#),
         );
 
-        let option = if self.is_apicurio {
-            "apicurio.registry.artifact-resolver-strategy".to_owned()
-        } else {
-            format!("{theirs}.subject.name.strategy")
-        };
-        let Some(strategy) = self.take(&option) else {
+        let Some(strategy) = self.options.remove(option) else {
             return;
         };
-        let setting = self.setting(&option);
-        let subject = match strategy.rsplit('.').next().unwrap_or_default() {
-            "TopicNameStrategy" | "TopicIdStrategy" => {
-                return tracker.note(&setting, "not needed: this is the default subject");
+        let setting = self.setting(option);
+        match unqualified(strategy.trim()) {
+            "TopicNameStrategy" | "TopicIdStrategy" => tracker.note(&setting, "not needed: this is the default subject"),
+            "SimpleTopicIdStrategy" => {
+                tracker.note(&setting, format!("becomes outbox.{ours}_subject"));
+                *subject = Some("<topic>".into());
             }
-            "SimpleTopicIdStrategy" => "<topic>",
-            _ => {
-                return tracker.differs(
-                    &setting,
-                    &format!("outbox-tailer uses the subject <topic>-{theirs}; set outbox.{ours}_subject to the subject that this strategy chooses"),
-                );
-            }
-        };
-        tracker.note(&setting, &format!("becomes outbox.{ours}_subject"));
-        if is_key {
-            outbox.key_subject = Some(subject);
-        } else {
-            outbox.payload_subject = Some(subject);
+            _ => tracker.differs(
+                &setting,
+                format!("outbox-tailer uses the subject <topic>-{theirs}; set outbox.{ours}_subject to the subject that this strategy chooses"),
+            ),
         }
     }
 
@@ -180,14 +180,17 @@ impl AvroConverter {
         const AS_CONFLUENT: &str = "apicurio.registry.as-confluent";
         const HANDLER: &str = "apicurio.registry.id-handler";
         const USE_ID: &str = "apicurio.registry.use-id";
-        let url = self.options.get(APICURIO_URL);
-        let is_v3 = url.is_some_and(|url| url.contains("/apis/registry/v3"));
-        let has_headers = self.is(HEADERS, "true") || !(is_v3 || self.is(HEADERS, "false"));
-        let has_4_bytes = match self.options.get(HANDLER) {
-            Some(class) => class.trim().ends_with("4ByteIdHandler"),
-            None => is_v3 || self.is(AS_CONFLUENT, "true"),
+        let is = |option, value| self.options.is(option, value);
+        let is_v3 = self
+            .options
+            .text(APICURIO_URL)
+            .contains("/apis/registry/v3");
+        let has_headers = is(HEADERS, "true") || !(is_v3 || is(HEADERS, "false"));
+        let has_4_bytes = match self.options.value(HANDLER) {
+            Some(class) => class.ends_with("4ByteIdHandler"),
+            None => is_v3 || is(AS_CONFLUENT, "true"),
         };
-        let is_global = self.is(USE_ID, "globalId") || !(is_v3 || self.is(USE_ID, "contentId"));
+        let is_global = is(USE_ID, "globalId") || !(is_v3 || is(USE_ID, "contentId"));
         for (options, differs, why) in [
             (
                 &[HEADERS][..],
@@ -209,150 +212,86 @@ impl AvroConverter {
                 tracker.differs(&self.setting(options[0]), why);
             }
             for option in options {
-                if self.take(option).is_some() && !differs {
-                    let why = "not needed: outbox-tailer writes the same wire format";
-                    tracker.note(&self.setting(option), why);
+                if self.options.remove(*option).is_some() && !differs {
+                    tracker.note(
+                        &self.setting(option),
+                        "not needed: outbox-tailer writes the same wire format",
+                    );
                 }
             }
         }
     }
 
-    fn url(&mut self, tracker: &mut SettingTracker, section: &mut RegistrySection) {
+    /// Translates the registry's URL. `chosen` is that of the first converter which has one.
+    fn url(
+        &mut self,
+        tracker: &mut SettingTracker,
+        chosen: &mut Option<String>,
+        needed_keys: &mut Vec<&str>,
+    ) {
         let option = if self.is_apicurio {
             APICURIO_URL
         } else {
-            CONFLUENT_URL
+            "schema.registry.url"
         };
         let setting = self.setting(option);
-        let list = self.take(option).unwrap_or_default();
-        let mut has_password = false;
+        let mut credentials = "";
         let translate = |url| {
             let parts = URL.captures(url)?;
-            has_password |= parts.get(2).is_some();
-            let url = format!("{}{}", &parts[1], parts[3].trim_end_matches('/'));
-            if !self.is_apicurio {
-                return Some(url);
+            if parts.get(2).is_some() {
+                credentials = "; its credentials are not copied";
             }
-            let (server, _) = url.split_once("/apis/registry/")?;
-            Some(format!("{server}/apis/ccompat/v7"))
+            let url = parts[1].to_owned() + parts[3].trim_end_matches('/');
+            if self.is_apicurio {
+                return Some(url.split_once("/apis/registry/")?.0.to_owned() + "/apis/ccompat/v7");
+            }
+            Some(url)
         };
-        let urls: Option<Vec<String>> = split_list(&list).map(translate).collect();
-        let Some(url) = urls
-            .filter(|urls| !urls.is_empty())
-            .map(|all| all.join(","))
-        else {
-            return tracker.note(
-                &setting,
-                "not copied, because it is missing or not recognized; set schema_registry.url to the registry's Confluent-compatible API",
-            );
-        };
-        section.has_password |= has_password;
-        let credentials = if has_password {
-            "; its credentials are not copied"
-        } else {
-            ""
-        };
-        if *section.url.get_or_insert_with(|| url.clone()) == url {
+        let urls: Option<Vec<_>> = self
+            .options
+            .list(option)
+            .into_iter()
+            .map(translate)
+            .collect();
+        let url = urls.unwrap_or_default().join(",");
+        self.options.remove(option);
+        if url.is_empty() {
+            return tracker.note(&setting, "not copied, because it is missing or not recognized; set schema_registry.url to the registry's Confluent-compatible API");
+        }
+        if !credentials.is_empty() {
+            needed_keys.push(PASSWORD);
+        }
+        if *chosen.get_or_insert(url.clone()) == url {
             tracker.note(
                 &setting,
-                &format!("becomes schema_registry.url = {url}{credentials}"),
+                format!("becomes schema_registry.url = {url}{credentials}"),
             );
         } else {
-            tracker.differs(
-                &setting,
-                "keys and values have different registries, but outbox-tailer uses that of the keys for both",
-            );
+            tracker.differs(&setting, "keys and values have different registries, but outbox-tailer uses that of the keys for both");
         }
     }
 
-    fn other_options(&self, tracker: &mut SettingTracker, section: &mut RegistrySection) {
-        for (option, value) in &self.options {
+    fn other_options(&self, tracker: &mut SettingTracker, needed_keys: &mut Vec<&str>) {
+        for (option, value) in self.options.iter() {
             let setting = self.setting(option);
-            let name = ["schema.registry.", "apicurio.registry.", "apicurio."]
+            let prefixes = ["schema.registry.", "apicurio.registry.", "apicurio."];
+            let name = prefixes
                 .iter()
-                .find_map(|start| option.strip_prefix(start))
+                .find_map(|prefix| option.strip_prefix(prefix))
                 .unwrap_or(option);
-            let starts = |starts: &[&str]| starts.iter().any(|start| name.starts_with(start));
-            let why = if starts(&["basic.auth.", "auth.username", "auth.password"]) {
-                section.has_password = true;
-                "not copied; set schema_registry.user and schema_registry.password_file"
-            } else if name == "bearer.auth.token" {
-                section.has_token = true;
-                "not copied; store the token in a file and set schema_registry.token_file"
-            } else if name == "bearer.auth.logical.cluster" {
-                "not copied; set it as target-sr-cluster in schema_registry.headers"
-            } else if name == "bearer.auth.identity.pool.id" {
-                "not copied; set it as Confluent-Identity-Pool-Id in schema_registry.headers"
-            } else if starts(&["request.header"]) {
-                "not copied; set it in schema_registry.headers"
-            } else if starts(&["bearer.auth.", "auth."]) {
-                section.has_token = true;
-                "not copied: outbox-tailer sends only the token in schema_registry.token_file, which another program must obtain and renew"
-            } else if starts(&["ssl.truststore.", "request.ssl.truststore."]) {
-                section.has_ca = true;
-                "not copied; export the CA as PEM and set schema_registry.tls_ca_file"
-            } else if starts(&["ssl.key", "request.ssl.key"]) {
-                section.has_certificate = true;
-                "not copied; export the certificate and its key as PEM, and set schema_registry.tls_certificate_file and tls_key_file"
-            } else if starts(&["ssl.", "proxy."]) {
-                "not copied: there is no equivalent; `outbox-tailer check` shows whether the registry is reachable without it"
-            } else if starts(NOT_NEEDED) || value.ends_with(".PrefixSchemaIdSerializer") {
-                "not needed"
-            } else {
-                tracker.differs(&setting, difference(name));
-                continue;
-            };
-            tracker.note(&setting, why);
-        }
-    }
-}
-
-/// Describes the effect of an option that has no translation.
-fn difference(name: &str) -> &'static str {
-    match name {
-        "use.schema.id" | "use.latest.with.metadata" | "artifact.version" => {
-            "outbox-tailer uses the latest version; set outbox.key_schema_version or payload_schema_version to the version of this schema"
-        }
-        "artifact.artifact-id" | "artifact.group-id" | "context.name.strategy" => {
-            "outbox-tailer names the subject after the topic; set outbox.key_subject or payload_subject to the subject of this schema"
-        }
-        "key.schema.id.serializer" | "value.schema.id.serializer" => {
-            "outbox-tailer writes the schema id before the data, never in a header"
-        }
-        "avro.encoding" => "outbox-tailer writes only Avro's binary encoding",
-        _ if name.starts_with("rule.") => {
-            "outbox-tailer executes no rules, so it neither encrypts, transforms nor validates fields"
-        }
-        _ => "unknown option; check whether it affects the records",
-    }
-}
-
-impl RegistrySection {
-    fn text(&self) -> String {
-        let mut text = String::from("\n[schema_registry]\n");
-        if self.url.is_none() {
-            text.push_str("# Set this to the URL of the registry's Confluent-compatible API\n");
-        }
-        set(&mut text, "url", self.url.as_deref().unwrap_or_default());
-        for (is_needed, lines) in [
-            (
-                self.has_password,
-                "# user = \"\"\n# password_file = \"/run/secrets/registry\"\n",
-            ),
-            (
-                self.has_token,
-                "# token_file = \"/run/secrets/registry-token\"\n",
-            ),
-            (self.has_ca, "# tls_ca_file = \"\"\n"),
-            (
-                self.has_certificate,
-                "# tls_certificate_file = \"\"\n# tls_key_file = \"\"\n",
-            ),
-        ] {
-            if is_needed {
-                text.push_str(lines);
+            match OPTIONS.iter().find(|(names, ..)| is_listed(names, name)) {
+                _ if value.ends_with(".PrefixSchemaIdSerializer") => {
+                    tracker.note(&setting, "not needed")
+                }
+                Some(&(_, keys, outcome, why)) => {
+                    needed_keys.push(keys);
+                    tracker.report(&setting, outcome, why);
+                }
+                None => tracker.differs(
+                    &setting,
+                    "unknown option; check whether it affects the records",
+                ),
             }
         }
-        text
     }
 }

@@ -5,17 +5,18 @@
 //! id alone, because a different topic, key or id format is what this comparison has to report.
 
 use std::collections::{BTreeSet, HashMap};
+use std::fmt;
 use std::time::Duration;
 
-use postgres_protocol::escape::escape_identifier;
 use rdkafka::consumer::Consumer as _;
-use rdkafka::message::{BorrowedMessage, Message as _};
+use rdkafka::message::Message as _;
 use serde_json::Value;
 use tokio::runtime::Handle;
 use tokio_postgres::{Client, Row};
 
-use super::differences::RecordDifference;
-use crate::config::{Config, KafkaConfig, TableConfig, qualified};
+use super::differences::{RecordDifference, connector_table_config};
+use super::plan::AdoptionPlan;
+use crate::config::{Config, KafkaConfig, qualified};
 use crate::core::avro::schema_id;
 use crate::core::convert::{Column, Format};
 use crate::core::event::Time;
@@ -24,32 +25,29 @@ use crate::core::plural::{counted, counted_as};
 use crate::core::router::{ID_HEADER, Record};
 use crate::core::row::EventOrigin;
 use crate::core::schemas::{SchemaName, SchemaVersion};
-use crate::core::topics::TopicPattern;
-use crate::core::{Outbox, RelayError, Source, Sources};
-use crate::error::{Error, Result};
-use crate::kafka;
-use crate::outbox::reading::{self, text};
+use crate::core::{Outbox, RelayError};
+use crate::error::{Result, blocking};
+use crate::kafka::{self, metadata::find_topic};
+use crate::outbox::reading::{self, READ_TABLE, Scan};
 use crate::outbox::records::{
-    NoRecord, RecordBuilder, RecordHeader, headers_of, is_event_header, unlimited_topic,
+    RecordBuilder, RecordHeader, headers_of, is_event_header, unlimited_topic,
 };
 use crate::outbox::schemas::SchemaFetcher;
 use crate::outbox::topic::{ReadStart, read_topic};
 use crate::output::visible;
+use crate::postgres::CouldNot;
 use crate::postgres::catalog::columns::read_columns;
-use crate::postgres::sql_error;
 
 /// The number of newest rows per table to compare.
 const ROWS: i64 = 100;
 /// The number of newest records per partition to search for those rows.
 const MESSAGES: i64 = 1000;
-/// A placeholder table OID. Rows are routed one table at a time, so one value is enough.
-const OID: u32 = 1;
 /// The maximum number of differences, and of topic names, to print.
 const SHOWN: usize = 5;
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A Kafka record as a consumer sees it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone)]
 struct ComparedRecord {
     topic: String,
     partition: i32,
@@ -59,50 +57,12 @@ struct ComparedRecord {
     timestamp_ms: Option<i64>,
 }
 
-/// The record that the worker would write for a row, or the reason why it cannot.
-struct ExpectedRecord {
-    /// The topic to which Debezium publishes the row.
-    topic: String,
-    /// The event id as PostgreSQL prints it. Debezium's converter might have encoded it
-    /// differently.
-    id: String,
-    message: std::result::Result<ComparedRecord, String>,
-    /// Whether the payload is expanded to JSON, in which case field order is ignored.
-    expanded: bool,
-    /// Whether the key and the value, respectively, are encoded as Avro.
-    is_avro: [bool; 2],
-}
-
-/// The Avro schemas that the worker would use, or the reasons why they could not be fetched.
-struct WorkerSchemas {
-    fetcher: SchemaFetcher,
-    runtime: Handle,
-    known: Vec<(SchemaName, std::result::Result<SchemaVersion, String>)>,
-}
-
-impl WorkerSchemas {
-    /// Returns a schema. This blocks while it is fetched.
-    fn get(&mut self, name: &SchemaName) -> std::result::Result<SchemaVersion, String> {
-        if let Some((_, schema)) = self.known.iter().find(|(known, _)| known == name) {
-            return schema.clone();
-        }
-        let fetched = self.runtime.block_on(self.fetcher.fetch(name));
-        let fetched = fetched.map_err(|e| {
-            format!(
-                "outbox-tailer would wait for its schema: {}",
-                e.into_error().line()
-            )
-        });
-        self.known.push((name.clone(), fetched.clone()));
-        fetched
-    }
-}
-
 /// An outbox table with its newest rows.
 struct TableSample {
-    ours: Source,
-    /// The topic pattern with which Debezium publishes the table's events.
-    theirs: TopicPattern,
+    ours: Outbox,
+    /// A mapping whose records go to the topics to which Debezium publishes the table's events.
+    theirs: Outbox,
+    columns: Vec<Column>,
     rows: Vec<Row>,
 }
 
@@ -123,285 +83,256 @@ pub(crate) struct RecordComparison {
     topics: BTreeSet<String>,
 }
 
-impl std::fmt::Display for RecordComparison {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if let Some(why) = &self.failed {
-            return write!(f, "compared no records: {}", visible(why));
+impl fmt::Display for RecordComparison {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shown = Vec::from_iter(self.topics.iter().take(SHOWN).cloned()).join(", ");
+        let topics = visible(&shown)
+            + if self.topics.len() > SHOWN {
+                ", ..."
+            } else {
+                ""
+            };
+        let (records, rows) = (self.records, counted(self.rows, "outbox row"));
+        if records == 0 {
+            let why = match &self.failed {
+                Some(why) => &*visible(why),
+                None if self.rows == 0 => "the outbox has no rows",
+                None if self.topics.is_empty() => &format!("no topic exists for the newest {rows}"),
+                None => &format!("the newest records in {topics} do not include the newest {rows}"),
+            };
+            return write!(f, "compared no records: {why}");
         }
-        let topics: Vec<&str> = self.topics.iter().take(SHOWN).map(String::as_str).collect();
-        let more = if self.topics.len() > SHOWN {
-            ", ..."
-        } else {
-            ""
-        };
-        let topics = format!("{}{more}", topics.join(", "));
-        match (self.rows, self.records, self.differ) {
-            (0, ..) => write!(f, "compared no records: the outbox has no rows"),
-            (rows, ..) if self.topics.is_empty() => {
-                write!(
-                    f,
-                    "compared no records: no topic exists for the newest {}",
-                    counted(rows, "outbox row")
-                )
-            }
-            (rows, 0, _) => write!(
+        write!(
+            f,
+            "compared {records} of Debezium's newest records in {topics} with outbox-tailer's output for the "
+        )?;
+        match (self.differ, self.reordered) {
+            (0, 0) => write!(f, "same rows: all are equal, byte for byte"),
+            (0, reordered) => write!(
                 f,
-                "compared no records: the newest records in {} do not include the newest {}",
-                visible(&topics),
-                counted(rows, "outbox row")
+                "same rows: all are equal, except for the order of JSON fields in {}, which also varies between Debezium restarts",
+                counted(reordered, "record")
             ),
-            (_, records, 0) if self.reordered > 0 => write!(
+            (differ, _) => write!(
                 f,
-                "compared {records} of Debezium's newest records in {} with outbox-tailer's output for the same rows: all are equal, except for the order of JSON fields in {}, which also varies between Debezium restarts",
-                visible(&topics),
-                counted(self.reordered, "record")
-            ),
-            (_, records, 0) => write!(
-                f,
-                "compared {records} of Debezium's newest records in {} with outbox-tailer's output for the same rows: all are equal, byte for byte",
-                visible(&topics)
-            ),
-            (_, records, differ) => write!(
-                f,
-                "compared {records} of Debezium's newest records in {} with outbox-tailer's output for the current contents of the same rows: {}",
-                visible(&topics),
+                "current contents of the same rows: {}",
                 counted_as(differ, "differs", "differ")
             ),
         }
     }
 }
 
-impl RecordComparison {
-    pub(crate) fn failed(e: &Error) -> Self {
-        RecordComparison {
-            failed: Some(e.line()),
-            ..RecordComparison::default()
-        }
-    }
-
-    /// Returns whether at least one record was compared and none differed.
-    pub(crate) fn all_equal(&self) -> bool {
-        self.records > 0 && self.differ == 0
-    }
-}
-
-/// Compares the newest rows of each table with the records in Kafka, without changing anything.
-/// `theirs` returns Debezium's topic pattern for a table, if it is known.
-///
-/// A missing ACL for a topic is a configuration error, and an unresponsive broker is a transient
-/// error.
+/// Compares the newest rows of each table with the records in Kafka, without changing anything. A
+/// failure to read topics or rows is reported in the result.
 pub(crate) async fn compare(
     config: &Config,
     client: &mut Client,
-    theirs: impl Fn(&TableConfig) -> Option<TopicPattern>,
-) -> Result<RecordComparison> {
-    let mut read = Vec::new();
+    plan: &AdoptionPlan,
+) -> RecordComparison {
+    let compared = async {
+        let tables = read_newest_rows(config, client, plan).await?;
+        let (kafka, fetcher) = (config.kafka.clone(), SchemaFetcher::new(config));
+        blocking("compares the records", move || {
+            compare_with_topics(&kafka, &tables, fetcher)
+        })
+        .await?
+    };
+    compared.await.unwrap_or_else(|e| RecordComparison {
+        failed: Some(e.line()),
+        ..Default::default()
+    })
+}
+
+/// Reads the newest rows of each table, ordered by the age of the transaction that wrote them.
+async fn read_newest_rows(
+    config: &Config,
+    client: &mut Client,
+    plan: &AdoptionPlan,
+) -> Result<Vec<TableSample>> {
+    let mut tables = Vec::new();
     for table in &config.tables {
         let columns = read_columns(client, table).await?;
-        let rows = newest(client, table, &columns).await?;
-        let theirs = theirs(table).unwrap_or_else(|| table.topic.clone());
-        read.push(TableSample {
-            ours: Source {
-                outbox: table.outbox.clone(),
-                oid: OID,
-                shared: None,
-                columns,
-            },
+        let transaction = client.transaction().await.could_not(READ_TABLE)?;
+        reading::disable_timeouts(&transaction).await?;
+        let values = reading::select_list(columns.iter().map(|column| &*column.name));
+        let sql = format!(
+            "SELECT {values} FROM {} r ORDER BY age(r.xmin), r.ctid DESC LIMIT {ROWS}",
+            qualified(table)
+        );
+        let mut scan = Scan::start(&transaction, &sql).await?;
+        let mut rows = Vec::new();
+        while let Some(row) = scan.next().await? {
+            rows.push(row);
+        }
+        let mut theirs = table.outbox.clone();
+        (theirs.key_schema, theirs.payload_schema) = (None, None);
+        if let Some(connector) = connector_table_config(plan, table) {
+            theirs.topic = connector.outbox.topic;
+        }
+        tables.push(TableSample {
+            ours: table.outbox.clone(),
             theirs,
+            columns,
             rows,
         });
     }
-    let settings = config.kafka.clone();
-    let schemas = WorkerSchemas {
-        fetcher: SchemaFetcher::new(config),
-        runtime: Handle::current(),
-        known: Vec::new(),
-    };
-    let compared =
-        tokio::task::spawn_blocking(move || compare_with_topics(&settings, &read, schemas)).await;
-    compared.map_err(|e| Error::bug("the record comparison task failed").with_source(e))?
-}
-
-/// Reads the newest rows of a table, ordered by the age of the transaction that wrote them.
-async fn newest(client: &mut Client, table: &TableConfig, columns: &[Column]) -> Result<Vec<Row>> {
-    let failed = |e| sql_error("could not read the outbox table", e);
-    let transaction = client.transaction().await.map_err(failed)?;
-    reading::disable_timeouts(&transaction).await?;
-    let values = columns
-        .iter()
-        .map(|column| text(&format!("r.{}", escape_identifier(&column.name))));
-    let sql = format!(
-        "SELECT {} FROM {} r ORDER BY age(r.xmin), r.ctid DESC LIMIT {ROWS}",
-        values.collect::<Vec<_>>().join(", "),
-        qualified(table)
-    );
-    let mut stream = std::pin::pin!(reading::rows(&transaction, &sql).await?);
-    let mut rows = Vec::new();
-    while let Some(row) = reading::next(&mut stream).await? {
-        rows.push(row);
-    }
-    Ok(rows)
+    Ok(tables)
 }
 
 fn compare_with_topics(
     kafka: &KafkaConfig,
     tables: &[TableSample],
-    mut schemas: WorkerSchemas,
+    fetcher: SchemaFetcher,
 ) -> Result<RecordComparison> {
     let reader = kafka::consumer(kafka, &[])?;
-    let mut partitions: HashMap<String, Option<i32>> = HashMap::new();
-    let mut count = |topic: &str| {
-        *partitions.entry(topic.to_owned()).or_insert_with(|| {
-            let metadata = reader.fetch_metadata(Some(topic), METADATA_TIMEOUT).ok()?;
-            let found = metadata
-                .topics()
-                .iter()
-                .find(|found| found.name() == topic && found.error().is_none())?;
-            i32::try_from(found.partitions().len())
-                .ok()
-                .filter(|count| *count > 0)
-        })
+    let mut worker = WorkerRecords {
+        count: &|name| {
+            let metadata = reader.fetch_metadata(Some(name), METADATA_TIMEOUT).ok()?;
+            Some(find_topic(&metadata, name).ok()?.partitions().len() as i32)
+        },
+        fetcher,
+        partitions: HashMap::new(),
+        schemas: Vec::new(),
     };
     let mut compared = RecordComparison::default();
-    let mut written = Vec::new();
-    for TableSample { ours, theirs, rows } in tables {
+    let mut expected = Vec::new();
+    for TableSample {
+        ours,
+        theirs,
+        columns,
+        rows,
+    } in tables
+    {
         compared.rows += rows.len();
-        let mut debezium = ours.clone();
-        debezium.outbox.topic = theirs.clone();
-        // Only the topic of this record is used.
-        (debezium.outbox.key_schema, debezium.outbox.payload_schema) = (None, None);
+        let id_at = columns
+            .iter()
+            .position(|column| ours.id.0.contains(&column.name));
         for row in rows {
-            let message = expected_record(ours, row, &mut count, &mut schemas);
-            let topic = expected_record(&debezium, row, &mut count, &mut schemas)
-                .map(|message| message.topic)
-                .unwrap_or_default();
-            let expanded = matches!(ours.outbox.payload_form, Format::Expanded { .. });
-            written.push(ExpectedRecord {
-                topic,
-                id: id(ours, row),
-                message,
-                expanded,
-                is_avro: [&ours.outbox.key_schema, &ours.outbox.payload_schema]
-                    .map(Option::is_some),
-            });
+            let values = Vec::from_iter((0..columns.len()).map(|at| row.get(at)));
+            let record = worker.build(ours, columns, &values);
+            if let Ok(ComparedRecord { topic, .. }) = worker.build(theirs, columns, &values) {
+                let id =
+                    String::from_utf8_lossy(id_at.and_then(|at| values[at]).unwrap_or_default());
+                compared.topics.insert(topic.clone());
+                expected.push(((topic, id.into_owned()), record, ours));
+            }
         }
     }
-    compared.topics = written
-        .iter()
-        .map(|written| written.topic.clone())
-        .filter(|topic| !topic.is_empty())
-        .collect();
+
     let has_time = tables
         .iter()
-        .any(|table| matches!(table.ours.outbox.timestamp, Time::Column(..)));
+        .any(|table| matches!(table.ours.timestamp, Time::Column(..)));
     let mut found = HashMap::new();
-    for topic in compared
-        .topics
-        .iter()
-        .filter(|topic| count(topic).is_some())
-    {
+    for topic in &compared.topics {
         read_topic(kafka, topic, ReadStart::Last(MESSAGES), |message| {
-            let message = from_debezium(message, has_time);
-            let named = message.headers.iter().find(|(name, _)| name == ID_HEADER);
-            if let Some((_, Some(id))) = named.or(message.headers.first()) {
-                found.insert((topic.clone(), decode_id(id)), message);
+            let record = ComparedRecord {
+                topic: topic.clone(),
+                partition: message.partition(),
+                key: message.key().map(Vec::from),
+                value: message.payload().map(Vec::from),
+                headers: event_headers(headers_of(message)),
+                timestamp_ms: message.timestamp().to_millis().filter(|_| has_time),
+            };
+            let named = record.headers.iter().find(|(name, _)| name == ID_HEADER);
+            if let Some((_, Some(id))) = named.or(record.headers.first()) {
+                found.insert((topic.clone(), decode_id(id)), record);
             }
         })?;
     }
-    for written in written {
-        let Some(theirs) = found.get_mut(&(written.topic.clone(), written.id.clone())) else {
+
+    for (event, ours, outbox) in expected {
+        let Some(theirs) = found.get_mut(&event) else {
             continue;
         };
         compared.records += 1;
-        if let Ok(ours) = &written.message
-            && written.expanded
-            && is_reordered(theirs.value.as_deref(), ours.value.as_deref())
-        {
-            theirs.value.clone_from(&ours.value);
-            compared.reordered += 1;
-        }
-        let what = schema_difference(theirs, &written);
-        let Some(what) = what.or_else(|| difference(theirs, written.message.as_ref())) else {
-            continue;
+        let what = match ours {
+            Ok(ours) => {
+                if matches!(outbox.payload_form, Format::Expanded { .. })
+                    && is_reordered(theirs.value.as_deref(), ours.value.as_deref())
+                {
+                    theirs.value = ours.value.clone();
+                    compared.reordered += 1;
+                }
+                schema_difference(theirs, &ours, outbox).or(difference(theirs, &ours))
+            }
+            Err(why) => Some(why),
         };
-        compared.differ += 1;
-        if compared.differences.len() < SHOWN {
-            compared
-                .differences
-                .push((format!("event {} in {}", written.id, written.topic), what));
-        }
+        let (topic, id) = event;
+        compared
+            .differences
+            .extend(what.map(|what| (format!("event {id} in {topic}"), what)));
     }
+    compared.differ = compared.differences.len();
+    compared.differences.truncate(SHOWN);
     Ok(compared)
 }
 
-fn id(source: &Source, row: &Row) -> String {
-    let at = source
-        .columns
-        .iter()
-        .position(|column| source.outbox.id.0.contains(&column.name));
-    let id: Option<&[u8]> = at.and_then(|at| row.get(at));
-    String::from_utf8_lossy(id.unwrap_or_default()).into_owned()
+/// Builds the records that the worker would write, and requests each topic and Avro schema once.
+struct WorkerRecords<'a> {
+    /// Returns the partition count of a topic that exists.
+    count: &'a dyn Fn(&str) -> Option<i32>,
+    fetcher: SchemaFetcher,
+    /// The partition count of each topic, or 0 if it does not exist.
+    partitions: HashMap<String, i32>,
+    schemas: Vec<(SchemaName, Result<SchemaVersion, String>)>,
 }
 
-fn expected_record(
-    source: &Source,
-    row: &Row,
-    count: &mut impl FnMut(&str) -> Option<i32>,
-    schemas: &mut WorkerSchemas,
-) -> std::result::Result<ComparedRecord, String> {
-    let sources = Sources::new(vec![source.clone()], Vec::new());
-    let column = |column: &Column| pgoutput::Column {
-        name: column.name.clone(),
-        type_oid: column.type_oid,
-    };
-    let Outbox { schema, table, .. } = source.outbox.clone();
-    let relation = Relation {
-        oid: OID,
-        schema,
-        name: table,
-        columns: source.columns.iter().map(column).collect(),
-    };
-    let mut builder = RecordBuilder::new(sources, relation).map_err(|e| e.to_string())?;
-    let values: Vec<Option<&[u8]>> = (0..source.columns.len()).map(|at| row.get(at)).collect();
-    let has_time = matches!(source.outbox.timestamp, Time::Column(..));
-    loop {
-        match builder.build(&values, EventOrigin::stored(1, 0)) {
-            Ok(record) => return Ok(from_worker(&record, has_time)),
-            Err(NoRecord::NeedsTopic(name)) => {
-                let partitions =
-                    count(&name).ok_or_else(|| format!("topic {name} does not exist"))?;
-                builder.add_topic(unlimited_topic(name, partitions));
+impl WorkerRecords<'_> {
+    /// Returns the record of a row, or the reason why the worker cannot write it. Blocks.
+    fn build(
+        &mut self,
+        outbox: &Outbox,
+        columns: &[Column],
+        values: &[Option<&[u8]>],
+    ) -> Result<ComparedRecord, String> {
+        let column = |column: &Column| pgoutput::Column {
+            name: column.name.clone(),
+            type_oid: column.type_oid,
+        };
+        let relation = Relation {
+            oid: 1, // the builder knows only this table
+            schema: outbox.schema.clone(),
+            name: outbox.table.clone(),
+            columns: columns.iter().map(column).collect(),
+        };
+        let mut builder = RecordBuilder::for_table(outbox.clone(), columns.to_vec(), relation)
+            .map_err(|e| e.to_string())?;
+        let topic = |name: String| match *self
+            .partitions
+            .entry(name.clone())
+            .or_insert_with(|| (self.count)(&name).unwrap_or(0))
+        {
+            0 => Err(format!("topic {name} does not exist")),
+            partitions => Ok(unlimited_topic(name, partitions)),
+        };
+        let schema = async |name| {
+            if let Some((_, known)) = self.schemas.iter().find(|(known, _)| *known == name) {
+                return known.clone();
             }
-            Err(NoRecord::NeedsSchema(name)) => {
-                let schema = schemas.get(&name)?;
-                builder.add_schema(name, schema);
-            }
-            Err(NoRecord::Unpublishable(event)) => {
-                return Err(RelayError::Poison(event).to_string());
-            }
-        }
-    }
-}
-
-fn from_worker(record: &Record<'_>, has_time: bool) -> ComparedRecord {
-    ComparedRecord {
-        topic: record.topic.to_owned(),
-        partition: record.partition,
-        key: record.has_key.then(|| record.key.to_vec()),
-        value: record.value.map(<[u8]>::to_vec),
-        headers: event_headers(record.headers.iter().copied()),
-        timestamp_ms: record.timestamp_ms.filter(|_| has_time),
-    }
-}
-
-fn from_debezium(message: &BorrowedMessage<'_>, has_time: bool) -> ComparedRecord {
-    ComparedRecord {
-        topic: message.topic().to_owned(),
-        partition: message.partition(),
-        key: message.key().map(<[u8]>::to_vec),
-        value: message.payload().map(<[u8]>::to_vec),
-        headers: event_headers(headers_of(message)),
-        timestamp_ms: message.timestamp().to_millis().filter(|_| has_time),
+            let fetched = self.fetcher.fetch(&name).await;
+            let fetched = fetched.map_err(|e| {
+                format!(
+                    "outbox-tailer would wait for its schema: {}",
+                    e.into_error().line()
+                )
+            });
+            self.schemas.push((name, fetched.clone()));
+            fetched
+        };
+        let copy = |record: Record<'_>| ComparedRecord {
+            topic: record.topic.into(),
+            partition: record.partition,
+            key: record.has_key.then(|| record.key.to_vec()),
+            value: record.value.map(Vec::from),
+            headers: event_headers(record.headers.iter().copied()),
+            timestamp_ms: record
+                .timestamp_ms
+                .filter(|_| matches!(outbox.timestamp, Time::Column(..))),
+        };
+        let record = builder.with_record(values, EventOrigin::stored(1, 0), topic, schema, copy);
+        Handle::current()
+            .block_on(record)?
+            .map_err(|event| RelayError::Poison(event).to_string())
     }
 }
 
@@ -410,21 +341,17 @@ fn event_headers<'a>(
 ) -> Vec<(String, Option<Vec<u8>>)> {
     headers
         .filter(|(name, _)| is_event_header(name))
-        .map(|(name, value)| (name.to_owned(), value.map(<[u8]>::to_vec)))
+        .map(|(name, value)| (name.into(), value.map(Vec::from)))
         .collect()
 }
 
 /// Decodes an id header to the text that PostgreSQL prints, whichever converter wrote it.
 fn decode_id(id: &[u8]) -> String {
-    let text = String::from_utf8_lossy(id).into_owned();
-    match serde_json::from_slice(id) {
-        Ok(serde_json::Value::String(id)) => id,
-        Ok(serde_json::Value::Object(envelope)) => match envelope.get("payload") {
-            Some(serde_json::Value::String(id)) => id.clone(),
-            Some(id) => id.to_string(),
-            None => text,
-        },
-        _ => text,
+    let json: Value = serde_json::from_slice(id).unwrap_or_default();
+    match (&json, json.get("payload")) {
+        (Value::String(id), _) | (_, Some(Value::String(id))) => id.clone(),
+        (_, Some(id)) => id.to_string(),
+        _ => String::from_utf8_lossy(id).into(),
     }
 }
 
@@ -453,121 +380,92 @@ fn sort_fields(schema: &mut Value) {
 }
 
 /// Describes an Avro key or value for which the worker would use another schema than Debezium did.
-fn schema_difference(theirs: &ComparedRecord, expected: &ExpectedRecord) -> Option<String> {
-    let ours = expected.message.as_ref().ok()?;
-    let parts = [
-        ("key", "key", &theirs.key, &ours.key),
-        ("value", "payload", &theirs.value, &ours.value),
-    ];
-    let mut avro = std::iter::zip(parts, expected.is_avro).filter(|(_, is_avro)| *is_avro);
-    avro.find_map(|((part, setting, theirs, ours), _)| {
+fn schema_difference(
+    theirs: &ComparedRecord,
+    ours: &ComparedRecord,
+    outbox: &Outbox,
+) -> Option<String> {
+    let describe = |part, key, theirs: &Option<Vec<u8>>, ours: &Option<Vec<u8>>| {
         let (theirs, ours) = (schema_id(theirs.as_ref()?)?, schema_id(ours.as_ref()?)?);
         (theirs != ours).then(|| {
-            format!(
-                "Debezium wrote the {part} with schema id {theirs}, but outbox-tailer would use schema id {ours}; outbox.{setting}_schema_version selects another version"
-            )
+            format!("Debezium wrote the {part} with schema id {theirs}, but outbox-tailer would use schema id {ours}; outbox.{key}_schema_version selects another version")
         })
-    })
+    };
+    let key = outbox
+        .key_schema
+        .as_ref()
+        .and(describe("key", "key", &theirs.key, &ours.key));
+    key.or(outbox.payload_schema.as_ref().and(describe(
+        "value",
+        "payload",
+        &theirs.value,
+        &ours.value,
+    )))
 }
 
 /// Describes the first part in which the two records differ, or returns `None` if they are equal.
-fn difference(
-    theirs: &ComparedRecord,
-    ours: std::result::Result<&ComparedRecord, &String>,
-) -> Option<String> {
-    let ours = match ours {
-        Ok(ours) => ours,
-        Err(why) => return Some(why.clone()),
+fn difference(theirs: &ComparedRecord, ours: &ComparedRecord) -> Option<String> {
+    let names = |record: &ComparedRecord| {
+        Vec::from_iter(record.headers.iter().map(|(name, _)| name.clone()))
     };
-    if theirs.topic != ours.topic {
+    let mut headers = theirs.headers.iter().zip(&ours.headers);
+    let (part, [theirs, ours]) = if theirs.topic != ours.topic {
         return Some(format!(
             "outbox-tailer would write it to topic {}",
             ours.topic
         ));
-    }
-    if theirs.key != ours.key {
-        return Some(side_by_side(
-            "key",
-            theirs.key.as_deref(),
-            ours.key.as_deref(),
-        ));
-    }
-    // A record without a key can go to any partition.
-    if theirs.partition != ours.partition && theirs.key.is_some() {
+    } else if theirs.key != ours.key {
+        ("key", excerpts(&theirs.key, &ours.key))
+    } else if theirs.partition != ours.partition && theirs.key.is_some() {
+        // A record without a key can go to any partition.
         return Some(format!(
             "Debezium wrote it to partition {}, but outbox-tailer would use partition {}",
             theirs.partition, ours.partition
         ));
-    }
-    if theirs.value != ours.value {
-        return Some(side_by_side(
-            "value",
-            theirs.value.as_deref(),
-            ours.value.as_deref(),
-        ));
-    }
-    if theirs.headers != ours.headers {
-        let names = |message: &ComparedRecord| {
-            message
-                .headers
-                .iter()
-                .map(|(name, _)| name.clone())
-                .collect::<Vec<_>>()
-        };
-        let there = names(theirs);
-        let here = names(ours);
-        if there != here {
-            return Some(format!(
-                "Debezium wrote the headers {}, but outbox-tailer would write {}",
-                there.join(", "),
-                here.join(", ")
-            ));
-        }
-        let mut pairs = theirs.headers.iter().zip(&ours.headers);
-        let ((name, theirs), (_, ours)) = pairs.find(|(theirs, ours)| theirs != ours)?;
-        return Some(side_by_side(
-            &format!("header {name}"),
-            theirs.as_deref(),
-            ours.as_deref(),
-        ));
-    }
-    (theirs.timestamp_ms != ours.timestamp_ms).then(|| {
-        format!(
-            "Debezium wrote the timestamp {:?}, but outbox-tailer would write {:?}",
-            theirs.timestamp_ms, ours.timestamp_ms
+    } else if theirs.value != ours.value {
+        ("value", excerpts(&theirs.value, &ours.value))
+    } else if names(theirs) != names(ours) {
+        (
+            "headers",
+            [theirs, ours].map(|record| names(record).join(", ")),
         )
-    })
+    } else if let Some(((name, theirs), (_, ours))) = headers.find(|(theirs, ours)| theirs != ours)
+    {
+        (&*format!("header {name}"), excerpts(theirs, ours))
+    } else if theirs.timestamp_ms != ours.timestamp_ms {
+        (
+            "timestamp",
+            [theirs, ours].map(|record| format!("{:?}", record.timestamp_ms)),
+        )
+    } else {
+        return None;
+    };
+    Some(format!(
+        "Debezium wrote the {part} {theirs}, but outbox-tailer would write {ours}"
+    ))
 }
 
 /// Formats both values, starting shortly before the first byte that differs.
-fn side_by_side(part: &str, theirs: Option<&[u8]>, ours: Option<&[u8]>) -> String {
+fn excerpts(theirs: &Option<Vec<u8>>, ours: &Option<Vec<u8>>) -> [String; 2] {
     const BEFORE: usize = 20;
     const LENGTH: usize = 60;
-    let there = theirs.unwrap_or_default();
-    let here = ours.unwrap_or_default();
-    let same = there
-        .iter()
-        .zip(here)
-        .take_while(|(there, here)| there == here)
-        .count();
-    let from = same.saturating_sub(BEFORE);
-    let shown = |bytes: Option<&[u8]>| {
+    let pairs = theirs.iter().flatten().zip(ours.iter().flatten());
+    let from = pairs
+        .take_while(|(theirs, ours)| theirs == ours)
+        .count()
+        .saturating_sub(BEFORE);
+    [theirs, ours].map(|bytes| {
         let Some(bytes) = bytes else {
-            return "null".to_owned();
+            return "null".into();
         };
         let end = bytes.len().min(from + LENGTH);
         let before = if from > 0 { "..." } else { "" };
         let after = if end < bytes.len() { "..." } else { "" };
         format!(
             "{before}{}{after}",
-            String::from_utf8_lossy(&bytes[from.min(end)..end])
+            String::from_utf8_lossy(&bytes[from..end])
         )
-    };
-    format!(
-        "Debezium wrote the {part} {}, but outbox-tailer would write {}",
-        shown(theirs),
-        shown(ours)
-    )
+    })
 }
 
 #[cfg(test)]
@@ -591,18 +489,15 @@ mod tests {
     fn the_first_difference_is_shown_in_context() {
         let there = message("k", "{\"a\":1}");
         let here = message("k", "{\"a\": 1}");
-        assert_eq!(difference(&there, Ok(&there)), None);
-        let what = difference(&there, Ok(&here)).unwrap();
+        assert_eq!(difference(&there, &there), None);
+        let what = difference(&there, &here).unwrap();
         assert_eq!(
             what,
             "Debezium wrote the value {\"a\":1}, but outbox-tailer would write {\"a\": 1}"
         );
         let long = format!("{}x{}", "a".repeat(100), "b".repeat(100));
-        let what = difference(
-            &message("k", &long),
-            Ok(&message("k", &long.replace('x', "y"))),
-        )
-        .unwrap();
+        let what =
+            difference(&message("k", &long), &message("k", &long.replace('x', "y"))).unwrap();
         assert!(
             what.contains("...aaaaaaaaaaaaaaaaaaaaxbbb") && what.len() < 220,
             "{what}"
@@ -612,7 +507,7 @@ mod tests {
             ..there.clone()
         };
         assert_eq!(
-            difference(&there, Ok(&elsewhere)).unwrap(),
+            difference(&there, &elsewhere).unwrap(),
             "Debezium wrote it to partition 0, but outbox-tailer would use partition 3"
         );
         let without_key = |partition| ComparedRecord {
@@ -620,7 +515,7 @@ mod tests {
             partition,
             ..there.clone()
         };
-        assert_eq!(difference(&without_key(1), Ok(&without_key(2))), None);
+        assert_eq!(difference(&without_key(1), &without_key(2)), None);
     }
 
     #[test]

@@ -1,121 +1,22 @@
 //! Translates a Debezium connector's configuration, and reports the outcome for each setting.
 
-use std::collections::BTreeSet;
-use std::fmt::Write as _;
 use std::path::Path;
 
-use super::avro;
-use super::columns;
-use super::converters;
 use super::database::ConnectorDatabase;
-use super::file::{self, ConnectSettings, ConnectorFile, ConnectorRuntime};
-use super::logical_messages::{self, MessageTransforms};
-use super::outbox::{OutboxSection, toml_string};
-use super::patterns;
+use super::event_router::EventRouter;
+use super::file::{self, ConnectorFile};
+use super::outbox::OutboxSection;
 use super::plan::{AdoptionPlan, RouterPlan};
-use super::server::{server, set};
-use super::tables::{self, CapturableTable, ConnectorTables};
-use super::tracker::SettingTracker;
-use super::{delivery, event_router, new_topics, predicates, transforms};
-use crate::config::PostgresConfig;
-use crate::error::{Error, Result};
-use crate::output::visible;
+use super::settings::{ConnectSettings, SettingTracker};
+use super::tables::{self, CapturableTable, ConnectorTables, INCLUDE_LIST, UNRESOLVED_TABLES};
+use super::{
+    avro, columns, converters, logical_messages, new_topics, patterns, predicates, rules, servers,
+    transforms,
+};
+use crate::config::{FormatName, PostgresConfig};
+use crate::error::Result;
 
 const CONNECTOR: &str = "io.debezium.connector.postgresql.PostgresConnector";
-
-/// Settings, or prefixes ending in a dot, that have no effect on event consumers. The [`delivery`]
-/// module has already consumed those whose value matters.
-const NOT_NEEDED: &[&str] = &[
-    "config.action.reload",
-    "config.providers",
-    "connection.validation.timeout.ms",
-    "connector.class",
-    "connector.plugin.version",
-    "custom.metric.tags",
-    "custom.sanitize.pattern",
-    "database.initial.statements",
-    "database.query.timeout.ms",
-    "database.server.name",
-    "database.tcpKeepAlive",
-    "errors.",
-    "event.processing.failure.handling.mode",
-    "executor.",
-    "flush.lsn.source",
-    "guardrail.",
-    "hstore.handling.mode", // hstore columns are reported individually
-    "include.schema.changes",
-    "include.schema.comments",
-    "include.unknown.datatypes",
-    "incremental.snapshot.",
-    "internal.",
-    "legacy.snapshot.max.threads",
-    "lsn.flush.",
-    "max.batch.size",
-    "max.queue.size",
-    "max.queue.size.in.bytes",
-    "memory.management.",
-    "message.prefix.exclude.list",
-    "message.prefix.include.list",
-    "name",
-    "notification.",
-    "offset.",
-    "offsets.storage.topic",
-    "openlineage.",
-    "plugin.name",
-    "poll.interval.ms",
-    "provide.transaction.metadata",
-    "publication.autocreate.mode",
-    "publish.via.partition.root",
-    "query.fetch.size",
-    "read.only",
-    "record.processing.",
-    "replica.identity.autoset.values",
-    "retriable.restart.connector.wait.ms",
-    "schema.exclude.list",
-    "schema.include.list",
-    "schema.refresh.mode",
-    "signal.",
-    "skipped.operations",
-    "slot.drop.on.stop",
-    "slot.max.retries",
-    "slot.retry.delay.ms",
-    "slot.stream.params",
-    "snapshot.",
-    "sourceinfo.struct.maker",
-    "statistics.metrics.enabled",
-    "status.update.interval.ms",
-    "streaming.delay.ms",
-    "table.exclude.list",
-    "table.ignore.builtin",
-    "table.whitelist",
-    "tasks.max",
-    "tasks.max.enforce",
-    "tombstones.on.delete",
-    "topic.cache.size",
-    "topic.delimiter",
-    "topic.heartbeat.prefix",
-    "topic.naming.strategy",
-    "topic.prefix",
-    "topic.transaction",
-    "transaction.",
-    "unavailable.value.placeholder",
-    "xmin.fetch.interval.ms",
-];
-/// Event router settings that have no effect on consumers if no earlier step has consumed them.
-const NOT_NEEDED_OF_ROUTER: &[&str] = &[
-    "table.op.invalid.behavior",
-    "table.json.payload.null.behavior",
-    "table.json.payload.empty.array.behavior",
-    "table.field.event.schema.version",
-];
-/// Settings that adjust schema and field names. The default is `none`.
-const NAMING: &[&str] = &[
-    "field.name.adjustment.mode",
-    "schema.name.adjustment.mode",
-    "sanitize.field.names",
-];
-/// Producer settings that have the same name in Kafka Connect and in librdkafka.
-const PRODUCER: &[&str] = &["batch.size", "compression.type", "linger.ms"];
 
 /// Reads and translates a connector's configuration. Also returns the database connection, or the
 /// reason why there is none.
@@ -131,475 +32,253 @@ pub(crate) async fn read(
     ours: Option<&PostgresConfig>,
 ) -> Result<(AdoptionPlan, Result<ConnectorDatabase>)> {
     let mut connector = file::read(path, worker)?;
+    connector.brokers = brokers.map(str::to_owned).or(connector.brokers);
+    let settings = &mut connector.settings;
     // Debezium 1 called this setting `table.whitelist`.
-    if let Some(list) = connector.settings.get("table.whitelist").cloned() {
-        connector
-            .settings
-            .entry("table.include.list".to_owned())
-            .or_insert(list);
+    if let Some(list) = settings.get("table.whitelist").cloned() {
+        settings.entry(INCLUDE_LIST.into()).or_insert(list);
     }
-    let usage_error = |what| Error::usage(format!("{}: {what}", path.display()));
-    check(&connector.settings).map_err(usage_error)?;
+    let invalid = |why: String| file::invalid(path, &why);
+    check(settings).map_err(invalid)?;
     let database = match ours {
         Some(ours) => Ok(ConnectorDatabase::open(ours).await?),
-        None => ConnectorDatabase::connect_as_connector(&connector.settings).await,
+        None => ConnectorDatabase::connect_as_connector(settings).await,
     };
-    let has_messages = logical_messages::transforms(&connector.settings).is_some();
-    let tables = match (tables::named(&connector.settings), &database) {
-        (Some(named), Ok(database)) => database.with_actual_case(named),
-        (Some(named), Err(_)) => named,
-        (None, Ok(database)) => match tables::find(&connector.settings, &database.tables) {
-            Err(_) if has_messages => ConnectorTables::default(),
-            found => found.map_err(usage_error)?,
-        },
+    let has_messages = logical_messages::transforms(settings).is_some();
+    let existing = database.as_ref().map(|database| &database.tables[..]);
+    let tables = match (tables::named(settings), existing) {
+        (Some(names), _) => Ok(tables::with_actual_case(
+            names,
+            existing.unwrap_or_default(),
+        )),
+        (None, Ok(existing)) if has_messages => {
+            Ok(tables::find(settings, existing).unwrap_or_default())
+        }
+        (None, Ok(existing)) => tables::find(settings, existing),
         // The takeover queries the connector's tables, and reports any that are not configured.
-        (None, Err(_))
-            if has_messages && !connector.settings.contains_key("table.include.list") =>
-        {
-            ConnectorTables::default()
-        }
-        (None, Err(e)) => {
-            let Some(names) = patterns::translate_unchecked(&connector.settings) else {
-                let why = format!(
-                    "{} (the tables could not be looked up in the database: {})",
-                    tables::UNRESOLVED_TABLES,
-                    e.line()
-                );
-                return Err(usage_error(why));
-            };
-            ConnectorTables {
-                captured: names.clone(),
-                names,
-            }
-        }
+        _ if has_messages && !settings.contains_key(INCLUDE_LIST) => Ok(ConnectorTables::default()),
+        (None, Err(e)) => patterns::translate_unchecked(settings)
+            .map(ConnectorTables::new)
+            .ok_or(format!(
+                "{UNRESOLVED_TABLES} (the tables could not be looked up in the database: {})",
+                e.line()
+            )),
     };
-    let existing = database.as_ref().ok().map(|database| &database.tables[..]);
-    Ok((
-        plan(connector, tables, existing, brokers).map_err(usage_error)?,
-        database,
-    ))
+    let plan = plan(&connector, tables.map_err(invalid)?, existing.ok());
+    Ok((plan.map_err(invalid)?, database))
 }
 
 /// Checks that this is a kind of connector whose slot can be taken over.
 fn check(settings: &ConnectSettings) -> Result<(), String> {
-    let is = |name: &str, value: &str| {
-        settings
-            .get(name)
-            .is_some_and(|found| found.trim().eq_ignore_ascii_case(value))
-    };
-    if !is("connector.class", CONNECTOR) && !is("connector.class", "PostgresConnector") {
+    if !settings.is("connector.class", CONNECTOR)
+        && !settings.is("connector.class", "PostgresConnector")
+    {
         return Err(format!("connector.class is not {CONNECTOR}"));
     }
-    if is("slot.drop.on.stop", "true") {
-        return Err("slot.drop.on.stop is true, so stopping Debezium would drop the replication slot; set it to false and restart the connector first".to_owned());
+    if settings.is("slot.drop.on.stop", "true") {
+        return Err("slot.drop.on.stop is true, so stopping Debezium would drop the replication slot; set it to false and restart the connector first".into());
     }
-    transforms::find(&mut SettingTracker::new(settings.clone())).map(drop)
+    transforms::find(&mut settings.clone()).map(drop)
 }
 
 /// Translates the connector. `existing` has the tables of its database, if that could be queried.
 fn plan(
-    connector: ConnectorFile,
+    connector: &ConnectorFile,
     mut tables: ConnectorTables,
     existing: Option<&[CapturableTable]>,
-    brokers: Option<&str>,
 ) -> Result<AdoptionPlan, String> {
-    let ConnectorFile {
+    let settings = &connector.settings;
+    let messages = logical_messages::transforms(settings);
+    let auxiliary = tables::take_auxiliary(
         settings,
-        worker,
-        brokers: known,
-        runtime: way,
-    } = connector;
-    let brokers = brokers.or(known.as_deref());
-    let source = |settings: &ConnectSettings, table: &str| {
-        source_topics(settings, &[table.to_owned()]).remove(0)
-    };
-    let has_predicates = settings.contains_key("predicates");
-    let messages = logical_messages::transforms(&settings);
-    let has_messages = messages.is_some();
-    let own = tables::take_auxiliary(
-        &settings,
         &mut tables,
         existing.unwrap_or_default(),
-        has_messages,
+        messages.is_some(),
     );
     let patterns = match existing {
-        _ if tables.names.is_empty() => None,
         // A predicate might send the events of a future table elsewhere.
-        _ if has_predicates => None,
-        Some(existing) => patterns::translate(&settings, &tables.names, existing),
-        None => Some(tables.names.clone()).filter(|_| tables::named(&settings).is_none()),
+        _ if tables.names.is_empty() || settings.contains_key("predicates") => None,
+        Some(existing) => patterns::translate(settings, &tables.names, existing),
+        None => tables::named(settings)
+            .is_none()
+            .then(|| tables.names.clone()),
     };
-    let (shares, left) = predicates::assign_tables(settings.clone(), tables, has_messages, source)?;
-    let shared = SharedSettings {
-        worker: &worker,
-        runtime: way,
-        brokers,
-        has_predicates,
-        has_messages,
-    };
-    let of_tables = shares
-        .into_iter()
-        .map(|(settings, tables)| translate_router(settings, &shared, tables, None));
-    let of_messages = messages.map(|messages| {
+    let (assignments, unrouted) = predicates::assign_tables(settings, tables, messages.is_some())?;
+    let mut plans = Vec::new();
+    for (own, tables) in assignments {
+        plans.push(translate_router(connector, own, tables, None)?);
+    }
+    if let Some((decoder, router)) = messages {
+        let mut own = predicates::settings_for_router(settings, router);
         // A predicate that cannot be evaluated is kept, so that it is reported.
-        let topic = logical_messages::source_topic(&settings);
-        let mut own = predicates::settings_for_router(&settings, &messages.router);
-        if transforms::applies_to_topic(&settings, &messages.router, &topic).is_none() {
-            let name = format!("transforms.{}.predicate", messages.router);
-            own.extend(settings.get(&name).cloned().map(|value| (name, value)));
+        if logical_messages::receives(settings, router).is_none() {
+            let name = format!("transforms.{router}.predicate");
+            own.set(&name, settings.text(&name));
         }
-        translate_router(own, &shared, ConnectorTables::default(), Some(&messages))
-    });
-    let plans = of_tables.chain(of_messages);
-    let plans = plans
-        .collect::<Result<Vec<_>, _>>()?
-        .into_iter()
-        .reduce(AdoptionPlan::merge);
+        plans.push(translate_router(
+            connector,
+            own,
+            ConnectorTables::default(),
+            Some(decoder),
+        )?);
+    }
+    let plan = plans.into_iter().reduce(AdoptionPlan::merge);
     let mut plan =
-        plans.ok_or("no outbox event router receives the events of the connector's tables")?;
+        plan.ok_or("no outbox event router receives the events of the connector's tables")?;
+
     let mut tracker = SettingTracker::new(settings.clone());
-    for table in own {
-        if existing.is_none() && predicates::may_be_routed(&settings, &source(&settings, &table)) {
-            tracker.differs("transforms", &format!("table {table} is left out because heartbeats or signals use it, but the outbox event router receives its rows; if it also holds events, add it to [[outbox]]"));
-            continue;
+    for table in auxiliary {
+        if existing.is_none() && predicates::router_of(settings, &table).is_some() {
+            tracker.differs("transforms", format!("table {table} is left out because heartbeats or signals use it, but the outbox event router receives its rows; if it also holds events, add it to [[outbox]]"));
+        } else {
+            tracker.lines.push(format!(
+                "  {table}: not needed: Debezium uses this table for its heartbeats or signals"
+            ));
         }
-        tracker.lines.push(format!(
-            "  {table}: not needed: Debezium uses this table for its heartbeats or signals"
-        ));
     }
-    for table in left {
-        tracker.differs("transforms", &format!("Debezium also publishes change events for table {table}, which does not go through the outbox event router; outbox-tailer will not publish them"));
+    for table in unrouted {
+        tracker.differs("transforms", format!("Debezium also publishes change events for table {table}, which does not go through the outbox event router; outbox-tailer will not publish them"));
     }
-    match &patterns {
-        Some(patterns) => tables::report_patterns(&mut tracker, patterns, existing.is_some()),
-        None => tables::report_future_tables(&mut tracker),
-    }
-    tables::excluded(&mut tracker);
-    let topics: Vec<&str> = plan
+    tables::report(&mut tracker, patterns.as_deref(), existing.is_some());
+    let topics = plan
         .routers
         .iter()
-        .map(|part| part.outbox.topic_pattern())
-        .collect();
-    plan.file.push_str(&new_topics::read(&mut tracker, &topics));
+        .map(|router| router.outbox.topic_pattern());
+    new_topics::read(&mut tracker, &Vec::from_iter(topics));
     plan.lines.extend(tracker.lines);
     plan.differences.extend(tracker.differences);
-    let sections = plan.routers.iter().map(|part| {
-        if !part.prefixes.is_empty() {
-            return part.outbox.prefix_sections(&part.prefixes);
+    plan.file += &tracker.file;
+    for RouterPlan {
+        tables,
+        prefixes,
+        outbox,
+    } in &plan.routers
+    {
+        plan.file
+            .extend(prefixes.iter().map(|prefix| outbox.prefix_section(prefix)));
+        if prefixes.is_empty() {
+            plan.file += &outbox.sections(patterns.as_ref().unwrap_or(tables));
         }
-        part.outbox
-            .sections(patterns.as_ref().unwrap_or(&part.tables))
-    });
-    plan.file = sections.fold(plan.file.clone(), |file, section| file + &section);
+    }
     Ok(plan)
 }
 
-/// The settings that apply to all event routers of a connector.
-#[derive(Clone, Copy)]
-struct SharedSettings<'a> {
-    worker: &'a ConnectSettings,
-    runtime: ConnectorRuntime,
-    brokers: Option<&'a str>,
-    has_predicates: bool,
-    /// Whether one of the routers receives logical decoding messages.
-    has_messages: bool,
-}
-
-/// Translates a connector that has exactly one event router, for either its `tables` or its logical
-/// decoding `messages`.
+/// Translates `settings`, which are the connector's with exactly one event router. That router receives
+/// either `tables`, or the logical decoding messages from the transform `decoder`.
 fn translate_router(
+    connector: &ConnectorFile,
     settings: ConnectSettings,
-    shared: &SharedSettings<'_>,
     tables: ConnectorTables,
-    messages: Option<&MessageTransforms>,
+    decoder: Option<&str>,
 ) -> Result<AdoptionPlan, String> {
-    let SharedSettings {
+    let ConnectorFile {
+        settings: all,
         worker,
-        runtime: way,
-        brokers,
-        has_predicates,
-        has_messages,
-    } = *shared;
-    let mut tracker = SettingTracker::new(settings);
+        ..
+    } = connector;
+    let has_messages = logical_messages::transforms(all).is_some();
+    let mut report = SettingTracker::new(settings);
+    let tracker = &mut report;
+    let mut outbox = OutboxSection::default();
     tracker.take(new_topics::PREFIX); // topic creation is translated once, for all routers
-    let chain = transforms::find(&mut tracker)?;
-    let connector = tracker
-        .remaining
-        .get("name")
-        .cloned()
-        .unwrap_or_else(|| "?".to_owned());
-    let database = tracker.remaining.get("database.dbname").cloned();
-    let mut file = String::from("[postgres]\n");
-    let plugin = tracker
-        .get("plugin.name")
-        .unwrap_or("decoderbufs")
-        .to_owned();
-    let other_plugin = Some(plugin).filter(|plugin| plugin != "pgoutput");
-    let slot = server(&mut tracker, &mut file, other_plugin.as_deref());
-    let publication =
-        tracker.explain("publication.name", "left unchanged so that you can switch back to Debezium; outbox-tailer uses its own publication (postgres.publication)");
-    let exactly_once = delivery::exactly_once(&mut tracker, worker);
-    kafka(&mut tracker, &mut file, brokers, exactly_once);
-    let ConnectorTables {
-        names: tables,
-        captured,
-    } = tables;
-    let mut sources = source_topics(&tracker.remaining, &captured);
+    let chain = transforms::find(tracker)?;
+
+    let plugin = all.value("plugin.name").unwrap_or("decoderbufs");
+    tracker.file += "[postgres]\n";
+    servers::connection(tracker);
+    let slot = servers::slot(tracker, plugin == "pgoutput");
+    let publication = tracker.explain("publication.name", "left unchanged so that you can switch back to Debezium; outbox-tailer uses its own publication (postgres.publication)");
+    let exactly_once = servers::exactly_once(tracker, worker);
+    servers::kafka(tracker, connector.brokers.as_deref(), exactly_once);
+
+    let mut sources = Vec::from_iter(
+        tables
+            .captured
+            .iter()
+            .map(|table| predicates::source_topic(all, table)),
+    );
     let mut prefixes = Vec::new();
-    if messages.is_some() {
-        sources.push(logical_messages::source_topic(&tracker.remaining));
-        prefixes = logical_messages::prefixes(&mut tracker);
+    if decoder.is_some() {
+        sources.push(logical_messages::source_topic(all));
+        prefixes = logical_messages::prefixes(tracker);
         // These settings affect only rows.
-        tracker.take("table.include.list");
+        tracker.take(INCLUDE_LIST);
         tracker.take("column.");
-    } else {
-        tracker.becomes("table.include.list", "outbox.table");
-        if has_messages {
-            tracker.take("message.prefix.");
-        }
+    } else if has_messages {
+        tracker.take("message.prefix.");
     }
-    let mut by_type = columns::options(&mut tracker);
-    let decimals = columns::decimals(&mut tracker, &mut by_type);
-    let set: Vec<String> = tracker
-        .remaining
-        .keys()
-        .chain(worker.keys())
-        .cloned()
-        .collect();
+    tracker.becomes(INCLUDE_LIST, "outbox.table");
+
+    let type_settings = columns::type_settings(tracker, &mut outbox);
+    let untranslated = tracker.clone();
+    let mut avro = Vec::new();
+    let [key, value, header] = ["key.converter", "value.converter", "header.converter"]
+        .map(|name| converters::read(tracker, worker, name, &mut avro));
     // Comparing records can settle a setting that the file omits, but not a delivery guarantee.
-    let is_set = |name: &String| set.contains(name) || name.starts_with("exactly.once.");
-    let (forms, avro_converters) = converters::read(&mut tracker, worker);
-    let unsure = tracker
-        .differences
-        .iter()
-        .filter(|name| !is_set(name))
-        .cloned()
-        .collect();
-    let mut outbox = event_router::read(&mut tracker, &chain.router, forms, way);
-    outbox.prefix = tracker.get("topic.prefix").unwrap_or_default().to_owned();
-    if let Some(messages) = messages {
-        logical_messages::adapt(&mut tracker, messages, forms.value, &mut outbox);
+    let mut unconfirmed = tracker.differences.clone();
+    unconfirmed.retain(|name| {
+        !untranslated.contains_key(name)
+            && !worker.contains_key(name)
+            && !name.starts_with("exactly.once.")
+    });
+    // The format "text" writes a bytea key as raw bytes.
+    outbox.key_format = if key == FormatName::Bytes {
+        FormatName::Text
+    } else {
+        key
+    };
+    outbox.header_format = header;
+    outbox.prefix = all.text("topic.prefix").into();
+
+    let prefix = &format!("transforms.{}.", chain.router);
+    let mut router = EventRouter {
+        tracker,
+        outbox: &mut outbox,
+        prefix,
+        is_server: connector.is_server,
+    };
+    router.read(value);
+    if let Some(decoder) = decoder {
+        logical_messages::adapt(router.tracker, decoder, value, router.outbox);
     }
-    let is_object = outbox.is_expanded || messages.is_some();
-    file += &avro::read(&mut tracker, avro_converters, is_object, &mut outbox);
-    transforms::read(&mut tracker, &chain, &sources, forms, &mut outbox);
-    event_router::check_topic(&mut tracker, &chain.router, &outbox);
-    columns::read(&mut tracker, &tables, &mut outbox);
-    outbox.decimals = decimals;
+    avro::read(
+        router.tracker,
+        avro,
+        router.outbox.is_expanded || decoder.is_some(),
+        router.outbox,
+    );
+    transforms::read(&mut router, &chain, &sources);
+    router.check_topic();
+
+    columns::read(tracker, &tables.names, &mut outbox);
     outbox.keep_routing_value_for_schema();
-    if tracker.remaining.contains_key("time.precision.mode") {
-        let mode = tracker.becomes("time.precision.mode", "outbox.time_precision");
-        outbox.time_precision = mode
-            .map(|mode| mode.to_lowercase())
-            .filter(|mode| mode != "adaptive");
-    }
-    auxiliary_records(&mut tracker);
+    let precision = tracker.becomes("time.precision.mode", "outbox.time_precision");
+    outbox.time_precision = precision
+        .map(|mode| mode.to_lowercase())
+        .filter(|mode| mode != "adaptive");
+    rules::report_auxiliary_records(tracker);
     if !has_messages {
-        logical_messages::report_unrouted(&mut tracker);
+        logical_messages::report_unrouted(tracker);
     }
-    delivery::read(&mut tracker, has_predicates || outbox.has_envelope_schema());
-    error_tolerance(&mut tracker);
-    remaining_settings(&mut tracker, &chain.router, &outbox);
-    let SettingTracker {
-        lines, differences, ..
-    } = tracker;
+    rules::report_remaining(tracker, prefix, &outbox, all.contains_key("predicates"));
     Ok(AdoptionPlan {
-        lines,
-        differences,
-        unconfirmed: unsure,
-        type_settings: by_type,
-        connector,
+        lines: report.lines,
+        differences: report.differences,
+        unconfirmed,
+        type_settings,
+        connector: all.get("name").cloned().unwrap_or("?".into()),
         exactly_once,
         slot,
-        other_plugin,
-        publication: publication.unwrap_or_else(|| "dbz_publication".to_owned()),
-        database,
-        file,
+        other_plugin: (plugin != "pgoutput").then(|| plugin.into()),
+        publication: publication.unwrap_or("dbz_publication".into()),
+        database: all.get("database.dbname").cloned(),
+        file: report.file,
         routers: vec![RouterPlan {
-            tables,
+            tables: tables.names,
             prefixes,
             outbox,
         }],
     })
-}
-
-fn kafka(
-    tracker: &mut SettingTracker,
-    file: &mut String,
-    brokers: Option<&str>,
-    exactly_once: bool,
-) {
-    file.push_str("\n[kafka]\n");
-    match brokers {
-        Some(brokers) => set(file, "brokers", brokers),
-        None => file.push_str(
-            "# Set this to bootstrap.servers of the Kafka Connect worker\nbrokers = \"\"\n",
-        ),
-    }
-    if exactly_once {
-        set(file, "delivery", "exactly_once");
-    }
-    let mut properties = String::new();
-    for name in PRODUCER {
-        let theirs = format!("producer.override.{name}");
-        if let Some(value) = tracker.becomes(&theirs, "kafka.properties") {
-            let _ = writeln!(properties, "\"{name}\" = {}", toml_string(&value));
-        }
-    }
-    if !properties.is_empty() {
-        let _ = write!(file, "\n[kafka.properties]\n{properties}");
-    }
-    let others: Vec<String> = tracker
-        .remaining
-        .keys()
-        .filter(|name| name.starts_with("producer.override."))
-        .cloned()
-        .collect();
-    for name in others {
-        if name.starts_with("producer.override.partitioner.") {
-            tracker.differs(
-                &name,
-                "keys might move to other partitions, because outbox-tailer uses the Java client's default partitioner",
-            );
-        } else {
-            tracker.note(&name, "not copied: if you need it, add the equivalent librdkafka property to kafka.properties");
-        }
-    }
-}
-
-/// Returns the topics to which Debezium would publish the tables' change events
-/// (`SchemaTopicNamingStrategy`).
-fn source_topics(settings: &ConnectSettings, tables: &[String]) -> Vec<String> {
-    let get = |name: &str| settings.get(name).map(|value| value.trim());
-    let prefix = get("topic.prefix")
-        .or(get("database.server.name"))
-        .unwrap_or_default();
-    let delimiter = get("topic.delimiter").unwrap_or(".");
-    let legal = |c: char| {
-        if c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-') {
-            c
-        } else {
-            '_'
-        }
-    };
-    let source =
-        |table: &String| format!("{prefix}{delimiter}{}", table.replacen('.', delimiter, 1));
-    tables
-        .iter()
-        .map(|table| source(table).chars().map(legal).collect())
-        .collect()
-}
-
-/// Reports `errors.tolerance = all`, with which Kafka Connect skips records that it cannot convert.
-fn error_tolerance(tracker: &mut SettingTracker) {
-    if tracker.is("errors.tolerance", "all") {
-        tracker.note("errors.tolerance", "Kafka Connect skips a record that it cannot convert; outbox-tailer halts at such an event and reports it, until you run `outbox-tailer skip`");
-    }
-}
-
-/// Reports the settings for Debezium's additional output, such as heartbeats and transaction
-/// metadata.
-fn auxiliary_records(tracker: &mut SettingTracker) {
-    let prefix = tracker.get("topic.prefix").unwrap_or_default().to_owned();
-    if tracker
-        .get("heartbeat.interval.ms")
-        .is_some_and(|interval| interval != "0")
-    {
-        let before = tracker
-            .get("topic.heartbeat.prefix")
-            .unwrap_or("__debezium-heartbeat")
-            .to_owned();
-        tracker.note(
-            "heartbeat.interval.ms",
-            &format!(
-                "not needed: outbox-tailer writes no heartbeats to topic {}",
-                visible(&format!("{before}.{prefix}"))
-            ),
-        );
-    }
-    if tracker.remaining.contains_key("heartbeat.action.query") {
-        tracker.note(
-            "heartbeat.action.query",
-            "not needed: outbox-tailer does not run this statement",
-        );
-    }
-    if tracker.is("provide.transaction.metadata", "true") {
-        let topic = tracker
-            .get("topic.transaction")
-            .unwrap_or("transaction")
-            .to_owned();
-        tracker.note(
-            "provide.transaction.metadata",
-            &format!(
-                "outbox-tailer writes no transaction metadata to topic {}",
-                visible(&format!("{prefix}.{topic}"))
-            ),
-        );
-    }
-    if tracker.remaining.contains_key("message.key.columns") {
-        let why = "not needed: it only sets the key of change events. If an UPDATE changes that key, Debezium publishes the event again and outbox-tailer does not";
-        tracker.note("message.key.columns", why);
-    }
-    if tracker.is("extended.headers.enabled", "false") {
-        tracker.note("extended.headers.enabled", "not needed");
-    } else {
-        tracker.note(
-            "extended.headers.enabled",
-            "outbox-tailer does not write the __debezium.context.* headers that newer Debezium versions add",
-        );
-    }
-}
-
-/// Reports every remaining setting as not needed, unsupported or unknown.
-fn remaining_settings(tracker: &mut SettingTracker, router: &str, outbox: &OutboxSection) {
-    let known = |name: &str| {
-        let matches = |list: &[&str], name: &str| {
-            list.iter()
-                .any(|known| name == *known || (known.ends_with('.') && name.starts_with(known)))
-        };
-        let own = || matches(NOT_NEEDED, name) || name.starts_with("heartbeat.");
-        name.strip_prefix(router)
-            .map_or_else(own, |own| matches(NOT_NEEDED_OF_ROUTER, own))
-    };
-    let has_schemas = [
-        outbox.key_format,
-        outbox.payload_format,
-        outbox.header_format,
-    ]
-    .iter()
-    .any(|format| format.ends_with("-schema"));
-    let is_avro = [outbox.key_format, outbox.payload_format].contains(&"avro");
-    let has_members = outbox.payload_format.starts_with("expanded");
-    let names: BTreeSet<String> = tracker.remaining.keys().cloned().collect();
-    for name in names {
-        let own = name.strip_prefix(router).unwrap_or(&name);
-        let is_off = tracker.is(&name, "none") || tracker.is(&name, "false");
-        if is_avro && own == "field.name.adjustment.mode" && !is_off {
-            tracker.differs(&name, "outbox-tailer does not adjust the names of members, so each must be the name of a field in the Avro schema");
-        } else if known(&name)
-            || (NAMING.contains(&own) && (is_off || !(has_schemas || has_members)))
-        {
-            tracker.note(&name, "not needed");
-        } else if own.starts_with("tracing.") {
-            tracker.note(&name, "Debezium writes trace headers only if OpenTelemetry is installed; if your consumers receive traceparent, add { column = \"tracingspancontext\", span_context = true } to outbox.headers");
-        } else if NAMING.contains(&own) {
-            tracker.differs(&name, "outbox-tailer does not adjust field or schema names");
-        } else if own.ends_with(".propagate.source.type") {
-            if has_schemas {
-                tracker.differs(
-                    &name,
-                    "outbox-tailer does not add the source column types to schemas",
-                );
-            } else {
-                tracker.note(&name, "not needed");
-            }
-        } else {
-            tracker.differs(
-                &name,
-                "unknown setting; check whether it affects the records",
-            );
-        }
-    }
 }
 
 #[cfg(test)]
@@ -620,9 +299,10 @@ mod tests {
 
     /// Translates `SETTINGS` followed by `more`, which overrides them.
     fn planned(more: &str) -> AdoptionPlan {
-        let connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
-        let tables = tables::named(&connector.settings).unwrap();
-        plan(connector, tables, None, Some("k:9092")).unwrap()
+        let mut connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
+        connector.brokers = Some("k:9092".to_owned());
+        let tables = ConnectorTables::new(tables::named(&connector.settings).unwrap());
+        plan(&connector, tables, None).unwrap()
     }
 
     /// Asserts that a router setting translates to the given configuration keys.
@@ -736,7 +416,8 @@ mod tests {
                 ..
             } = plan.routers.remove(0).outbox;
             (
-                [key_format, payload_format, header_format],
+                [key_format, payload_format, header_format]
+                    .map(|format| &*format.to_string().leak()),
                 plan.differences,
             )
         };
@@ -795,12 +476,15 @@ mod tests {
                 file::parse(&format!("{unset}\nkey.converter.schemas.enable=false")).unwrap();
             connector.settings.remove("not.a.key");
             connector.worker = worker;
-            let tables = tables::named(&connector.settings).unwrap();
-            plan(connector, tables, None, None).unwrap()
+            let tables = ConnectorTables::new(tables::named(&connector.settings).unwrap());
+            plan(&connector, tables, None).unwrap()
         };
-        let alone = read(ConnectSettings::new());
+        let alone = read(ConnectSettings::default());
         assert_eq!(
-            (alone.routers[0].outbox.key_format, &*alone.unconfirmed),
+            (
+                &*alone.routers[0].outbox.key_format.to_string(),
+                &*alone.unconfirmed
+            ),
             ("json-schema", &["key.converter".to_owned()][..])
         );
         let worker = [
@@ -810,10 +494,14 @@ mod tests {
         let known = read(
             worker
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .into(),
+                .into_iter()
+                .collect(),
         );
         assert_eq!(
-            (known.routers[0].outbox.key_format, known.differences.len()),
+            (
+                &*known.routers[0].outbox.key_format.to_string(),
+                known.differences.len()
+            ),
             ("json", 0),
             "{:?}",
             known.lines
@@ -909,8 +597,8 @@ mod tests {
             "predicates.o.type=a.HasHeaderKey",
         );
         let connector = file::parse(&format!("{SETTINGS}\n{unclear}")).unwrap();
-        let tables = tables::named(&connector.settings).unwrap();
-        let refused = super::plan(connector, tables, None, None).err().unwrap();
+        let tables = ConnectorTables::new(tables::named(&connector.settings).unwrap());
+        let refused = super::plan(&connector, tables, None).err().unwrap();
         assert!(
             refused.starts_with("transforms outbox and users are outbox event routers"),
             "{refused}"

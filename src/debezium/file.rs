@@ -2,114 +2,19 @@
 //! Strimzi's `KafkaConnector`, and Debezium Server's `application.properties`, environment
 //! variables or `DebeziumServer` resource.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use regex::Regex;
 use serde_json::Value;
 
+use super::settings::{ConnectSettings, is_listed};
 use crate::config;
 use crate::error::{Error, Result};
 
-/// A connector's settings, keyed by their Kafka Connect names.
-pub(crate) type ConnectSettings = BTreeMap<String, String>;
-
-/// The runtime that hosts the connector. It affects which router settings reach the producer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ConnectorRuntime {
-    Connect,
-    /// Debezium Server, whose Kafka sink passes neither the partition nor the timestamp to the
-    /// producer (`KafkaChangeConsumer`).
-    Server,
-}
-
-pub(crate) struct ConnectorFile {
-    pub settings: ConnectSettings,
-    /// The Connect worker's settings, or empty if they are unknown. They supply the defaults for
-    /// the connector.
-    pub worker: ConnectSettings,
-    /// The bootstrap servers of the Connect worker or Debezium Server, if known.
-    pub brokers: Option<String>,
-    pub runtime: ConnectorRuntime,
-}
-
-/// Reads the connector from `path`, and the Connect worker's settings from `worker` if given. It is
-/// a configuration error if a file is unreadable, if `path` does not define exactly one connector,
-/// or if `worker` sets no key converter.
-pub(crate) fn read(path: &Path, worker: Option<&Path>) -> Result<ConnectorFile> {
-    let connector = read_connector(path)?;
-    let Some(path) = worker else {
-        return Ok(connector);
-    };
-    let bytes = bytes(path)?;
-    let worker = parse_worker(&config::decode(&bytes).unwrap_or_else(|_| latin1(&bytes)))
-        .ok_or_else(|| Error::usage(format!("{}: key.converter is not set in this file; pass the Kafka Connect worker's configuration, such as connect-distributed.properties", path.display())))?;
-    Ok(ConnectorFile {
-        brokers: worker
-            .get("bootstrap.servers")
-            .cloned()
-            .or(connector.brokers),
-        worker,
-        ..connector
-    })
-}
-
-fn bytes(path: &Path) -> Result<Vec<u8>> {
-    config::read_limited(path)
-        .map_err(|e| Error::usage(format!("could not read {}", path.display())).with_source(e))
-}
-
-fn read_connector(path: &Path) -> Result<ConnectorFile> {
-    let bytes = bytes(path)?;
-    let text = config::decode(&bytes).or_else(|what| {
-        // Kafka Connect reads a properties file as Latin-1 (`Properties.load(InputStream)`). JSON and YAML are Unicode.
-        let latin1 = latin1(&bytes);
-        if is_connector(&properties(&latin1)) || other_format(&latin1).is_some() {
-            Ok(latin1)
-        } else {
-            Err(Error::usage(format!("{}{what}", path.display())))
-        }
-    })?;
-    parse(&text).map_err(|what| Error::usage(format!("{}: {what}", path.display())))
-}
-
-/// Decodes ISO 8859-1, whose bytes are the first 256 code points of Unicode.
-fn latin1(bytes: &[u8]) -> String {
-    bytes.iter().copied().map(char::from).collect()
-}
-
-/// Parses a Connect worker's settings from properties, a `KafkaConnect` resource, or container
-/// variables such as `CONNECT_KEY_CONVERTER`.
-fn parse_worker(text: &str) -> Option<ConnectSettings> {
-    let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap_or_default();
-    let mut found = Vec::new();
-    documents
-        .iter()
-        .for_each(|document| collect(document, &mut found));
-    found.push(properties(text));
-    found
-        .into_iter()
-        .map(from_variables)
-        .find(|settings: &ConnectSettings| settings.contains_key("key.converter"))
-}
-
-/// Renames the environment variables of a Kafka Connect image to the settings that they stand for.
-fn from_variables(settings: ConnectSettings) -> ConnectSettings {
-    let name = |name: String| match name
-        .strip_prefix("CONNECT_")
-        .or(VARIABLES.contains(&&*name).then_some(&name))
-    {
-        Some(variable) => variable.to_lowercase().replace('_', "."),
-        None => name,
-    };
-    settings
-        .into_iter()
-        .map(|(variable, value)| (name(variable), value))
-        .collect()
-}
-
 /// The variables that Debezium's image accepts without the `CONNECT_` prefix.
-const VARIABLES: [&str; 3] = ["BOOTSTRAP_SERVERS", "KEY_CONVERTER", "VALUE_CONVERTER"];
+const VARIABLES: &str = "BOOTSTRAP_SERVERS KEY_CONVERTER VALUE_CONVERTER";
+/// The parts of a record, each of which has a converter.
+const PARTS: [&str; 3] = ["key", "value", "header"];
 
 /// Unsupported ways to register a connector, as (identifying pattern, description).
 const OTHER_FORMATS: [(&str, &str); 3] = [
@@ -124,84 +29,154 @@ const OTHER_FORMATS: [(&str, &str); 3] = [
     (r#"(?m)^\s*resource\s+"\w+"\s"#, "a Terraform configuration"),
 ];
 
-/// Returns the description of the entry in [`OTHER_FORMATS`] that matches the text, if any.
-fn other_format(text: &str) -> Option<&'static str> {
-    let matches = |pattern| Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text));
-    let found = OTHER_FORMATS
+#[derive(Default)]
+pub(super) struct ConnectorFile {
+    pub settings: ConnectSettings,
+    /// The Connect worker's settings, or empty if they are unknown. They supply the defaults for
+    /// the connector.
+    pub worker: ConnectSettings,
+    /// The bootstrap servers of the Connect worker or Debezium Server, if known.
+    pub brokers: Option<String>,
+    /// Whether the connector runs in Debezium Server, whose Kafka sink passes neither the partition nor
+    /// the timestamp to the producer (`KafkaChangeConsumer`).
+    pub is_server: bool,
+}
+
+/// Reads the connector from `path`, and the Connect worker's settings from `worker` if given. It is
+/// a configuration error if a file is unreadable, if `path` does not define exactly one connector,
+/// or if `worker` sets no key converter.
+pub(super) fn read(path: &Path, worker: Option<&Path>) -> Result<ConnectorFile> {
+    let text = read_text(path, |text| {
+        is_connector(&properties(text)) || other_format(text).is_some()
+    })?;
+    let mut connector = parse(&text).map_err(|why| invalid(path, &why))?;
+    if let Some(path) = worker {
+        connector.worker = parse_worker(&read_text(path, |_| true)?).ok_or(invalid(
+            path,
+            "key.converter is not set in this file; pass the Kafka Connect worker's configuration, such as connect-distributed.properties",
+        ))?;
+        connector.brokers = connector
+            .worker
+            .get("bootstrap.servers")
+            .cloned()
+            .or(connector.brokers);
+    }
+    Ok(connector)
+}
+
+/// Reports a problem with the content of a file.
+pub(super) fn invalid(path: &Path, why: &str) -> Error {
+    Error::usage(format!("{}: {why}", path.display()))
+}
+
+/// Reads a file. JSON and YAML are Unicode, but Kafka Connect reads a properties file as Latin-1
+/// (`Properties.load(InputStream)`), whose bytes are the first 256 code points of Unicode.
+fn read_text(path: &Path, may_be_latin1: fn(&str) -> bool) -> Result<String> {
+    let name = path.display();
+    let bytes = config::read_limited(path)
+        .map_err(|e| Error::usage(format!("could not read {name}")).with_source(e))?;
+    config::decode(&bytes).or_else(|why| {
+        let latin1 = String::from_iter(bytes.into_iter().map(char::from));
+        may_be_latin1(&latin1)
+            .then_some(latin1)
+            .ok_or(Error::usage(format!("{name}{why}")))
+    })
+}
+
+/// Parses a Connect worker's settings from properties, a `KafkaConnect` resource, or container
+/// variables such as `CONNECT_KEY_CONVERTER`.
+fn parse_worker(text: &str) -> Option<ConnectSettings> {
+    let found = in_yaml(text).into_iter().chain([properties(text)]);
+    found
+        .map(from_variables)
+        .find(|settings| settings.contains_key("key.converter"))
+}
+
+/// Renames the environment variables of a Kafka Connect image to the settings that they stand for.
+fn from_variables(settings: ConnectSettings) -> ConnectSettings {
+    let rename = |name: &str| {
+        let variable = name
+            .strip_prefix("CONNECT_")
+            .or(is_listed(VARIABLES, name).then_some(name));
+        variable.map_or(name.to_owned(), dotted)
+    };
+    settings
         .iter()
-        .find(|(pattern, _)| !is_json(text) && matches(pattern));
-    found.map(|(_, name)| *name)
+        .map(|(name, value)| (rename(name), value.clone()))
+        .collect()
+}
+
+/// Returns the name of the setting that an environment variable stands for.
+fn dotted(variable: &str) -> String {
+    variable.to_lowercase().replace('_', ".")
+}
+
+/// Returns the description of the entry in [`OTHER_FORMATS`] that matches the text, if any.
+fn other_format(text: &str) -> Option<&str> {
+    let matches =
+        |pattern| !is_json(text) && Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text));
+    Some(
+        OTHER_FORMATS
+            .iter()
+            .find(|(pattern, _)| matches(pattern))?
+            .1,
+    )
 }
 
 fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '['])
 }
 
-pub(crate) fn parse(text: &str) -> Result<ConnectorFile, String> {
-    let other = |why| match other_format(text) {
-        Some(format) => format!(
+pub(super) fn parse(text: &str) -> Result<ConnectorFile, String> {
+    parse_connector(text).map_err(|why| match other_format(text) {
+        Some(format) if !is_connector(&properties(text)) => format!(
             "the file is {format}, which is not supported; save the JSON that Kafka Connect returns for GET /connectors/NAME, and use that file"
         ),
-        None => why,
-    };
-    parse_connector(text).map_err(|why| {
-        if is_connector(&properties(text)) {
-            why
-        } else {
-            other(why)
-        }
+        _ => why,
     })
 }
 
 fn parse_connector(text: &str) -> Result<ConnectorFile, String> {
-    let mut found = Vec::new();
-    if is_json(text) {
+    let found = if is_json(text) {
         // serde's message gives a line and column and never a value, so it cannot leak a password.
-        let json: Value = serde_json::from_str(text).map_err(|e| {
-            format!("invalid JSON (comments and trailing commas are not allowed): {e}")
-        })?;
-        collect(&json, &mut found);
+        let invalid =
+            |e| format!("invalid JSON (comments and trailing commas are not allowed): {e}");
+        collect(&serde_json::from_str(text).map_err(invalid)?)
     } else {
         // Properties written with colons also parse as YAML, which strips quotes from values. Those
         // written with = do not.
-        let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap_or_default();
-        documents
-            .iter()
-            .for_each(|document| collect(document, &mut found));
-        let settings = properties(text);
-        if found.is_empty() && !settings.keys().any(|name| is_class_setting(name)) {
-            return Err("connector.class was not found; provide Kafka Connect JSON (without comments), a Strimzi KafkaConnector (YAML without tabs), or a properties file".to_owned());
+        match (in_yaml(text), properties(text)) {
+            (found, _) if !found.is_empty() => found,
+            (_, settings) if has_class(&settings) => vec![settings],
+            _ => return Err("connector.class was not found; provide Kafka Connect JSON (without comments), a Strimzi KafkaConnector (YAML without tabs), or a properties file".into()),
         }
-        if found.is_empty() {
-            found.push(settings);
-        }
-    }
-    let (found, mut workers): (Vec<_>, Vec<_>) = found
-        .into_iter()
-        .partition(|settings: &ConnectSettings| settings.keys().any(|name| is_class_setting(name)));
-    let mut connectors: Vec<ConnectorFile> =
-        found.into_iter().map(connector).collect::<Result<_, _>>()?;
+    };
+    let (found, workers): (Vec<_>, _) = found.into_iter().partition(has_class);
+    let mut connectors: Vec<_> = found.into_iter().map(connector).collect::<Result<_, _>>()?;
     if connectors.len() > 1 {
         connectors.retain(|connector| is_connector(&connector.settings));
     }
-    match connectors.len() {
-        0 => Err("the file defines no Debezium PostgreSQL connector".to_owned()),
-        1 if workers.len() == 1 => {
-            let worker = workers.remove(0);
-            let brokers = worker.get("bootstrap.servers").cloned();
-            Ok(ConnectorFile { worker, brokers, ..connectors.remove(0) })
-        }
-        1 => Ok(connectors.remove(0)),
-        _ => Err("the file defines several Debezium PostgreSQL connectors; put each into its own file and adopt them one at a time".to_owned()),
+    let mut connector = connectors
+        .pop()
+        .ok_or("the file defines no Debezium PostgreSQL connector")?;
+    if !connectors.is_empty() {
+        return Err("the file defines several Debezium PostgreSQL connectors; put each into its own file and adopt them one at a time".into());
     }
+    if let [worker] = &workers[..] {
+        connector.brokers = worker.get("bootstrap.servers").cloned();
+        connector.worker = worker.clone();
+    }
+    Ok(connector)
 }
 
 /// Returns whether `name` is `connector.class`, including its Debezium Server property and variable
 /// forms.
 fn is_class_setting(name: &str) -> bool {
-    name.to_lowercase()
-        .replace('_', ".")
-        .ends_with("connector.class")
+    dotted(name).ends_with("connector.class")
+}
+
+fn has_class(settings: &ConnectSettings) -> bool {
+    settings.keys().any(|name| is_class_setting(name))
 }
 
 fn is_connector(settings: &ConnectSettings) -> bool {
@@ -210,151 +185,99 @@ fn is_connector(settings: &ConnectSettings) -> bool {
     })
 }
 
+fn in_yaml(text: &str) -> Vec<ConnectSettings> {
+    let documents: Vec<Value> = serde_saphyr::from_multiple(text).unwrap_or_default();
+    documents.iter().flat_map(collect).collect()
+}
+
 /// Collects the connector and Connect worker settings in a document. A connector can be bare,
 /// wrapped in `{"name": ..., "config": {...}}`, a `KafkaConnector`, or in a list of these. A worker
 /// can be a `KafkaConnect` or bare settings.
-fn collect(value: &Value, found: &mut Vec<ConnectSettings>) {
-    let Some(object) = value.as_object() else {
-        let variables: ConnectSettings = value
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(variable)
-            .collect();
-        if variables.keys().any(|name| is_variable(name)) {
-            return found.push(from_variables(variables));
-        }
-        return value
-            .as_array()
-            .into_iter()
-            .flatten()
-            .for_each(|value| collect(value, found));
+fn collect(value: &Value) -> Vec<ConnectSettings> {
+    let spec = &value["spec"];
+    let mut settings = ConnectSettings::default();
+    let mut unwrap = |wrapper: &Value, name: &Value| {
+        flatten("name", name, &mut settings);
+        flatten("connector.class", &wrapper["class"], &mut settings);
+        flatten("", &wrapper["config"], &mut settings);
     };
-    if value["kind"] == "DebeziumServer" {
-        return found.push(from_operator_resource(&value["spec"]));
-    }
-    if value["kind"] == "KafkaConnect" {
-        let mut settings = ConnectSettings::new();
-        flatten("", &value["spec"]["config"], &mut settings);
-        settings.insert(
-            "bootstrap.servers".to_owned(),
-            text(&value["spec"]["bootstrapServers"]),
-        );
-        found.push(settings);
-        return;
-    }
-    let of_strimzi = (value["kind"] == "KafkaConnector").then(|| &value["spec"]);
-    let envelope = of_strimzi.unwrap_or(value);
-    let named = |settings: &mut ConnectSettings, name: &str, value: &Value| {
-        if !value.is_null() {
-            settings
-                .entry(name.to_owned())
-                .or_insert_with(|| text(value));
+    match (value, value["kind"].as_str()) {
+        (_, Some("DebeziumServer")) => add_operator_resource(spec, &mut settings),
+        (_, Some("KafkaConnect")) => {
+            flatten("", &spec["config"], &mut settings);
+            settings.set("bootstrap.servers", text(&spec["bootstrapServers"]));
         }
-    };
-    if of_strimzi.is_some() || envelope["config"].is_object() {
-        let mut settings = ConnectSettings::new();
-        flatten("", &envelope["config"], &mut settings);
-        named(&mut settings, "connector.class", &envelope["class"]);
-        named(
-            &mut settings,
-            "name",
-            if of_strimzi.is_some() {
-                &value["metadata"]["name"]
-            } else {
-                &value["name"]
-            },
-        );
-        found.push(settings);
-    } else if object.keys().any(|key| {
-        is_server(key, &value[key]) || is_variable(key) || IDENTIFYING_KEYS.contains(&key.as_str())
-    }) {
-        let mut settings = ConnectSettings::new();
-        flatten("", value, &mut settings);
-        found.push(from_variables(settings));
-    } else {
-        object.values().for_each(|value| collect(value, found));
+        (_, Some("KafkaConnector")) => unwrap(spec, &value["metadata"]["name"]),
+        _ if value["config"].is_object() => unwrap(value, &value["name"]),
+        (Value::Object(object), _) => {
+            if !object.iter().any(is_setting) {
+                return object.values().flat_map(collect).collect();
+            }
+            flatten("", value, &mut settings);
+            settings = from_variables(settings);
+        }
+        (Value::Array(items), _) => {
+            settings.extend(items.iter().filter_map(variable));
+            if !settings.keys().any(|name| is_variable(name)) {
+                return items.iter().flat_map(collect).collect();
+            }
+            settings = from_variables(settings);
+        }
+        _ => return Vec::new(),
     }
+    vec![settings]
 }
 
 /// Parses a container's environment entry, which is either `NAME=value` or an object with `name`
 /// and `value`.
-fn variable(value: &Value) -> Option<(String, String)> {
-    if let Some(text) = value.as_str() {
-        return text
-            .split_once('=')
-            .map(|(name, value)| (name.to_owned(), value.to_owned()));
+fn variable(entry: &Value) -> Option<(String, String)> {
+    match entry.as_str().and_then(|text| text.split_once('=')) {
+        Some((name, value)) => Some((name.into(), value.into())),
+        None => Some((entry["name"].as_str()?.into(), text(entry.get("value")?))),
     }
-    let value = value.as_object()?;
-    Some((
-        value.get("name")?.as_str()?.to_owned(),
-        text(value.get("value")?),
-    ))
 }
 
-/// Returns whether `key` starts a Debezium Server setting such as
-/// `debezium.source.connector.class`, flat or as nested YAML. A container that is merely named
-/// `debezium` does not count.
-fn is_server(key: &str, value: &Value) -> bool {
-    let parts = value.as_object().into_iter().flatten();
-    key.starts_with("debezium.")
-        || (key == "debezium"
-            && parts
-                .into_iter()
-                .any(|(part, _)| part.starts_with("source")))
+/// Returns whether a member identifies its object as the settings of a connector, a Connect worker or
+/// Debezium Server, flat or as nested YAML. A container that is merely named `debezium` does not count.
+fn is_setting((key, value): (&String, &Value)) -> bool {
+    let mut members = value.as_object().into_iter().flatten();
+    is_variable(key)
+        || is_listed("connector.class bootstrap.servers debezium.*", key)
+        || (key == "debezium" && members.any(|(name, _)| name.starts_with("source")))
 }
 
 fn is_variable(name: &str) -> bool {
-    ["DEBEZIUM_", "CONNECT_"]
-        .iter()
-        .any(|before| name.starts_with(before))
-        || VARIABLES.contains(&name)
+    is_listed("DEBEZIUM_* CONNECT_*", name) || is_listed(VARIABLES, name)
 }
 
-/// Converts a `DebeziumServer` resource to the properties that Debezium's operator generates from
-/// it.
-fn from_operator_resource(spec: &Value) -> ConnectSettings {
-    let mut settings = ConnectSettings::new();
-    let mut put =
-        |name: String, value: &Value| flatten(&format!("debezium.{name}"), value, &mut settings);
-    put(
-        "source.connector.class".to_owned(),
-        &spec["source"]["class"],
-    );
-    put("source".to_owned(), &spec["source"]["config"]);
-    put("sink.type".to_owned(), &spec["sink"]["type"]);
-    put(
-        format!("sink.{}", text(&spec["sink"]["type"])),
-        &spec["sink"]["config"],
-    );
-    for part in ["key", "value", "header"] {
-        put(format!("format.{part}"), &spec["format"][part]["type"]);
-        put(format!("format.{part}"), &spec["format"][part]["config"]);
-    }
-    let transforms = spec["transforms"]
-        .as_array()
-        .map(Vec::as_slice)
-        .unwrap_or_default();
-    let names: Vec<Value> = (0..transforms.len())
-        .map(|at| format!("t{at}").into())
-        .collect();
-    for (name, transform) in names.iter().zip(transforms) {
-        let name = format!("transforms.{}", text(name));
-        for option in ["type", "predicate", "negate"] {
-            put(format!("{name}.{option}"), &transform[option]);
+/// Adds the properties that Debezium's operator generates from a `DebeziumServer` resource.
+fn add_operator_resource(spec: &Value, settings: &mut ConnectSettings) {
+    let mut put = |name: &str, value: &Value| flatten(&format!("debezium.{name}"), value, settings);
+    let (source, sink) = (&spec["source"], &spec["sink"]);
+    put("source.connector.class", &source["class"]);
+    put("source", &source["config"]);
+    put("sink.type", &sink["type"]);
+    put(&format!("sink.{}", text(&sink["type"])), &sink["config"]);
+    for part in PARTS {
+        for member in ["type", "config"] {
+            put(&format!("format.{part}"), &spec["format"][part][member]);
         }
-        put(name, &transform["config"]);
     }
-    put("transforms".to_owned(), &names.into());
+    let mut names = Vec::new();
+    for transform in spec["transforms"].as_array().into_iter().flatten() {
+        let name = format!("t{}", names.len());
+        for option in ["type", "predicate", "negate"] {
+            put(&format!("transforms.{name}.{option}"), &transform[option]);
+        }
+        put(&format!("transforms.{name}"), &transform["config"]);
+        names.push(name);
+    }
+    put("transforms", &names.into());
     for (name, predicate) in spec["predicates"].as_object().into_iter().flatten() {
-        put(format!("predicates.{name}.type"), &predicate["type"]);
-        put(format!("predicates.{name}"), &predicate["config"]);
+        put(&format!("predicates.{name}.type"), &predicate["type"]);
+        put(&format!("predicates.{name}"), &predicate["config"]);
     }
-    settings
 }
-
-/// Keys that identify an object as the settings of a connector or of a Connect worker.
-const IDENTIFYING_KEYS: [&str; 2] = ["connector.class", "bootstrap.servers"];
 
 /// Flattens nested objects into dotted names, so that `{"a": {"b": 1}}` becomes `a.b = 1`.
 fn flatten(prefix: &str, value: &Value, settings: &mut ConnectSettings) {
@@ -366,7 +289,7 @@ fn flatten(prefix: &str, value: &Value, settings: &mut ConnectSettings) {
                 flatten(&format!("{prefix}{dot}{name}"), value, settings);
             }
         }
-        _ => drop(settings.insert(prefix.to_owned(), text(value))),
+        _ => settings.set(prefix, text(value)),
     }
 }
 
@@ -381,110 +304,71 @@ fn text(value: &Value) -> String {
 /// Builds a connector from raw settings, renaming those of Debezium Server to their Kafka Connect
 /// names.
 fn connector(settings: ConnectSettings) -> Result<ConnectorFile, String> {
-    let mut theirs = ConnectSettings::new();
-    for (name, value) in &settings {
+    let mut server = ConnectSettings::default();
+    for (name, value) in settings.iter() {
         // Debezium Server also reads its settings from environment variables.
-        let shell = name.starts_with("DEBEZIUM_");
-        let name = if shell {
-            name.to_lowercase().replace('_', ".")
+        let name = if name.starts_with("DEBEZIUM_") {
+            &dotted(name)
         } else {
-            name.clone()
+            name
         };
-        if name.starts_with("debezium.") {
-            theirs
-                .entry(name)
-                .or_insert_with(|| expand_placeholders(value));
+        if let Some(name) = name.strip_prefix("debezium.") {
+            server
+                .entry(name.into())
+                .or_insert(expand_placeholders(value));
         }
     }
     // A profile-specific value takes precedence, and containers run with the `prod` profile.
-    for (name, value) in &settings {
-        if let Some(name) = name
-            .strip_prefix("%prod.")
-            .filter(|name| name.starts_with("debezium."))
-        {
-            theirs.insert(name.to_owned(), expand_placeholders(value));
-        }
+    for (name, value) in settings.under("%prod.debezium.").iter() {
+        server.set(name, expand_placeholders(value));
     }
-    if theirs.is_empty() {
-        return Ok(ConnectorFile {
-            settings,
-            worker: ConnectSettings::new(),
-            brokers: None,
-            runtime: ConnectorRuntime::Connect,
-        });
+    let mut connector = ConnectorFile::default();
+    if server.is_empty() {
+        connector.settings = settings;
+        return Ok(connector);
     }
-    let sink = theirs
-        .get("debezium.sink.type")
-        .map_or("kafka", |sink| sink.trim());
-    if sink != "kafka" {
+    if server
+        .value("sink.type")
+        .is_some_and(|sink| sink != "kafka")
+    {
         return Err(
-            "debezium.sink.type is not kafka, and outbox-tailer publishes to Kafka only".to_owned(),
+            "debezium.sink.type is not kafka, and outbox-tailer publishes to Kafka only".into(),
         );
     }
-    let brokers = theirs.remove("debezium.sink.kafka.producer.bootstrap.servers");
-    let mut settings =
-        ConnectSettings::from([("name".to_owned(), "in Debezium Server".to_owned())]);
-    for part in ["key", "value", "header"] {
-        format(&mut theirs, part, &mut settings)?;
-    }
-    for (name, value) in theirs {
-        let name = name.trim_start_matches("debezium.");
+    connector.is_server = true;
+    connector.brokers = server.remove("sink.kafka.producer.bootstrap.servers");
+    connector.settings.set("name", "in Debezium Server");
+    add_converters(server.take("format."), &mut connector.settings);
+    for (name, value) in server.iter() {
         let name = match name.strip_prefix("sink.kafka.producer.") {
-            Some(name) => format!("producer.override.{name}"),
-            None => name.trim_start_matches("source.").to_owned(),
+            Some(name) => &format!("producer.override.{name}"),
+            None => name.trim_start_matches("source."),
         };
-        if !["sink.", "format.", "termination.wait"]
-            .iter()
-            .any(|start| name.starts_with(start))
-        {
-            settings.insert(name, value);
+        if !is_listed("sink.* format.* termination.wait*", name) {
+            connector.settings.set(name, value);
         }
     }
-    Ok(ConnectorFile {
-        settings,
-        worker: ConnectSettings::new(),
-        brokers,
-        runtime: ConnectorRuntime::Server,
-    })
+    Ok(connector)
 }
 
-/// Maps a setting such as `debezium.format.key = json` to a converter (`ConverterBuilder`). An
-/// option such as `debezium.format.schemas.enable` applies to all converters.
-fn format(
-    theirs: &mut ConnectSettings,
-    part: &str,
-    settings: &mut ConnectSettings,
-) -> Result<(), String> {
-    let name = format!("debezium.format.{part}");
-    let format = theirs.remove(&name);
-    let format = format.as_deref().map_or("json", str::trim).to_lowercase();
-    let own = format!("{name}.");
-    let class = match format.as_str() {
-        "json" | "jsonbytearray" => "org.apache.kafka.connect.json.JsonConverter",
-        "simplestring" => "org.apache.kafka.connect.storage.StringConverter",
-        "binary" => "io.debezium.converters.BinaryDataConverter",
-        "clientprovided" => theirs
-            .get(&format!("{own}class"))
-            .map(String::as_str)
-            .unwrap_or_default(),
-        _ => &format,
-    };
-    settings.insert(format!("{part}.converter"), class.to_owned());
-    let parts = ["key", "value", "header"].map(|part| format!("debezium.format.{part}."));
-    for (name, value) in theirs.iter() {
-        let option = name.strip_prefix(&own).or_else(|| {
-            let common = name.strip_prefix("debezium.format.")?;
-            (!parts.iter().any(|part| name.starts_with(part))).then_some(common)
-        });
-        let Some(option) = option else { continue };
-        let option = format!("{part}.converter.{option}");
-        if name.starts_with(&own) {
-            settings.insert(option, value.clone());
-        } else {
-            settings.entry(option).or_insert_with(|| value.clone());
+/// Maps the settings under `debezium.format.`, such as `key = json`, to converters (`ConverterBuilder`).
+/// An option such as `schemas.enable` applies to all converters.
+fn add_converters(mut formats: ConnectSettings, settings: &mut ConnectSettings) {
+    for (part, own) in PARTS.map(|part| (part, formats.take(&format!("{part}.")))) {
+        let format = formats.remove(part).unwrap_or("json".into());
+        let format = format.trim().to_lowercase();
+        let class = match &*format {
+            "json" | "jsonbytearray" => "org.apache.kafka.connect.json.JsonConverter",
+            "simplestring" => "org.apache.kafka.connect.storage.StringConverter",
+            "binary" => "io.debezium.converters.BinaryDataConverter",
+            "clientprovided" => own.get("class").map_or("", String::as_str),
+            other => other,
+        };
+        settings.set(format!("{part}.converter"), class);
+        for (option, value) in formats.iter().chain(own.iter()) {
+            settings.set(format!("{part}.converter.{option}"), value);
         }
     }
-    Ok(())
 }
 
 /// Replaces each Quarkus placeholder `${NAME:default}` with its default. Escaped placeholders
@@ -515,7 +399,7 @@ fn expand_placeholders(value: &str) -> String {
 
 /// Parses Java's properties format (`java.util.Properties`, "load").
 fn properties(text: &str) -> ConnectSettings {
-    let mut settings = ConnectSettings::new();
+    let mut settings = ConnectSettings::default();
     // A line ends with LF, CR LF or CR.
     let text = text.replace("\r\n", "\n");
     let mut lines = text.split(['\n', '\r']).map(str::trim_start);
@@ -530,40 +414,36 @@ fn properties(text: &str) -> ConnectSettings {
             part = lines.next().unwrap_or_default();
             line.push_str(part);
         }
-        let mut name = String::new();
-        let mut value = String::new();
-        let mut chars = line.chars().peekable();
-        while let Some(c) = chars.next_if(|c| !matches!(c, '=' | ':') && !c.is_whitespace()) {
-            name.push(if c == '\\' { escaped(&mut chars) } else { c });
-        }
-        while chars.next_if(|c| c.is_whitespace()).is_some() {}
-        if chars.next_if(|c| matches!(c, '=' | ':')).is_some() {
-            while chars.next_if(|c| c.is_whitespace()).is_some() {}
-        }
-        while let Some(c) = chars.next() {
-            value.push(if c == '\\' { escaped(&mut chars) } else { c });
-        }
-        settings.insert(name, value);
+        let mut chars = line.chars();
+        let name = unescape_until(&mut chars, |c| c == '=' || c == ':' || c.is_whitespace());
+        let rest = chars.as_str().trim_start();
+        let value = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start();
+        settings.set(name, unescape_until(&mut value.chars(), |_| false));
     }
     settings
 }
 
-/// Decodes the escape sequence after a backslash. A UTF-16 surrogate becomes the replacement
-/// character.
-fn escaped(chars: &mut impl Iterator<Item = char>) -> char {
-    match chars.next() {
-        Some('n') => '\n',
-        Some('t') => '\t',
-        Some('r') => '\r',
-        Some('f') => '\u{c}',
-        Some('u') => {
-            let digits: String = chars.take(4).collect();
-            let code = u32::from_str_radix(&digits, 16).ok();
-            code.and_then(char::from_u32)
-                .unwrap_or(char::REPLACEMENT_CHARACTER)
-        }
-        other => other.unwrap_or('\\'),
+/// Consumes and decodes the text before the first unescaped character for which `is_end` holds. A
+/// UTF-16 surrogate becomes the replacement character.
+fn unescape_until(chars: &mut std::str::Chars<'_>, is_end: fn(char) -> bool) -> String {
+    let mut text = String::new();
+    while !chars.as_str().starts_with(is_end)
+        && let Some(c) = chars.next()
+    {
+        text.push(match (c == '\\').then(|| chars.next()).flatten() {
+            Some('n') => '\n',
+            Some('t') => '\t',
+            Some('r') => '\r',
+            Some('f') => '\u{c}',
+            Some('u') => {
+                let code = u32::from_str_radix(&String::from_iter(chars.take(4)), 16).ok();
+                code.and_then(char::from_u32)
+                    .unwrap_or(char::REPLACEMENT_CHARACTER)
+            }
+            other => other.unwrap_or(c),
+        });
     }
+    text
 }
 
 #[cfg(test)]
@@ -800,8 +680,8 @@ spec:
         );
         let found = parse(&text).unwrap();
         assert_eq!(
-            (found.brokers.as_deref(), found.runtime),
-            (Some("k:9092"), ConnectorRuntime::Server)
+            (found.brokers.as_deref(), found.is_server),
+            (Some("k:9092"), true)
         );
         for (name, value) in [
             ("connector.class", CLASS),

@@ -4,87 +4,78 @@
 //! `DecodeLogicalDecodingMessageContent` makes it look like an insert, with a column for each member of
 //! its JSON content, so that the event router accepts it.
 
-use super::converters::ConverterFormat;
-use super::file::ConnectSettings;
 use super::outbox::OutboxSection;
+use super::predicates::{self, ROUTER};
+use super::settings::{ConnectSettings, SettingTracker};
 use super::tables::alternatives;
-use super::tracker::{SettingTracker, split_list};
-use super::transforms::{DECODER, ROUTER, applies_to_topic};
+use super::transforms::DECODER;
+use crate::config::FormatName;
 use crate::output::visible;
 
 const INCLUDE_LIST: &str = "message.prefix.include.list";
 const EXCLUDE_LIST: &str = "message.prefix.exclude.list";
 
-/// The names of the transforms that turn messages into events.
-pub(crate) struct MessageTransforms {
-    decoder: String,
-    pub router: String,
-}
-
 /// Returns the topic to which Debezium publishes messages that no router receives.
-pub(crate) fn source_topic(settings: &ConnectSettings) -> String {
-    let prefix = settings
-        .get("topic.prefix")
-        .or(settings.get("database.server.name"));
-    format!("{}.message", prefix.map_or("", |prefix| prefix.trim()))
+pub(super) fn source_topic(settings: &ConnectSettings) -> String {
+    format!("{}.message", predicates::topic_prefix(settings))
 }
 
-fn list<'a>(settings: &'a ConnectSettings, name: &str) -> Vec<&'a str> {
-    split_list(settings.get(name).map_or("", String::as_str)).collect()
+/// Returns whether a transform receives the messages, or `None` if that cannot be determined.
+pub(super) fn receives(settings: &ConnectSettings, transform: &str) -> Option<bool> {
+    predicates::applies(settings, transform, Some(&[source_topic(settings)]))
 }
 
 /// The exclude list applies only without an include list (`LogicalDecodingMessageFilter`).
 fn excludes_all(settings: &ConnectSettings) -> bool {
-    list(settings, INCLUDE_LIST).is_empty() && list(settings, EXCLUDE_LIST).contains(&".*")
+    settings.list(INCLUDE_LIST).is_empty() && settings.list(EXCLUDE_LIST).contains(&".*")
 }
 
-/// Returns the transforms, or `None` if no router receives decoded messages.
-pub(crate) fn transforms(settings: &ConnectSettings) -> Option<MessageTransforms> {
-    let topic = source_topic(settings);
-    let is = |name: &str, class: &str| {
-        let found = settings.get(&format!("transforms.{name}.type"));
-        found.is_some_and(|found| found.trim() == class)
-            && applies_to_topic(settings, name, &topic) != Some(false)
+/// Returns the names of the decoder and of the router that turn messages into events, if there are any.
+pub(super) fn transforms(settings: &ConnectSettings) -> Option<(&str, &str)> {
+    let mut names = settings.list("transforms").into_iter();
+    let mut next = |class| {
+        names.find(|name| {
+            settings.text(&format!("transforms.{name}.type")) == class
+                && receives(settings, name) != Some(false)
+        })
     };
-    let mut names = list(settings, "transforms").into_iter();
-    let decoder = names.find(|name| is(name, DECODER))?.to_owned();
-    let router = names.find(|name| is(name, ROUTER))?.to_owned();
-    (!excludes_all(settings)).then_some(MessageTransforms { decoder, router })
+    next(DECODER)
+        .zip(next(ROUTER))
+        .filter(|_| !excludes_all(settings))
 }
 
 /// Reports that messages will no longer be published, for a connector that does not route them.
-pub(crate) fn report_unrouted(tracker: &mut SettingTracker) {
-    if excludes_all(&tracker.remaining) {
-        return tracker.note(
+pub(super) fn report_unrouted(tracker: &mut SettingTracker) {
+    let why = format!(
+        "outbox-tailer publishes logical decoding messages (pg_logical_emit_message) only as outbox events, which this connector does not, so topic {} will receive no more of them",
+        visible(&source_topic(tracker))
+    );
+    if excludes_all(tracker) {
+        tracker.note(
             EXCLUDE_LIST,
             "not needed: outbox-tailer publishes only the messages whose prefix is in [[outbox]]",
         );
-    }
-    let why = format!(
-        "outbox-tailer publishes logical decoding messages (pg_logical_emit_message) only as outbox events, which this connector does not, so topic {} will receive no more of them",
-        visible(&source_topic(&tracker.remaining))
-    );
-    match [INCLUDE_LIST, EXCLUDE_LIST]
-        .into_iter()
-        .find(|name| !list(&tracker.remaining, name).is_empty())
+    } else if let Some(name) = [INCLUDE_LIST, EXCLUDE_LIST]
+        .iter()
+        .find(|name| !tracker.list(name).is_empty())
     {
-        Some(name) => tracker.differs(name, &why),
-        None if tracker.is("plugin.name", "pgoutput") => {
-            tracker.note("message.prefix.*", &format!("not set; {why}"))
-        }
-        None => {}
+        tracker.differs(name, why);
+    } else if tracker.is("plugin.name", "pgoutput") {
+        tracker.note("message.prefix.*", format!("not set; {why}"));
     }
 }
 
 /// Translates the prefix lists. An empty prefix stands for those that the user has to fill in.
-pub(crate) fn prefixes(tracker: &mut SettingTracker) -> Vec<String> {
+pub(super) fn prefixes(tracker: &mut SettingTracker) -> Vec<String> {
     // A single dot is taken as literal, because that is how such lists are written.
     let is_literal = |text: &String| {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-:/@#= ".contains(c);
-        !text.is_empty() && text.chars().all(is_plain)
+        !text.is_empty()
+            && text
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "._-:/@#= ".contains(c))
     };
     let (mut prefixes, mut expressions) = (Vec::new(), Vec::new());
-    for expression in list(&tracker.remaining, INCLUDE_LIST) {
+    for expression in tracker.list(INCLUDE_LIST) {
         let names: Vec<String> = if expression.contains('(') {
             alternatives(expression)
         } else {
@@ -112,22 +103,20 @@ pub(crate) fn prefixes(tracker: &mut SettingTracker) -> Vec<String> {
         };
         tracker.differs(
             INCLUDE_LIST,
-            &format!("{what}; outbox.prefix is not a regular expression. Write one [[outbox]] section for each prefix that the application uses: messages with any other prefix will be ignored"),
+            format!("{what}; outbox.prefix is not a regular expression. Write one [[outbox]] section for each prefix that the application uses: messages with any other prefix will be ignored"),
         );
         prefixes.push(String::new());
     }
-    if tracker.remaining.contains_key(EXCLUDE_LIST) {
-        tracker.note(EXCLUDE_LIST, "not needed: other prefixes are ignored");
-    }
+    tracker.note_if_set(EXCLUDE_LIST, "not needed: other prefixes are ignored");
     prefixes
 }
 
-/// Adapts the translation of a router to the messages that it receives, and reports what differs.
-/// `value` is the format of the value converter.
-pub(crate) fn adapt(
+/// Adapts the translation of a router to the messages that it receives from `decoder`, and reports what
+/// differs. `converter` is the format of the value converter.
+pub(super) fn adapt(
     tracker: &mut SettingTracker,
-    MessageTransforms { decoder, .. }: &MessageTransforms,
-    value: ConverterFormat,
+    decoder: &str,
+    converter: FormatName,
     outbox: &mut OutboxSection,
 ) {
     let setting = format!("transforms.{decoder}");
@@ -135,43 +124,31 @@ pub(crate) fn adapt(
         &setting,
         "becomes an [[outbox]] section for each prefix. Debezium also publishes non-transactional messages; outbox-tailer only counts and logs them, because they survive a rollback. Messages are not stored, so --dry-run cannot compare their records, and `outbox-tailer recover` cannot bring them back",
     );
-    let topic = source_topic(&tracker.remaining);
-    if applies_to_topic(&tracker.remaining, decoder, &topic).is_none() {
+    if receives(tracker, decoder).is_none() {
         tracker.differs(
             &format!("{setting}.predicate"),
             "some messages might bypass this transform; outbox-tailer publishes all of them as events",
         );
     }
     let nulls = format!("{setting}.fields.null.include");
-    let keeps_nulls = tracker.is(&nulls, "true");
+    let kept = Vec::from_iter(tracker.is(&nulls, "true").then_some("nulls"));
     tracker.becomes(&nulls, "outbox.expanded_keeps");
     // The transform expands a payload that is an object, and the router one that is a string.
-    outbox.payload_format = match value {
-        ConverterFormat::Text => "expanded-java",
-        ConverterFormat::Json { schema: false } => "expanded",
-        ConverterFormat::Json { schema: true } => "expanded-schema",
-        _ => return,
+    let Some(expanded) = converter.expanded() else {
+        return;
     };
-    let kept = Vec::from_iter(keeps_nulls.then_some("nulls"));
+    let assumption = "the translation assumes that the payload member is a JSON object. If it is a string that contains JSON";
     if !outbox.is_expanded {
-        tracker.differs(
-            &setting,
-            &format!(
-                "the translation assumes that the payload member is a JSON object. If it is a string that contains JSON, Debezium does not expand it: set payload_format = \"{}\" for the prefix",
-                value.name()
-            ),
-        );
+        tracker.differs(&setting, format!(r#"{assumption}, Debezium does not expand it: set payload_format = "{converter}" for the prefix"#));
     } else if outbox.expanded_keeps != kept {
-        tracker.differs(
-            &setting,
-            "the translation assumes that the payload member is a JSON object. If it is a string that contains JSON, the event router's settings decide about nulls and empty arrays: set expanded_keeps for the prefix accordingly",
-        );
+        tracker.differs(&setting, format!("{assumption}, the event router's settings decide about nulls and empty arrays: set expanded_keeps for the prefix accordingly"));
     }
+    outbox.payload_format = expanded;
     outbox.expanded_keeps = kept;
     if outbox.has_envelope_schema() {
         tracker.differs(
             "value.converter",
-            &format!(
+            format!(
                 "for a message, Debezium names the envelope's schema VALUE and outbox-tailer .VALUE.Value, where VALUE is its {}",
                 visible(&outbox.routed_by)
             ),

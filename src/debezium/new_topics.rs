@@ -4,98 +4,74 @@
 //! Connect can configure groups of topics differently, but the worker creates all topics with the
 //! same settings.
 
-use std::fmt::Write as _;
+use super::settings::{SettingTracker, is_listed, toml_string, whole_name};
 
-use regex::Regex;
-
-use super::outbox::toml_string;
-use super::tracker::{SettingTracker, split_list};
-
-pub(crate) const PREFIX: &str = "topic.creation.";
+pub(super) const PREFIX: &str = "topic.creation.";
 const DEFAULT: &str = "topic.creation.default.";
-const COMMENTED_OUT: &str = "\n# Uncomment to create missing topics with the brokers' defaults, like auto.create.topics.enable\n# [kafka.new_topics]\n";
 
-/// Returns the `[kafka.new_topics]` section of the generated file. `topics` are the outbox topic
-/// patterns, with columns in braces.
-pub(crate) fn read(tracker: &mut SettingTracker, topics: &[&str]) -> String {
+/// Writes the `[kafka.new_topics]` section. `topics` are the outbox topic patterns, with columns in braces.
+pub(super) fn read(tracker: &mut SettingTracker, topics: &[&str]) {
     let group = group(tracker, topics);
-    let mut section = String::from("\n[kafka.new_topics]\n");
-    if !tracker
-        .remaining
-        .keys()
-        .any(|name| name.starts_with(DEFAULT))
-    {
+    if tracker.under(DEFAULT).is_empty() {
         // Without these settings Connect creates no topics, but its producer lets the brokers
         // auto-create them. The worker's producer never does.
         tracker.note(
             "topic.creation.*",
             "not set. If the brokers create your topics (auto.create.topics.enable), add [kafka.new_topics] to the configuration; without it, publishing waits at the first event whose topic does not exist",
         );
-        section = COMMENTED_OUT.to_owned();
+        tracker.file += "\n# Uncomment to create missing topics with the brokers' defaults, like auto.create.topics.enable\n# [kafka.new_topics]\n";
+    } else {
+        tracker.file += "\n[kafka.new_topics]\n";
     }
-    for (theirs, ours) in [
-        ("partitions", "partitions"),
-        ("replication.factor", "replication_factor"),
-    ] {
-        let own = format!("{group}{theirs}");
-        let name = if tracker.remaining.contains_key(&own) {
-            own
-        } else {
-            format!("{DEFAULT}{theirs}")
-        };
-        let Some(value) = tracker.becomes(&name, &format!("kafka.new_topics.{ours}")) else {
-            continue;
-        };
-        match value.trim().parse::<i32>() {
-            Ok(-1) => {} // -1 means the brokers' default, which the worker also uses
-            Ok(count) => drop(writeln!(section, "{ours} = {count}")),
-            Err(_) => {
-                tracker.lines.push(format!("  {name} is a placeholder, not a number; write its actual value into the generated configuration"))
-            }
+    for theirs in ["partitions", "replication.factor"] {
+        let ours = theirs.replace('.', "_");
+        let mut name = format!("{group}{theirs}");
+        if !tracker.contains_key(&name) {
+            name = format!("{DEFAULT}{theirs}");
+        }
+        match tracker.becomes(&name, &format!("kafka.new_topics.{ours}")).map(|value| value.trim().parse::<i32>()) {
+            None | Some(Ok(-1)) => {} // -1 means the brokers' default, which the worker also uses
+            Some(Ok(count)) => tracker.file += &format!("{ours} = {count}\n"),
+            Some(Err(_)) => tracker.lines.push(format!("  {name} is a placeholder, not a number; write its actual value into the generated configuration")),
         }
     }
     let mut settings = tracker.take(&group);
-    settings.retain(|name, _| {
-        !["include", "exclude", "partitions", "replication.factor"].contains(&&**name)
-    });
+    settings.retain(|name, _| !is_listed("include exclude partitions replication.factor", name));
     if !settings.is_empty() {
-        let settings: Vec<String> = settings
+        let pairs = settings
             .iter()
-            .map(|(name, value)| format!("{} = {}", toml_string(name), toml_string(value)))
-            .collect();
-        tracker
-            .lines
-            .push(format!("  {group}*: becomes kafka.new_topics.settings"));
-        let _ = writeln!(section, "settings = {{ {} }}", settings.join(", "));
+            .map(|(name, value)| format!("{} = {}", toml_string(name), toml_string(value)));
+        tracker.note(&format!("{group}*"), "becomes kafka.new_topics.settings");
+        tracker.file += &format!("settings = {{ {} }}\n", Vec::from_iter(pairs).join(", "));
     }
     tracker.take(PREFIX);
-    section
 }
 
 /// Returns the settings prefix of the group that applies to all outbox topics. Connect uses the
 /// first group that matches a topic.
 fn group(tracker: &mut SettingTracker, topics: &[&str]) -> String {
-    let groups = tracker
-        .remaining
-        .remove(&format!("{PREFIX}groups"))
-        .unwrap_or_default();
     let mut chosen = None;
-    for group in split_list(&groups).filter(|group| *group != "default") {
-        let before = format!("{PREFIX}{group}.");
-        let list = |name: &str| tracker.get(&format!("{before}{name}")).unwrap_or_default();
-        let means = if chosen.is_some() {
-            Some(false)
-        } else {
-            group_matches(list("include"), list("exclude"), topics)
+    for group in tracker
+        .under(PREFIX)
+        .list("groups")
+        .into_iter()
+        .filter(|group| *group != "default")
+    {
+        let prefix = format!("{PREFIX}{group}.");
+        let settings = tracker.under(&prefix);
+        let applies = |topic: &&str| match ["include", "exclude"]
+            .map(|list| matches(&settings.list(list), topic))
+        {
+            [Some(false), _] | [_, Some(true)] => Some(false),
+            [Some(true), Some(false)] => Some(true),
+            _ => None,
         };
-        if means == Some(true) {
-            chosen = Some(before);
-            continue;
-        }
-        tracker.take(&before);
-        let name = format!("{before}*");
-        if means == Some(false) {
+        let applies_to_all = |wanted| topics.iter().all(|topic| applies(topic) == Some(wanted));
+        let name = format!("{prefix}*");
+        if chosen.is_some() || applies_to_all(false) {
             tracker.note(&name, "not needed: this group applies to no outbox topic");
+        } else if applies_to_all(true) {
+            chosen = Some(prefix);
         } else {
             tracker.differs(
                 &name,
@@ -103,70 +79,42 @@ fn group(tracker: &mut SettingTracker, topics: &[&str]) -> String {
             );
         }
     }
-    chosen.unwrap_or_else(|| DEFAULT.to_owned())
+    chosen.unwrap_or(DEFAULT.into())
 }
 
-/// Returns whether a group matches all topics (`true`) or none (`false`). Returns `None` if it
-/// matches only some, or if that cannot be determined.
-fn group_matches(include: &str, exclude: &str, topics: &[&str]) -> Option<bool> {
-    let one = |topic: &&str| match (matches(include, topic), matches(exclude, topic)) {
-        (Some(false), _) | (_, Some(true)) => Some(false),
-        (Some(true), Some(false)) => Some(true),
-        _ => None,
-    };
-    let first = one(topics.first()?);
-    first.filter(|_| topics.iter().all(|topic| one(topic) == first))
-}
-
-/// Returns whether a list of patterns matches the topic for any column values, or `None` if that
+/// Returns whether one of the patterns matches the topic for any column values, or `None` if that
 /// depends on the values.
-fn matches(list: &str, topic: &str) -> Option<bool> {
+fn matches(patterns: &[&str], topic: &str) -> Option<bool> {
     /// A stand-in for column values that only a wildcard is likely to match.
     const ANYTHING: &str = "Zq7";
-    let whole = Regex::new(&format!(
-        "^(?:{})$",
-        split_list(list).collect::<Vec<_>>().join("|")
-    ))
-    .ok()?;
+    let fill = |part: &str| {
+        part.split_once('{')
+            .map_or(part.into(), |(text, _)| text.to_owned() + ANYTHING)
+    };
+    let whole = whole_name(&patterns.join("|"))?;
     let Some((before, _)) = topic.split_once('{') else {
         return Some(whole.is_match(topic));
     };
-    let mut filled = String::new();
-    for part in topic.split('}') {
-        let (text, column) = part
-            .split_once('{')
-            .map_or((part, ""), |(text, _)| (text, ANYTHING));
-        filled.extend([text, column]);
-    }
-    let may_begin = |pattern: &str| {
-        let literal = literal_prefix(pattern);
-        before.starts_with(&literal) || literal.starts_with(before)
-    };
-    match whole.is_match(&filled) {
-        true => Some(true),
-        false if !split_list(list).any(may_begin) => Some(false),
-        false => None,
-    }
+    let is_match = whole.is_match(&String::from_iter(topic.split('}').map(fill)));
+    let may_begin = |literal: String| before.starts_with(&literal) || literal.starts_with(before);
+    (is_match || !patterns.iter().copied().map(literal_prefix).any(may_begin)).then_some(is_match)
 }
 
 /// Returns the literal prefix that every match of `pattern` starts with.
 fn literal_prefix(pattern: &str) -> String {
-    if pattern.contains('|') {
-        return String::new();
-    }
     let mut literal = String::new();
-    let mut chars = pattern.chars();
+    let mut chars = pattern.chars().filter(|_| !pattern.contains('|'));
     while let Some(c) = chars.next() {
         match c {
             '\\' => match chars.next() {
                 Some(escaped) if !escaped.is_alphanumeric() => literal.push(escaped),
-                _ => return literal,
+                _ => break,
             },
             '*' | '?' | '{' => {
                 literal.pop(); // the quantifier makes the last character optional
-                return literal;
+                break;
             }
-            '.' | '[' | '(' | '+' | '^' | '$' => return literal,
+            '.' | '[' | '(' | '+' | '^' | '$' => break,
             _ => literal.push(c),
         }
     }
@@ -186,9 +134,12 @@ mod tests {
             .map(|line| line.split_once('=').unwrap());
         let settings = settings.map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
         let mut tracker = SettingTracker::new(settings.collect());
-        let section = super::read(&mut tracker, topics);
-        assert!(tracker.remaining.is_empty(), "{:?}", tracker.remaining);
-        (section.trim_start().replace('\n', ";"), tracker.differences)
+        super::read(&mut tracker, topics);
+        assert!(tracker.is_empty(), "{:?}", *tracker);
+        (
+            tracker.file.trim_start().replace('\n', ";"),
+            tracker.differences,
+        )
     }
 
     #[test]

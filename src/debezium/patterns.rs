@@ -8,9 +8,8 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use super::file::ConnectSettings;
-use super::tables::{CapturableTable, alternatives, named};
-use super::tracker::split_list;
+use super::settings::ConnectSettings;
+use super::tables::{CapturableTable, expressions, named};
 use crate::config::TablePattern;
 
 /// One atom of a regular expression and its quantifier. Groups and anchors are not atoms.
@@ -21,24 +20,24 @@ static ATOM: LazyLock<Regex> = LazyLock::new(|| {
 
 /// Returns the values of `table` that select `captured` among the `existing` tables, and will select
 /// future ones as the connector does. Returns `None` if there are none, or the list has only names.
-pub(crate) fn translate(
+pub(super) fn translate(
     settings: &ConnectSettings,
     captured: &[String],
     existing: &[CapturableTable],
 ) -> Option<Vec<String>> {
-    let captured = BTreeSet::from_iter(captured);
     let select = |values: Vec<String>| {
-        let (patterns, mut names): (Vec<String>, Vec<String>) = values
-            .iter()
-            .cloned()
-            .partition(|value| value.contains('*'));
+        let (patterns, mut names): (Vec<_>, _) =
+            values.into_iter().partition(|value| value.contains('*'));
         names.retain(|name| captured.contains(name)); // such as a heartbeat table
-        let parsed = patterns.iter().map(|text| TablePattern::of(text));
-        let parsed = parsed.collect::<Option<Vec<_>>>()?;
+        let parsed: Vec<_> = patterns
+            .iter()
+            .map(|text| TablePattern::of(text))
+            .collect::<Option<_>>()?;
         let selected = existing.iter().map(|table| &table.root).filter(|name| {
             names.contains(name) || parsed.iter().any(|pattern| pattern.split(name).is_some())
         });
-        (BTreeSet::from_iter(selected) == captured).then(|| [&names[..], &patterns[..]].concat())
+        (BTreeSet::from_iter(selected) == BTreeSet::from_iter(captured))
+            .then(|| [names, patterns].concat())
     };
     // Debezium ignores case.
     let written = values(settings)?;
@@ -48,50 +47,43 @@ pub(crate) fn translate(
 
 /// Returns the values of `table` for a connector whose database cannot be queried, unless they would
 /// select whole schemas, or other settings depend on the names of the tables.
-pub(crate) fn translate_unchecked(settings: &ConnectSettings) -> Option<Vec<String>> {
-    let needs_names = |name: &String| {
-        name.starts_with("column.") || name.ends_with(".exclude.list") || name == "predicates"
-    };
-    values(settings).filter(|values| {
-        !settings.keys().any(needs_names) && !values.iter().any(|value| value.ends_with(".*"))
-    })
+pub(super) fn translate_unchecked(settings: &ConnectSettings) -> Option<Vec<String>> {
+    let needs_names = !settings
+        .names("column.* *.exclude.list predicates")
+        .is_empty();
+    values(settings)
+        .filter(|values| !needs_names && !values.iter().any(|value| value.ends_with(".*")))
 }
 
 fn values(settings: &ConnectSettings) -> Option<Vec<String>> {
-    if named(settings).is_some() {
-        return None;
-    }
-    let expressions = |name: &str| {
-        let list = settings.get(name)?;
-        Some(Vec::from_iter(split_list(list).flat_map(alternatives)))
+    let globs = |name| -> Option<Vec<_>> {
+        expressions(settings, name)
+            .iter()
+            .map(|one| glob(one))
+            .collect()
     };
-    let schemas = match expressions("schema.include.list") {
-        Some(list) if !list.is_empty() => {
-            list.iter().map(|one| glob(one)).collect::<Option<_>>()?
-        }
-        _ => vec!["*".to_owned()],
-    };
+    let schemas = globs("schema.include.list")?;
     let mut values = Vec::new();
-    for expression in expressions("table.include.list")? {
-        let text = glob(&expression)?;
-        let (schema, table) = match text.split_once('.') {
-            Some((schema, table)) => (schema.to_owned(), table.to_owned()),
+    for mut text in globs("table.include.list")? {
+        if !text.contains('.') {
             // The dot is then part of what a wildcard matches.
-            None => text
-                .split_once('*')
-                .map(|(before, after)| (format!("{before}*"), format!("*{after}")))?,
+            text.insert_str(text.find('*')?, "*.");
+        }
+        let alternatives = match text.strip_prefix("*.") {
+            Some(table) if !schemas.is_empty() => schemas
+                .iter()
+                .map(|schema| format!("{schema}.{table}"))
+                .collect(),
+            _ => vec![text],
         };
-        let own = [schema];
-        let schemas = if own == ["*"] { &schemas[..] } else { &own[..] };
-        for value in schemas.iter().map(|schema| format!("{schema}.{table}")) {
+        for value in alternatives {
             if !values.contains(&value) {
                 values.push(value);
             }
         }
     }
-    let is_valid = |value: &String| value.matches('.').count() == 1;
-    (values.iter().all(is_valid) && values.iter().any(|value| value.contains('*')))
-        .then_some(values)
+    let are_valid = values.iter().all(|value| value.matches('.').count() == 1);
+    (are_valid && named(settings).is_none() && values.concat().contains('*')).then_some(values)
 }
 
 /// Replaces each part of an expression that is not literal with `*`. A single dot is taken as
@@ -100,13 +92,13 @@ fn glob(mut expression: &str) -> Option<String> {
     let mut glob = String::new();
     while !expression.is_empty() {
         let found = ATOM.captures(expression)?;
-        let atom = found.get(1)?.as_str();
+        let atom = &found[1];
         if found.get(2).is_none() && !atom.starts_with('[') && ![r"\d", r"\w"].contains(&atom) {
             glob.push_str(atom.trim_start_matches('\\'));
         } else if !glob.ends_with('*') {
             glob.push('*');
         }
-        expression = &expression[found.get(0)?.end()..];
+        expression = &expression[found[0].len()..];
     }
     Some(glob)
 }

@@ -14,7 +14,7 @@ pub(crate) struct AdoptionPlan {
     /// setting.
     pub unconfirmed: Vec<String>,
     /// The settings that cause a difference only for columns of particular types.
-    pub type_settings: Vec<TypeSetting>,
+    pub(super) type_settings: Vec<TypeSetting>,
     pub connector: String,
     /// Whether the connector delivers exactly once.
     pub exactly_once: bool,
@@ -27,11 +27,11 @@ pub(crate) struct AdoptionPlan {
     pub database: Option<String>,
     /// The text of the generated configuration file.
     pub file: String,
-    pub routers: Vec<RouterPlan>,
+    pub(super) routers: Vec<RouterPlan>,
 }
 
 /// The tables or the prefixes of one event router, and the `[[outbox]]` settings that correspond to that router.
-pub(crate) struct RouterPlan {
+pub(super) struct RouterPlan {
     pub tables: Vec<String>,
     /// The prefixes of logical decoding messages. An empty one stands for those that are unknown.
     pub prefixes: Vec<String>,
@@ -39,30 +39,31 @@ pub(crate) struct RouterPlan {
 }
 
 impl AdoptionPlan {
-    pub(crate) fn tables(&self) -> impl Iterator<Item = &String> {
-        self.routers.iter().flat_map(|part| &part.tables)
-    }
-
     /// Returns the router that handles `table`, or the first router of tables if the connector does not name
     /// that table.
-    pub(crate) fn router_for(&self, table: &str) -> Option<&RouterPlan> {
+    pub(super) fn router_for(&self, table: &String) -> Option<&RouterPlan> {
         let own = self
             .routers
             .iter()
-            .find(|part| part.tables.iter().any(|name| name == table));
-        own.or(self.routers.iter().find(|part| part.prefixes.is_empty()))
+            .find(|router| router.tables.contains(table));
+        own.or(self
+            .routers
+            .iter()
+            .find(|router| router.prefixes.is_empty()))
     }
 
     /// Returns the router that receives logical decoding messages.
-    pub(crate) fn message_router(&self) -> Option<&RouterPlan> {
-        self.routers.iter().find(|part| !part.prefixes.is_empty())
+    pub(super) fn message_router(&self) -> Option<&RouterPlan> {
+        self.routers
+            .iter()
+            .find(|router| !router.prefixes.is_empty())
     }
 
     /// Merges in the plan of another event router of the same connector.
-    pub(crate) fn merge(mut self, other: AdoptionPlan) -> Self {
-        fn add<T: PartialEq>(all: &mut Vec<T>, more: Vec<T>) {
-            let new: Vec<T> = more.into_iter().filter(|one| !all.contains(one)).collect();
-            all.extend(new);
+    pub(super) fn merge(mut self, other: AdoptionPlan) -> Self {
+        fn add<T: PartialEq>(all: &mut Vec<T>, mut more: Vec<T>) {
+            more.retain(|one| !all.contains(one));
+            all.extend(more);
         }
         add(&mut self.lines, other.lines);
         add(&mut self.differences, other.differences);

@@ -1,50 +1,37 @@
-//! Translates the transforms other than the outbox event router, and evaluates the predicates that
-//! select their records.
+//! Translates the transforms other than the outbox event router.
 
-use regex::Regex;
-
-use super::converters::{ConverterFormat, ConverterFormats};
-use super::event_router;
-use super::file::ConnectSettings;
-use super::outbox::{HeaderSource, OutboxSection, SectionHeader};
-use super::tracker::{SettingTracker, split_list, trimmed};
+use super::event_router::EventRouter;
+use super::outbox::Field;
+use super::predicates::{ROUTER, applies};
+use super::settings::Outcome::{Differs, Note};
+use super::settings::{ConnectSettings, trimmed, unqualified};
+use crate::config::FormatName;
 use crate::output::visible;
 
-pub(crate) const ROUTER: &str = "io.debezium.transforms.outbox.EventRouter";
-pub(crate) const DECODER: &str =
+pub(super) const DECODER: &str =
     "io.debezium.connector.postgresql.transforms.DecodeLogicalDecodingMessageContent";
 
-/// The connector's transforms in order, each identified by the prefix of its settings.
-pub(crate) struct TransformChain {
+/// The names of the connector's transforms, in order.
+pub(super) struct TransformChain {
     before: Vec<String>,
     pub router: String,
     after: Vec<String>,
 }
 
-/// The outbox events that a transform's predicate selects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PredicateMatch {
-    All,
-    None,
-    /// The predicate selects only some events, or cannot be evaluated in advance.
-    Some,
-}
-
-/// Splits the connector's transforms at the outbox event router. Fails if there is no router.
-pub(crate) fn find(tracker: &mut SettingTracker) -> Result<TransformChain, String> {
-    let names = tracker.remaining.remove("transforms").unwrap_or_default();
-    let mut transforms: Vec<String> = split_list(&names)
-        .map(|name| format!("transforms.{name}."))
-        .collect();
-    let is_router = |prefix: &String| tracker.is(&format!("{prefix}type"), ROUTER);
-    let at = transforms.iter().position(is_router).ok_or_else(|| {
-        format!("the connector has no {ROUTER} transform, so it publishes row changes and not outbox events")
-    })?;
-    let after = transforms.split_off(at + 1);
-    let router = transforms.pop().unwrap_or_default();
-    tracker.remaining.remove(&format!("{router}type"));
+/// Consumes the list of transforms, and splits it at the outbox event router. Fails if there is no router.
+pub(super) fn find(settings: &mut ConnectSettings) -> Result<TransformChain, String> {
+    let mut before = Vec::from_iter(settings.list("transforms").into_iter().map(str::to_owned));
+    let at = before
+        .iter()
+        .position(|name| settings.is(&format!("transforms.{name}.type"), ROUTER));
+    let mut after = before.split_off(at.ok_or(format!(
+        "the connector has no {ROUTER} transform, so it publishes row changes and not outbox events"
+    ))?);
+    let router = after.remove(0);
+    settings.remove("transforms");
+    settings.remove(&format!("transforms.{router}.type"));
     Ok(TransformChain {
-        before: transforms,
+        before,
         router,
         after,
     })
@@ -52,298 +39,188 @@ pub(crate) fn find(tracker: &mut SettingTracker) -> Result<TransformChain, Strin
 
 /// Translates the other transforms, and reports whether the router receives all events. `sources`
 /// are the topics to which Debezium would publish the tables' change events.
-pub(crate) fn read(
-    tracker: &mut SettingTracker,
-    chain: &TransformChain,
-    sources: &[String],
-    forms: ConverterFormats,
-    outbox: &mut OutboxSection,
-) {
-    let predicates = tracker.take("predicates");
-    let gets = |tracker: &mut SettingTracker, prefix: &str, topics: Option<&[String]>| {
-        consume_predicate(tracker, &predicates, prefix, topics)
-    };
-    let name = format!("{}predicate", chain.router);
-    let is_there = tracker.remaining.contains_key(&name);
-    match gets(tracker, &chain.router, Some(sources)) {
-        PredicateMatch::All if is_there => tracker.note(&name, "not needed: it selects all outbox events"),
-        PredicateMatch::All => {}
-        _ => tracker.differs(
-            &name,
+pub(super) fn read(router: &mut EventRouter<'_>, chain: &TransformChain, sources: &[String]) {
+    let predicate = format!("{}predicate", router.prefix);
+    if applies(router.tracker, &chain.router, Some(sources)) != Some(true) {
+        router.tracker.differs(
+            &predicate,
             "some outbox rows might bypass the event router and go to Debezium's change topics; outbox-tailer publishes all of them as events",
-        ),
+        );
     }
-    for prefix in &chain.before {
-        let gets = gets(tracker, prefix, Some(sources));
-        transform(tracker, prefix, gets, true, forms, outbox);
+    router
+        .tracker
+        .note_if_set(&predicate, "not needed: it selects all outbox events");
+    router.tracker.remove(&format!("{}negate", router.prefix));
+    for name in &chain.before {
+        transform(router, name, Some(sources), true);
     }
-    for prefix in &chain.after {
-        let fixed = (!outbox.topic.contains('{')).then(|| vec![outbox.topic.clone()]);
-        let gets = gets(tracker, prefix, fixed.as_deref());
-        transform(tracker, prefix, gets, false, forms, outbox);
+    for name in &chain.after {
+        let topic = [router.outbox.topic.clone()];
+        transform(
+            router,
+            name,
+            (!topic[0].contains('{')).then_some(&topic),
+            false,
+        );
     }
+    router.tracker.take("predicates");
 }
 
-/// Returns whether transform `name` applies to the change events for `topic`, or `None` if that
-/// cannot be determined.
-pub(crate) fn applies_to_topic(
-    settings: &ConnectSettings,
-    name: &str,
-    topic: &str,
-) -> Option<bool> {
-    let mut tracker = SettingTracker::new(settings.clone());
-    let predicates = tracker.take("predicates");
-    match consume_predicate(
-        &mut tracker,
-        &predicates,
-        &format!("transforms.{name}."),
-        Some(&[topic.to_owned()]),
-    ) {
-        PredicateMatch::All => Some(true),
-        PredicateMatch::None => Some(false),
-        PredicateMatch::Some => None,
-    }
-}
-
-fn consume_predicate(
-    tracker: &mut SettingTracker,
-    predicates: &ConnectSettings,
-    prefix: &str,
-    topics: Option<&[String]>,
-) -> PredicateMatch {
-    let of = |option: &str| predicates.get(option).map(|value| value.trim());
-    let predicate = tracker.remaining.remove(&format!("{prefix}predicate"));
-    let negated = tracker
-        .remaining
-        .remove(&format!("{prefix}negate"))
-        .is_some_and(|value| value.trim() == "true");
-    let Some(predicate) = predicate else {
-        return PredicateMatch::All;
+/// Translates a transform that sees records in `topics`, before or after the router.
+fn transform(router: &mut EventRouter<'_>, name: &str, topics: Option<&[String]>, is_before: bool) {
+    let selects = applies(router.tracker, name, topics);
+    let setting = &format!("transforms.{name}");
+    let options = router.tracker.take(&format!("{setting}."));
+    let class = options.text("type");
+    let format = if class.ends_with("$Key") {
+        router.outbox.key_format
+    } else {
+        router.outbox.payload_format
     };
-    let predicate = predicate.trim();
-    let kind = of(&format!(".{predicate}.type")).unwrap_or_default();
-    evaluate_predicate(kind, of(&format!(".{predicate}.pattern")), topics, negated)
-}
-
-fn evaluate_predicate(
-    kind: &str,
-    pattern: Option<&str>,
-    topics: Option<&[String]>,
-    negated: bool,
-) -> PredicateMatch {
-    let picks = match kind.rsplit('.').next().unwrap_or_default() {
-        // The router drops deletes and the tombstones that follow them.
-        "RecordIsTombstone" if topics.is_some() => Some(false),
-        "TopicNameMatches" => {
-            let whole = pattern.and_then(|pattern| Regex::new(&format!("^(?:{pattern})$")).ok());
-            whole.zip(topics).and_then(|(whole, topics)| {
-                let matching = topics.iter().filter(|topic| whole.is_match(topic)).count();
-                (matching == 0 || matching == topics.len()).then_some(matching > 0)
-            })
-        }
-        _ => None,
-    };
-    match picks {
-        Some(picks) if picks != negated => PredicateMatch::All,
-        Some(_) => PredicateMatch::None,
-        None => PredicateMatch::Some,
-    }
-}
-
-fn transform(
-    tracker: &mut SettingTracker,
-    prefix: &str,
-    gets: PredicateMatch,
-    before: bool,
-    forms: ConverterFormats,
-    outbox: &mut OutboxSection,
-) {
-    let settings = tracker.take(prefix);
-    let of = |name: &str| settings.get(name).map(String::as_str).unwrap_or_default();
-    let setting = prefix.trim_end_matches('.');
-    let class = of("type").trim();
-    let kind = class
-        .rsplit('.')
-        .next()
-        .unwrap_or_default()
-        .trim_end_matches("$Value")
-        .to_owned();
-    match (kind.as_str(), gets) {
+    let (outcome, why) = match (unqualified(class).trim_end_matches("$Value"), selects) {
         // It does not change rows, and is reported together with the prefixes.
-        _ if class == DECODER => {}
-        (_, PredicateMatch::None) => tracker.note(
-            setting,
-            "not needed: its predicate selects no outbox events",
-        ),
-        ("InsertHeader", PredicateMatch::All)
-            if !settings.contains_key("header") || !settings.contains_key("value.literal") =>
-        {
-            tracker.differs(setting, "InsertHeader requires the settings header and value.literal, so this transform is left out of outbox.headers");
-        }
-        ("InsertHeader", PredicateMatch::All) => {
+        _ if class == DECODER => return,
+        (_, Some(false)) => (Note, "not needed: its predicate selects no outbox events"),
+        ("InsertHeader", Some(true)) => {
             // Connect trims every setting (`ConfigDef.parseType`).
-            let name = of("header").trim().to_owned();
-            let literal = of("value.literal").trim();
-            tracker.note(setting, "becomes outbox.headers");
-            let value = constant(literal, forms.header).unwrap_or_else(|| {
-                tracker.differs(
-                    setting,
-                    &format!(
-                        "Kafka Connect might format the literal {} differently from outbox-tailer",
-                        visible(literal)
-                    ),
-                );
-                literal.to_owned()
-            });
-            event_router::header(
-                tracker,
-                setting,
-                SectionHeader {
-                    name,
-                    from: HeaderSource::Constant(value),
-                },
-                outbox,
-            );
-            if before {
-                tracker.differs(setting, "Debezium writes this header before the id header, but outbox-tailer writes it after");
+            match options.value("header").zip(options.value("value.literal")) {
+                Some((header, literal)) => insert_header(router, setting, header, literal),
+                None => return router.tracker.differs(setting, "InsertHeader requires the settings header and value.literal, so this transform is left out of outbox.headers"),
             }
+            if !is_before {
+                return;
+            }
+            (
+                Differs,
+                "Debezium writes this header before the id header, but outbox-tailer writes it after",
+            )
         }
-        ("DropHeaders", PredicateMatch::All) if before => tracker.note(
-            setting,
+        ("DropHeaders", Some(true)) if is_before => (
+            Note,
             "not needed: records have no headers before the event router",
         ),
-        ("DropHeaders", PredicateMatch::All) => {
-            let dropped: Vec<&str> = split_list(of("headers")).collect();
-            outbox
+        ("DropHeaders", Some(true)) => {
+            let dropped = options.list("headers");
+            router
+                .outbox
                 .headers
-                .retain(|header| !dropped.contains(&header.name.as_str()));
+                .retain(|header| !dropped.contains(&&*header.name));
             if dropped.contains(&"id") {
-                tracker.differs(setting, "outbox-tailer keeps the id header, because `outbox-tailer recover` identifies events by it");
+                (
+                    Differs,
+                    "outbox-tailer keeps the id header, because `outbox-tailer recover` identifies events by it",
+                )
             } else {
-                tracker.note(
-                    setting,
-                    "the dropped headers are left out of outbox.headers",
-                );
+                (Note, "the dropped headers are left out of outbox.headers")
             }
         }
-        ("RegexRouter", PredicateMatch::All) if !before && outbox.rewrite.is_none() => {
-            tracker.note(setting, "becomes outbox.topic_regex");
-            let regex = trimmed(of("regex")).to_owned();
-            let replacement = trimmed(of("replacement")).to_owned();
-            event_router::rewrite(tracker, setting, regex, replacement, outbox);
-        }
-        ("RegexRouter" | "TimestampRouter" | "ByLogicalTableRouter", _) if before => {
-            tracker.note(
+        ("RegexRouter" | "TimestampRouter" | "ByLogicalTableRouter", _) if is_before => (
+            Note,
+            "not needed: the outbox event router chooses the topic",
+        ),
+        ("RegexRouter", Some(true)) if router.outbox.rewrite.is_none() => {
+            router.tracker.note(setting, "becomes outbox.topic_regex");
+            return router.rewrite(
                 setting,
-                "not needed: the outbox event router chooses the topic",
+                trimmed(options.text("regex")),
+                trimmed(options.text("replacement")),
             );
         }
         // This transform unwraps change events and leaves outbox events unchanged.
-        ("ExtractNewRecordState", _) if !before => {
-            tracker.note(setting, "not needed: it does not change events")
+        ("ExtractNewRecordState", _) if !is_before => {
+            (Note, "not needed: it does not change events")
         }
-        ("SetSchemaMetadata" | "SetSchemaMetadata$Key", _) if !has_schema(class, forms) => {
-            tracker.note(setting, "not needed: the records have no schemas")
+        ("SetSchemaMetadata" | "SetSchemaMetadata$Key", _)
+            if format != FormatName::Avro && !format.has_json_schema() =>
+        {
+            (Note, "not needed: the records have no schemas")
         }
-        _ if class.is_empty() => tracker.differs(
-            setting,
+        _ if class.is_empty() => (
+            Differs,
             "this transform has no type setting, so its effect is unknown",
         ),
-        _ => tracker.differs(
-            setting,
-            &format!("transform {} is not supported", visible(class)),
+        _ => (
+            Differs,
+            &*format!("transform {} is not supported", visible(class)),
         ),
-    }
+    };
+    router.tracker.report(setting, outcome, why);
 }
 
-/// Returns whether the part of the record that the transform applies to (key or value) has a
-/// schema.
-fn has_schema(class: &str, forms: ConverterFormats) -> bool {
-    let format = if class.ends_with("$Key") {
-        forms.key
-    } else {
-        forms.value
-    };
-    matches!(
-        format,
-        ConverterFormat::Json { schema: true } | ConverterFormat::Avro
-    )
+fn insert_header(router: &mut EventRouter<'_>, setting: &str, name: &str, literal: &str) {
+    router.tracker.note(setting, "becomes outbox.headers");
+    let source = constant(literal, router.outbox.header_format).unwrap_or_else(|| {
+        let why = format!(
+            "Kafka Connect might format the literal {} differently from outbox-tailer",
+            visible(literal)
+        );
+        router.tracker.differs(setting, why);
+        literal.into()
+    });
+    router.add_header(
+        setting,
+        Field {
+            name: name.into(),
+            source,
+            is_constant: true,
+        },
+    );
 }
 
 /// Returns the header value that Connect writes for a literal, which it parses
 /// (`Values.parseString`) and formats again. Returns `None` if the result cannot be predicted.
-fn constant(literal: &str, format: ConverterFormat) -> Option<String> {
+fn constant(literal: &str, format: FormatName) -> Option<String> {
+    let shape = literal.replace(|c: char| c.is_ascii_digit(), "0");
     // Connect parses this as a date, and only `SimpleHeaderConverter` formats a date the same way.
-    let is_date = literal.len() == 10
-        && literal.char_indices().all(|(at, c)| {
-            if matches!(at, 4 | 7) {
-                c == '-'
-            } else {
-                c.is_ascii_digit()
-            }
-        });
-    if (is_date && format != ConverterFormat::Header) || format == ConverterFormat::Integer {
+    if (shape == "0000-00-00" && format != FormatName::Connect) || format == FormatName::Integer {
         return None;
     }
-    let is_number = literal.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '+' | '-'));
+    let starts_number = shape.starts_with(['0', '+', '-']);
+    let is_number =
+        starts_number && !literal.ends_with('.') && literal.parse().is_ok_and(f64::is_finite);
     let (kind, printed) = match literal {
-        "true" | "false" => ("boolean", literal.to_owned()),
-        "null" => return None,
-        _ if literal.starts_with(['[', '{']) => return None,
-        _ if is_number && literal.contains([':', ',', '{', '[']) => return None,
-        _ if is_number => match number(literal) {
-            Some(Some(number)) => number,
-            Some(None) => return None,
-            None => ("string", literal.to_owned()),
-        },
-        _ => ("string", literal.to_owned()),
-    };
-    let ConverterFormat::Json { schema } = format else {
-        return Some(printed);
+        "true" | "false" => ("boolean", literal.into()),
+        _ if literal == "null" || literal.starts_with(['[', '{']) => return None,
+        _ if starts_number && literal.contains([':', ',', '{', '[']) => return None,
+        _ if is_number => number(literal)?,
+        _ => ("string", literal.into()),
     };
     let json = if kind == "string" {
-        serde_json::Value::from(printed).to_string()
+        serde_json::to_string(&printed).ok()?
     } else {
-        printed
+        printed.clone()
     };
-    Some(if schema {
-        format!("{{\"schema\":{{\"type\":\"{kind}\",\"optional\":false}},\"payload\":{json}}}")
-    } else {
-        json
+    Some(match format {
+        FormatName::JsonSchema => {
+            format!(r#"{{"schema":{{"type":"{kind}","optional":false}},"payload":{json}}}"#)
+        }
+        FormatName::Json => json,
+        _ => printed,
     })
 }
 
 /// Parses a number as `java.math.BigDecimal` does, and returns the smallest Connect type that holds
-/// it and its formatted text. Returns `None` if `text` is not a number, and `Some(None)` if Java
-/// might format it differently.
-fn number(text: &str) -> Option<Option<(&'static str, String)>> {
-    text.parse::<f64>()
-        .ok()
-        .filter(|number| number.is_finite() && !text.ends_with('.'))?;
-    let plain = text.trim_start_matches('+');
-    let (whole, fraction) = plain.split_once('.').unwrap_or((plain, ""));
-    if plain.contains(['e', 'E']) {
-        return Some(None);
+/// it and its formatted text. Returns `None` if Java might format it differently.
+fn number(text: &str) -> Option<(&'static str, String)> {
+    if text.contains(['e', 'E']) {
+        return None;
     }
-    if fraction.bytes().all(|b| b == b'0') {
-        let Ok(whole) = whole.parse::<i64>() else {
-            return Some(None);
-        };
-        let kind = match whole {
-            -128..=127 => "int8",
-            -32768..=32767 => "int16",
-            -2_147_483_648..=2_147_483_647 => "int32",
-            _ => "int64",
-        };
-        return Some(Some((kind, whole.to_string())));
-    }
-    let float = plain.parse::<f32>().ok()?;
-    // Outside this range Java uses an exponent (`Float.toString`).
-    Some(
-        (1e-3..1e7)
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    if fraction.contains(|digit| digit != '0') {
+        let float: f32 = text.parse().ok()?;
+        // Outside this range Java uses an exponent (`Float.toString`).
+        return (1e-3..1e7)
             .contains(&float.abs())
-            .then(|| ("float", format!("{float:?}"))),
-    )
+            .then(|| ("float", format!("{float:?}")));
+    }
+    let whole: i64 = whole.parse().ok()?;
+    let kind = match whole {
+        -128..=127 => "int8",
+        -32768..=32767 => "int16",
+        -2_147_483_648..=2_147_483_647 => "int32",
+        _ => "int64",
+    };
+    Some((kind, whole.to_string()))
 }
 
 #[cfg(test)]
@@ -364,51 +241,19 @@ mod tests {
             ("", ""),
         ] {
             assert_eq!(
-                constant(literal, ConverterFormat::Header).as_deref(),
+                constant(literal, FormatName::Connect).as_deref(),
                 Some(printed),
                 "{literal}"
             );
         }
         for unknown in ["null", "[1,2]", "{}", "10:30", "1e3", "2024-01-01"] {
-            assert_eq!(constant(unknown, ConverterFormat::Text), None, "{unknown}");
+            assert_eq!(constant(unknown, FormatName::Java), None, "{unknown}");
         }
-        assert_eq!(
-            constant("a", ConverterFormat::Json { schema: false }).as_deref(),
-            Some("\"a\"")
-        );
-        let schema = constant("300", ConverterFormat::Json { schema: true });
+        assert_eq!(constant("a", FormatName::Json).as_deref(), Some("\"a\""));
+        let schema = constant("300", FormatName::JsonSchema);
         assert_eq!(
             schema.as_deref(),
             Some(r#"{"schema":{"type":"int16","optional":false},"payload":300}"#)
-        );
-    }
-
-    #[test]
-    fn a_predicate_selects_all_some_or_no_events() {
-        let topics = [
-            "grid.public.outbox".to_owned(),
-            "grid.public.returns".to_owned(),
-        ];
-        let by = |pattern, negated| {
-            evaluate_predicate(
-                "org.apache.kafka.connect.transforms.predicates.TopicNameMatches",
-                Some(pattern),
-                Some(&topics),
-                negated,
-            )
-        };
-        assert_eq!(by(r"grid\.public\..*", false), PredicateMatch::All);
-        assert_eq!(by(r"grid\.public\..*", true), PredicateMatch::None);
-        assert_eq!(by("__debezium-heartbeat.*", true), PredicateMatch::All);
-        assert_eq!(by("grid.public.outbox", false), PredicateMatch::Some);
-        assert_eq!(by("(?!x)", false), PredicateMatch::Some);
-        assert_eq!(
-            evaluate_predicate("a.RecordIsTombstone", None, Some(&topics), true),
-            PredicateMatch::All
-        );
-        assert_eq!(
-            evaluate_predicate("a.HasHeaderKey", None, Some(&topics), false),
-            PredicateMatch::Some
         );
     }
 }

@@ -33,7 +33,10 @@ impl Names {
 
     pub(super) fn column(&self, key: &str) -> Result<ColumnName> {
         let names = self.to_vec();
-        reject_if(names.is_empty(), format!("{key}: the list of column names is empty"))?;
+        reject_if(
+            names.is_empty(),
+            format!("{key}: the list of column names is empty"),
+        )?;
         for name in &names {
             check_identifier(name, key)?;
         }
@@ -42,7 +45,10 @@ impl Names {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = r#"a table such as { column = "headers", path = "ID" }"#)]
+#[serde(
+    deny_unknown_fields,
+    expecting = r#"a table such as { column = "headers", path = "ID" }"#
+)]
 pub(super) struct MemberKeys {
     column: Names,
     path: Names,
@@ -55,14 +61,24 @@ impl MemberKeys {
     fn validate(&self, name: &str) -> Result<Member> {
         reject_if(name == Member::no_key().name, "the name is reserved")?;
         let column = Some(self.column.column("column")?);
-        let paths = Vec::from_iter([&self.path].into_iter().chain(&self.fallback).map(Names::to_vec));
+        let paths = Vec::from_iter(
+            [&self.path]
+                .into_iter()
+                .chain(&self.fallback)
+                .map(Names::to_vec),
+        );
         for path in &paths {
             reject_if(
                 !(1..=PATH_MAX).contains(&path.len()) || path.concat().contains('\0'),
                 format!("a path must have 1 to {PATH_MAX} names, and no NUL character"),
             )?;
         }
-        Ok(Member { name: name.to_owned(), column, paths, kind: self.kind })
+        Ok(Member {
+            name: name.to_owned(),
+            column,
+            paths,
+            kind: self.kind,
+        })
     }
 }
 
@@ -76,7 +92,10 @@ pub(super) fn members(given: &BTreeMap<String, MemberKeys>) -> Result<Vec<Member
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields, expecting = r#"a table such as { column = "status", values = ["Delayed"] }"#)]
+#[serde(
+    deny_unknown_fields,
+    expecting = r#"a table such as { column = "status", values = ["Delayed"] }"#
+)]
 pub(super) struct DelayedKeys {
     column: Names,
     values: Option<Vec<Scalar>>,
@@ -102,7 +121,12 @@ impl DelayedKeys {
         )?;
         Ok(Delayed {
             column: self.column.column("column")?,
-            values: self.values.iter().flatten().map(Scalar::to_string).collect(),
+            values: self
+                .values
+                .iter()
+                .flatten()
+                .map(Scalar::to_string)
+                .collect(),
         })
     }
 }
@@ -115,13 +139,19 @@ pub(super) fn check_uses(outbox: &Outbox, order: Option<&ColumnName>) -> Result<
     let used = outbox.named_columns().map(|(column, _)| column);
     for column in used.chain(delayed.cloned()).chain(order.cloned()) {
         reject_with_hint(
-            column.0.len() > 1 && outbox.members.iter().any(|member| column.0.contains(&member.name)),
+            column.0.len() > 1
+                && outbox
+                    .members
+                    .iter()
+                    .any(|member| column.0.contains(&member.name)),
             format!("a member cannot be one of several names ({column})"),
             "list the alternative column names in the member's own column",
         )?;
     }
     reject_with_hint(
-        delayed.is_some() && outbox.prefix.is_none() && matches!(outbox.on_poison, OnPoison::DeadLetter(_)),
+        delayed.is_some()
+            && outbox.prefix.is_none()
+            && matches!(outbox.on_poison, OnPoison::DeadLetter(_)),
         r#"delayed cannot be combined with on_poison = "dead_letter", because prune would delete the rows before they are due"#,
         "use another on_poison, or leave the delayed rows out with a row filter",
     )?;
@@ -130,7 +160,11 @@ pub(super) fn check_uses(outbox: &Outbox, order: Option<&ColumnName>) -> Result<
         _ => None,
     };
     let integer_key = (outbox.key_form == Format::Integer).then_some(&outbox.key);
-    for (key, column) in [("order", order), ("timestamp_column", time), (r#"key with key_format = "integer""#, integer_key)] {
+    for (key, column) in [
+        ("order", order),
+        ("timestamp_column", time),
+        (r#"key with key_format = "integer""#, integer_key),
+    ] {
         let Some(column) = column else { continue };
         reject_with_hint(
             !matches!(member_type(column), None | Some(MemberType::Bigint)),
@@ -158,7 +192,12 @@ pub(super) fn check_uses(outbox: &Outbox, order: Option<&ColumnName>) -> Result<
         return Ok(());
     };
     reject_with_hint(
-        !matches!(outbox.payload_form, Format::Text | Format::Json { schema: false, .. } | Format::Expanded { schema: false, .. }),
+        !matches!(
+            outbox.payload_form,
+            Format::Text
+                | Format::Json { schema: false, .. }
+                | Format::Expanded { schema: false, .. }
+        ),
         format!("envelope field {name:?} cannot be embedded as JSON in this payload_format"),
         r#"use payload_format "text", "json" or "expanded""#,
     )

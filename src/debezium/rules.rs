@@ -1,0 +1,252 @@
+//! Reports the connector settings that become no configuration key.
+//!
+//! The source is Debezium's manual: "Connector properties" of the PostgreSQL connector. Most of
+//! these settings matter only if they have a non-default value.
+
+use super::outbox::OutboxSection;
+use super::settings::Outcome::{self, Differs, Note};
+use super::settings::{SettingTracker, is_listed};
+use crate::config::FormatName;
+use crate::output::visible;
+
+const NOT_FLUSHED: &str = "Debezium does not advance the slot's confirmed_flush_lsn, but the takeover waits for that, and outbox-tailer publishes everything after it; let the connector flush its LSN first";
+
+/// The settings whose value matters: their names, those values in lower case, the outcome and the
+/// explanation. [`has_effect`] has further conditions.
+const RULES: &[(&str, &str, Outcome, &str)] = &[
+    (
+        "skipped.operations",
+        "*",
+        Differs,
+        "Debezium skips inserts, but outbox-tailer publishes every insert",
+    ),
+    (
+        "slot.stream.params",
+        "*",
+        Differs,
+        "outbox-tailer does not pass these parameters to pgoutput, so it also publishes rows that were replicated from another server",
+    ),
+    (
+        "snapshot.mode",
+        "always",
+        Differs,
+        "Debezium republishes all stored rows at each start, but outbox-tailer does not; `outbox-tailer backfill` does that on request",
+    ),
+    (
+        "snapshot.mode",
+        "initial_only",
+        Differs,
+        "Debezium stops after its snapshot, but outbox-tailer publishes every new event",
+    ),
+    (
+        "snapshot.mode",
+        "custom configuration_based",
+        Differs,
+        "this mode can take snapshots or turn streaming off; outbox-tailer takes no snapshot and always streams",
+    ),
+    (
+        "snapshot.mode",
+        "when_needed",
+        Note,
+        "outbox-tailer takes no snapshot: if the replication slot is lost, it halts until `outbox-tailer recover` has published the missing events",
+    ),
+    ("lsn.flush.mode", "manual", Differs, NOT_FLUSHED),
+    ("flush.lsn.source", "false", Differs, NOT_FLUSHED),
+    (
+        "topic.naming.strategy",
+        "*",
+        Differs,
+        "predicates and schema names were translated assuming SchemaTopicNamingStrategy; check the tables and envelope_schema in [[outbox]]",
+    ),
+    (
+        "event.processing.failure.handling.mode",
+        "warn skip ignore",
+        Note,
+        "Debezium skips an event that it cannot process; outbox-tailer halts at such an event, unless on_poison in [[outbox]] is set",
+    ),
+    (
+        "include.unknown.datatypes",
+        "true",
+        Note,
+        "Debezium writes a column of an unknown type as bytes, and outbox-tailer might write it differently; the record comparison of --dry-run shows whether it does",
+    ),
+    (
+        "signal.data.collection signal.enabled.channels signal.kafka.topic",
+        "*",
+        Note,
+        "outbox-tailer reads no signals; use `outbox-tailer backfill` instead of an ad hoc snapshot",
+    ),
+    (
+        "notification.enabled.channels notification.sink.topic.name",
+        "*",
+        Note,
+        "outbox-tailer sends no notifications",
+    ),
+    (
+        "openlineage.integration.enabled",
+        "true",
+        Note,
+        "outbox-tailer sends no lineage events",
+    ),
+    (
+        "*.table.op.invalid.behavior",
+        "fatal",
+        Note,
+        "an UPDATE of the outbox table stops Debezium; outbox-tailer ignores it",
+    ),
+];
+
+/// The settings that have no effect on event consumers, unless one of the [`RULES`] applies. hstore
+/// columns are reported individually.
+const NOT_NEEDED: &str = "
+    config.action.reload config.providers connection.validation.timeout.ms connector.class
+    connector.plugin.version custom.metric.tags custom.sanitize.pattern database.initial.statements
+    database.query.timeout.ms database.server.name database.tcpKeepAlive errors.*
+    event.processing.failure.handling.mode executor.* flush.lsn.source guardrail.* heartbeat.*
+    hstore.handling.mode include.schema.changes include.schema.comments include.unknown.datatypes
+    incremental.snapshot.* internal.* legacy.snapshot.max.threads lsn.flush.* max.batch.size
+    max.queue.size max.queue.size.in.bytes memory.management.* message.prefix.exclude.list
+    message.prefix.include.list name notification.* offset.* offsets.storage.topic openlineage.*
+    plugin.name poll.interval.ms provide.transaction.metadata publication.autocreate.mode
+    publish.via.partition.root query.fetch.size read.only record.processing.*
+    replica.identity.autoset.values retriable.restart.connector.wait.ms schema.exclude.list
+    schema.include.list schema.refresh.mode signal.* skipped.operations slot.drop.on.stop
+    slot.max.retries slot.retry.delay.ms slot.stream.params snapshot.* sourceinfo.struct.maker
+    statistics.metrics.enabled status.update.interval.ms streaming.delay.ms table.exclude.list
+    table.ignore.builtin table.whitelist tasks.max tasks.max.enforce tombstones.on.delete
+    topic.cache.size topic.delimiter topic.heartbeat.prefix topic.naming.strategy topic.prefix
+    topic.transaction transaction.* unavailable.value.placeholder xmin.fetch.interval.ms";
+/// The event router's settings that have no effect on consumers if no earlier step has consumed them.
+const NOT_NEEDED_OF_ROUTER: &str = "
+    table.op.invalid.behavior table.json.payload.null.behavior
+    table.json.payload.empty.array.behavior table.field.event.schema.version";
+/// The settings that adjust schema and field names. The default is `none`.
+const NAMING: &str = "field.name.adjustment.mode schema.name.adjustment.mode sanitize.field.names";
+
+/// Reports the settings for Debezium's additional output, such as heartbeats and transaction
+/// metadata.
+pub(super) fn report_auxiliary_records(tracker: &mut SettingTracker) {
+    let prefix = visible(tracker.text("topic.prefix")).into_owned();
+    if !matches!(tracker.value("heartbeat.interval.ms"), None | Some("0")) {
+        let topic = visible(
+            tracker
+                .value("topic.heartbeat.prefix")
+                .unwrap_or("__debezium-heartbeat"),
+        );
+        let why =
+            format!("not needed: outbox-tailer writes no heartbeats to topic {topic}.{prefix}");
+        tracker.note("heartbeat.interval.ms", why);
+    }
+    tracker.note_if_set(
+        "heartbeat.action.query",
+        "not needed: outbox-tailer does not run this statement",
+    );
+    if tracker.is("provide.transaction.metadata", "true") {
+        let topic = visible(tracker.value("topic.transaction").unwrap_or("transaction"));
+        let why = format!("outbox-tailer writes no transaction metadata to topic {prefix}.{topic}");
+        tracker.note("provide.transaction.metadata", why);
+    }
+    tracker.note_if_set("message.key.columns", "not needed: it only sets the key of change events. If an UPDATE changes that key, Debezium publishes the event again and outbox-tailer does not");
+    let why = if tracker.is("extended.headers.enabled", "false") {
+        "not needed"
+    } else {
+        "outbox-tailer does not write the __debezium.context.* headers that newer Debezium versions add"
+    };
+    tracker.note("extended.headers.enabled", why);
+}
+
+/// Reports every remaining setting: those with a rule, and then the others as not needed, unsupported
+/// or unknown. `router` is the prefix of the event router's settings.
+pub(super) fn report_remaining(
+    tracker: &mut SettingTracker,
+    router: &str,
+    outbox: &OutboxSection,
+    has_predicates: bool,
+) {
+    for name in tracker.names("*") {
+        let value = tracker.text(&name).to_ascii_lowercase();
+        let rule = RULES
+            .iter()
+            .find(|(names, values, ..)| is_listed(names, &name) && is_listed(values, &value));
+        if let Some(&(.., outcome, why)) = rule
+            && has_effect(
+                &name,
+                &value,
+                has_predicates || outbox.has_envelope_schema(),
+            )
+        {
+            tracker.report(&name, outcome, why);
+        }
+    }
+    if tracker.is("errors.tolerance", "all") {
+        tracker.note("errors.tolerance", "Kafka Connect skips a record that it cannot convert; outbox-tailer halts at such an event and reports it, until you run `outbox-tailer skip`");
+    }
+    let formats = [
+        outbox.key_format,
+        outbox.payload_format,
+        outbox.header_format,
+    ];
+    let has_schemas = formats.iter().any(FormatName::has_json_schema);
+    let has_names = has_schemas
+        || matches!(
+            outbox.payload_format,
+            FormatName::Expanded | FormatName::ExpandedJava
+        );
+    for name in tracker.names("*") {
+        let (own, not_needed) = name
+            .strip_prefix(router)
+            .map_or((&*name, NOT_NEEDED), |own| (own, NOT_NEEDED_OF_ROUTER));
+        let is_on = !tracker.is(&name, "none") && !tracker.is(&name, "false");
+        let adds_types = own.ends_with(".propagate.source.type");
+        let (outcome, why) = if is_on
+            && own == "field.name.adjustment.mode"
+            && formats.contains(&FormatName::Avro)
+        {
+            (
+                Differs,
+                "outbox-tailer does not adjust the names of members, so each must be the name of a field in the Avro schema",
+            )
+        } else if is_on && has_names && is_listed(NAMING, own) {
+            (
+                Differs,
+                "outbox-tailer does not adjust field or schema names",
+            )
+        } else if own.starts_with("tracing.") {
+            (
+                Note,
+                r#"Debezium writes trace headers only if OpenTelemetry is installed; if your consumers receive traceparent, add { column = "tracingspancontext", span_context = true } to outbox.headers"#,
+            )
+        } else if is_listed(not_needed, own)
+            || is_listed(NAMING, own)
+            || (adds_types && !has_schemas)
+        {
+            (Note, "not needed")
+        } else if adds_types {
+            (
+                Differs,
+                "outbox-tailer does not add the source column types to schemas",
+            )
+        } else {
+            (
+                Differs,
+                "unknown setting; check whether it affects the records",
+            )
+        };
+        tracker.report(&name, outcome, why);
+    }
+}
+
+/// Returns whether a rule's setting has the effect that the rule describes. `uses_source_topics` is
+/// true if predicates or schema names depend on the names of Debezium's change topics.
+fn has_effect(name: &str, value: &str, uses_source_topics: bool) -> bool {
+    match name {
+        "skipped.operations" => value.split(',').any(|operation| operation.trim() == "c"),
+        "slot.stream.params" => value.replace(' ', "").split(';').any(|parameter| {
+            !parameter.is_empty() && !is_listed("origin=any debug-mode=*", parameter)
+        }),
+        "topic.naming.strategy" => {
+            uses_source_topics && !value.ends_with(".schematopicnamingstrategy")
+        }
+        _ => true,
+    }
+}
