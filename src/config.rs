@@ -9,7 +9,6 @@ mod kafka;
 mod layers;
 mod logs;
 mod outbox;
-mod parameters;
 mod passfile;
 mod patterns;
 mod postgres;
@@ -44,7 +43,7 @@ pub(crate) use table::{TableConfig, qualified, split_name, stream_error};
 pub(crate) use text::{decode, read_limited};
 pub(crate) use tls::TlsConfig;
 pub use tls::TlsMode;
-pub(crate) use validation::{reject_if, reject_with_hint};
+pub(crate) use validation::{is_listed, reject_if, reject_with_hint};
 pub(crate) use worker::{VerifyConfig, WitnessConfig, WorkerConfig, duration};
 
 #[derive(Debug, Clone)]
@@ -262,13 +261,15 @@ pub fn load(
     env: impl Iterator<Item = (String, String)>,
     flags: &Overrides,
 ) -> Result<Config> {
-    let text = file
-        .map(|path| text::read(path, "configuration file"))
-        .transpose()?;
-    let source_name = file.map_or("configuration".to_owned(), |path| {
-        path.display().to_string()
-    });
-    let config = parse(text.as_deref(), source_name, env, flags)?;
+    let config = match file {
+        Some(path) => parse(
+            Some(&text::read(path, "configuration file")?),
+            path.display().to_string(),
+            env,
+            flags,
+        ),
+        None => parse(None, "configuration".into(), env, flags),
+    }?;
     config.postgres.check_tls_files()?;
     config.kafka.check_file_sizes()?;
     Ok(config)

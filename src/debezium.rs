@@ -12,8 +12,6 @@ mod event_router;
 mod file;
 mod logical_messages;
 mod new_topics;
-mod outbox;
-mod patterns;
 pub(crate) mod plan;
 mod predicates;
 mod rules;

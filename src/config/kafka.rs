@@ -9,7 +9,9 @@ use serde::Deserialize;
 use super::secret::{Secret, SecretCommand, if_empty, read_secret};
 use super::text::check_size;
 use super::token::{TokenProvider, TokenSource};
-use super::validation::{is_host_name, reject_if, reject_with_hint, usage_error, within};
+use super::validation::{
+    is_host_name, is_listed, reject_if, reject_with_hint, usage_error, within,
+};
 use crate::core::router::Partitioner;
 use crate::error::{Error, Result};
 
@@ -141,9 +143,7 @@ impl KafkaConfig {
     pub(super) fn check_file_sizes(&self) -> Result<()> {
         for (name, path) in &self.properties {
             // An OpenSSL engine is a shared library.
-            if (name.ends_with(".location") || name.ends_with(".file"))
-                && name != "ssl.engine.location"
-            {
+            if is_listed("*.location *.file", name) && name != "ssl.engine.location" {
                 check_size(path.as_ref()).map_err(|e| {
                     Error::usage(format!("kafka.properties: {name}: could not read {path}"))
                         .with_source(e)
@@ -277,7 +277,7 @@ impl KafkaConfig {
                 ),
             ));
         }
-        let is_security = |name: &String| name.starts_with("sasl.") || name.starts_with("ssl.");
+        let is_security = |name: &String| is_listed("sasl.* ssl.*", name);
         if protocol == "PLAINTEXT"
             && (self.sasl_password.is_some() || self.properties.keys().any(is_security))
         {
@@ -301,9 +301,7 @@ fn canonical(given: Properties) -> Result<Properties> {
     let mut properties = Properties::new();
     for (name, value) in given {
         reject_with_hint(
-            FIXED_PROPERTIES
-                .split_whitespace()
-                .any(|fixed| fixed == name),
+            is_listed(FIXED_PROPERTIES, &name),
             format!(
                 "{name} cannot be set, because outbox-tailer manages it to guarantee delivery and ordering"
             ),

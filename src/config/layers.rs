@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use toml::{Table, Value};
 
-use super::validation::{did_you_mean, reject_if, reject_with_hint, shortened, usage_error};
+use super::validation::{
+    did_you_mean, is_listed, reject_if, reject_with_hint, shortened, usage_error,
+};
 use super::{connection, text};
 use crate::core::quote;
 use crate::error::Result;
@@ -108,17 +110,14 @@ pub(super) const COMMAND_LINE: &[&str] = &["CONFIG", "LOG", "LOG_FORMAT"];
 
 /// Groups of keys that provide the same secret. If a layer sets one key of a group, all keys of
 /// that group in lower layers are ignored.
-const SECRETS: &[(&str, &[&str])] = &[
-    ("postgres", &["url", "url_file"]),
-    ("postgres", &["user_file"]),
-    (
-        "postgres",
-        &["password", "password_file", "password_command"],
-    ),
-    ("kafka", &["sasl_password", "sasl_password_file"]),
-    ("kafka", &["oauth_token_file", "oauth_token_command"]),
-    ("schema_registry", &["password", "password_file"]),
-    ("schema_registry", &["token", "token_file"]),
+const SECRETS: [(&str, &str); 7] = [
+    ("postgres", "url url_file"),
+    ("postgres", "user_file"),
+    ("postgres", "password password_file password_command"),
+    ("kafka", "sasl_password sasl_password_file"),
+    ("kafka", "oauth_token_file oauth_token_command"),
+    ("schema_registry", "password password_file"),
+    ("schema_registry", "token token_file"),
 ];
 
 pub(super) const ENV_PREFIX: &str = "OUTBOX_TAILER_";
@@ -300,7 +299,7 @@ fn check_unknown_variable(name: &str, rest: &str, value: &str) -> Result<()> {
         .any(|&(section, ..)| !section.is_empty() && starts_with(section));
     let known = Vec::from_iter(variables().into_iter().map(|(key, _)| env_name(key)));
     let unknown = format!("unknown environment variable {}", shortened(name));
-    let hint = did_you_mean(name, &Vec::from_iter(known.iter().map(String::as_str)));
+    let hint = did_you_mean(name, &known.join(" "));
     reject_with_hint(has_section || rest.starts_with("OUTBOX"), &unknown, hint)?;
     tracing::warn!("ignoring {unknown}");
     Ok(())
@@ -327,39 +326,36 @@ fn is_kubernetes_service_variable(rest: &str, value: &str) -> bool {
 }
 
 /// Returns whether this setting provides the secret of a group in [`SECRETS`]. A connection string can contain several.
-fn provides(key: &str, value: &Value, group: &[&str]) -> bool {
+fn provides(key: &str, value: &Value, group: &str) -> bool {
     let url = match (key, value.as_str()) {
         (_, Some("")) => return false,
-        _ if group.contains(&key) => return true,
+        _ if is_listed(group, key) => return true,
         ("url", Some(url)) => url.to_owned(),
         // Validation reports a file that cannot be read.
         ("url_file", Some(path)) => text::read(Path::new(path), key).unwrap_or_default(),
         _ => return false,
     };
-    let url = connection::parse(&url).unwrap_or_default();
+    let url = connection::split(&url).unwrap_or_default();
     let has = |name| url.last(name).is_some_and(|value| !value.is_empty());
-    match group {
-        ["password", ..] => has("password") || has("passfile"),
-        ["user_file"] => has("user") || has("username"),
-        _ => false,
-    }
+    (is_listed(group, "password") && (has("password") || has("passfile")))
+        || (group == "user_file" && (has("user") || has("username")))
 }
 
 fn apply_layer(table: &mut Table, layer: Layer) {
     for (section, group) in SECRETS {
         if layer
             .iter()
-            .any(|((of, key), value)| of == section && provides(key, value, group))
-            && let Some(Value::Table(lower)) = table.get_mut(*section)
+            .any(|((of, key), value)| *of == section && provides(key, value, group))
+            && let Some(Value::Table(lower)) = table.get_mut(section)
         {
-            lower.retain(|key, _| !group.contains(&key));
+            lower.retain(|key, _| !is_listed(group, key));
         }
     }
     for ((section, key), value) in layer {
         // An empty URL stays an error: the lower layer's might be another role's or another server's.
         if value.as_str() == Some("")
             && key != "url"
-            && SECRETS.iter().any(|(_, group)| group.contains(&key))
+            && SECRETS.iter().any(|(_, group)| is_listed(group, key))
         {
             continue;
         }

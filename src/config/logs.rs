@@ -3,7 +3,7 @@
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
 
-use super::validation::usage_error;
+use super::validation::{is_listed, usage_error};
 use crate::error::Result;
 
 /// The crates that write logs. `tracing` would treat any other bare word as a target, which would
@@ -26,9 +26,7 @@ pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
         // Square brackets introduce a span filter.
         directive.contains(['=', '['])
             || directive.parse::<LevelFilter>().is_ok()
-            || TARGETS
-                .split_whitespace()
-                .any(|name| directive.split("::").next() == Some(name))
+            || is_listed(TARGETS, directive.split("::").next().unwrap_or_default())
     };
     if directives.is_empty() || !directives.iter().all(is_known) {
         return Err(invalid);

@@ -35,8 +35,10 @@ impl TableMatches {
     }
 
     pub(crate) fn dropped_names(&self) -> Vec<String> {
-        let dropped = self.dropped.iter();
-        dropped.map(|dropped| dropped.table.name()).collect()
+        self.dropped
+            .iter()
+            .map(|dropped| dropped.table.name())
+            .collect()
     }
 }
 
@@ -53,8 +55,8 @@ impl TablePattern {
         (schema.len() > 1 || table.len() > 1).then(|| TablePattern {
             mapping: mapping.clone(),
             is_literal: false,
-            schema: Glob(schema),
-            table: Glob(table),
+            schema,
+            table,
         })
     }
 
@@ -64,7 +66,7 @@ impl TablePattern {
     }
 
     pub(crate) fn matches(&self, schema: &str, table: &str) -> bool {
-        self.schema.matches(schema) && self.table.matches(table)
+        matches(&self.schema, schema) && matches(&self.table, table)
     }
 
     /// Splits `schema.table`, in which either part may contain a dot, so that it matches.
@@ -76,15 +78,15 @@ impl TablePattern {
 
     /// Returns the equivalent operands of SQL's `LIKE`, for the schema and for the table.
     pub(crate) fn like(&self) -> (String, String) {
-        (self.schema.like(), self.table.like())
+        (like(&self.schema), like(&self.table))
     }
 
     /// Returns the configuration of one matching table.
     pub(crate) fn apply(&self, schema: &str, table: &str) -> TableConfig {
         let pattern = self.mapping.name();
         let mut config = self.mapping.clone();
-        schema.clone_into(&mut config.outbox.schema);
-        table.clone_into(&mut config.outbox.table);
+        config.outbox.schema = schema.into();
+        config.outbox.table = table.into();
         // Debezium names an envelope's schema after the table.
         config.outbox.envelope_schema = config.envelope_schema.replace(&pattern, &config.name());
         config.pattern = Some(pattern);
@@ -93,32 +95,28 @@ impl TablePattern {
 }
 
 /// The literal text before, between and after the wildcards of one identifier.
-#[derive(Debug, Clone)]
-struct Glob(Vec<String>);
+type Glob = Vec<String>;
 
-impl Glob {
-    fn matches(&self, name: &str) -> bool {
-        let [first, middle @ .., last] = &self.0[..] else {
-            return self.0 == [name];
-        };
-        let inner = name
-            .strip_prefix(first)
-            .and_then(|rest| rest.strip_suffix(last));
-        middle
-            .iter()
-            .fold(inner, |rest, piece| Some(rest?.split_once(piece)?.1))
-            .is_some()
-    }
+fn matches(glob: &Glob, name: &str) -> bool {
+    let [first, middle @ .., last] = &glob[..] else {
+        return *glob == [name];
+    };
+    let inner = name
+        .strip_prefix(first)
+        .and_then(|rest| rest.strip_suffix(last));
+    middle
+        .iter()
+        .fold(inner, |rest, piece| Some(rest?.split_once(piece)?.1))
+        .is_some()
+}
 
-    fn like(&self) -> String {
-        let escape = |piece: &String| {
-            piece
-                .replace('\\', r"\\")
-                .replace('%', r"\%")
-                .replace('_', r"\_")
-        };
-        Vec::from_iter(self.0.iter().map(escape)).join("%")
-    }
+/// An identifier has no NUL character, so that can stand for a wildcard.
+fn like(glob: &Glob) -> String {
+    glob.join("\0")
+        .replace('\\', r"\\")
+        .replace('%', r"\%")
+        .replace('_', r"\_")
+        .replace('\0', "%")
 }
 
 #[cfg(test)]

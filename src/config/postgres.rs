@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use tokio_postgres::config::Host;
 
-use super::parameters::{self, ConnectionParameters};
+use super::connection::{self, ConnectionParameters};
 use super::secret::{COMMAND_TIMEOUT, Secret, SecretCommand, if_empty, read_secret};
 use super::tls::{TlsConfig, TlsMode};
 use super::validation::{
@@ -69,7 +69,7 @@ impl PostgresConfig {
             format!("set it in {file}, in OUTBOX_TAILER_POSTGRES_URL or with --database-url")
         };
         let given = match (self.connection_string.take(), &self.url_file) {
-            (Some(url), None) => parameters::parse(&url),
+            (Some(url), None) => connection::parse(&url),
             (None, Some(path)) => read_url_file(path),
             (Some(_), Some(_)) => Err(usage_error(
                 "postgres.url and postgres.url_file are both set",
@@ -296,7 +296,7 @@ fn read_url_file(path: &Path) -> Result<ConnectionParameters> {
     if text.trim().is_empty() {
         return Err(invalid.because("the file is empty"));
     }
-    parameters::parse(&text).map_err(|e| invalid.because(e.line()))
+    connection::parse(&text).map_err(|e| invalid.because(e.line()))
 }
 
 #[cfg(test)]

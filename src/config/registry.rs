@@ -117,11 +117,6 @@ impl RegistryConfig {
         })
     }
 
-    /// Returns the URLs for use in a message. They contain no secrets.
-    pub fn shown_urls(&self) -> String {
-        Vec::from_iter(self.urls.iter().map(RegistryUrl::to_string)).join(", ")
-    }
-
     /// Returns the value of the `Authorization` header. Each call reads the secret's file again.
     pub(crate) fn authorization(&self) -> Result<Option<Secret>> {
         let Some(user) = &self.user else {
@@ -217,7 +212,7 @@ mod tests {
         let keys = "url = 'https://r/apis/ccompat/v7/, http://[::1]:8081'";
         let config = with(&file(keys), &[]).unwrap().schema_registry.unwrap();
         assert_eq!(
-            config.shown_urls(),
+            Vec::from_iter(config.urls.iter().map(ToString::to_string)).join(", "),
             "https://r/apis/ccompat/v7, http://[::1]:8081"
         );
         let hosts = Vec::from_iter(config.urls.iter().map(|url| (&*url.host, url.port)));

@@ -73,6 +73,15 @@ pub(super) fn check_identifier(name: &str, key: &str) -> Result<()> {
     )
 }
 
+/// Returns whether `name` is one of the words of `list`, each of which may have one `*` for any text.
+pub(crate) fn is_listed(list: &str, name: &str) -> bool {
+    list.split_whitespace()
+        .any(|word| match word.split_once('*') {
+            Some((start, end)) => name.starts_with(start) && name.ends_with(end),
+            None => word == name,
+        })
+}
+
 /// Returns whether `host` can be a host name or an IP address.
 pub(super) fn is_host_name(host: &str) -> bool {
     !host.is_empty()
@@ -129,7 +138,7 @@ pub(super) fn key_error(origin: &str, error: &toml::de::Error) -> Error {
     } else if let [kind, unknown, rest @ ..] = &pieces[..]
         && kind.starts_with("unknown ")
     {
-        let known = Vec::from_iter(rest.iter().copied().skip(1).step_by(2));
+        let known = Vec::from_iter(rest.iter().copied().skip(1).step_by(2)).join(" ");
         report(
             &format!("{kind}`{}`", shortened(unknown)),
             &did_you_mean(unknown, &known),
@@ -171,21 +180,21 @@ pub(super) fn key_error(origin: &str, error: &toml::de::Error) -> Error {
     }
 }
 
-/// Returns a hint that lists the known names, and suggests the closest one if it is similar. The
+/// Returns a hint that lists the words of `known`, and suggests the closest one if it is similar. The
 /// comparison ignores case, and treats `-` and `_` as equal.
-pub(super) fn did_you_mean(unknown: &str, known: &[&str]) -> String {
+pub(super) fn did_you_mean(unknown: &str, known: &str) -> String {
     let plain = |name: &str| name.to_lowercase().replace('_', "-");
-    let unknown = plain(unknown);
+    let similarity = |name| strsim::jaro_winkler(&plain(unknown), &plain(name));
+    let known = Vec::from_iter(known.split_whitespace());
     let near = known
         .iter()
-        .filter(|_| unknown.len() <= NAME_MAX)
-        .map(|name| (name, strsim::jaro_winkler(&unknown, &plain(name))))
-        .filter(|(_, similarity)| *similarity >= SIMILARITY_MIN)
-        .max_by(|(_, a), (_, b)| a.total_cmp(b));
+        .filter(|name| unknown.len() <= NAME_MAX && similarity(name) >= SIMILARITY_MIN)
+        .max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
+    let names = known.join(", ");
     match near {
-        Some((name, _)) => format!("did you mean `{name}`? Valid names: {}", known.join(", ")),
-        None if known.is_empty() => String::new(),
-        None => format!("valid names: {}", known.join(", ")),
+        Some(name) => format!("did you mean `{name}`? Valid names: {names}"),
+        None if known.is_empty() => names,
+        None => format!("valid names: {names}"),
     }
 }
 

@@ -7,9 +7,10 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
-use super::outbox::OutboxSection;
+use super::plan::OutboxSection;
 use super::settings::Outcome::{self, Differs, Note};
-use super::settings::{ConnectSettings, SettingTracker, is_listed, unqualified};
+use super::settings::{ConnectSettings, SettingTracker, unqualified};
+use crate::config::is_listed;
 
 const APICURIO_URL: &str = "apicurio.registry.url";
 

@@ -1,11 +1,7 @@
 //! Translates the connector settings that exclude columns or change how their values are encoded.
 
-use super::outbox::OutboxSection;
+use super::plan::{OutboxSection, TypeSetting};
 use super::settings::{SettingTracker, whole_name};
-
-/// A setting that affects records only if a published column has a particular type: its name, that
-/// type as in `pg_type.typname`, and the effect.
-pub(super) type TypeSetting = (&'static str, &'static str, &'static str);
 
 const AS_NUMBER: &str = "Debezium writes numeric as a number";
 

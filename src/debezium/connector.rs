@@ -5,13 +5,11 @@ use std::path::Path;
 use super::database::ConnectorDatabase;
 use super::event_router::EventRouter;
 use super::file::{self, ConnectorFile};
-use super::outbox::OutboxSection;
-use super::plan::{AdoptionPlan, RouterPlan};
+use super::plan::{AdoptionPlan, OutboxSection, RouterPlan};
 use super::settings::{ConnectSettings, SettingTracker};
 use super::tables::{self, CapturableTable, ConnectorTables, INCLUDE_LIST, UNRESOLVED_TABLES};
 use super::{
-    avro, columns, converters, logical_messages, new_topics, patterns, predicates, rules, servers,
-    transforms,
+    avro, columns, converters, logical_messages, new_topics, predicates, rules, servers, transforms,
 };
 use crate::config::{FormatName, PostgresConfig};
 use crate::error::Result;
@@ -57,7 +55,7 @@ pub(crate) async fn read(
         (None, Ok(existing)) => tables::find(settings, existing),
         // The takeover queries the connector's tables, and reports any that are not configured.
         _ if has_messages && !settings.contains_key(INCLUDE_LIST) => Ok(ConnectorTables::default()),
-        (None, Err(e)) => patterns::translate_unchecked(settings)
+        (None, Err(e)) => tables::unchecked_patterns(settings)
             .map(ConnectorTables::new)
             .ok_or(format!(
                 "{UNRESOLVED_TABLES} (the tables could not be looked up in the database: {})",
@@ -98,7 +96,7 @@ fn plan(
     let patterns = match existing {
         // A predicate might send the events of a future table elsewhere.
         _ if tables.names.is_empty() || settings.contains_key("predicates") => None,
-        Some(existing) => patterns::translate(settings, &tables.names, existing),
+        Some(existing) => tables::patterns(settings, &tables.names, existing),
         None => tables::named(settings)
             .is_none()
             .then(|| tables.names.clone()),

@@ -107,10 +107,7 @@ impl ConnectorDatabase {
                     noticed.push((INCLUDE_LIST.into(), why));
                     continue;
                 };
-                noticed.extend(differences::in_column_types(client, &table, oid, plan).await?);
-                noticed.extend(
-                    differences::in_publication(client, &table, oid, &plan.publication).await?,
-                );
+                noticed.extend(differences::in_database(client, &table, oid, plan, false).await?);
             }
         }
         Ok(noticed)

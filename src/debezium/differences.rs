@@ -172,7 +172,7 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
     };
     let same_headers = ours.headers.len() == theirs.headers.len()
         && ours.headers.iter().zip(&theirs.headers).all(header);
-    // The text formats differ only for some column types, which `in_column_types` checks.
+    // The text formats differ only for some column types, which `in_database` checks.
     let is_text =
         |format: Format| matches!(format, Format::Text | Format::Connect(_) | Format::Java(_));
     let same_form =
@@ -227,12 +227,14 @@ struct ColumnType {
     always_differs: bool,
 }
 
-/// Returns the differences that the table's column types cause.
-pub(crate) async fn in_column_types(
+/// Returns the differences that the table's column types cause, and those that Debezium's publication
+/// causes unless the worker's own `is_filtered` too.
+pub(crate) async fn in_database(
     client: &Client,
     table: &TableConfig,
     oid: u32,
     plan: &AdoptionPlan,
+    is_filtered: bool,
 ) -> Result<Vec<RecordDifference>> {
     let sql = "SELECT a.attname::text AS name, format_type(a.atttypid, a.atttypmod) AS kind, t.typname::text AS type_name,
                       NOT a.attnotnull AS is_nullable,
@@ -378,11 +380,14 @@ pub(crate) async fn in_column_types(
             "the key column allows NULL: Debezium publishes an event with a NULL key, but outbox-tailer halts at it",
         );
     }
+    if !is_filtered {
+        noticed.extend(in_publication(client, table, oid, &plan.publication).await?);
+    }
     Ok(noticed)
 }
 
 /// Returns the differences caused by row filters and column lists in Debezium's publication.
-pub(crate) async fn in_publication(
+async fn in_publication(
     client: &Client,
     table: &TableConfig,
     oid: u32,

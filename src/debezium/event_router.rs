@@ -1,7 +1,7 @@
 //! Translates the settings of the outbox event router
 //! (`io.debezium.transforms.outbox.EventRouterConfigDefinition`).
 
-use super::outbox::{Field, OutboxSection};
+use super::plan::{Field, OutboxSection};
 use super::settings::SettingTracker;
 use crate::config::FormatName;
 use crate::core::topics::TopicPattern;

@@ -7,8 +7,8 @@ use std::path::Path;
 use regex::Regex;
 use serde_json::Value;
 
-use super::settings::{ConnectSettings, is_listed};
-use crate::config;
+use super::settings::ConnectSettings;
+use crate::config::{self, is_listed};
 use crate::error::{Error, Result};
 
 /// The variables that Debezium's image accepts without the `CONNECT_` prefix.

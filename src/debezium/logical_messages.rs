@@ -4,7 +4,7 @@
 //! `DecodeLogicalDecodingMessageContent` makes it look like an insert, with a column for each member of
 //! its JSON content, so that the event router accepts it.
 
-use super::outbox::OutboxSection;
+use super::plan::OutboxSection;
 use super::predicates::{self, ROUTER};
 use super::settings::{ConnectSettings, SettingTracker};
 use super::tables::alternatives;

@@ -4,7 +4,8 @@
 //! Connect can configure groups of topics differently, but the worker creates all topics with the
 //! same settings.
 
-use super::settings::{SettingTracker, is_listed, toml_string, whole_name};
+use super::settings::{SettingTracker, toml_string, whole_name};
+use crate::config::is_listed;
 
 pub(super) const PREFIX: &str = "topic.creation.";
 const DEFAULT: &str = "topic.creation.default.";

@@ -3,10 +3,10 @@
 //! The source is Debezium's manual: "Connector properties" of the PostgreSQL connector. Most of
 //! these settings matter only if they have a non-default value.
 
-use super::outbox::OutboxSection;
+use super::plan::OutboxSection;
 use super::settings::Outcome::{self, Differs, Note};
-use super::settings::{SettingTracker, is_listed};
-use crate::config::FormatName;
+use super::settings::SettingTracker;
+use crate::config::{FormatName, is_listed};
 use crate::output::visible;
 
 const NOT_FLUSHED: &str = "Debezium does not advance the slot's confirmed_flush_lsn, but the takeover waits for that, and outbox-tailer publishes everything after it; let the connector flush its LSN first";

@@ -8,6 +8,7 @@ use std::ops::{Deref, DerefMut};
 
 use regex::Regex;
 
+use crate::config::is_listed;
 use crate::output::visible;
 
 /// The settings of a connector or of a Connect worker, keyed by their Kafka Connect names.
@@ -178,15 +179,6 @@ impl DerefMut for SettingTracker {
     fn deref_mut(&mut self) -> &mut ConnectSettings {
         &mut self.remaining
     }
-}
-
-/// Returns whether `name` is one of the words of `list`, each of which may have one `*` for any text.
-pub(super) fn is_listed(list: &str, name: &str) -> bool {
-    list.split_whitespace()
-        .any(|word| match word.split_once('*') {
-            Some((start, end)) => name.starts_with(start) && name.ends_with(end),
-            None => word == name,
-        })
 }
 
 /// Trims a value like Java's `String.trim`.

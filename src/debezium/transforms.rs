@@ -1,7 +1,7 @@
 //! Translates the transforms other than the outbox event router.
 
 use super::event_router::EventRouter;
-use super::outbox::Field;
+use super::plan::Field;
 use super::predicates::{ROUTER, applies};
 use super::settings::Outcome::{Differs, Note};
 use super::settings::{ConnectSettings, trimmed, unqualified};

@@ -191,8 +191,15 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
                 .with_hint("wait for that, and for any snapshot that Debezium takes afterwards"),
         );
     }
-    check_preconditions(ctx, plan).await?;
-    let mut noticed = differences_in_database(ctx, plan).await?;
+    let now = check_preconditions(ctx, plan).await?;
+    let mut noticed = Vec::new();
+    for table in &config.tables {
+        let oid = now.table(&table.name()).map_or(0, |table| table.oid);
+        noticed.extend(
+            differences::in_database(ctx.client(), table, oid, plan, config.postgres.row_filter)
+                .await?,
+        );
+    }
     let compared = compare(config, &mut ctx.sql.client, plan).await;
     noticed.extend(compared.differences.clone());
     say(&compared.to_string())?;
@@ -299,7 +306,8 @@ async fn connector_slot(ctx: &Context<'_>) -> Result<Slot> {
         .map_or(Ok(slot), |lost| Err(StartProblem::from(lost).error()))
 }
 
-async fn check_preconditions(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<()> {
+/// Checks that the connector publishes the configured tables, and returns their definition.
+async fn check_preconditions(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<Descriptor> {
     let client = ctx.client();
     require_replication(ctx.config).await?;
     let ours = database(client).await?;
@@ -323,26 +331,7 @@ async fn check_preconditions(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<(
         ))
         .with_hint("check that this is the connector that publishes the table's events"));
     }
-    Ok(())
-}
-
-async fn differences_in_database(
-    ctx: &Context<'_>,
-    plan: &AdoptionPlan,
-) -> Result<Vec<RecordDifference>> {
-    let now = ctx.describe().await?;
-    let mut noticed = Vec::new();
-    for table in &ctx.config.tables {
-        let oid = now.table(&table.name()).map_or(0, |table| table.oid);
-        noticed.extend(differences::in_column_types(ctx.client(), table, oid, plan).await?);
-        // With `postgres.row_filter`, the worker's user-created publication is filtered too.
-        if !ctx.config.postgres.row_filter {
-            noticed.extend(
-                differences::in_publication(ctx.client(), table, oid, &plan.publication).await?,
-            );
-        }
-    }
-    Ok(noticed)
+    Ok(now)
 }
 
 /// Paces a polling loop: it prints the reason for waiting once, and fails after `--wait`.
