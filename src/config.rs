@@ -9,7 +9,6 @@ mod kafka;
 mod layers;
 mod logs;
 mod outbox;
-mod passfile;
 mod patterns;
 mod postgres;
 mod registry;
@@ -146,6 +145,18 @@ impl Config {
             .any(|table| table.on_poison != OnPoison::Stop)
     }
 
+    /// Adds the entry of an `[[outbox]]` section whose `table` is `name`.
+    fn add(&mut self, name: &str, mut table: TableConfig) {
+        table.outbox.partitioner = self.kafka.partitioner;
+        self.kafka.has_dynamic_topics |= table.topic.fixed().is_none();
+        self.kafka.has_column_timestamps |= matches!(table.timestamp, Time::Column(..));
+        match TablePattern::new(name, &table) {
+            Some(pattern) => self.patterns.push(pattern),
+            None if table.prefix.is_some() => self.prefixes.push(table),
+            None => self.tables.push(table),
+        }
+    }
+
     /// Checks the sections against each other.
     fn check_combinations(&self) -> Result<()> {
         let mut by_id = BTreeMap::new();
@@ -233,21 +244,11 @@ impl Sections {
             patterns: Vec::new(),
             matches: TableMatches::default(),
         };
-        let mut entries = self.outbox;
-        if entries.is_empty() {
-            entries.push(outbox::OutboxKeys::of_sample_table());
+        if self.outbox.is_empty() {
+            config.add("", sample_table()?);
         }
-        for entry in entries {
-            let name = entry.table.clone();
-            let mut table = entry.validate()?;
-            table.outbox.partitioner = config.kafka.partitioner;
-            config.kafka.has_dynamic_topics |= table.topic.fixed().is_none();
-            config.kafka.has_column_timestamps |= matches!(table.timestamp, Time::Column(..));
-            match TablePattern::new(&name, &table) {
-                Some(pattern) => config.patterns.push(pattern),
-                None if table.prefix.is_some() => config.prefixes.push(table),
-                None => config.tables.push(table),
-            }
+        for entry in self.outbox {
+            config.add(&entry.table.clone(), entry.validate()?);
         }
         config.check_combinations()?;
         Ok(config)

@@ -2,11 +2,9 @@
 //! each produces.
 
 mod avro;
-mod columns;
 pub(crate) mod compare;
 pub(crate) mod connector;
 mod converters;
-mod database;
 pub(crate) mod differences;
 mod event_router;
 mod file;

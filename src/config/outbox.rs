@@ -68,9 +68,6 @@ pub(super) struct OutboxKeys {
     members: BTreeMap<String, MemberKeys>,
     delayed: Option<DelayedKeys>,
     other_rows: bool,
-    /// Whether this stands in for the section of a configuration that has none.
-    #[serde(skip)]
-    is_default: bool,
 }
 
 /// A header, or a field of the envelope.
@@ -233,19 +230,15 @@ impl Preset {
     }
 }
 
-/// Returns the configuration of the outbox table that `init --sample` creates.
+/// Returns the configuration of the outbox table that `init --sample` creates. It applies if there is no
+/// `[[outbox]]` section.
 pub(crate) fn sample_table() -> Result<TableConfig> {
-    OutboxKeys::of_sample_table().validate()
+    let mut table = OutboxKeys::of("public.outbox_event").validate()?;
+    table.is_default = true;
+    Ok(table)
 }
 
 impl OutboxKeys {
-    pub(super) fn of_sample_table() -> Self {
-        OutboxKeys {
-            is_default: true,
-            ..Self::of("public.outbox_event")
-        }
-    }
-
     /// Returns a section that only names a table.
     pub(super) fn of(table: &str) -> Self {
         OutboxKeys {
@@ -428,7 +421,7 @@ impl OutboxKeys {
             pattern: None,
             preset: format!("{default}preset \"{preset}\""),
             preset_columns,
-            is_default: self.is_default,
+            is_default: false,
         })
     }
 

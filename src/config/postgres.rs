@@ -7,12 +7,12 @@ use serde::Deserialize;
 use tokio_postgres::config::Host;
 
 use super::connection::{self, ConnectionParameters};
-use super::secret::{COMMAND_TIMEOUT, Secret, SecretCommand, if_empty, read_secret};
+use super::secret::{self, COMMAND_TIMEOUT, Secret, SecretCommand, if_empty, read_secret};
+use super::text;
 use super::tls::{TlsConfig, TlsMode};
 use super::validation::{
     check_identifier, millis, reject_if, reject_with_hint, reject_zero, usage_error,
 };
-use super::{passfile, text};
 use crate::error::{Error, Result};
 
 const PASSWORD_COMMAND: &str = "postgres.password_command";
@@ -265,9 +265,10 @@ impl PostgresConfig {
         Ok(match (given, self.url.get_password(), &self.passfile) {
             (Some(secret), ..) => Some(secret.0.into_bytes()),
             (_, Some(password), _) => Some(password.to_vec()),
-            (.., Some(path)) => Some(passfile::password(path, &self.url)?),
-            _ => std::env::home_dir()
-                .and_then(|home| passfile::password_from_pgpass(&home, &self.url)),
+            (.., Some(path)) => Some(secret::password_from_passfile(path, &self.url)?),
+            _ => {
+                std::env::home_dir().and_then(|home| secret::password_from_pgpass(&home, &self.url))
+            }
         })
     }
 

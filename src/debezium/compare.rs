@@ -28,14 +28,13 @@ use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::{Outbox, RelayError};
 use crate::error::{Result, blocking};
 use crate::kafka::{self, metadata::find_topic};
-use crate::outbox::reading::{self, READ_TABLE, Scan};
+use crate::outbox::reading::{self, Scan};
 use crate::outbox::records::{
     RecordBuilder, RecordHeader, headers_of, is_event_header, unlimited_topic,
 };
 use crate::outbox::schemas::SchemaFetcher;
 use crate::outbox::topic::{ReadStart, read_topic};
 use crate::output::visible;
-use crate::postgres::CouldNot;
 use crate::postgres::catalog::columns::read_columns;
 
 /// The number of newest rows per table to compare.
@@ -152,8 +151,7 @@ async fn read_newest_rows(
     let mut tables = Vec::new();
     for table in &config.tables {
         let columns = read_columns(client, table).await?;
-        let transaction = client.transaction().await.could_not(READ_TABLE)?;
-        reading::disable_timeouts(&transaction).await?;
+        let transaction = reading::snapshot(client).await?;
         let values = reading::select_list(columns.iter().map(|column| &*column.name));
         let sql = format!(
             "SELECT {values} FROM {} r ORDER BY age(r.xmin), r.ctid DESC LIMIT {ROWS}",

@@ -2,14 +2,14 @@
 
 use std::path::Path;
 
-use super::database::ConnectorDatabase;
+use super::differences::ConnectorDatabase;
 use super::event_router::EventRouter;
 use super::file::{self, ConnectorFile};
 use super::plan::{AdoptionPlan, OutboxSection, RouterPlan};
 use super::settings::{ConnectSettings, SettingTracker};
 use super::tables::{self, CapturableTable, ConnectorTables, INCLUDE_LIST, UNRESOLVED_TABLES};
 use super::{
-    avro, columns, converters, logical_messages, new_topics, predicates, rules, servers, transforms,
+    avro, converters, logical_messages, new_topics, predicates, rules, servers, transforms,
 };
 use crate::config::{FormatName, PostgresConfig};
 use crate::error::Result;
@@ -207,7 +207,7 @@ fn translate_router(
     }
     tracker.becomes(INCLUDE_LIST, "outbox.table");
 
-    let type_settings = columns::type_settings(tracker, &mut outbox);
+    let type_settings = rules::type_settings(tracker, &mut outbox);
     let untranslated = tracker.clone();
     let mut avro = Vec::new();
     let [key, value, header] = ["key.converter", "value.converter", "header.converter"]
@@ -248,7 +248,7 @@ fn translate_router(
     transforms::read(&mut router, &chain, &sources);
     router.check_topic();
 
-    columns::read(tracker, &tables.names, &mut outbox);
+    rules::column_lists(tracker, &tables.names, &mut outbox);
     outbox.keep_routing_value_for_schema();
     let precision = tracker.becomes("time.precision.mode", "outbox.time_precision");
     outbox.time_precision = precision
@@ -489,12 +489,11 @@ mod tests {
             ("key.converter", "a.JsonConverter"),
             ("key.converter.schemas.enable", "false"),
         ];
-        let known = read(
+        let known = read(ConnectSettings(
             worker
                 .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .into_iter()
-                .collect(),
-        );
+                .into(),
+        ));
         assert_eq!(
             (
                 &*known.routers[0].outbox.key_format.to_string(),

@@ -94,16 +94,12 @@ fn parse_worker(text: &str) -> Option<ConnectSettings> {
 
 /// Renames the environment variables of a Kafka Connect image to the settings that they stand for.
 fn from_variables(settings: ConnectSettings) -> ConnectSettings {
-    let rename = |name: &str| {
-        let variable = name
-            .strip_prefix("CONNECT_")
-            .or(is_listed(VARIABLES, name).then_some(name));
-        variable.map_or(name.to_owned(), dotted)
+    let rename = |(name, value): (String, String)| match name.strip_prefix("CONNECT_") {
+        Some(variable) => (dotted(variable), value),
+        None if is_listed(VARIABLES, &name) => (dotted(&name), value),
+        None => (name, value),
     };
-    settings
-        .iter()
-        .map(|(name, value)| (rename(name), value.clone()))
-        .collect()
+    ConnectSettings(settings.0.into_iter().map(rename).collect())
 }
 
 /// Returns the name of the setting that an environment variable stands for.

@@ -124,6 +124,7 @@ fn literal_prefix(pattern: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::settings::ConnectSettings;
     use super::*;
 
     const TOPICS: &[&str] = &["outbox.event.{aggregatetype}"];
@@ -134,7 +135,7 @@ mod tests {
             .split_whitespace()
             .map(|line| line.split_once('=').unwrap());
         let settings = settings.map(|(name, value)| (format!("{PREFIX}{name}"), value.to_owned()));
-        let mut tracker = SettingTracker::new(settings.collect());
+        let mut tracker = SettingTracker::new(ConnectSettings(settings.collect()));
         super::read(&mut tracker, topics);
         assert!(tracker.is_empty(), "{:?}", *tracker);
         (

@@ -13,7 +13,7 @@ use crate::output::visible;
 
 /// The settings of a connector or of a Connect worker, keyed by their Kafka Connect names.
 #[derive(Debug, Default, Clone)]
-pub(super) struct ConnectSettings(BTreeMap<String, String>);
+pub(super) struct ConnectSettings(pub BTreeMap<String, String>);
 
 impl ConnectSettings {
     /// Returns a setting without the surrounding white space.
@@ -50,11 +50,10 @@ impl ConnectSettings {
 
     /// Returns the settings whose names start with `prefix`, without that prefix.
     pub(super) fn under(&self, prefix: &str) -> Self {
-        self.iter()
-            .filter_map(|(name, value)| {
-                Some((name.strip_prefix(prefix)?.to_owned(), value.clone()))
-            })
-            .collect()
+        let own = self
+            .iter()
+            .filter_map(|(name, value)| Some((name.strip_prefix(prefix)?.into(), value.clone())));
+        Self(own.collect())
     }
 
     /// Works like [`Self::under`], and removes those settings.
@@ -76,12 +75,6 @@ impl Deref for ConnectSettings {
 impl DerefMut for ConnectSettings {
     fn deref_mut(&mut self) -> &mut Self::Target {
         &mut self.0
-    }
-}
-
-impl FromIterator<(String, String)> for ConnectSettings {
-    fn from_iter<I: IntoIterator<Item = (String, String)>>(settings: I) -> Self {
-        Self(settings.into_iter().collect())
     }
 }
 

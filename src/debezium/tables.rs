@@ -317,10 +317,12 @@ mod tests {
     use super::*;
 
     fn settings(pairs: &[(&str, &str)]) -> ConnectSettings {
-        pairs
-            .iter()
-            .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-            .collect()
+        ConnectSettings(
+            pairs
+                .iter()
+                .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
+                .collect(),
+        )
     }
 
     #[test]

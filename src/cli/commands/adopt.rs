@@ -29,7 +29,7 @@ use crate::debezium::differences::{self, RecordDifference};
 use crate::debezium::plan::AdoptionPlan;
 use crate::debezium::{compare::compare, connector};
 use crate::error::{Error, ErrorKind, Result};
-use crate::output::{Waiter, note, outln, print, print_verbatim, visible};
+use crate::output::{note, outln, print, print_verbatim, visible};
 use crate::postgres::Query;
 use crate::postgres::catalog::columns::check_columns;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, check_table_kinds};
@@ -224,13 +224,12 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
         "stop the Debezium connector {} now, and do not start it again",
         visible(&plan.connector)
     ))?;
-    let mut timer = PollTimer::new(ctx);
+    let mut pause = pacer(ctx);
     while let Some(holder) = holder(ctx, &connector_slot(ctx).await?).await? {
-        timer
-            .pause(format!(
-                "waiting for replication slot {name} to be released by {holder}"
-            ))
-            .await?;
+        pause(format!(
+            "waiting for replication slot {name} to be released by {holder}"
+        ))
+        .await?;
     }
     let slot = connector_slot(ctx).await?;
     position::adopt(ctx, &slot, epoch).await?;
@@ -334,30 +333,19 @@ async fn check_preconditions(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<D
     Ok(now)
 }
 
-/// Paces a polling loop: it prints the reason for waiting once, and fails after `--wait`.
-struct PollTimer {
-    waiter: Waiter,
-    polls: u32,
-}
-
-impl PollTimer {
-    fn new(ctx: &Context<'_>) -> Self {
-        PollTimer {
-            waiter: ctx.waiter(),
-            polls: 0,
-        }
-    }
-
-    /// Sleeps until the next poll, or fails if the deadline has passed. `what` describes the wait.
-    async fn pause(&mut self, what: String) -> Result<()> {
-        if self.waiter.has_timed_out() {
+/// Returns a function that paces a polling loop. It prints the reason for waiting once, sleeps until the
+/// next poll, and fails after `--wait`.
+fn pacer(ctx: &Context<'_>) -> impl AsyncFnMut(String) -> Result<()> + use<> {
+    let (waiter, mut polls) = (ctx.waiter(), 0_u64);
+    async move |what| {
+        if waiter.has_timed_out() {
             return Err(Error::transient(format!(
                 "timed out {what}; nothing has changed for Debezium"
             )));
         }
-        self.polls += 1;
+        polls += 1;
         // Most waits are short, so the first poll prints nothing.
-        if self.polls == 2 {
+        if polls == 2 {
             say(&what)?;
         }
         sleep(POLL_INTERVAL).await;
@@ -406,7 +394,7 @@ async fn wait_for_older_transactions(ctx: &Context<'_>) -> Result<Lsn> {
         )
         .await?;
     let began = Instant::now();
-    let mut timer = PollTimer::new(ctx);
+    let mut pause = pacer(ctx);
     loop {
         let sql = "SELECT pg_snapshot_xmin(pg_current_snapshot()) >= $1::text::xid8, pg_current_wal_insert_lsn()";
         if let (true, end) = client.one(what, sql, &[&next]).await? {
@@ -414,12 +402,11 @@ async fn wait_for_older_transactions(ctx: &Context<'_>) -> Result<Lsn> {
         }
         let open = open_transactions(client, began.elapsed()).await?;
         let open = Vec::from_iter(open.into_iter().map(|open| open.description)).join(", ");
-        timer
-            .pause(format!(
-                "waiting for transactions that are older than publication {}: {open}",
-                ctx.publication()
-            ))
-            .await?;
+        pause(format!(
+            "waiting for transactions that are older than publication {}: {open}",
+            ctx.publication()
+        ))
+        .await?;
     }
 }
 
@@ -431,7 +418,7 @@ async fn wait_until_delivered(ctx: &Context<'_>, barrier: Lsn) -> Result<()> {
     // snapshot, so it must also have decoded a transaction.
     let has_streamed = "SELECT coalesce(sum(total_txns), 0) > 0 FROM pg_stat_replication_slots WHERE slot_name = $1";
     let name = ctx.slot_name();
-    let mut timer = PollTimer::new(ctx);
+    let mut pause = pacer(ctx);
     loop {
         let slot = connector_slot(ctx).await?;
         if slot.confirmed >= Some(barrier)
@@ -448,8 +435,7 @@ async fn wait_until_delivered(ctx: &Context<'_>, barrier: Lsn) -> Result<()> {
             "the slot is inactive: Debezium is stopped or is still taking a snapshot"
         };
         let confirmed = slot.confirmed.unwrap_or(0.into());
-        timer
-            .pause(format!("waiting until Debezium has confirmed all WAL before {barrier}; replication slot {name} is confirmed up to {confirmed} ({why})"))
+        pause(format!("waiting until Debezium has confirmed all WAL before {barrier}; replication slot {name} is confirmed up to {confirmed} ({why})"))
             .await?;
     }
 }
