@@ -22,10 +22,7 @@ pub(crate) async fn wait_until_published(
 ) -> Result<()> {
     let announce = async |function: &str| {
         let sql = format!("SELECT {function}({})", position::WAITERS_LOCK);
-        client
-            .run("signal the worker", &sql, &[&slot])
-            .await
-            .map(drop)
+        client.write("signal the worker", &sql, &[&slot]).await
     };
     announce("pg_advisory_lock_shared").await?;
     let waited = async {
@@ -59,7 +56,6 @@ pub(crate) async fn wait_until_published(
 pub(crate) async fn nudge(client: &Client) -> Result<()> {
     let sql = "SELECT pg_logical_emit_message(true, 'outbox-tailer', repeat(' ', 65536))";
     client
-        .run("write a logical decoding message to the WAL", sql, &[])
+        .write("write a logical decoding message to the WAL", sql, &[])
         .await
-        .map(drop)
 }

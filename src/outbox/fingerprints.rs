@@ -7,13 +7,12 @@ use tokio_postgres::Row;
 
 use super::reading::select_list;
 use super::record_schemas::value_encodings;
-use super::records::{
-    Digest, NoRecord, RecordBuilder, RecordIdentity, digest, fingerprint, unlimited_topic,
-};
+use super::records::{Digest, RecordBuilder, RecordIdentity, digest, fingerprint, unlimited_topic};
 use super::rows::StoredTable;
 use crate::core::avro::AvroSchema;
 use crate::core::pgoutput::Relation;
 use crate::core::router::Record;
+use crate::core::routing::RoutingDecision;
 use crate::core::row::EventOrigin;
 use crate::core::schemas::InputKind;
 use crate::core::{Outbox, Source};
@@ -160,10 +159,10 @@ fn with_record<T>(
 ) -> Option<T> {
     loop {
         match builder.build(row, EventOrigin::stored(1, 0)) {
-            Ok(record) => return Some(read(record)),
-            Err(NoRecord::NeedsTopic(name)) => builder.add_topic(unlimited_topic(name, 1)),
-            Err(NoRecord::NeedsSchema(_)) => unreachable!("the builder encodes no Avro"),
-            Err(NoRecord::Unpublishable(_)) => return None,
+            RoutingDecision::Publish(routed) => return Some(read(routed.record)),
+            RoutingDecision::NeedsTopic(name) => builder.add_topic(unlimited_topic(name, 1)),
+            RoutingDecision::Unpublishable(_) => return None,
+            _ => unreachable!("the builder encodes no Avro, and withholds no event"),
         }
     }
 }

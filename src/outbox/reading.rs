@@ -8,8 +8,8 @@ use serde_json::Value;
 use tokio_postgres::types::{FromSql, Type};
 use tokio_postgres::{Client, IsolationLevel, Portal, Row, RowStream, Transaction};
 
-use crate::error::{Error, Result};
-use crate::postgres::{CouldNot, Query, rows_as_streamed, sql_error};
+use crate::error::Result;
+use crate::postgres::{CouldNot, Query, rows_as_streamed};
 
 /// The purpose of most statements on an outbox table, for [`Query`].
 pub(crate) const READ_TABLE: &str = "read the outbox table";
@@ -39,24 +39,11 @@ impl Scan {
     }
 }
 
-/// Runs a query without parameters, and streams its rows at the pace of the caller.
-pub(crate) async fn rows(client: &Transaction<'_>, sql: &str) -> Result<RowStream> {
-    rows_as_streamed(client, sql).await.map_err(unreadable)
-}
-
 /// Returns the planner's estimate of the number of rows that a query returns.
 pub(crate) async fn estimate(client: &Transaction<'_>, sql: &str) -> Result<u64> {
     let explain = format!("EXPLAIN (FORMAT JSON) {sql}");
     let plan: Value = client.one(READ_TABLE, &explain, &[]).await?;
     Ok(plan[0]["Plan"]["Plan Rows"].as_f64().unwrap_or(0.0) as u64)
-}
-
-pub(crate) async fn next(rows: &mut Pin<&mut RowStream>) -> Result<Option<Row>> {
-    rows.try_next().await.map_err(unreadable)
-}
-
-pub(crate) fn unreadable(e: tokio_postgres::Error) -> Error {
-    sql_error("could not read the outbox table", e)
 }
 
 /// Begins a read-only transaction with one snapshot and no timeouts.
@@ -78,7 +65,7 @@ pub(crate) async fn snapshot(client: &mut Client) -> Result<Transaction<'_>> {
 pub(crate) async fn disable_timeouts(client: &impl Query) -> Result<()> {
     let sql = "SELECT set_config(name, '0', true) FROM pg_settings
                WHERE name IN ('statement_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
-    client.run(READ_TABLE, sql, &[]).await.map(drop)
+    client.write(READ_TABLE, sql, &[]).await
 }
 
 /// Returns SQL for the bytes that pgoutput would send for `value`. They come from the type's output

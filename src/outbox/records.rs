@@ -32,13 +32,6 @@ pub(crate) struct RecordBuilder {
     format: RowFormat,
 }
 
-/// The reason why a row has not become a record.
-pub(crate) enum NoRecord {
-    NeedsTopic(String),
-    NeedsSchema(SchemaName),
-    Unpublishable(Box<UnpublishableEvent>),
-}
-
 impl RecordBuilder {
     /// Creates a builder for rows with the columns of `relation`, whose table must be in `sources`.
     pub(crate) fn new(sources: Sources, relation: Relation) -> Result<Self, BindError> {
@@ -75,12 +68,13 @@ impl RecordBuilder {
     ) -> Result<Result<T, Box<UnpublishableEvent>>, E> {
         loop {
             match self.build(values, origin) {
-                Ok(record) => return Ok(Ok(read(record))),
-                Err(NoRecord::Unpublishable(event)) => return Ok(Err(event)),
-                Err(NoRecord::NeedsTopic(name)) => self.add_topic(topic(name)?),
-                Err(NoRecord::NeedsSchema(name)) => {
-                    self.add_schema(name.clone(), schema(name).await?)
+                RoutingDecision::Publish(routed) => return Ok(Ok(read(routed.record))),
+                RoutingDecision::Unpublishable(event) => return Ok(Err(event)),
+                RoutingDecision::NeedsTopic(name) => self.add_topic(topic(name)?),
+                RoutingDecision::NeedsSchema(request) => {
+                    self.add_schema(request.name.clone(), schema(request.name).await?)
                 }
+                _ => unreachable!("no event is skipped, quarantined or blocked"),
             }
         }
     }
@@ -110,13 +104,9 @@ impl RecordBuilder {
 
     /// Returns the name that `payload_record` gives a row's Avro record, if it gives one.
     pub(crate) fn record_name(&self, values: &[Option<&[u8]>]) -> Option<Vec<u8>> {
-        let event = Event::new(
-            &self.format,
-            RawRow::Values(values),
-            EventOrigin::stored(1, 0),
-        );
-        let event = event.expect("the row has a value for each column");
-        self.driver.router.record_name(&event)
+        self.driver
+            .router
+            .record_name(&event(&self.format, values, EventOrigin::stored(1, 0)))
     }
 
     /// Builds the record of a row, whose `values` are in the order of the relation's columns. If a
@@ -125,17 +115,13 @@ impl RecordBuilder {
         &'a mut self,
         values: &'a [Option<&'a [u8]>],
         origin: EventOrigin,
-    ) -> Result<Record<'a>, NoRecord> {
-        let event = Event::new(&self.format, RawRow::Values(values), origin);
-        let event = event.expect("the row has a value for each column");
-        match self.driver.preview(&event) {
-            RoutingDecision::Publish(routed) => Ok(routed.record),
-            RoutingDecision::NeedsTopic(topic) => Err(NoRecord::NeedsTopic(topic)),
-            RoutingDecision::NeedsSchema(request) => Err(NoRecord::NeedsSchema(request.name)),
-            RoutingDecision::Unpublishable(event) => Err(NoRecord::Unpublishable(event)),
-            _ => unreachable!("no event is skipped, quarantined or blocked"),
-        }
+    ) -> RoutingDecision<'a> {
+        self.driver.preview(&event(&self.format, values, origin))
     }
+}
+
+fn event<'a>(format: &'a RowFormat, values: &'a [Option<&[u8]>], origin: EventOrigin) -> Event<'a> {
+    Event::new(format, RawRow::Values(values), origin).expect("the row has a value for each column")
 }
 
 /// Describes a topic that accepts records of any size, because the limits that applied when an event was published are unknown.

@@ -21,11 +21,12 @@ use super::verdict::Verdict;
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::event::Time;
 use crate::core::router::Partitioner;
+use crate::core::routing::RoutingDecision;
 use crate::core::row::EventOrigin;
 use crate::error::{Error, Result};
 use crate::outbox::order::EventOrder;
 use crate::outbox::reading::{self, READ_TABLE, Scan, is_integer};
-use crate::outbox::records::{NoRecord, RecordBuilder, unlimited_topic};
+use crate::outbox::records::{RecordBuilder, unlimited_topic};
 use crate::outbox::rows::StoredTable;
 use crate::outbox::schemas::SchemaFetcher;
 use crate::outbox::selection::{SelectedValue, Selection, probe};
@@ -253,13 +254,13 @@ impl RowScan<'_> {
                 .and_then(|_| builder.record_name(&values));
             let record = loop {
                 let has_progressed = match builder.build(&values, EventOrigin::stored(count, 0)) {
-                    Ok(record) => break Some(record),
-                    Err(NoRecord::Unpublishable(_)) => keys.try_earlier(&mut builder),
-                    Err(NoRecord::NeedsSchema(name)) => {
-                        keys.supply(&mut builder, name, &fetcher, is_unexplained)
+                    RoutingDecision::Publish(routed) => break Some(routed.record),
+                    RoutingDecision::Unpublishable(_) => keys.try_earlier(&mut builder),
+                    RoutingDecision::NeedsSchema(request) => {
+                        keys.supply(&mut builder, request.name, &fetcher, is_unexplained)
                             .await?
                     }
-                    Err(NoRecord::NeedsTopic(name)) => {
+                    RoutingDecision::NeedsTopic(name) => {
                         let topics = &mut scanned.topics;
                         scanned
                             .topic_indexes
@@ -275,6 +276,7 @@ impl RowScan<'_> {
                         builder.add_topic(unlimited_topic(name, partitions));
                         true
                     }
+                    _ => unreachable!("no event is skipped, quarantined or blocked"),
                 };
                 if !has_progressed {
                     break None;
