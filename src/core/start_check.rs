@@ -621,7 +621,7 @@ impl Slot {
         let lost = self.wal_status.as_deref() == Some("lost");
         (lost || self.invalidation_reason.is_some()).then(|| {
             let reason = self.invalidation_reason.as_deref();
-                        gap(format!(
+            gap(format!(
                 "replication slot {name} is lost ({}): the server has removed WAL that was not streamed yet",
                 reason.unwrap_or("it exceeded max_slot_wal_keep_size, or was invalidated on a standby server")
             ))
