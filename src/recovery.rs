@@ -20,26 +20,19 @@
 //! With `recover.automatic`, a worker takes the same steps, unless [`crate::core::recovery`] leaves
 //! the decision to an operator.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde_json::json;
-use tokio_postgres::{Client, IsolationLevel};
+use tokio_postgres::Client;
 
 use crate::core::recovery::Decline;
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{previous_prefix::PreviousPrefix, witness::record_move};
-use crate::outbox::publisher::Publisher;
 use crate::outbox::reading::{READ_TABLE, disable_timeouts};
-use crate::outbox::{fingerprints::Fingerprinter, rows::StoredTable, unproven::PassedWatermark};
 use crate::output::{Report, note};
-use crate::postgres::CouldNot;
 use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
-use crate::postgres::catalog::row_filters::RowFilters;
+use crate::postgres::{CouldNot, repeatable_read};
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
-use crate::state::{
-    audit::AuditAction, context::Context, forks::Forks, ownership, position, quarantine,
-};
+use crate::state::{audit::AuditAction, context::Context, ownership, position, quarantine};
 
 mod automatic;
 mod deliveries;
@@ -55,10 +48,7 @@ mod skips;
 mod topics;
 
 use evidence::{Examination, declined};
-use {
-    deliveries::Deliveries, publish::Republisher, report::LostMessages, rows::OutboxRows,
-    skips::Skips,
-};
+use {publish::Republisher, report::LostMessages, rows::OutboxRows};
 
 pub(crate) use automatic::AdmittedRecovery;
 pub(crate) use plan::{PollerBacklog, RecoverOptions, RecoveryPlan};
@@ -115,8 +105,11 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     {
         return Err(lost.refusal(plan));
     }
-    let mut recovery = Recovery::prepare(ctx, plan, &now).await?;
-    let Recovery { rows, sender, .. } = &mut recovery;
+    let mut sender = Republisher::open(ctx, plan, &now).await?;
+    let rows = &mut OutboxRows::read(ctx, plan, &now, &sender.publisher.sources).await?;
+    if quarantine::table_exists(client).await? {
+        sender.publisher.apply_on_poison().await?;
+    }
     for table in &report.dropped_tables {
         tracing::warn!(
             table,
@@ -149,13 +142,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
         }
     })
     .await?;
-    let transaction = reader
-        .client
-        .build_transaction()
-        .isolation_level(IsolationLevel::RepeatableRead)
-        .start()
-        .await
-        .could_not(READ_TABLE)?;
+    let transaction = repeatable_read(&mut reader.client, READ_TABLE).await?;
     disable_timeouts(&transaction).await?;
     // This runs first, because a key or an id that is not UTF-8 would make the other reads fail.
     interruptible(sender.check_encoding(rows)).await?;
@@ -235,185 +222,133 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     old_slot.drop_slot(client).await?;
     temporary.persist(ctx, &mut replication).await?;
     report.position = Some(temporary.point.to_string());
-    recovery
-        .write_position(&mut ctx.sql.client, &report, descriptor, temporary)
-        .await?;
+    write_position(
+        &mut ctx.sql.client,
+        rows,
+        sender,
+        &report,
+        descriptor,
+        temporary,
+    )
+    .await?;
     Ok(report)
 }
 
-struct Recovery<'a> {
-    rows: OutboxRows<'a>,
+/// Writes the new position row and the audit records in one transaction. The worker resumes
+/// once that commits.
+async fn write_position(
+    client: &mut Client,
+    rows: &OutboxRows<'_>,
     sender: Republisher,
-    cluster: String,
-    /// The partition counts of the configured topics.
-    placement: BTreeMap<String, i32>,
-}
-
-impl<'a> Recovery<'a> {
-    /// Describes the tables and connects to Kafka.
-    async fn prepare(ctx: &Context<'a>, plan: &'a RecoveryPlan, now: &Descriptor) -> Result<Self> {
-        let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
-        let row = plan.row.as_ref();
-        if let Some(row) = row {
-            row.check_partitioner(config)?; // fails even if Kafka is down
-        }
-        let (mut publisher, cluster, placement) =
-            Publisher::open(config, client, "", row, now, plan.args.rate).await?;
-        let filters = RowFilters::read(client, &[ctx.publication()]).await?;
-        let (mut tables, mut labels) = (Vec::new(), Vec::new());
-        for (table, source) in config.tables.iter().zip(&publisher.sources.tables) {
-            let table = StoredTable::read(client, slot, table, source.oid)
-                .await?
-                .with_row_filters(&filters);
-            labels.push(Fingerprinter::new(source, &table));
-            tables.push(table);
-        }
-        let passed = match plan.position {
-            Some(position) => {
-                PassedWatermark::find(client, slot, position, plan.unproven_relations(now)).await?
-            }
-            None => None,
-        };
-        if quarantine::table_exists(client).await? {
-            publisher.apply_on_poison().await?;
-        }
-        let rows = OutboxRows {
-            config,
-            plan,
-            tables,
-            labels,
-            passed,
-            forks: Forks::default(),
-            is_witness_ahead: false,
-            events: Deliveries::default(),
-            skips: Skips::new(&plan.args.skip, config.tables.len()),
-            topics: BTreeSet::new(),
-            recorded_partitions: row.map(|row| row.partitions.clone()).unwrap_or_default(),
-        };
-        Ok(Recovery {
-            rows,
-            sender: Republisher::new(publisher),
-            cluster,
-            placement,
-        })
+    report: &RecoveryReport,
+    descriptor: Descriptor,
+    TemporarySlot {
+        system,
+        history,
+        point,
+        ..
+    }: TemporarySlot,
+) -> Result<()> {
+    let (config, plan) = (rows.config, rows.plan);
+    let (slot, old, what) = (
+        &config.postgres.slot,
+        plan.row.as_ref(),
+        "write the position row",
+    );
+    let transaction = client.transaction().await.could_not(what)?;
+    // A worker might have tried to start, and raised the epoch, during the recovery.
+    let newest = (position::read(&transaction, slot)
+        .await?
+        .map(|row| row.epoch))
+    .max(old.map(|row| row.epoch))
+    .max(plan.witness.as_ref().map(|witness| witness.epoch));
+    let mut first_epoch = 0;
+    if let Some(backlog) = &plan.backlog {
+        first_epoch = backlog.epoch;
+        ownership::delete_returned(&transaction, slot).await?;
     }
-
-    /// Writes the new position row and the audit records in one transaction. The worker resumes
-    /// once that commits.
-    async fn write_position(
-        self,
-        client: &mut Client,
-        report: &RecoveryReport,
-        descriptor: Descriptor,
-        TemporarySlot {
-            system,
-            history,
-            point,
-            ..
-        }: TemporarySlot,
-    ) -> Result<()> {
-        let (config, plan, publisher) = (self.rows.config, self.rows.plan, self.sender.publisher);
-        let (slot, old, what) = (
-            &config.postgres.slot,
-            plan.row.as_ref(),
-            "write the position row",
-        );
-        let transaction = client.transaction().await.could_not(what)?;
-        // A worker might have tried to start, and raised the epoch, during the recovery.
-        let newest = (position::read(&transaction, slot)
-            .await?
-            .map(|row| row.epoch))
-        .max(old.map(|row| row.epoch))
-        .max(plan.witness.as_ref().map(|witness| witness.epoch));
-        let mut first_epoch = 0;
-        if let Some(backlog) = &plan.backlog {
-            first_epoch = backlog.epoch;
-            ownership::delete_returned(&transaction, slot).await?;
-        }
-        let epoch = newest.map_or(first_epoch, |epoch| epoch + 1);
-        if let Some(row) = old
-            && plan.automatic.is_some()
+    let epoch = newest.map_or(first_epoch, |epoch| epoch + 1);
+    if let Some(row) = old
+        && plan.automatic.is_some()
+    {
+        // On the same database the watermarks stay valid, and the next recovery needs them.
+        if !position::skip_gap(&transaction, slot, row, point, system.timeline, &descriptor).await?
         {
-            // On the same database the watermarks stay valid, and the next recovery needs them.
-            if !position::skip_gap(&transaction, slot, row, point, system.timeline, &descriptor)
-                .await?
+            return Err(Error::transient(
+                "another worker or a command changed the position row during the recovery",
+            ));
+        }
+    } else {
+        position::delete(&transaction, slot).await?;
+        if plan.args.accept_identity {
+            if let Some(row) = old
+                && row.seal.is_some()
             {
-                return Err(Error::transient(
-                    "another worker or a command changed the position row during the recovery",
-                ));
+                record_move(config, &row.system_identifier, &system.identifier, epoch).await;
             }
+            // The witness record might be ahead of this server's history, so it is overwritten too.
+            create_position_row(
+                config,
+                &transaction,
+                &system,
+                history,
+                &descriptor,
+                point,
+                epoch,
+            )
+            .await?;
         } else {
-            position::delete(&transaction, slot).await?;
-            if plan.args.accept_identity {
-                if let Some(row) = old
-                    && row.seal.is_some()
-                {
-                    record_move(config, &row.system_identifier, &system.identifier, epoch).await;
-                }
-                // The witness record might be ahead of this server's history, so it is overwritten too.
-                create_position_row(
-                    config,
-                    &transaction,
-                    &system,
-                    history,
-                    &descriptor,
-                    point,
-                    epoch,
-                )
-                .await?;
-            } else {
-                // The witness record is older. The worker updates it before it confirms anything to
-                // the slot.
-                position::insert(&transaction, config, &system, &descriptor, point, epoch).await?;
-            }
+            // The witness record is older. The worker updates it before it confirms anything to
+            // the slot.
+            position::insert(&transaction, config, &system, &descriptor, point, epoch).await?;
         }
-        // This includes the topics that this run discovered, so that no key changes partition.
-        let mut partitions = self.rows.recorded_partitions;
-        partitions.extend(self.placement);
-        partitions.extend(publisher.partition_counts.clone());
-        position::record_kafka(&transaction, slot, &self.cluster, &partitions).await?;
-        let mut descriptor = descriptor.with_partitions_traced();
-        if self.rows.passed.is_some() {
-            // A watermark proves nothing about rows that a partition held before it was attached, so
-            // a partition that was not traced stays so.
-            for (name, leaf) in &mut descriptor.leaves {
-                leaf.traced = old.is_some_and(|row| row.traces(name, leaf));
-            }
+    }
+    // This includes the topics that this run discovered, so that no key changes partition.
+    let mut partitions = rows.recorded_partitions.clone();
+    partitions.extend(sender.placement);
+    partitions.extend(sender.publisher.partition_counts.clone());
+    position::record_kafka(&transaction, slot, &sender.cluster, &partitions).await?;
+    let mut descriptor = descriptor.with_partitions_traced();
+    if rows.passed.is_some() {
+        // A watermark proves nothing about rows that a partition held before it was attached, so
+        // a partition that was not traced stays so.
+        for (name, leaf) in &mut descriptor.leaves {
+            leaf.traced = old.is_some_and(|row| row.traces(name, leaf));
         }
-        if let Some(row) = old {
-            // The parked events of dropped tables can still be retried, and the worker then forgets them.
-            descriptor.keep_from(&row.descriptor, |name| config.is_dropped(name));
-        }
-        position::accept(&transaction, slot, &descriptor).await?;
-        // On another server, an OID might be that of an unrelated table.
-        if let Some(row) = old
-            && !config.patterns.is_empty()
-            && row.system_identifier == system.identifier
-        {
-            position::keep_former_partitions(&transaction, slot, &row.descriptor).await?;
-        }
-        if let Some(quarantined) = publisher.quarantined() {
-            quarantined.commit_with(&transaction, slot).await?;
-        }
-        for detail in self.rows.skips.audit_records() {
-            AuditAction::Skip
-                .record(&transaction, slot, &detail)
-                .await?;
-        }
-        let detail = json!({
-            "position": report.position,
-            "position_before": old.map(|row| row.confirmed.to_string()),
-            "why": plan.cause.as_ref().map(Error::line),
-            "published": report.published,
-            "expired_events": report.expired_events,
-            "dropped_tables": report.dropped_tables,
-            "lost_messages": report.lost_messages,
-            "automatic": plan.automatic.is_some(),
-            "missing": Vec::from_iter(report.missing.iter().take(1000)),
-        });
-        AuditAction::Recover
+    }
+    if let Some(row) = old {
+        // The parked events of dropped tables can still be retried, and the worker then forgets them.
+        descriptor.keep_from(&row.descriptor, |name| config.is_dropped(name));
+    }
+    position::accept(&transaction, slot, &descriptor).await?;
+    // On another server, an OID might be that of an unrelated table.
+    if let Some(row) = old
+        && !config.patterns.is_empty()
+        && row.system_identifier == system.identifier
+    {
+        position::keep_former_partitions(&transaction, slot, &row.descriptor).await?;
+    }
+    if let Some(quarantined) = sender.publisher.quarantined() {
+        quarantined.commit_with(&transaction, slot).await?;
+    }
+    for detail in rows.skips.audit_records() {
+        AuditAction::Skip
             .record(&transaction, slot, &detail)
             .await?;
-        transaction.commit().await.could_not(what)
     }
+    let detail = json!({
+        "position": report.position,
+        "position_before": old.map(|row| row.confirmed.to_string()),
+        "why": plan.cause.as_ref().map(Error::line),
+        "published": report.published,
+        "expired_events": report.expired_events,
+        "dropped_tables": report.dropped_tables,
+        "lost_messages": report.lost_messages,
+        "automatic": plan.automatic.is_some(),
+        "missing": Vec::from_iter(report.missing.iter().take(1000)),
+    });
+    AuditAction::Recover
+        .record(&transaction, slot, &detail)
+        .await?;
+    transaction.commit().await.could_not(what)
 }

@@ -5,12 +5,12 @@ use std::{error::Error as _, time::Duration};
 use futures_util::FutureExt as _;
 use tokio::time::timeout;
 use tokio_postgres::config::{Host, SslMode};
-use tokio_postgres::{Client, NoTls, RowStream, Transaction};
+use tokio_postgres::{Client, IsolationLevel, NoTls, RowStream, Transaction};
 
 use super::endpoint::{AFTER_LOGIN, Endpoint, SQL_OPTIONS, endpoints, options};
 use super::errors::{login_kind, server_text, sql_error};
 use super::login::{self, Login, SessionKind};
-use super::query::{FromRow, SqlResult};
+use super::query::{CouldNot, FromRow, SqlResult};
 use super::{socket, tls};
 use crate::config::{PostgresConfig, TlsMode};
 use crate::core::Diagnostic;
@@ -228,6 +228,17 @@ fn connect_error(
     cause
         .and_then(|cause| tls::configuration_error(&what, cause))
         .unwrap_or_else(|| sql_error(&what, e))
+}
+
+/// Begins a transaction whose statements share one snapshot.
+pub(crate) async fn repeatable_read<'a>(
+    client: &'a mut Client,
+    what: &str,
+) -> Result<Transaction<'a>> {
+    let builder = client
+        .build_transaction()
+        .isolation_level(IsolationLevel::RepeatableRead);
+    builder.start().await.could_not(what)
 }
 
 /// Runs a query whose values are formatted with the walsender's `search_path`, so that they match

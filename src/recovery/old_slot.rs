@@ -11,7 +11,10 @@ use crate::error::{Destructive, Refusal, Result};
 use crate::outbox::{reading::READ_TABLE, slot_changes};
 use crate::output::note;
 use crate::postgres::catalog::descriptor::{Descriptor, is_recreated};
-use crate::postgres::{self, Query, catalog::slot::read_slot};
+use crate::postgres::{
+    self, Query,
+    catalog::slot::{drop_slot, read_slot},
+};
 use crate::recovery::rows::OutboxRows;
 use crate::state::consistent_point;
 
@@ -23,11 +26,8 @@ const UNDECODABLE: [&str; 3] = ["42704", "55000", "58P01"];
 pub(super) struct Replaceable<'a>(&'a str);
 
 impl Replaceable<'_> {
-    pub(super) async fn drop_slot(self, client: &Client) -> Result<()> {
-        let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
-        client
-            .write("drop the old replication slot", drop, &[&self.0])
-            .await
+    pub(super) async fn drop_slot(self, client: &Client) -> Result<bool> {
+        drop_slot(client, "drop the old replication slot", self.0).await
     }
 }
 

@@ -10,14 +10,18 @@ use crate::outbox::{
     publisher::Publisher, reading::Scan, records::digest_of, schemas::WITHOUT_SCHEMA,
 };
 use crate::output::{ProgressMeter, note};
-use crate::postgres::encoding::Utf8Converter;
-use crate::recovery::{report::RecoveryReport, rows::OutboxRows, skips::Skips};
+use crate::postgres::{catalog::descriptor::Descriptor, encoding::Utf8Converter};
+use crate::recovery::{plan::RecoveryPlan, report::RecoveryReport, rows::OutboxRows, skips::Skips};
+use crate::state::context::Context;
 
 /// One run reports at most this many unpublishable events.
 const NAMED_MAX: usize = 1000;
 
 pub(super) struct Republisher {
     pub publisher: Publisher,
+    pub cluster: String,
+    /// The partition counts of the configured topics.
+    pub placement: BTreeMap<String, i32>,
     /// The keys, with their table OID, of which an event was published after a later one.
     keys_out_of_order: BTreeSet<(u32, Vec<u8>)>,
     /// `None` if the database stores UTF-8.
@@ -28,13 +32,31 @@ pub(super) struct Republisher {
 }
 
 impl Republisher {
-    pub(super) fn new(publisher: Publisher) -> Self {
-        Republisher {
+    pub(super) async fn open(
+        ctx: &Context<'_>,
+        plan: &RecoveryPlan,
+        now: &Descriptor,
+    ) -> Result<Self> {
+        if let Some(row) = &plan.row {
+            row.check_partitioner(ctx.config)?; // fails even if Kafka is down
+        }
+        let (publisher, cluster, placement) = Publisher::open(
+            ctx.config,
+            ctx.client(),
+            "",
+            plan.row.as_ref(),
+            now,
+            plan.args.rate,
+        )
+        .await?;
+        Ok(Republisher {
             publisher,
+            cluster,
+            placement,
             keys_out_of_order: BTreeSet::new(),
             encoding: None,
             unpublishable: BTreeMap::new(),
-        }
+        })
     }
 
     /// Finds the events with text that the server cannot convert to UTF-8, and excludes them from

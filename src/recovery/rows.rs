@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use tokio_postgres::{Client, Transaction};
 
 use crate::config::{Config, qualified};
+use crate::core::Sources;
 use crate::error::{Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
@@ -13,7 +14,8 @@ use crate::outbox::{
     fingerprints::Fingerprinter, order::EventOrder, rows::StoredTable, topic::high_watermarks,
     unproven::PassedWatermark,
 };
-use crate::postgres::{Query, catalog::slot::database};
+use crate::postgres::Query;
+use crate::postgres::catalog::{descriptor::Descriptor, row_filters::RowFilters, slot::database};
 use crate::recovery::deliveries::{Deliveries, Delivery};
 use crate::recovery::{plan::RecoveryPlan, skips::Skips};
 use crate::state::context::Context;
@@ -41,7 +43,49 @@ pub(super) struct OutboxRows<'a> {
     pub recorded_partitions: BTreeMap<String, i32>,
 }
 
-impl OutboxRows<'_> {
+impl<'a> OutboxRows<'a> {
+    /// Describes the tables, and finds the newest watermark that the stream has passed.
+    pub(super) async fn read(
+        ctx: &Context<'a>,
+        plan: &'a RecoveryPlan,
+        now: &Descriptor,
+        sources: &Sources,
+    ) -> Result<Self> {
+        let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
+        let filters = RowFilters::read(client, &[ctx.publication()]).await?;
+        let (mut tables, mut labels) = (Vec::new(), Vec::new());
+        for (table, source) in config.tables.iter().zip(&sources.tables) {
+            let table = StoredTable::read(client, slot, table, source.oid)
+                .await?
+                .with_row_filters(&filters);
+            labels.push(Fingerprinter::new(source, &table));
+            tables.push(table);
+        }
+        let passed = match plan.position {
+            Some(position) => {
+                PassedWatermark::find(client, slot, position, plan.unproven_relations(now)).await?
+            }
+            None => None,
+        };
+        Ok(OutboxRows {
+            config,
+            plan,
+            tables,
+            labels,
+            passed,
+            forks: Forks::default(),
+            is_witness_ahead: false,
+            events: Deliveries::default(),
+            skips: Skips::new(&plan.args.skip, config.tables.len()),
+            topics: BTreeSet::new(),
+            recorded_partitions: plan
+                .row
+                .as_ref()
+                .map(|row| row.partitions.clone())
+                .unwrap_or_default(),
+        })
+    }
+
     /// Returns the SQL condition for the rows that must be published unless Kafka has them.
     pub(super) fn unproven(&self, table: &StoredTable) -> String {
         let is_covered = (self.passed.as_ref()).map_or("false".into(), |passed| passed.covers());

@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::outbox::slot_changes;
 use crate::output::outln;
-use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::{descriptor::Descriptor, slot::drop_slot};
 use crate::postgres::{self, Query};
 use crate::setup::errors::no_position_row;
 use crate::setup::locks::lock_out_writers;
@@ -142,14 +142,12 @@ impl<'a> Cleared<'a> {
         step: Step<'_>,
         wait: Duration,
     ) -> Result<Result<Self, Undelivered>> {
-        let (reads_slot, abandon) = match step {
-            Step::Forget | Step::GiveUp => (false, false),
-            Step::Drop | Step::Seal => (true, false),
-            Step::Remove { abandon, .. } => (true, abandon),
-        };
-        let has_messages = match step {
-            Step::Remove { source, .. } => !source.prefixes.is_empty(),
-            _ => !config.prefixes.is_empty(),
+        let reads_slot = !matches!(step, Step::Forget | Step::GiveUp);
+        let (has_messages, abandon) = match step {
+            Step::Remove {
+                source, abandon, ..
+            } => (!source.prefixes.is_empty(), abandon),
+            _ => (!config.prefixes.is_empty(), false),
         };
         if reads_slot && has_messages && !abandon {
             wait_for_emitters(client, wait).await?;
@@ -177,8 +175,7 @@ impl<'a> Cleared<'a> {
     /// Drops the slot, and returns whether it existed. A rollback does not undo this.
     pub(crate) async fn drop_slot(&self) -> Result<bool> {
         let what = format!("drop replication slot {}", self.slot);
-        let drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
-        Ok(self.client.run(&what, drop, &[&self.slot]).await? > 0)
+        drop_slot(self.client, &what, self.slot).await
     }
 
     /// Advances the slot to `end`, or else to the end of the WAL, and returns that LSN.

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::sleep;
-use tokio_postgres::{Client, IsolationLevel, Transaction};
+use tokio_postgres::{Client, Transaction};
 
 use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::output::Waiter;
-use crate::postgres::{CouldNot, Query, replication::ReplicationSession};
+use crate::postgres::{Query, repeatable_read, replication::ReplicationSession};
 use crate::setup::open_transactions::SlotWait;
 use crate::signals::interrupted;
 use crate::state::context::Context;
@@ -91,12 +91,7 @@ impl TemporarySlot {
         wait: Duration,
     ) -> Result<Transaction<'c>> {
         let what = "import the replication slot's snapshot";
-        let transaction = client
-            .build_transaction()
-            .isolation_level(IsolationLevel::RepeatableRead)
-            .start()
-            .await
-            .could_not(what)?;
+        let transaction = repeatable_read(client, what).await?;
         let import = format!(
             "SET TRANSACTION SNAPSHOT {}",
             escape_literal(&self.snapshot)

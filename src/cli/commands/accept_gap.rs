@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tokio_postgres::{IsolationLevel, error::SqlState};
+use tokio_postgres::error::SqlState;
 
 use crate::cli::args::AcceptGapArgs;
 use crate::config::Config;
@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::outbox::slot_changes;
 use crate::output::print;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, is_recreated};
-use crate::postgres::{CouldNot, Query};
+use crate::postgres::{CouldNot, Query, repeatable_read};
 use crate::setup::locks::lock_out_writers;
 use crate::state::acknowledged::{DeliveryProof, SlotState};
 use crate::state::audit::AuditAction;
@@ -57,14 +57,7 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     // All later steps share one snapshot. It is taken under the table lock, so every transaction
     // that wrote before the publication was repaired has ended.
     lock_out_writers(&reader.client, &config.tables, ctx.wait).await?;
-    let transaction = ctx
-        .sql
-        .client
-        .build_transaction()
-        .isolation_level(IsolationLevel::RepeatableRead)
-        .start()
-        .await
-        .could_not(what)?;
+    let transaction = repeatable_read(&mut ctx.sql.client, what).await?;
     let here = transaction
         .one(what, "SELECT pg_current_wal_insert_lsn()", &[])
         .await?;

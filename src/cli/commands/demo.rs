@@ -173,10 +173,8 @@ async fn drop_database(client: &Client) -> Result<()> {
     let what = "drop the demo's database";
     let terminate = "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = $1 AND active";
     client.run(what, terminate, &[&NAME]).await?;
-    let drop_slot =
-        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1";
     let waiting = Waiter::new(Duration::from_secs(10));
-    while let Err(e) = client.run(what, drop_slot, &[&NAME]).await {
+    while let Err(e) = postgres::catalog::slot::drop_slot(client, what, NAME).await {
         waiting
             .pause(Duration::from_millis(100), String::new)
             .await

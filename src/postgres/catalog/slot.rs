@@ -33,9 +33,14 @@ pub(crate) async fn with_slot_copy<T, F: Future<Output = Result<T>>>(
     let copy: String = client.one(what, sql, &[&slot]).await?;
     let result = read(copy.clone()).await;
     // After an error, the server might already have dropped the copy.
-    let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1::text::name";
-    let dropped = client.run(what, sql, &[&copy]).await;
+    let dropped = drop_slot(client, what, &copy).await;
     result.and_then(|value| dropped.and(Ok(value)))
+}
+
+/// Drops the slot, and returns whether it existed. A rollback does not undo this.
+pub(crate) async fn drop_slot(client: &impl Query, what: &str, slot: &str) -> Result<bool> {
+    let sql = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = $1::text::name";
+    Ok(client.run(what, sql, &[&slot]).await? > 0)
 }
 
 pub(crate) async fn database(client: &impl Query) -> Result<String> {
