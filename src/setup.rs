@@ -3,7 +3,7 @@
 
 pub(crate) mod errors;
 pub(crate) mod existing_rows;
-pub(crate) mod fresh;
+mod fresh;
 pub(crate) mod guard;
 pub(crate) mod init;
 pub(crate) mod kafka;

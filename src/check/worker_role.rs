@@ -12,7 +12,7 @@ use crate::core::{Diagnostic, quote::quoted_identifier};
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query};
-use crate::{setup::init::InitOptions, state::context::Context};
+use crate::{setup::options::InitOptions, state::context::Context};
 
 /// What a command has done for the worker's role.
 #[derive(Serialize)]

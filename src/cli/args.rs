@@ -13,7 +13,7 @@ use crate::outbox::selection::Selection;
 use crate::outbox::verification::locate::LocateArgs;
 use crate::outbox::verification::verdict::Verdict;
 use crate::recovery::RecoverOptions;
-use crate::setup::init::InitOptions;
+use crate::setup::options::InitOptions;
 use crate::setup::trigger::FlagColumn;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.

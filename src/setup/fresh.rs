@@ -23,11 +23,11 @@ use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::existing_rows::{self, CHOICES, NotStreamedChange};
 use crate::setup::new_slot::{self, TemporarySlot};
 use crate::setup::options::{InitOptions, Policy, RowCounts};
-use crate::setup::{position::create_position_row, publication};
+use crate::setup::{
+    open_transactions::open_transactions, position::create_position_row, publication,
+};
 use crate::state::ownership::{self, POLLERS_COLUMN};
 use crate::state::{audit::AuditAction, context::Context, not_streamed};
-
-pub(crate) use crate::setup::open_transactions::open_transactions;
 
 pub(super) async fn create(
     ctx: &mut Context<'_>,

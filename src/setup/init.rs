@@ -13,6 +13,8 @@ use crate::postgres::catalog::{
 };
 use crate::setup::guard::{Cleared, Step, undelivered};
 use crate::setup::open_transactions::wait_for_open_transactions;
+use crate::setup::options::{InitOptions, SetupOutcome};
+use crate::setup::publication::publication_may_be_newer;
 use crate::setup::sources::{self, SourceChanges};
 use crate::setup::{fresh, kafka, migrations, new_slot, new_tables, preconditions};
 use crate::signals::interruptible;
@@ -21,9 +23,6 @@ use crate::state::context::Context;
 use crate::state::not_streamed::{self, published_rows};
 use crate::state::position::{self, PositionRow};
 use crate::state::schema;
-
-pub(crate) use crate::setup::options::{InitOptions, SetupOutcome};
-pub(crate) use crate::setup::publication::publication_may_be_newer;
 
 /// The position row and the slot that exist before a setup.
 pub(crate) struct ExistingSetup {
@@ -236,95 +235,4 @@ async fn start_over(
         was.as_deref().unwrap_or("the slot's start")
     );
     Ok(())
-}
-
-/// A [`Context`] with the options of a setup.
-pub(crate) struct Init<'a> {
-    pub ctx: Context<'a>,
-    pub args: &'a InitOptions,
-    pub epoch: i64,
-    pub ownership_column: Option<&'a str>,
-}
-
-impl<'a> std::ops::Deref for Init<'a> {
-    type Target = Context<'a>;
-    fn deref(&self) -> &Context<'a> {
-        &self.ctx
-    }
-}
-
-impl std::ops::DerefMut for Init<'_> {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        &mut self.ctx
-    }
-}
-
-#[allow(dead_code)]
-impl<'a> Init<'a> {
-    pub(crate) async fn connect(
-        config: &'a crate::config::Config,
-        args: &'a InitOptions,
-    ) -> Result<Self> {
-        let ctx = Context::open(
-            config,
-            &[crate::state::context::Lock::Setup],
-            args.dry_run,
-            args.wait,
-        )
-        .await?;
-        Ok(Init {
-            ctx,
-            args,
-            epoch: 0,
-            ownership_column: None,
-        })
-    }
-    fn options(&self) -> InitOptions {
-        InitOptions {
-            from_now: self.args.from_now,
-            ownership_column: self.ownership_column.map(str::to_owned),
-            ..InitOptions::default()
-        }
-    }
-    pub(crate) async fn validate(&self) -> Result<ExistingSetup> {
-        validate(self, &self.options()).await
-    }
-    pub(crate) async fn prepare(&mut self) -> Result<ExistingSetup> {
-        let args = self.options();
-        prepare(self, &args).await
-    }
-    pub(crate) async fn set_up(&mut self) -> Result<()> {
-        let args = self.options();
-        set_up(self, &args).await
-    }
-    pub(crate) async fn create_topics_and_schema(&mut self) -> Result<()> {
-        let args = self.options();
-        self.epoch = create_topics_and_schema(self, &args).await?;
-        Ok(())
-    }
-    pub(crate) async fn prepare_witness(&mut self) -> Result<()> {
-        self.epoch = kafka::prepare_witness(self, false).await?;
-        Ok(())
-    }
-    pub(crate) async fn migrate(&mut self) -> Result<()> {
-        migrations::migrate(&mut self.ctx, self.ownership_column.is_some()).await
-    }
-    pub(crate) async fn refuse_other_stream(&self) -> Result<()> {
-        preconditions::refuse_other_stream(self).await
-    }
-    pub(crate) async fn validate_new_topics(&self) -> Result<()> {
-        kafka::validate_new_topics(self).await
-    }
-    pub(crate) async fn wait_for_open_transactions(&self) -> Result<()> {
-        wait_for_open_transactions(self).await
-    }
-    pub(crate) async fn create_publication(&self) -> Result<bool> {
-        crate::setup::publication::create(self).await
-    }
-    pub(crate) async fn alter_tables(&self, sql: &str) -> Result<()> {
-        crate::setup::locks::alter_tables(self, sql).await
-    }
-    pub(crate) async fn adopt(&mut self, slot: &Slot) -> Result<()> {
-        crate::setup::position::adopt(&mut self.ctx, slot, self.epoch).await
-    }
 }

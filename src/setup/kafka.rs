@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::json;
 use tokio::time::sleep;
 
-use crate::config::{Config, WitnessConfig};
+use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::{self, topics::is_other_cluster, witness};
 use crate::outbox::topics::{too_many_topics, topics_of_rows};
@@ -40,10 +40,7 @@ pub(crate) async fn validate_new_topics(ctx: &Context<'_>) -> Result<()> {
     } else if dead_letters.is_empty() && named.is_empty() && !creates_on_demand {
         return Ok(()); // only the witness topic is needed, and it is created first
     }
-    let witness = match &config.witness {
-        WitnessConfig::Kafka { topic } => Some(topic.as_str()),
-        _ => None,
-    };
+    let witness = config.witness.topic();
     let wanted = dead_letters
         .iter()
         .copied()
@@ -71,7 +68,7 @@ pub(crate) async fn validate_new_topics(ctx: &Context<'_>) -> Result<()> {
 /// halt the new worker. With `overwrite`, a record that the worker would refuse is ignored.
 pub(crate) async fn prepare_witness(ctx: &Context<'_>, overwrite: bool) -> Result<i64> {
     if ctx.dry_run {
-        if let WitnessConfig::Kafka { topic } = &ctx.config.witness {
+        if let Some(topic) = ctx.config.witness.topic() {
             outln!("-- create the witness topic {topic} in Kafka if it does not exist");
         }
         return Ok(0);

@@ -23,7 +23,7 @@ use crate::outbox::selection::Selection;
 use crate::outbox::verification::{summary::Conclusion, verify};
 use crate::output::{Waiter, outln, print};
 use crate::postgres::{self, Query};
-use crate::setup::init::InitOptions;
+use crate::setup::options::InitOptions;
 use crate::worker::run::run;
 
 /// How many events of each kind of discrepancy are listed.

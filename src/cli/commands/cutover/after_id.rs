@@ -17,7 +17,7 @@ use crate::output::{note, outln};
 use crate::postgres::Query;
 use crate::postgres::catalog::{members::MemberSql, row_filters::RowFilters};
 use crate::recovery::{PollerBacklog, start_after_poller};
-use crate::setup::init::{InitOptions, validate};
+use crate::setup::{init::validate, options::InitOptions};
 use crate::setup::{kafka::prepare_witness, migrations::migrate};
 use crate::state::audit::{self, AuditAction};
 use crate::state::{context::Context, forks::CLOCK_SKEW, schema};
