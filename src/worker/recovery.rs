@@ -176,14 +176,14 @@ fn with_decline(gap: &Error, decline: &Error) -> Error {
             .cloned()
             .fold(diagnostic, Diagnostic::suggesting);
     }
-    let mut detail = gap.detail.clone();
+    let mut detail = gap.detail.as_object().cloned().unwrap_or_default();
     let name = name.unwrap_or(match decline.kind {
         ErrorKind::Refusal(refusal) => refusal.name(),
         _ => "",
     });
-    detail[DECLINED] = name.into();
-    detail[DECLINE_REASON] = reason.into();
-    Error::new(gap.kind, diagnostic).with_detail(detail)
+    detail.insert(DECLINED.to_owned(), name.into());
+    detail.insert(DECLINE_REASON.to_owned(), reason.into());
+    Error::new(gap.kind, diagnostic).with_detail(detail.into())
 }
 
 fn log(report: &RecoveryReport) {
