@@ -1,15 +1,14 @@
 //! Read-only checks of the worker's preconditions. Each problem becomes a [`Finding`] that says
 //! what was found, what is needed, and which statement or setting fixes it.
 //!
-//! [`kinds`] lists the findings, and `grants` the privileges of each command. [`run`] and [`postgres`]
-//! order the checks, which the other files hold by subject.
+//! [`kinds`] lists the findings, and `grants` the privileges of each command. This file
+//! orders the checks, which the other files hold by subject.
 
 pub(crate) mod brokers;
 mod finding;
-mod grants;
+pub(crate) mod grants;
 pub(crate) mod hazards;
 pub(crate) mod kinds;
-pub(crate) mod postgres;
 pub(crate) mod publication;
 pub(crate) mod schemas;
 mod server;
@@ -18,23 +17,52 @@ pub(crate) mod tables;
 mod topics;
 mod undelivered;
 pub(crate) mod worker;
-pub(crate) mod worker_role;
 
 pub(crate) use finding::{Finding, Severity, without_advice_to_run};
 pub(crate) use grants::Purpose;
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, time::Duration};
 
 use tokio::time::timeout;
 
 use crate::config::{Config, WitnessConfig};
+use crate::core::start_check::Slot;
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::topics::is_other_cluster;
-use crate::state::diagnosis::NOT_SET_UP;
-use crate::state::tables::{Scope, expand_connecting};
+use crate::postgres::{catalog::slot::read_slot, replication::ReplicationSession};
+use crate::setup::trigger::FlagColumn;
+use crate::state::diagnosis::{self, NOT_SET_UP, StartProblem};
+use crate::state::ownership::{self, OwnershipPhase};
+use crate::state::position::{self, PositionRow};
+use crate::state::snapshot::{SnapshotScope, StateSnapshot};
+use crate::state::tables::{Scope, expand_connecting, expand_for_check};
 use brokers::KafkaCheck;
-use finding::Findings;
+use finding::{Findings, error_text};
+use grants::RolePrivileges;
 use kinds::{Fault, Warning};
-use postgres::{CheckScope, TIME_LIMIT};
+use server::{Server, connect_to_all, unreachable};
+
+/// The default age above which an open transaction is reported. It leaves room for batch jobs.
+pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
+
+/// The timeout for all checks of one server together. Each request also has its own, shorter
+/// timeout.
+const TIME_LIMIT: Duration = Duration::from_secs(30);
+/// What each outbox table adds to [`TIME_LIMIT`] for PostgreSQL, because it takes several queries.
+const TIME_PER_TABLE: Duration = Duration::from_millis(250);
+
+/// The options of the PostgreSQL checks.
+#[derive(Default)]
+pub(crate) struct CheckScope<'a> {
+    /// The command whose privileges to check, or `None` for the command that should be run next.
+    pub purpose: Option<Purpose>,
+    /// The column in which the pollers mark delivered rows, for a cutover. `None` selects the
+    /// default.
+    pub column: Option<&'a str>,
+    pub flag: Option<FlagColumn>,
+    /// Transactions that have been open for at least this many seconds are reported.
+    pub old_transaction: u64,
+}
 
 /// Runs all checks, and returns their findings, the most severe first.
 pub(crate) async fn run(config: &Config, scope: CheckScope<'_>) -> Vec<Finding> {
@@ -73,7 +101,7 @@ pub(crate) async fn run(config: &Config, scope: CheckScope<'_>) -> Vec<Finding> 
     };
 
     let findings = Findings::default();
-    let row = postgres::check(config, &scope, has_witness, &findings).await;
+    let row = check_postgres(config, &scope, has_witness, &findings).await;
     let row = row.as_ref();
     let mut findings = findings.take();
     if brokers.is_some()
@@ -126,5 +154,291 @@ pub(crate) async fn run(config: &Config, scope: CheckScope<'_>) -> Vec<Finding> 
     }
     // List the advice to run `init` last, because `init` would fail on the other faults.
     findings.sort_by_key(|finding| (Reverse(finding.severity), finding.name == NOT_SET_UP));
+    findings
+}
+
+/// Runs the PostgreSQL checks. Returns the position row if it exists and can be read.
+/// `has_witness` means that the witness is available to be read.
+async fn check_postgres(
+    config: &Config,
+    scope: &CheckScope<'_>,
+    has_witness: bool,
+    findings: &Findings,
+) -> Option<PositionRow> {
+    let limit = TIME_LIMIT + TIME_PER_TABLE * config.tables.len() as u32;
+    match timeout(limit, try_postgres(config, scope, has_witness, findings)).await {
+        Ok(Ok(row)) => return row,
+        Ok(Err(e)) => findings.add(
+            Fault::NotChecked,
+            error_text(&e),
+            "a server on which every check query succeeds",
+            "resolve this error, then run the command again: the remaining PostgreSQL checks were skipped",
+        ),
+        Err(_) => unreachable(findings, true, "the PostgreSQL checks timed out"),
+    }
+    None
+}
+
+async fn try_postgres(
+    config: &Config,
+    scope: &CheckScope<'_>,
+    has_witness: bool,
+    findings: &Findings,
+) -> Result<Option<PositionRow>> {
+    let Some((sql, standbys)) = connect_to_all(&config.postgres, findings).await else {
+        return Ok(None);
+    };
+    let config = &expand_for_check(&sql.client, config).await?;
+    let server = &Server::new(config, sql, findings.clone()).await?;
+    let (client, name) = (&server.sql.client, &config.postgres.slot);
+    // The slot of another database is reported below, and says nothing about this one's setup.
+    let is_here = |slot: &Slot| {
+        slot.database
+            .as_ref()
+            .is_none_or(|name| *name == server.database)
+    };
+    let slot = read_slot(client, name).await?.filter(is_here);
+    let has_slot = slot.is_some();
+    let next = if has_slot {
+        Purpose::Run
+    } else if let Ok(Some(_)) = position::read(client, name).await {
+        if config.recover.automatic {
+            Purpose::Run
+        } else {
+            Purpose::Recover
+        }
+    } else if let Ok(Some(_)) = ownership::returned(client, name, &config.tables).await {
+        Purpose::Run // `init` would refuse after a handback
+    } else {
+        Purpose::Init
+    };
+    let purpose = scope.purpose.unwrap_or(next);
+    slot::settings(server).await?;
+    slot::check_failover(server, &standbys, has_slot).await?;
+    slot::open_transactions(server, Duration::from_secs(scope.old_transaction), purpose).await?;
+    slot::free_slots(server, has_slot).await?;
+    let is_streaming = slot.as_ref().is_some_and(|slot| slot.active_pid.is_some());
+    let mut replication = None;
+    if slot::free_senders(server, is_streaming).await? {
+        replication = server
+            .replicate(purpose == Purpose::Run || purpose.creates_slot())
+            .await;
+    }
+
+    let now = &position::describe(client, config).await?;
+    tables::patterns(server).await?;
+    tables::prefixes(server).await?;
+    tables::columns(server, now).await?;
+    publication::replica_identity(server).await?;
+    if let Some(name) = publication::subscription(client, now).await? {
+        findings.add(
+            Warning::Subscription,
+            format!("subscription {name} replicates rows into the outbox table: the worker would publish those events a second time"),
+            "an outbox table that only the application writes to",
+            "when the subscriber has caught up, disable or drop the subscription, then run `outbox-tailer handover --accept`",
+        );
+    }
+    tables::rows(server, now, purpose).await?;
+    if matches!(purpose, Purpose::Init | Purpose::Cutover)
+        && let Some(missing) =
+            grants::missing_role(client, config.postgres.worker_role.as_deref()).await?
+    {
+        findings.explain(
+            Fault::WorkerRole,
+            &missing,
+            "the role that postgres.worker_role names",
+        );
+    }
+    let other_faults = findings.faults();
+    RolePrivileges::new(server, purpose, None)
+        .check(scope.purpose.is_some())
+        .await?;
+    let has_privileges = findings.faults() == other_faults;
+    if has_privileges {
+        tables::cutover_trigger(
+            server,
+            now,
+            has_slot,
+            purpose,
+            scope.column,
+            scope.flag.as_ref(),
+        )
+        .await?;
+    }
+    if let Some(slot) = &slot
+        && diagnosis::unusable(name, slot, &server.database).is_none()
+    {
+        slot::check_usable(server, slot).await?;
+    }
+
+    let mut witness = replication.as_mut().filter(|_| has_witness);
+    if let WitnessConfig::File(path) = &config.witness
+        && path
+            .parent()
+            .is_some_and(|folder| !folder.as_os_str().is_empty() && !folder.is_dir())
+        && witness.take().is_some()
+    {
+        let found = format!(
+            "the directory of witness file {} does not exist",
+            path.display()
+        );
+        unusable_witness(findings, found);
+    }
+    let facts = SnapshotScope {
+        config: Some(config),
+        witness,
+        before_init: true,
+    };
+    let snapshot = match StateSnapshot::read(client, name, facts).await {
+        Err(e) if matches!(e.kind, ErrorKind::Usage | ErrorKind::Refusal(_)) => {
+            publication::check(server, now, has_slot, None);
+            // Missing privileges are among the findings already.
+            if has_privileges {
+                let fix = match e.kind {
+                    ErrorKind::Usage => "run `outbox-tailer init`",
+                    _ => "install the version of outbox-tailer that created schema outbox_tailer",
+                };
+                findings.add(
+                    Fault::SchemaVersion,
+                    error_text(&e),
+                    "a schema outbox_tailer that matches this version of the program",
+                    fix,
+                );
+            }
+            return Ok(None);
+        }
+        read => read?,
+    };
+    if let Some(e) = &snapshot.witness_error {
+        unusable_witness(findings, error_text(e));
+    }
+    let has_slot = snapshot.slot.as_ref().is_some_and(is_here);
+    let row = snapshot.row.as_ref();
+    publication::check(server, now, has_slot, row);
+    // After a handback, the pollers deliver and no slot is needed.
+    if snapshot.slot.is_some() || snapshot.phase != Some(OwnershipPhase::Returned) {
+        let refusal = row.and_then(|row| row.refusal.as_ref());
+        let recovers = config.recover.automatic
+            && config.prefixes.is_empty()
+            && !refusal.is_some_and(|refusal| refusal.is_declined());
+        let problems = snapshot.problems().into_iter();
+        // List what has stopped the stream before anything that is needed to repair it.
+        findings.list().splice(
+            0..0,
+            problems.filter_map(|problem| start_finding(problem, purpose, recovers)),
+        );
+    }
+    if row.is_none() {
+        publication::before_init(server, now, has_slot, purpose).await?;
+    } else if has_privileges {
+        undelivered::check(server, purpose).await?;
+        if now.filtered {
+            publication::row_filter_gaps(server, now).await?;
+        }
+    }
+    if config.recover.automatic && has_privileges && matches!(purpose, Purpose::Init | Purpose::Run)
+    {
+        undelivered::automatic_recovery(server, now, row, has_witness).await?;
+    }
+    Ok(snapshot.row)
+}
+
+/// Returns the finding for a problem of the start check, unless another part of `check` examines its
+/// subject. `recovers` means that a worker would replace a lost slot by itself.
+fn start_finding(problem: StartProblem, purpose: Purpose, recovers: bool) -> Option<Finding> {
+    let severity = match &problem {
+        StartProblem::TableMissing(_) => return None,
+        StartProblem::PublicationAltered(_) => Severity::Warning,
+        // Recorded refusals of other kinds may stem from an earlier configuration.
+        StartProblem::Recorded(record)
+            if !matches!(
+                record.kind(),
+                Some(Refusal::Poison | Refusal::Fence | Refusal::Gap)
+            ) && !record.is_last_event_missing()
+                && record.renamed_at().is_none() =>
+        {
+            return None;
+        }
+        _ => Severity::Fault,
+    };
+    let mut finding = Finding {
+        severity,
+        ..problem.into()
+    };
+    let fix = match finding.name {
+        NOT_SET_UP if purpose == Purpose::Cutover => {
+            "run `outbox-tailer cutover` with the --column or --flag that your pollers use; try it with --dry-run first"
+        }
+        NOT_SET_UP => {
+            "run `outbox-tailer init`; to migrate from pollers, run `outbox-tailer cutover` instead; from Debezium, `outbox-tailer adopt CONNECTOR_FILE`"
+        }
+        "slot_missing" | "slot_lost" | "gap" if recovers => {
+            finding.commands.clear();
+            "start a worker if none is running: it recovers by itself (recover.automatic)"
+        }
+        _ => return Some(finding),
+    };
+    finding.fix = fix.to_owned();
+    Some(finding)
+}
+
+fn unusable_witness(findings: &Findings, found: String) {
+    findings.add(
+        Fault::Witness,
+        found,
+        "a witness topic or file that the worker can read and write",
+        "give the worker access to the witness (for a topic: the Read, Write and Describe ACLs), or correct [witness]",
+    );
+}
+
+/// Fails unless the server's settings and the role allow a logical slot to be created and streamed.
+pub(crate) async fn require_replication(config: &Config) -> Result<()> {
+    let server = &Server::connect(config).await?;
+    let slot = read_slot(&server.sql.client, &config.postgres.slot).await?;
+    slot::wal_level(server);
+    slot::free_slots(server, slot.is_some()).await?;
+    // Walsenders that are merely busy are a reason to try again, which the connection below reports.
+    if server.number("max_wal_senders") == Some(0) {
+        slot::free_senders(server, false).await?;
+    }
+    slot::failover_slots(server);
+    require_no_faults(server)?;
+    ReplicationSession::connect(&config.postgres, &server.sql.endpoint)
+        .await
+        .map(drop)
+}
+
+/// Fails if the role lacks a privilege for the command, so that the command does not fail halfway
+/// through.
+pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Result<()> {
+    let server = &Server::connect(config).await?;
+    RolePrivileges::new(server, purpose, None)
+        .check(true)
+        .await?;
+    require_no_faults(server)
+}
+
+fn require_no_faults(server: &Server) -> Result<()> {
+    let faults = server.findings.take().into_iter().filter(Finding::is_fault);
+    let faults = Vec::from_iter(faults.map(|fault| fault.found + "; to fix this: " + &fault.fix));
+    if faults.is_empty() {
+        Ok(())
+    } else {
+        Err(Error::usage(faults.join("; ")))
+    }
+}
+
+/// Returns the faults and then the warnings of the PostgreSQL checks, for the worker's status page.
+pub(crate) async fn for_worker(config: &Config) -> Vec<Finding> {
+    let findings = Findings::default();
+    let scope = CheckScope {
+        purpose: Some(Purpose::Run),
+        old_transaction: OLD_TRANSACTION_SECONDS,
+        ..CheckScope::default()
+    };
+    check_postgres(config, &scope, false, &findings).await;
+    let mut findings = findings.take();
+    findings.retain(|finding| finding.severity > Severity::Note);
+    findings.sort_by_key(|finding| !finding.is_fault());
     findings
 }

@@ -14,7 +14,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 
 use super::finding::{Finding, Findings};
 use super::kinds::{Fault, Warning};
-use crate::config::{Config, KafkaConfig, TableConfig, WitnessConfig};
+use crate::config::{Config, KafkaConfig, TableConfig};
 use crate::core::{plural::counted, router::Partitioner};
 use crate::error::{Result, blocking};
 use crate::kafka::broker_errors::ConnectionFailure;
@@ -59,19 +59,12 @@ pub(super) struct KafkaCheck {
 }
 
 impl KafkaCheck {
-    pub(super) fn witness_topic(&self) -> Option<&str> {
-        match &self.config.witness {
-            WitnessConfig::Kafka { topic } => Some(topic),
-            _ => None,
-        }
-    }
-
     /// Checks the connection, and the ACLs on the configured and the `routed` topics. Returns `None` if
     /// no metadata could be fetched.
     pub(super) async fn brokers(&self, routed: &BTreeSet<String>) -> Option<Brokers> {
         let mut names = routed.clone();
         names.extend(self.config.topics());
-        names.extend(self.witness_topic().map(str::to_owned));
+        names.extend(self.config.witness.topic().map(str::to_owned));
         let check = self.clone();
         let probe = move |producer: &Probe| check.probe(producer, names);
         match self
@@ -197,7 +190,7 @@ impl KafkaCheck {
     /// Returns the shell command that adds the ACLs for a topic.
     pub(super) fn allow(&self, topic: &str, reads: bool) -> String {
         let mut operations = tools::TOPIC_OPERATIONS.to_vec();
-        if reads || self.witness_topic() == Some(topic) {
+        if reads || self.config.witness.topic() == Some(topic) {
             operations.push("Read");
         }
         tools::allow(&self.config.kafka, &operations)
@@ -213,7 +206,12 @@ impl KafkaCheck {
             (topic, _) => allow(topic.unwrap_or("<each topic>")),
         };
         let of_tables = BTreeSet::from_iter(self.config.outboxes().map(of_table));
-        Vec::from_iter(of_tables.into_iter().chain(self.witness_topic().map(allow))).join(" && ")
+        Vec::from_iter(
+            of_tables
+                .into_iter()
+                .chain(self.config.witness.topic().map(allow)),
+        )
+        .join(" && ")
     }
 
     /// Tests the ACLs that `delivery = "exactly_once"` requires on the configured prefix of transactional ids, and on a
@@ -347,7 +345,7 @@ pub(super) async fn partitioning(
             .and_then(|row| row.partitions.get(topic))
             .unwrap_or(&partitions);
         // Fewer partitions than recorded are reported above.
-        if check.witness_topic() == Some(topic) || placed > partitions {
+        if config.witness.topic() == Some(topic) || placed > partitions {
             continue;
         }
         if placed < partitions {

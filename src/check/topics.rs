@@ -140,7 +140,7 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Option<BT
 /// Reads and checks the settings of the existing topics.
 pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
     let unknown = |topic: &str, why: &str| {
-        let consequence = if check.witness_topic() == Some(topic) {
+        let consequence = if check.config.witness.topic() == Some(topic) {
             "cannot verify that this witness topic is compacted"
         } else {
             "its size limit stays unknown until the broker rejects an event"
@@ -220,7 +220,7 @@ fn topic_settings(
     }
     let policy = text("cleanup.policy");
     let is_compacted = policy.contains("compact");
-    if check.witness_topic() == Some(name) {
+    if config.witness.topic() == Some(name) {
         // With `compact,delete`, retention applies to compacted segments too (Kafka, "Topic Configs").
         let state = match (is_compacted, policy.contains("delete")) {
             (false, _) => "is not compacted",
@@ -362,7 +362,7 @@ pub(super) async fn missing(
     let kafka = &config.kafka;
     // Kafka does not reveal whether a topic exists to a user who may not describe it, so it may
     // still have to be created.
-    let hidden = check.witness_topic().filter(|topic| {
+    let hidden = config.witness.topic().filter(|topic| {
         !is_set_up
             && !brokers.replicas.contains_key(*topic)
             && !brokers.missing.iter().any(|missing| missing == topic)
@@ -404,7 +404,7 @@ pub(super) async fn missing(
         let absent = format!("topic {topic} does not exist");
         let is_stored = routed.stored.contains(topic);
         let is_configured = !routed.all.contains(topic);
-        if check.witness_topic() == Some(topic) {
+        if config.witness.topic() == Some(topic) {
             if is_set_up {
                 findings.add(
                     Fault::WitnessTopic,

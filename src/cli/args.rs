@@ -6,8 +6,7 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 
-use crate::check::Purpose;
-use crate::check::postgres::OLD_TRANSACTION_SECONDS;
+use crate::check::{OLD_TRANSACTION_SECONDS, Purpose};
 use crate::config::{Overrides, duration};
 use crate::outbox::selection::Selection;
 use crate::outbox::verification::locate::LocateArgs;

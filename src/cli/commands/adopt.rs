@@ -18,8 +18,7 @@ use serde::Deserialize as _;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::check::postgres::require_replication;
-use crate::check::worker_role;
+use crate::check::{grants, require_replication};
 use crate::cli::args::{AdoptArgs, GlobalArgs};
 use crate::config::{self, Config, reject_if, reject_with_hint};
 use crate::core::Lsn;
@@ -175,12 +174,12 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     };
     let ctx = &mut Context::open(config, &[Lock::Setup], args.dry_run, args.wait).await?;
     let name = ctx.slot_name();
-    worker_role::require(ctx, &options).await?;
+    grants::require_worker_role(ctx, &options).await?;
     preconditions::refuse_other_stream(ctx).await?;
     let slot = connector_slot(ctx).await?;
     if ctx.row().await?.is_some() {
         check_no_other_client(ctx).await?;
-        worker_role::grant(ctx, &options).await?;
+        grants::grant_to_worker(ctx, &options).await?;
         return say(&format!(
             "replication slot {name} is already adopted; start the worker with `outbox-tailer run`"
         ));
@@ -210,7 +209,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
 
     kafka::validate_new_topics(ctx).await?;
     let epoch = init::create_topics_and_schema(ctx, &options).await?;
-    worker_role::grant(ctx, &options).await?;
+    grants::grant_to_worker(ctx, &options).await?;
     publication::create(ctx).await?;
     if args.dry_run {
         outln!(

@@ -13,7 +13,7 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::{Value, json};
 use tokio_postgres::{Client, Portal, Transaction};
 
-use crate::check::{Purpose, hazards, postgres::require_privileges};
+use crate::check::{Purpose, hazards, require_privileges};
 use crate::cli::args::BackfillArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::event::{Header, NullKey};

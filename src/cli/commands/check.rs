@@ -3,8 +3,10 @@
 use serde_json::json;
 use strum::VariantArray as _;
 
-use crate::check::kinds::{Fault, Warning};
-use crate::check::{self, Finding, Severity, postgres::CheckScope};
+use crate::check::{
+    self, CheckScope, Finding, Severity,
+    kinds::{Fault, Warning},
+};
 use crate::cli::args::CheckArgs;
 use crate::config::Config;
 use crate::core::{plural::counted, quote};

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 
 use self::flag_values::FlagValues;
 use self::shared::{active_pid, mark_delivered, triggers_sql, update_sql};
-use crate::check::{hazards, postgres::require_replication, worker_role};
+use crate::check::{grants, hazards, require_replication};
 use crate::cli::args::CutoverArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::plural::{counted, counted_as};
@@ -75,7 +75,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         ..InitOptions::default()
     };
     require_replication(config).await?;
-    worker_role::require(ctx, setup).await?;
+    grants::require_worker_role(ctx, setup).await?;
     refuse_other_stream(ctx).await?;
     ctx.disable_statement_timeout().await?;
     for warning in delayed::warnings(ctx.client(), config).await? {
@@ -83,7 +83,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     }
     if let Some(id) = &args.after_id {
         after_id::cutover(ctx, setup, id, args.id_column.as_deref()).await?;
-        return worker_role::grant(ctx, setup).await.map(drop);
+        return grants::grant_to_worker(ctx, setup).await.map(drop);
     }
     if args.for_good {
         return permanent::make_permanent(ctx).await;
@@ -138,7 +138,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         if ownership.phase != OwnershipPhase::Streaming {
             needs_trigger = !is_intact;
         } else if is_intact && is_done(ctx, ownership, tables).await? {
-            return worker_role::grant(ctx, setup).await.map(drop);
+            return grants::grant_to_worker(ctx, setup).await.map(drop);
         } else {
             rerun::require_stream_caught_up(ctx).await?;
             if args.drain {
@@ -181,7 +181,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if needs_trigger && !ctx.dry_run {
         install_trigger(ctx, tables, column, keys_move).await?;
     }
-    worker_role::grant(ctx, setup).await?;
+    grants::grant_to_worker(ctx, setup).await?;
     if ctx.dry_run {
         print_plan(ctx, tables, args.drain).await
     } else {

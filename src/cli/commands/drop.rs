@@ -7,7 +7,7 @@
 use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 
-use crate::check::{Purpose, postgres::require_privileges};
+use crate::check::{Purpose, require_privileges};
 use crate::cli::args::DropArgs;
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};

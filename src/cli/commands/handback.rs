@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::cutover::shared::{
     active_pid, mark_delivered, position_row, script, triggers_sql, update_sql,
 };
-use crate::check::{Purpose, postgres::require_privileges};
+use crate::check::{Purpose, require_privileges};
 use crate::cli::args::HandbackArgs;
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};

@@ -21,7 +21,7 @@ use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
 use super::recover::recover;
-use crate::check::{Purpose, postgres::require_privileges, publication::subscription};
+use crate::check::{Purpose, publication::subscription, require_privileges};
 use crate::cli::args::HandoverArgs;
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn, plural::counted_as, start_check::WORKER_NAME};

@@ -2,8 +2,7 @@
 
 use serde_json::json;
 
-use crate::check::postgres::{require_privileges, require_replication};
-use crate::check::{Purpose, hazards, worker_role};
+use crate::check::{Purpose, grants, hazards, require_privileges, require_replication};
 use crate::config::{Config, TableConfig};
 use crate::error::Result;
 use crate::outbox::existing_rows::faulty_table;
@@ -43,7 +42,7 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         return lost_topic::accept(&mut ctx, topic).await;
     }
     require_replication(config).await?;
-    worker_role::require(&ctx, args).await?;
+    grants::require_worker_role(&ctx, args).await?;
     preconditions::refuse_after_handback(&ctx).await?;
     if args.sample {
         migrations::create_sample(&mut ctx).await?;
@@ -66,7 +65,7 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     };
     hazards::warn(hazards::check(config, is_due).await);
     // A running worker needs its privileges on a table as soon as that is added.
-    let grants = worker_role::grant(&ctx, args).await?;
+    let grants = grants::grant_to_worker(&ctx, args).await?;
     let mut outcome = init::complete(&mut ctx, args, found).await?;
     outcome.left_out.append(&mut left_out);
     verification::set_up(&ctx).await?;

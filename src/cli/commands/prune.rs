@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::check::Purpose;
-use crate::check::postgres::require_privileges;
+use crate::check::{Purpose, require_privileges};
 use crate::cli::args::PruneArgs;
 use crate::config::Config;
 use crate::error::Result;

@@ -1,8 +1,7 @@
 //! `recover`: publishes exactly the events that were missed because a slot was invalidated, dropped
 //! or advanced (see [`crate::recovery`]).
 
-use crate::check::postgres::{require_privileges, require_replication};
-use crate::check::{Purpose, hazards};
+use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::Config;
 use crate::error::Result;
 use crate::output::{note, print};

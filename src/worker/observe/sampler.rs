@@ -11,8 +11,10 @@ use super::latency::LatencyHistogram;
 use super::slot::{self, IDLE_BYTES, SlotSample, WalHistory, until_lost};
 use super::status::{EventCounts, SharedStatus, Status, WorkerState, unix_seconds};
 use super::trend::steady_rate;
-use crate::check::worker::{HistoryPoint, SlotMetrics};
-use crate::check::{self, Finding};
+use crate::check::{
+    self, Finding,
+    worker::{HistoryPoint, SlotMetrics},
+};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::postgres::{self, Query, SqlSession};
@@ -352,7 +354,7 @@ impl Sampler {
     pub(super) async fn refresh_findings(&self) {
         sleep(INTERVAL).await; // do not compete with the startup queries
         loop {
-            let findings = check::postgres::for_worker(&self.config).await;
+            let findings = check::for_worker(&self.config).await;
             // Recheck sooner while there are findings, because an operator may be fixing them.
             let pause = if findings.is_empty() {
                 FINDINGS_INTERVAL

@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 
 use crate::check::worker::WorkerStatus;
-use crate::config::{Config, WitnessConfig};
+use crate::config::Config;
 use crate::core::{Lsn, pgoutput};
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::{self, Cluster, ClusterMetadata, topics::is_other_cluster};
@@ -272,9 +272,7 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
 
 /// Returns the witness topic if Kafka says that it does not exist.
 pub(super) async fn missing_witness(config: &Config) -> Option<&str> {
-    let WitnessConfig::Kafka { topic } = &config.witness else {
-        return None;
-    };
+    let topic = config.witness.topic()?;
     let exists = timeout(TIME_LIMIT, kafka::exists(&config.kafka, topic)).await;
     matches!(exists, Ok(Ok(false))).then_some(topic)
 }
