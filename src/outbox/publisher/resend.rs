@@ -57,7 +57,7 @@ impl Publisher {
     /// Enables each table's `on_poison` policy, starting from the quarantined events in the
     /// database. Call this before the first row.
     pub(crate) async fn apply_on_poison(&mut self) -> Result<()> {
-        self.resend.quarantined = Some(Staging::default());
+        self.resend.quarantined = Some(Staging::new(&self.config.postgres.slot));
         self.replace_driver().await
     }
 
@@ -80,7 +80,7 @@ impl Publisher {
         let events = staging.events().count() as u64;
         if events > 0 {
             staging.commit_with(transaction, slot).await?;
-            *staging = Staging::default();
+            *staging = Staging::new(slot);
         }
         Ok(events)
     }
@@ -275,6 +275,8 @@ impl Publisher {
 /// them in the database whenever they fill the in-flight window. They are in row order.
 #[derive(Default)]
 pub(crate) struct Staging {
+    /// The name under which the events are staged. It contains the time, so it is computed once.
+    name: String,
     sql: Option<SqlSession>,
     /// The events whose copies are no longer in memory.
     staged: Vec<Arc<QuarantinedEvent>>,
@@ -285,6 +287,13 @@ pub(crate) struct Staging {
 }
 
 impl Staging {
+    fn new(slot: &str) -> Self {
+        Staging {
+            name: quarantine::recovery_staging_name(slot),
+            ..Self::default()
+        }
+    }
+
     fn add(&mut self, mut event: Arc<QuarantinedEvent>) {
         if event.way == Disposition::DeadLetter {
             self.dead_letter_rows.push(event.place.commit_lsn.into());
@@ -316,8 +325,7 @@ impl Staging {
                 Some(sql) => sql,
                 None => postgres::connect(&config.postgres).await?,
             };
-            let name = quarantine::recovery_staging_name(&config.postgres.slot);
-            quarantine::insert(&self.sql.insert(sql).client, &name, &self.unstaged).await?;
+            quarantine::insert(&self.sql.insert(sql).client, &self.name, &self.unstaged).await?;
         }
         self.unstaged_bytes = 0;
         for mut event in self.unstaged.drain(..) {
@@ -334,8 +342,7 @@ impl Staging {
         transaction: &Transaction<'_>,
         slot: &str,
     ) -> Result<()> {
-        let name = quarantine::recovery_staging_name(slot);
-        if quarantine::adopt(transaction, &name, slot).await? != self.events().count() as u64 {
+        if quarantine::adopt(transaction, &self.name, slot).await? != self.events().count() as u64 {
             let message =
                 "quarantined events were deleted from outbox_tailer.set_aside during the recovery";
             return Err(Error::transient(message).with_hint("run this command again"));
