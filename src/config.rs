@@ -16,7 +16,6 @@ mod secret;
 mod table;
 mod text;
 pub(crate) mod tls;
-pub(crate) mod token;
 mod validation;
 mod worker;
 
@@ -37,7 +36,7 @@ pub(crate) use outbox::{FormatName, sample_table};
 pub(crate) use patterns::{DroppedTable, TableMatches, TablePattern};
 pub(crate) use postgres::PostgresConfig;
 pub(crate) use registry::{RegistryConfig, RegistryUrl};
-pub(crate) use secret::likely_mistake;
+pub(crate) use secret::{TokenProvider, likely_mistake};
 pub(crate) use table::{TableConfig, qualified, split_name, stream_error};
 pub(crate) use text::{decode, read_limited};
 pub(crate) use tls::TlsConfig;
@@ -271,7 +270,10 @@ pub fn load(
         ),
         None => parse(None, "configuration".into(), env, flags),
     }?;
-    config.postgres.check_tls_files()?;
+    config
+        .postgres
+        .tls
+        .check_files(config.postgres.url.get_hosts())?;
     config.kafka.check_file_sizes()?;
     Ok(config)
 }

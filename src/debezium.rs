@@ -1,7 +1,6 @@
 //! Translates a Debezium connector's configuration into the worker's, and compares the records that
 //! each produces.
 
-mod avro;
 pub(crate) mod compare;
 pub(crate) mod connector;
 mod converters;
@@ -9,9 +8,7 @@ pub(crate) mod differences;
 mod event_router;
 mod file;
 mod logical_messages;
-mod new_topics;
 pub(crate) mod plan;
-mod predicates;
 mod rules;
 mod servers;
 mod settings;

@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
-use super::secret::{Secret, SecretCommand, if_empty, read_secret};
+use super::secret::{Secret, SecretCommand, TokenProvider, TokenSource, if_empty, read_secret};
 use super::text::check_size;
-use super::token::{TokenProvider, TokenSource};
 use super::validation::{
     is_host_name, is_listed, reject_if, reject_with_hint, usage_error, within,
 };

@@ -246,7 +246,11 @@ pub(super) fn apply_environment(
         let value = if is_text {
             text.into()
         } else {
-            literal(&name, &text)?
+            let mut literal: Table = format!("value = {text}").parse().unwrap_or_default();
+            literal.remove("value").ok_or(usage_error(
+                format!("environment variable {name} is not a TOML value"),
+                "write a number, a boolean, an array or an inline table",
+            ))?
         };
         if env_name(key) == name || !layer.contains_key(&key) {
             layer.insert(key, value);
@@ -277,26 +281,15 @@ pub(super) fn apply_flags(table: &mut Table, flags: Overrides) {
     apply_layer(table, given.collect());
 }
 
-fn literal(name: &str, text: &str) -> Result<Value> {
-    let mut table: Table = format!("value = {text}").parse().unwrap_or_default();
-    table.remove("value").ok_or_else(|| {
-        usage_error(
-            format!("environment variable {name} is not a TOML value"),
-            "write a number, a boolean, an array or an inline table",
-        )
-    })
-}
-
 /// Handles an unknown variable. It is an error if its name starts with a section name, because that
 /// is probably a typo. Otherwise it is ignored.
 fn check_unknown_variable(name: &str, rest: &str, value: &str) -> Result<()> {
     if is_kubernetes_service_variable(rest, value) || COMMAND_LINE.contains(&rest) {
         return Ok(());
     }
-    let starts_with = |section| name.starts_with(&env_name((section, "")));
     let has_section = VARIABLES
         .iter()
-        .any(|&(section, ..)| !section.is_empty() && starts_with(section));
+        .any(|&(section, ..)| name.starts_with(&env_name((section, ""))) && !section.is_empty());
     let known = Vec::from_iter(variables().into_iter().map(|(key, _)| env_name(key)));
     let unknown = format!("unknown environment variable {}", shortened(name));
     let hint = did_you_mean(name, &known.join(" "));

@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize;
-use tokio_postgres::config::Host;
 
 use super::connection::{self, ConnectionParameters};
 use super::secret::{self, COMMAND_TIMEOUT, Secret, SecretCommand, if_empty, read_secret};
@@ -172,19 +171,6 @@ impl PostgresConfig {
             "postgres.url: hostaddr together with host is not supported with sslmode=verify-full",
             "remove hostaddr, so that the host name is resolved",
         )
-    }
-
-    /// Checks the certificate and key files before any connection is opened, unless none will use them.
-    pub(super) fn check_tls_files(&self) -> Result<()> {
-        let uses_tcp = self
-            .url
-            .get_hosts()
-            .iter()
-            .any(|host| matches!(host, Host::Tcp(_)));
-        if uses_tcp && self.tls.mode != Some(TlsMode::Disable) {
-            self.tls.check_files()?;
-        }
-        Ok(())
     }
 
     /// Returns the settings with the current contents of `url_file` and `user_file`. The database and the timeouts never change.

@@ -9,6 +9,7 @@ use openssl::ssl::{SslContext, SslContextBuilder, SslMethod, SslMode, SslVerifyM
 use openssl::x509::X509;
 use openssl::x509::verify::X509VerifyFlags;
 use serde::Deserialize;
+use tokio_postgres::config::Host;
 
 use super::text::{check_size, read_limited};
 use super::validation::{reject_if, reject_with_hint};
@@ -48,8 +49,13 @@ impl TlsConfig {
             .is_some_and(|file| file.as_os_str() == "system")
     }
 
-    /// Checks that the files that a connection will use are readable, unencrypted PEM files.
-    pub(super) fn check_files(&self) -> Result<()> {
+    /// Checks that the files that a connection to `hosts` will use are readable, unencrypted PEM files.
+    pub(super) fn check_files(&self, hosts: &[Host]) -> Result<()> {
+        if self.mode == Some(TlsMode::Disable)
+            || hosts.iter().all(|host| matches!(host, Host::Unix(_)))
+        {
+            return Ok(());
+        }
         let reads_ca_file = self.mode != Some(TlsMode::Prefer) && !self.uses_system_cas();
         for (file, key, label, command) in [
             (

@@ -8,9 +8,7 @@ use super::file::{self, ConnectorFile};
 use super::plan::{AdoptionPlan, OutboxSection, RouterPlan};
 use super::settings::{ConnectSettings, SettingTracker};
 use super::tables::{self, CapturableTable, ConnectorTables, INCLUDE_LIST, UNRESOLVED_TABLES};
-use super::{
-    avro, converters, logical_messages, new_topics, predicates, rules, servers, transforms,
-};
+use super::{converters, logical_messages, rules, servers, transforms};
 use crate::config::{FormatName, PostgresConfig};
 use crate::error::Result;
 
@@ -101,13 +99,13 @@ fn plan(
             .is_none()
             .then(|| tables.names.clone()),
     };
-    let (assignments, unrouted) = predicates::assign_tables(settings, tables, messages.is_some())?;
+    let (assignments, unrouted) = transforms::assign_tables(settings, tables, messages.is_some())?;
     let mut plans = Vec::new();
     for (own, tables) in assignments {
         plans.push(translate_router(connector, own, tables, None)?);
     }
     if let Some((decoder, router)) = messages {
-        let mut own = predicates::settings_for_router(settings, router);
+        let mut own = transforms::settings_for_router(settings, router);
         // A predicate that cannot be evaluated is kept, so that it is reported.
         if logical_messages::receives(settings, router).is_none() {
             let name = format!("transforms.{router}.predicate");
@@ -126,7 +124,7 @@ fn plan(
 
     let mut tracker = SettingTracker::new(settings.clone());
     for table in auxiliary {
-        if existing.is_none() && predicates::router_of(settings, &table).is_some() {
+        if existing.is_none() && transforms::router_of(settings, &table).is_some() {
             tracker.differs("transforms", format!("table {table} is left out because heartbeats or signals use it, but the outbox event router receives its rows; if it also holds events, add it to [[outbox]]"));
         } else {
             tracker.lines.push(format!(
@@ -138,11 +136,15 @@ fn plan(
         tracker.differs("transforms", format!("Debezium also publishes change events for table {table}, which does not go through the outbox event router; outbox-tailer will not publish them"));
     }
     tables::report(&mut tracker, patterns.as_deref(), existing.is_some());
+    // A regex replacement can produce any name, so it counts as a bare placeholder.
     let topics = plan
         .routers
         .iter()
-        .map(|router| router.outbox.topic_pattern());
-    new_topics::read(&mut tracker, &Vec::from_iter(topics));
+        .map(|router| match router.outbox.rewrite {
+            Some(_) => "{topic}",
+            None => &router.outbox.topic,
+        });
+    servers::new_topics(&mut tracker, &Vec::from_iter(topics));
     plan.lines.extend(tracker.lines);
     plan.differences.extend(tracker.differences);
     plan.file += &tracker.file;
@@ -178,7 +180,7 @@ fn translate_router(
     let mut report = SettingTracker::new(settings);
     let tracker = &mut report;
     let mut outbox = OutboxSection::default();
-    tracker.take(new_topics::PREFIX); // topic creation is translated once, for all routers
+    tracker.take(servers::TOPIC_CREATION); // topic creation is translated once, for all routers
     let chain = transforms::find(tracker)?;
 
     let plugin = all.value("plugin.name").unwrap_or("decoderbufs");
@@ -193,7 +195,7 @@ fn translate_router(
         tables
             .captured
             .iter()
-            .map(|table| predicates::source_topic(all, table)),
+            .map(|table| transforms::source_topic(all, table)),
     );
     let mut prefixes = Vec::new();
     if decoder.is_some() {
@@ -239,7 +241,7 @@ fn translate_router(
     if let Some(decoder) = decoder {
         logical_messages::adapt(router.tracker, decoder, value, router.outbox);
     }
-    avro::read(
+    converters::read_avro(
         router.tracker,
         avro,
         router.outbox.is_expanded || decoder.is_some(),

@@ -5,10 +5,9 @@
 //! its JSON content, so that the event router accepts it.
 
 use super::plan::OutboxSection;
-use super::predicates::{self, ROUTER};
 use super::settings::{ConnectSettings, SettingTracker};
 use super::tables::alternatives;
-use super::transforms::DECODER;
+use super::transforms::{DECODER, ROUTER, applies, topic_prefix};
 use crate::config::FormatName;
 use crate::output::visible;
 
@@ -17,12 +16,12 @@ const EXCLUDE_LIST: &str = "message.prefix.exclude.list";
 
 /// Returns the topic to which Debezium publishes messages that no router receives.
 pub(super) fn source_topic(settings: &ConnectSettings) -> String {
-    format!("{}.message", predicates::topic_prefix(settings))
+    format!("{}.message", topic_prefix(settings))
 }
 
 /// Returns whether a transform receives the messages, or `None` if that cannot be determined.
 pub(super) fn receives(settings: &ConnectSettings, transform: &str) -> Option<bool> {
-    predicates::applies(settings, transform, Some(&[source_topic(settings)]))
+    applies(settings, transform, Some(&[source_topic(settings)]))
 }
 
 /// The exclude list applies only without an include list (`LogicalDecodingMessageFilter`).

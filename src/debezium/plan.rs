@@ -63,7 +63,7 @@ impl AdoptionPlan {
             .find(|router| !router.prefixes.is_empty())
     }
 
-    /// Merges in the plan of another event router of the same connector.
+    /// Merges in the plan of another event router of the same connector, whose other fields are equal.
     pub(super) fn merge(mut self, other: AdoptionPlan) -> Self {
         fn add<T: PartialEq>(all: &mut Vec<T>, mut more: Vec<T>) {
             more.retain(|one| !all.contains(one));
@@ -72,7 +72,6 @@ impl AdoptionPlan {
         add(&mut self.lines, other.lines);
         add(&mut self.differences, other.differences);
         add(&mut self.unconfirmed, other.unconfirmed);
-        add(&mut self.type_settings, other.type_settings);
         self.routers.extend(other.routers);
         self
     }
@@ -145,16 +144,6 @@ impl OutboxSection {
         if self.has_envelope_schema() && !self.topic.contains('{') {
             let column = format!("{{{}}}", self.routed_by);
             self.rewrite = Some((".*".to_owned(), std::mem::replace(&mut self.topic, column)));
-        }
-    }
-
-    /// Returns the topic pattern, with columns in braces. A regex replacement can produce any name,
-    /// so it yields a bare placeholder.
-    pub(super) fn topic_pattern(&self) -> &str {
-        if self.rewrite.is_some() {
-            "{topic}"
-        } else {
-            &self.topic
         }
     }
 

@@ -350,7 +350,7 @@ pub(super) fn column_lists(
         ("column.include.list", true),
         ("column.exclude.list", false),
     ] {
-        let hides = |column: &str| tracker.contains_key(name) && matches(name, column) != shows;
+        let hides = |column: &str| settings.contains_key(name) && matches(name, column) != shows;
         if !outbox.published_columns().any(hides) {
             tracker.note_if_set(
                 name,

@@ -16,7 +16,7 @@ use rdkafka::{ClientContext, Statistics};
 use super::broker_errors::{BrokerErrors, is_login_rejected};
 use super::{broker_loss::BrokerLoss, end_txn::EndTxnCounter, statistics::ProducerStatistics};
 use crate::config::KafkaConfig;
-use crate::config::token::TokenProvider;
+use crate::config::TokenProvider;
 use crate::error::{Error, Result};
 
 /// The timeout of one request to the brokers.
