@@ -187,14 +187,17 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     if now.publication.is_none() {
         publication::create(ctx).await?;
     }
-    let mut replication = ctx.replication().await?;
-    let temporary = TemporarySlot::create(ctx, &mut replication).await?;
+    let mut temporary = TemporarySlot::create(ctx).await?;
     let transaction = temporary
         .begin_in_snapshot(&mut reader.client, ctx.wait)
         .await?;
     let descriptor = publication::describe_suitable(&transaction, config).await?;
     // The snapshot has been imported, so this command may end the transaction that exported it.
-    replication.identify_system().await?;
+    temporary.system = temporary.replication.identify_system().await?;
+    temporary.history = temporary
+        .replication
+        .timeline_history(temporary.system.timeline)
+        .await?;
     // Check the rows that were committed since the first pass.
     if let Some(run) = plan.automatic {
         let examination = Examination {
@@ -220,7 +223,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     transaction.commit().await.could_not(READ_TABLE)?;
 
     old_slot.drop_slot(client).await?;
-    temporary.persist(ctx, &mut replication).await?;
+    temporary.persist(ctx).await?;
     report.position = Some(temporary.point.to_string());
     write_position(
         &mut ctx.sql.client,

@@ -71,7 +71,10 @@ impl Deliveries {
     }
 
     pub(super) fn delivered(&self) -> u64 {
-        (self.0.values().map(|event| u64::from(event.delivered))).sum()
+        self.0
+            .values()
+            .map(|event| u64::from(event.delivered))
+            .sum()
     }
 
     /// Counts the missing rows for which the topics show `found`.
@@ -84,8 +87,11 @@ impl Deliveries {
     }
 
     fn count_missing(&self, filter: impl Fn(&&Event) -> bool) -> u64 {
-        let events = self.0.values().filter(filter);
-        (events.map(|event| u64::from(event.rows - event.delivered))).sum()
+        self.0
+            .values()
+            .filter(filter)
+            .map(|event| u64::from(event.rows - event.delivered))
+            .sum()
     }
 }
 

@@ -69,13 +69,10 @@ impl Examination<'_> {
             is_delivery_known: uncertain.is_none(),
         };
         approve(&evidence).map_err(|reason| {
-            let warning = || {
-                reused
-                    .or(searches().next())
-                    .map(|found| found.warning().into())
-            };
             let evidence = match reason {
-                Decline::ReusedIds => warning(),
+                Decline::ReusedIds => reused
+                    .or(searches().next())
+                    .map(|found| found.warning().into()),
                 Decline::DeletedRows => deleted,
                 Decline::UnknownOrder => disorder,
                 _ => uncertain,
@@ -243,11 +240,13 @@ impl Examination<'_> {
                 table.from
             );
             if !self.transaction.one::<bool>(READ_TABLE, &kept, &[]).await? {
-                let found = format!(
-                    "table {} or one of its partitions appears to have been truncated",
-                    table.name
-                );
-                return Ok(Some(found.into()));
+                return Ok(Some(
+                    format!(
+                        "table {} or one of its partitions appears to have been truncated",
+                        table.name
+                    )
+                    .into(),
+                ));
             }
         }
         self.counted_deletes().await
@@ -282,7 +281,7 @@ impl Examination<'_> {
 
 /// Returns the refusal for a decline. `evidence` describes the cause.
 pub(super) fn declined(reason: Decline, evidence: Option<Diagnostic>) -> Error {
-    let mut diagnostic = Diagnostic::new(match reason {
+    let problem = match reason {
         Decline::OtherDatabase => "this is not the database that events were published from",
         Decline::Position => "the position row is missing or was modified externally",
         Decline::ForeignSlot => "the slot was not created by outbox-tailer for this database",
@@ -295,13 +294,13 @@ pub(super) fn declined(reason: Decline, evidence: Option<Diagnostic>) -> Error {
         }
         Decline::UnknownOrder => "the order of the missing events is unknown",
         Decline::UnknownDelivery => "it is unknown which events were published",
-    });
+    };
+    let mut error = Error::refusal(Refusal::Gap, problem);
     if let Some(evidence) = evidence {
-        diagnostic = diagnostic.with_detail(evidence.cause());
-        diagnostic = evidence
+        error = evidence
             .hint()
             .into_iter()
-            .fold(diagnostic, Diagnostic::with_hint);
+            .fold(error.because(evidence.cause()), Error::with_hint);
     }
-    Error::refusal(Refusal::Gap, diagnostic).with_detail(json!({ DECLINED: reason.name() }))
+    error.with_detail(json!({ DECLINED: reason.name() }))
 }

@@ -71,40 +71,47 @@ impl fmt::Display for RecoveryReport {
             counted_as(self.delivered, "was", "were"),
             expired::line(self.expired_events)
         )?;
-        if self.unproven > 0 {
-            writeln!(
-                f,
-                "{} counted as missing although Kafka has a record with the same key and id: that record has a different value, or might belong to an event that the database lost in a failover or restore",
-                counted_as(self.unproven, "event was", "events were")
-            )?;
-        }
-        if self.unpublishable > 0 {
-            writeln!(
-                f,
-                "parked {} that cannot be published; see `outbox-tailer parked`",
-                counted(self.unpublishable, "event")
-            )?;
-        }
-        if self.dead_letters > 0 {
-            writeln!(
-                f,
-                "published {}; see `outbox-tailer parked`",
-                counted(self.dead_letters, "dead letter")
-            )?;
-        }
-        if self.parked > 0 {
-            writeln!(
-                f,
-                "parked {} behind an earlier parked event with the same key",
-                counted(self.parked, "event")
-            )?;
-        }
-        if self.keys_out_of_order > 0 {
-            writeln!(
-                f,
-                "{} now out of order: a later event with the same key was already in Kafka",
-                counted_as(self.keys_out_of_order, "key is", "keys are")
-            )?;
+        let lines = [
+            (
+                self.unproven,
+                "",
+                "event was",
+                "events were",
+                " counted as missing although Kafka has a record with the same key and id: that record has a different value, or might belong to an event that the database lost in a failover or restore",
+            ),
+            (
+                self.unpublishable,
+                "parked ",
+                "event",
+                "events",
+                " that cannot be published; see `outbox-tailer parked`",
+            ),
+            (
+                self.dead_letters,
+                "published ",
+                "dead letter",
+                "dead letters",
+                "; see `outbox-tailer parked`",
+            ),
+            (
+                self.parked,
+                "parked ",
+                "event",
+                "events",
+                " behind an earlier parked event with the same key",
+            ),
+            (
+                self.keys_out_of_order,
+                "",
+                "key is",
+                "keys are",
+                " now out of order: a later event with the same key was already in Kafka",
+            ),
+        ];
+        for (count, before, one, many, after) in lines {
+            if count > 0 {
+                writeln!(f, "{before}{}{after}", counted_as(count, one, many))?;
+            }
         }
         for (table, id) in &self.left_out {
             writeln!(

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde_json::{Value, json};
 
-use crate::core::{Diagnostic, quote};
+use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::outbox::records::Digest;
 use crate::output::note;
@@ -79,7 +79,7 @@ impl<'a> Skips<'a> {
                 events.len()
             );
             let hint = format!("add the key: {}", Vec::from_iter(options).join(" or "));
-            return Err(Error::usage(Diagnostic::new(problem).with_hint(hint)));
+            return Err(Error::usage(problem).with_hint(hint));
         }
         let mut events = BTreeSet::new();
         for ((table, id, _), rows) in self.named.values().flatten() {

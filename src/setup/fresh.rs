@@ -87,8 +87,7 @@ async fn create_slot_and_position(
 ) -> Result<RowCounts> {
     let (config, slot) = (ctx.config, ctx.slot_name());
     let mut rows = existing_rows::publisher(config, args).await?;
-    let mut replication = ctx.replication().await?;
-    let temporary = TemporarySlot::create(ctx, &mut replication).await?;
+    let mut temporary = TemporarySlot::create(ctx).await?;
     let point = temporary.point;
 
     let transaction = temporary
@@ -108,7 +107,7 @@ async fn create_slot_and_position(
     }
     if let Some(rows) = &mut rows {
         // This ends the transaction that exported the snapshot, which would idle meanwhile.
-        replication.identify_system().await?;
+        temporary.replication.identify_system().await?;
         rows.observe(&now)?;
         rows.publish(&transaction).await?;
     }
@@ -145,7 +144,7 @@ async fn create_slot_and_position(
         .await
         .could_not("write the position row")?;
 
-    temporary.persist(ctx, &mut replication).await?;
+    temporary.persist(ctx).await?;
     AuditAction::InitDone
         .record(ctx.client(), slot, &json!({ "lsn": lsn }))
         .await?;

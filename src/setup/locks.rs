@@ -13,14 +13,19 @@ use crate::state::context::Context;
 
 const MODIFY: &str = "lock or modify the outbox table";
 
+/// Returns the qualified names of the tables, quoted for SQL.
+pub(super) fn names(tables: &[TableConfig]) -> Vec<String> {
+    tables.iter().map(qualified).collect()
+}
+
 pub(crate) fn lock_command(tables: &[TableConfig]) -> String {
     if tables.is_empty() {
         return "SELECT 'there is no outbox table to lock'".to_owned();
     }
-    let names: Vec<String> = tables.iter().map(qualified).collect();
+
     format!(
         "LOCK TABLE {} IN SHARE ROW EXCLUSIVE MODE",
-        names.join(", ")
+        names(tables).join(", ")
     )
 }
 

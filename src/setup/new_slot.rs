@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::output::Waiter;
 use crate::postgres::{Query, repeatable_read, replication::ReplicationSession};
-use crate::setup::open_transactions::SlotWait;
+use crate::setup::open_transactions::{report_blockers, slot_waiter};
 use crate::signals::interrupted;
 use crate::state::context::Context;
 
@@ -21,6 +21,7 @@ use crate::state::context::Context;
 /// committed before its consistent point are in its snapshot, and all later ones are streamed.
 pub(crate) struct TemporarySlot {
     name: String,
+    pub replication: ReplicationSession,
     /// The server that has the slot, and its earlier timelines.
     pub system: System,
     pub history: Vec<(u32, Lsn)>,
@@ -34,10 +35,8 @@ pub(crate) struct TemporarySlot {
 impl TemporarySlot {
     /// Creates the slot, which waits for every open transaction. Aborts on a timeout or an
     /// interrupt.
-    pub(crate) async fn create(
-        ctx: &Context<'_>,
-        replication: &mut ReplicationSession,
-    ) -> Result<Self> {
+    pub(crate) async fn create(ctx: &Context<'_>) -> Result<Self> {
+        let mut replication = ctx.replication().await?;
         // Discover a missing history file now. Once the slot exists, that error would drop it.
         let system = replication.identify_system().await?;
         let history = replication.timeline_history(system.timeline).await?;
@@ -46,15 +45,15 @@ impl TemporarySlot {
         let name = format!("outbox_tailer_init_{:016x}", fastrand::u64(..));
         let command = create_command(ctx, &name);
         let walsender = replication.backend_pid;
-        let mut waiting = SlotWait::new(ctx);
+        let mut waiting = slot_waiter(ctx);
         let what = format!("could not create replication slot {}", ctx.slot_name());
-        let mut creating = pin!(replication.query(&what, &command));
+        let mut creating = Box::pin(replication.query(&what, &command));
         let mut interrupted = pin!(interrupted()); // also catches signals during queries
         let rows = loop {
             let keep_waiting = tokio::select! {
                 rows = &mut creating => break rows?,
                 () = &mut interrupted => Err(Error::transient(format!("{what}: interrupted"))),
-                () = sleep(Duration::from_secs(1)) => waiting.report().await,
+                () = sleep(Duration::from_secs(1)) => report_blockers(ctx, &mut waiting).await,
             };
             if let Err(given_up) = keep_waiting {
                 // A walsender that waits for a transaction does not notice a disconnect.
@@ -66,11 +65,13 @@ impl TemporarySlot {
                 return Err(given_up);
             }
         };
+        drop(creating);
         if let Some([_, Some(point), Some(snapshot), ..]) = rows.first().map(Vec::as_slice)
             && let Ok(point) = point.parse()
         {
             return Ok(TemporarySlot {
                 name,
+                replication,
                 system,
                 history,
                 point,
@@ -116,11 +117,7 @@ impl TemporarySlot {
     }
 
     /// Copies the slot to the configured permanent slot, and drops it.
-    pub(crate) async fn persist(
-        &self,
-        ctx: &Context<'_>,
-        replication: &mut ReplicationSession,
-    ) -> Result<()> {
+    pub(crate) async fn persist(&mut self, ctx: &Context<'_>) -> Result<()> {
         let slot = ctx.slot_name();
         let copy = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name, false)";
         ctx.client()
@@ -130,11 +127,11 @@ impl TemporarySlot {
                 &[&self.name, &slot],
             )
             .await?;
-        enable_failover(ctx, replication).await?;
+        enable_failover(ctx, &mut self.replication).await?;
         // Drop it explicitly, because the server would drop it only shortly after this process
         // exits.
         let drop = format!("DROP_REPLICATION_SLOT {}", escape_identifier(&self.name));
-        replication
+        self.replication
             .query("could not drop the temporary replication slot", &drop)
             .await?;
         Ok(())

@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::time::timeout;
 use tokio_postgres::{Client, Transaction};
 
-use crate::config::{Config, TableConfig, qualified};
+use crate::config::{Config, TableConfig};
 use crate::core::plural::counted;
 use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::existing_rows::{ExistingRows, about_table, faulty_table};
@@ -26,9 +26,9 @@ use crate::postgres::catalog::columns::check_columns;
 use crate::postgres::catalog::descriptor::{Descriptor, describe};
 use crate::postgres::{CouldNot, Query};
 use crate::setup::existing_rows::{self, CHOICES, is_matched, restricted};
-use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command};
+use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, names};
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
-use crate::setup::publication::{describe_suitable, store_descriptor};
+use crate::setup::publication::describe_suitable;
 use crate::state::{audit::AuditAction, context::Context, not_streamed, position};
 
 /// How many tables that match a pattern are locked and added at a time.
@@ -270,21 +270,13 @@ async fn add_under_lock(
         let added = now.with_partitions_traced();
         recorded.tables.extend(added.tables);
         recorded.leaves.extend(added.leaves);
-        store_descriptor(
-            &transaction,
-            slot,
-            &recorded,
-            AuditAction::AddTable,
-            &detail,
-        )
-        .await?;
+        position::accept(&transaction, slot, &recorded).await?;
+        AuditAction::AddTable
+            .record(&transaction, slot, &detail)
+            .await?;
         transaction.commit().await.could_not(ADD)?;
         return Ok(skipped.recorded);
     }
-}
-
-fn names(tables: &[TableConfig]) -> Vec<String> {
-    tables.iter().map(qualified).collect()
 }
 
 fn alter_command(config: &Config, tables: &[TableConfig]) -> String {

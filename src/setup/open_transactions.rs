@@ -62,58 +62,50 @@ pub(crate) async fn wait_for_open_transactions(ctx: &Context<'_>) -> Result<()> 
         .one(what, "SELECT pg_current_xact_id()::text", &[])
         .await?;
     let is_open = "SELECT pg_snapshot_xmin(pg_current_snapshot()) < $1::text::xid8";
-    let mut wait = SlotWait::new(ctx);
+    let mut waiting = slot_waiter(ctx);
     while client.one(what, is_open, &[&next]).await? {
-        if wait.waiting.has_timed_out() || wait.waiting.needs_note(Duration::from_secs(1)) {
-            wait.report().await?;
+        if waiting.has_timed_out() || waiting.needs_note(Duration::from_secs(1)) {
+            report_blockers(ctx, &mut waiting).await?;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Ok(())
 }
 
-/// A wait for the transactions that block the creation of a slot.
-pub(super) struct SlotWait<'a> {
-    ctx: &'a Context<'a>,
-    waiting: Waiter,
+/// Starts a wait for the transactions that block the creation of a slot.
+pub(super) fn slot_waiter(ctx: &Context<'_>) -> Waiter {
+    Waiter::new(ctx.wait.max(Duration::from_secs(1))) // a busy server always has an open transaction
 }
 
-impl<'a> SlotWait<'a> {
-    pub(super) fn new(ctx: &'a Context<'a>) -> Self {
-        let waiting = Waiter::new(ctx.wait.max(Duration::from_secs(1))); // a busy server always has an open transaction
-        SlotWait { ctx, waiting }
+/// Prints the open transactions, or fails if the wait has timed out.
+pub(super) async fn report_blockers(ctx: &Context<'_>, waiting: &mut Waiter) -> Result<()> {
+    let open = open_transactions(ctx.client(), Duration::ZERO).await?;
+    let (ends, open): (String, Vec<_>) = open
+        .into_iter()
+        .map(|open| (open.end, open.description))
+        .unzip();
+    let what = if open.is_empty() {
+        "a transaction"
+    } else {
+        &open.join(", ")
+    };
+    if waiting.has_timed_out() {
+        return Err(Error::transient(format!(
+            "could not create replication slot {}",
+            ctx.slot_name()
+        ))
+        .because(format!(
+            "gave up after {} s waiting for {what}",
+            ctx.wait.as_secs()
+        ))
+        .with_hint("end that transaction, or run this command again once it has ended"));
     }
-
-    /// Prints the open transactions, or fails if the wait has timed out.
-    pub(super) async fn report(&mut self) -> Result<()> {
-        let open = open_transactions(self.ctx.client(), Duration::ZERO).await?;
-        let (ends, open): (String, Vec<_>) = open
-            .into_iter()
-            .map(|open| (open.end, open.description))
-            .unzip();
-        let what = if open.is_empty() {
-            "a transaction"
-        } else {
-            &open.join(", ")
-        };
-        if self.waiting.has_timed_out() {
-            return Err(Error::transient(format!(
-                "could not create replication slot {}",
-                self.ctx.slot_name()
-            ))
-            .because(format!(
-                "gave up after {} s waiting for {what}",
-                self.ctx.wait.as_secs()
-            ))
-            .with_hint("end that transaction, or run this command again once it has ended"));
-        }
-        if !open.is_empty() {
-            self.waiting.note_once(&ends, || {
-                format!("waiting for older transactions to end: {what}")
-            });
-        }
-        Ok(())
+    if !open.is_empty() {
+        waiting.note_once(&ends, || {
+            format!("waiting for older transactions to end: {what}")
+        });
     }
+    Ok(())
 }
 
 /// Waits until the transactions that have written to this database so far have ended.

@@ -5,7 +5,7 @@ use postgres_protocol::escape::escape_identifier;
 use serde_json::{Value, json};
 use tokio_postgres::Client;
 
-use crate::config::{Config, qualified};
+use crate::config::Config;
 use crate::core::quote;
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
@@ -13,8 +13,8 @@ use crate::postgres::{
     Query,
     catalog::descriptor::{Descriptor, table_parameters},
 };
-use crate::setup::locks::{lock_command, lock_out_writers};
-use crate::state::audit::{AuditAction, SlotOrigin};
+use crate::setup::locks::{lock_command, lock_out_writers, names};
+use crate::state::audit::SlotOrigin;
 use crate::state::{context::Context, position};
 
 const READ: &str = "read the Debezium connector's publication";
@@ -48,7 +48,7 @@ pub(crate) async fn create(ctx: &Context<'_>) -> Result<bool> {
         }
         return Ok(false);
     }
-    let (clause, members) = match Vec::from_iter(tables.iter().map(qualified)).join(", ") {
+    let (clause, members) = match names(tables).join(", ") {
         list if list.is_empty() => (list, "no table yet".to_owned()),
         list => (format!(" FOR TABLE {list}"), list),
     };
@@ -101,18 +101,6 @@ pub(crate) async fn unneeded_publication(
         outln!("kept publication {name}: {why}");
     }
     Ok(why.is_none().then(|| name.clone()))
-}
-
-/// Records a changed publication definition in the position row, and writes its audit record.
-pub(super) async fn store_descriptor(
-    client: &impl Query,
-    slot: &str,
-    descriptor: &Descriptor,
-    action: AuditAction,
-    detail: &Value,
-) -> Result<()> {
-    position::accept(client, slot, descriptor).await?;
-    action.record(client, slot, detail).await
 }
 
 /// Returns an outbox table that is missing from the publication, and the statement that adds it.

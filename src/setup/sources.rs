@@ -15,9 +15,7 @@ use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::existing_rows::{self, restricted};
 use crate::setup::guard::{Cleared, Step};
-use crate::setup::{
-    locks::lock_command, new_tables, options::InitOptions, publication::store_descriptor,
-};
+use crate::setup::{locks::lock_command, new_tables, options::InitOptions};
 use crate::state::audit::AuditAction;
 use crate::state::context::Context;
 use crate::state::diagnosis::{self, StartProblem};
@@ -70,17 +68,15 @@ impl SourceChanges {
         added.retain(|table| !row.descriptor.tables.contains_key(&table.name()));
         // The worker removes a dropped table that matched a pattern, after its last event.
         let (lasting, _) = tables::comparable(ctx.config, &row.descriptor, &now);
+        let tables = lasting.tables_not_in(&now).cloned().map(Source::Table);
         let prefixes = lasting
             .prefixes
-            .into_keys()
-            .filter(|prefix| !now.prefixes.contains_key(prefix));
-        let tables = lasting
-            .tables
-            .into_keys()
-            .filter(|name| !now.tables.contains_key(name));
+            .keys()
+            .filter(|prefix| !now.prefixes.contains_key(*prefix));
         let removed = prefixes
+            .cloned()
             .map(Source::Prefix)
-            .chain(tables.map(Source::Table))
+            .chain(tables)
             .collect();
         let unordered = existing_rows::check(ctx, args, &added).await?.into_iter();
         let (left_out, fatal) =
@@ -118,14 +114,10 @@ pub(super) async fn add_prefixes(ctx: &mut Context<'_>, row: &PositionRow) -> Re
             .map_or(row.confirmed, |locked| locked.confirmed);
         recorded.prefixes.insert(prefix.clone(), id);
         let detail = json!({ "prefix": prefix, "from": from.to_string() });
-        store_descriptor(
-            &transaction,
-            slot,
-            &recorded,
-            AuditAction::AddPrefix,
-            &detail,
-        )
-        .await?;
+        position::accept(&transaction, slot, &recorded).await?;
+        AuditAction::AddPrefix
+            .record(&transaction, slot, &detail)
+            .await?;
         transaction.commit().await.could_not(what)?;
         outln!(
             "added prefix {prefix:?}: its messages that commit after position {from} will be published"
@@ -250,7 +242,8 @@ pub(super) async fn remove(
             )
         }
     };
-    store_descriptor(client, slot, &rest, action, &detail).await?;
+    position::accept(client, slot, &rest).await?;
+    action.record(client, slot, &detail).await?;
     cleared.commit(&format!("remove {what}"), &alter).await?;
     if alter.is_empty() {
         outln!("removed {what}: its events are ignored from now on");
