@@ -198,8 +198,9 @@ impl Clearing {
                 }
             }
         }
-        let entries = table.standings.not_streamed.as_ref();
-        if let Some(entries) = entries.filter(|_| !cleared.is_empty()) {
+        if !cleared.is_empty()
+            && let Some(entries) = &table.standings.not_streamed
+        {
             entries.delete(client, &cleared).await?;
         }
         Ok(())

@@ -14,11 +14,12 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio_postgres::{Client, Row, Transaction};
 
+use super::order::EventOrder;
 use super::publisher::{CommitMark, Publisher};
 use super::reading::{self, READ_TABLE, Scan};
 use super::rows::StoredTable;
 use super::topics::topics_of_matching_rows;
-use crate::config::{Config, WitnessConfig};
+use crate::config::Config;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::{offsets::checks::Destination, witness};
 use crate::output::ProgressMeter;
@@ -165,11 +166,12 @@ impl ExistingRows {
             publisher.apply_on_poison().await?;
         }
         let mut mark = None;
-        if let (WitnessConfig::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once)
+        if config.kafka.exactly_once
+            && let Some(topic) = config.witness.topic()
         {
             let server = identify_by_sql(client).await?;
             let key = witness::WitnessRecord::key(slot, &server.system.identifier) + "/init";
-            mark = Some((topic.clone(), key));
+            mark = Some((topic.into(), key));
         }
         Ok(self.output.insert(Output {
             publisher,
@@ -466,13 +468,24 @@ async fn has_rows(
         .is_some())
 }
 
+/// Works like [`StoredTable::check_order`], but also fails if the configured `order` column has
+/// the same value, or NULL, in several events of a key.
 async fn check_order(
     config: &Config,
     transaction: &Transaction<'_>,
     table: &StoredTable,
     condition: &str,
 ) -> Result<()> {
-    let checked = table.check_distinct_order(config, transaction, condition);
+    let checked = async {
+        if let EventOrder::Configured { .. } | EventOrder::Unreliable(..) = table.order_source {
+            table
+                .check_columns(transaction, condition, |_| true)
+                .await?;
+        }
+        table
+            .check_order(config, transaction, condition, |_| true)
+            .await
+    };
     checked.await.map_err(|e| {
         if e.kind != ErrorKind::Usage || e.sqlstate().is_some() {
             return e;

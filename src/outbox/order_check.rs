@@ -70,23 +70,8 @@ impl StoredTable {
         }
     }
 
-    /// Works like [`StoredTable::check_order`], but also fails if the configured `order` column has
-    /// the same value, or NULL, in several events of a key.
-    pub(crate) async fn check_distinct_order(
-        &self,
-        config: &Config,
-        transaction: &Transaction<'_>,
-        condition: &str,
-    ) -> Result<()> {
-        if let EventOrder::Configured { .. } | EventOrder::Unreliable(..) = self.order_source {
-            self.check_columns(transaction, condition, |_| true).await?;
-        }
-        self.check_order(config, transaction, condition, |_| true)
-            .await
-    }
-
     /// Checks the order by the values of the order columns.
-    async fn check_columns(
+    pub(super) async fn check_columns(
         &self,
         transaction: &Transaction<'_>,
         condition: &str,

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::{Client, Row};
 
-use super::rows::StoredTable;
+use super::rows::{StoredTable, unpublishable};
 use super::schemas::{Purpose, SchemaFetcher};
 use crate::config::Config;
 use crate::core::driver::{DeliveryFault, Driver, Goal, NextStep, Outcome, Report};
@@ -454,9 +454,12 @@ impl Publisher {
             let hint = format!("raise the limit of topic {topic} with `{raise}`");
             return error.with_hint(hint).suggesting(raise);
         }
-        let mut tables = self.config.tables.iter();
-        let table = tables.find(|table| table.name() == event.table);
-        let table = table.filter(|_| matches!(event.why, Unpublishable::Refused(_)));
+        let is_refused = matches!(event.why, Unpublishable::Refused(_));
+        let table = self
+            .config
+            .tables
+            .iter()
+            .find(|table| is_refused && table.name() == event.table);
         let setting = match table.map(|table| (&table.payload_schema, &table.key_schema)) {
             Some((Some(_), Some(_))) => "payload_schema_version or key_schema_version",
             Some((Some(_), None)) => "payload_schema_version",
@@ -677,22 +680,10 @@ fn new_driver(
     driver
 }
 
-/// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
-fn unpublishable_error(
-    UnpublishableEvent {
-        event_id,
-        table,
-        key,
-        why,
-        ..
-    }: &UnpublishableEvent,
-) -> Error {
-    let id = quote::value(event_id);
-    let key = quote::value(key.as_deref().unwrap_or("NULL"));
-    let text = format!(
-        "event {id} of table {} (key {key}) cannot be published: {why}",
-        quote::text(table)
-    );
-    Error::refusal(Refusal::Poison, text)
-        .with_detail(json!({ "event_id": event_id, "table": table, "why": why.to_string() }))
+fn unpublishable_error(event: &UnpublishableEvent) -> Error {
+    let key = event.key.as_deref().unwrap_or("NULL");
+    let why = event.why.to_string();
+    let mut error = unpublishable(&event.table, &event.event_id, key, why.clone());
+    error.detail["why"] = why.into();
+    error
 }

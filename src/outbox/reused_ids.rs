@@ -14,7 +14,7 @@ use super::gaps::{add_to_ranges, range_text};
 use super::reading::{self, Scan};
 use super::records::{Digest, digest};
 use super::topic::{ReadStart, TopicReader, header, origin};
-use crate::config::{Config, TableConfig, WitnessConfig, qualified};
+use crate::config::{Config, TableConfig, qualified};
 use crate::core::fork::{Fork, RowOrigin, proves};
 use crate::core::{convert::Format, event::Time, member::MemberType, quote};
 use crate::error::{ErrorKind, Result};
@@ -134,8 +134,7 @@ pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
         .await?
         .into_keys();
     let routed = topics.filter(|name| {
-        let is_internal = name.starts_with("__")
-            || matches!(&config.witness, WitnessConfig::Kafka { topic } if topic == name);
+        let is_internal = name.starts_with("__") || config.witness.topic() == Some(name);
         !is_internal && patterns.iter().any(|pattern| pattern.may_route_to(name))
     });
     Ok(routed.collect())

@@ -381,6 +381,17 @@ async fn display_name(encoding: &Utf8Converter, stored: &[u8]) -> Result<String>
         .unwrap_or_else(|| display(&marked(stored)).into_owned()))
 }
 
+/// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
+pub(super) fn unpublishable(table: &str, id: &str, key: &str, why: String) -> Error {
+    let text = format!(
+        "event {} of table {} (key {}) cannot be published: {why}",
+        quote::value(id),
+        quote::text(table),
+        quote::value(key)
+    );
+    Error::refusal(Refusal::Poison, text).with_detail(json!({ "event_id": id, "table": table }))
+}
+
 /// An event that is unpublishable because one of its columns cannot be converted to UTF-8.
 pub(crate) struct UnconvertibleEvent {
     pub id: String,
@@ -398,16 +409,11 @@ impl UnconvertibleEvent {
     }
 
     pub(crate) fn refusal(&self, table: &str) -> Error {
-        let UnconvertibleEvent {
-            id, key, column, ..
-        } = self;
-        let text = format!(
-            "event {} of table {} (key {}) cannot be published: column {column:?} contains bytes that cannot be converted to UTF-8",
-            quote::value(id),
-            quote::text(table),
-            quote::value(key)
+        let why = format!(
+            "column {:?} contains bytes that cannot be converted to UTF-8",
+            self.column
         );
-        Error::refusal(Refusal::Poison, text).with_detail(json!({ "event_id": id, "table": table }))
+        unpublishable(table, &self.id, &self.key, why)
     }
 }
 

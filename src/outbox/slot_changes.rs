@@ -60,13 +60,12 @@ pub(crate) fn identity(event: &EventSql) -> (&'static str, String) {
 /// Returns the value that column `payload` of `pg_temp.coming` has for row `r`. It is NULL for a
 /// random id, which needs none, and for a member, whose text SQL does not reproduce.
 pub(crate) fn payload_of_row(event: &EventSql) -> String {
-    let hash = format!("sha256({})", stored_bytes(&event.payload));
-    let is_compared = format!(
-        "{} AND NOT {}",
+    format!(
+        "CASE WHEN {} AND NOT {} THEN sha256({}) END",
         !event.is_payload_member,
-        event.has_random_id()
-    );
-    format!("CASE WHEN {is_compared} THEN {hash} END")
+        event.has_random_id(),
+        stored_bytes(&event.payload)
+    )
 }
 
 /// Counts the slot's events from LSN `from` on. It only peeks, but the slot must be inactive. Returns
@@ -97,11 +96,10 @@ async fn decoded_events(
     let what = &format!("peek at the changes in replication slot {slot}");
     // An asynchronous commit is visible before it can be decoded. A synchronous commit flushes it
     // to the WAL on disk.
-    let flushed = match position::confirmed(client, slot).await? {
+    match position::confirmed(client, slot).await? {
         Some(_) => position::flush_wal(client, slot).await, // the worker's role may do only this
         None => schema::flush_wal(client).await,
-    };
-    flushed?;
+    }?;
     let transaction = client.transaction().await.could_not(what)?;
     disable_timeouts(&transaction).await?;
     transaction.script(what, AS_STORED_SQL).await?;
@@ -223,13 +221,15 @@ pub(crate) async fn store_pending_ids(
     let take = async |coming: Vec<PendingEvent>| {
         let (tables, ids, keys, payloads): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) =
             coming.into_iter().collect();
-        let added = transaction
+        transaction
             .execute(&add, &[&tables, &ids, &keys, &payloads])
-            .await;
-        added.map(drop).could_not(what)
+            .await
+            .map(drop)
+            .could_not(what)
     };
-    let stored = decoded_events(reader, config, descriptor, commits, take);
-    stored.await.map(drop)
+    decoded_events(reader, config, descriptor, commits, take)
+        .await
+        .map(drop)
 }
 
 /// Records the stored rows that will never be published, and returns their number: those that are

@@ -193,8 +193,8 @@ impl Summary {
     }
 
     fn uncovered_lines(&self) -> String {
-        let lines = self.uncovered.iter();
-        lines
+        self.uncovered
+            .iter()
             .map(|(name, why)| format!("not compared: {}, because {why}\n", quote::text(name)))
             .collect()
     }
