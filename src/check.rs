@@ -30,7 +30,7 @@ use crate::core::start_check::Slot;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::topics::is_other_cluster;
 use crate::postgres::{catalog::slot::read_slot, replication::ReplicationSession};
-use crate::setup::trigger::FlagColumn;
+use crate::setup::trigger::FlagArgs;
 use crate::state::diagnosis::{self, NOT_SET_UP, StartProblem};
 use crate::state::ownership::{self, OwnershipPhase};
 use crate::state::position::{self, PositionRow};
@@ -43,7 +43,7 @@ use kinds::{Fault, Warning};
 use server::{Server, connect_to_all, unreachable};
 
 /// The default age above which an open transaction is reported. It leaves room for batch jobs.
-pub(crate) const OLD_TRANSACTION_SECONDS: u64 = 300;
+const OLD_TRANSACTION_SECONDS: u64 = 300;
 
 /// The timeout for all checks of one server together. Each request also has its own, shorter
 /// timeout.
@@ -51,25 +51,35 @@ const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// What each outbox table adds to [`TIME_LIMIT`] for PostgreSQL, because it takes several queries.
 const TIME_PER_TABLE: Duration = Duration::from_millis(250);
 
-/// The options of the PostgreSQL checks.
-#[derive(Default)]
-pub(crate) struct CheckScope<'a> {
-    /// The command whose privileges to check, or `None` for the command that should be run next.
+#[derive(Debug, Default, clap::Args)]
+pub struct CheckArgs {
+    /// Print the result as a JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Do not let warnings with this name affect the exit code; can be repeated
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub accept: Vec<String>,
+    /// Also check that the role has the privileges for this command; cutover also covers handback,
+    /// accept-gap, adopt and handover [default: init before setup, run afterwards]
+    #[arg(long = "for", value_enum, value_name = "COMMAND")]
     pub purpose: Option<Purpose>,
-    /// The column in which the pollers mark delivered rows, for a cutover. `None` selects the
-    /// default.
-    pub column: Option<&'a str>,
-    pub flag: Option<FlagColumn>,
-    /// Transactions that have been open for at least this many seconds are reported.
+    /// With `--for cutover`: timestamp column that pollers set when they publish a row [default:
+    /// published_at]
+    #[arg(long, value_name = "NAME")]
+    pub column: Option<String>,
+    #[command(flatten)]
+    pub flag: FlagArgs,
+    /// Report transactions that have been open for at least this many seconds
+    #[arg(long, default_value_t = OLD_TRANSACTION_SECONDS, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     pub old_transaction: u64,
 }
 
 /// Runs all checks, and returns their findings, the most severe first.
-pub(crate) async fn run(config: &Config, scope: CheckScope<'_>) -> Vec<Finding> {
+pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
     // The PostgreSQL checks report why the patterns could not be expanded.
     let expanded = expand_connecting(config, Scope::Streamed).await;
     let config = expanded.as_ref().unwrap_or(config);
-    let purpose = scope.purpose;
+    let purpose = args.purpose;
     let kafka = &KafkaCheck {
         config: config.clone(),
         findings: Findings::default(),
@@ -101,7 +111,7 @@ pub(crate) async fn run(config: &Config, scope: CheckScope<'_>) -> Vec<Finding> 
     };
 
     let findings = Findings::default();
-    let row = check_postgres(config, &scope, has_witness, &findings).await;
+    let row = check_postgres(config, args, has_witness, &findings).await;
     let row = row.as_ref();
     let mut findings = findings.take();
     if brokers.is_some()
@@ -161,12 +171,12 @@ pub(crate) async fn run(config: &Config, scope: CheckScope<'_>) -> Vec<Finding> 
 /// `has_witness` means that the witness is available to be read.
 async fn check_postgres(
     config: &Config,
-    scope: &CheckScope<'_>,
+    args: &CheckArgs,
     has_witness: bool,
     findings: &Findings,
 ) -> Option<PositionRow> {
     let limit = TIME_LIMIT + TIME_PER_TABLE * config.tables.len() as u32;
-    match timeout(limit, try_postgres(config, scope, has_witness, findings)).await {
+    match timeout(limit, try_postgres(config, args, has_witness, findings)).await {
         Ok(Ok(row)) => return row,
         Ok(Err(e)) => findings.add(
             Fault::NotChecked,
@@ -181,7 +191,7 @@ async fn check_postgres(
 
 async fn try_postgres(
     config: &Config,
-    scope: &CheckScope<'_>,
+    args: &CheckArgs,
     has_witness: bool,
     findings: &Findings,
 ) -> Result<Option<PositionRow>> {
@@ -212,10 +222,10 @@ async fn try_postgres(
     } else {
         Purpose::Init
     };
-    let purpose = scope.purpose.unwrap_or(next);
+    let purpose = args.purpose.unwrap_or(next);
     slot::settings(server).await?;
     slot::check_failover(server, &standbys, has_slot).await?;
-    slot::open_transactions(server, Duration::from_secs(scope.old_transaction), purpose).await?;
+    slot::open_transactions(server, Duration::from_secs(args.old_transaction), purpose).await?;
     slot::free_slots(server, has_slot).await?;
     let is_streaming = slot.as_ref().is_some_and(|slot| slot.active_pid.is_some());
     let mut replication = None;
@@ -251,19 +261,11 @@ async fn try_postgres(
     }
     let other_faults = findings.faults();
     RolePrivileges::new(server, purpose, None)
-        .check(scope.purpose.is_some())
+        .check(args.purpose.is_some())
         .await?;
     let has_privileges = findings.faults() == other_faults;
     if has_privileges {
-        tables::cutover_trigger(
-            server,
-            now,
-            has_slot,
-            purpose,
-            scope.column,
-            scope.flag.as_ref(),
-        )
-        .await?;
+        tables::cutover_trigger(server, now, has_slot, purpose, args).await?;
     }
     if let Some(slot) = &slot
         && diagnosis::unusable(name, slot, &server.database).is_none()
@@ -431,12 +433,12 @@ fn require_no_faults(server: &Server) -> Result<()> {
 /// Returns the faults and then the warnings of the PostgreSQL checks, for the worker's status page.
 pub(crate) async fn for_worker(config: &Config) -> Vec<Finding> {
     let findings = Findings::default();
-    let scope = CheckScope {
+    let args = CheckArgs {
         purpose: Some(Purpose::Run),
         old_transaction: OLD_TRANSACTION_SECONDS,
-        ..CheckScope::default()
+        ..CheckArgs::default()
     };
-    check_postgres(config, &scope, false, &findings).await;
+    check_postgres(config, &args, false, &findings).await;
     let mut findings = findings.take();
     findings.retain(|finding| finding.severity > Severity::Note);
     findings.sort_by_key(|finding| !finding.is_fault());

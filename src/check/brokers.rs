@@ -65,13 +65,21 @@ impl KafkaCheck {
         let mut names = routed.clone();
         names.extend(self.config.topics());
         names.extend(self.config.witness.topic().map(str::to_owned));
-        let check = self.clone();
+        // The thread outlives a timeout, and must not add findings after that.
+        let findings = Findings::default();
+        let check = KafkaCheck {
+            findings: findings.clone(),
+            ..self.clone()
+        };
         let probe = move |producer: &Probe| check.probe(producer, names);
         match self
             .with_producer(&[("statistics.interval.ms", "100")], probe)
             .await
         {
-            Ok(Ok(brokers)) => return Some(brokers),
+            Ok(Ok(brokers)) => {
+                self.findings.list().extend(findings.take());
+                return Some(brokers);
+            }
             Ok(Err(cause)) => self.connection_failure(cause),
             Err(e) => self.findings.add(
                 Fault::KafkaSettings,

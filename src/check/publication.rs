@@ -9,9 +9,14 @@ use crate::config::{PostgresConfig, TableConfig, qualified};
 use crate::core::{plural::counted, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::postgres::catalog::descriptor::{Descriptor, PublicationProblem, table_parameters};
+use crate::postgres::catalog::descriptor::{
+    Defect, Descriptor, PublicationProblem, table_parameters,
+};
 use crate::postgres::catalog::row_filters::RowFilters;
-use crate::setup::{existing_rows::is_matched, publication::publication_may_be_newer};
+use crate::setup::{
+    existing_rows::{has_rows, is_matched},
+    publication::publication_may_be_newer,
+};
 use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::{
     diagnosis,
@@ -100,15 +105,14 @@ fn table_fault(
         };
         return Some(Finding::new(Fault::TableKind, problem, logged, fix));
     }
-    let published = now.publication.as_ref()?;
-    let PublicationProblem { what, fix } =
+    now.publication.as_ref()?; // another check reports a missing publication
+    let PublicationProblem { kind, what, fix } =
         now.without(|other| other != name).problem(publication)?;
     let mut fix = fix
         .as_deref()
         .unwrap_or("run ALTER TABLE ... SET LOGGED on that partition");
-    let has_filter = found.filter().is_some();
-    let (kind, needed) = match &found.member {
-        Some(member) if member.excluded => {
+    let (kind, needed) = match kind {
+        Defect::Excluded => {
             fix = "remove the table from the publication's EXCEPT list";
             (
                 Fault::PublicationExcept,
@@ -116,27 +120,25 @@ fn table_fault(
             )
         }
         // Do not suggest adding a new table manually, which could lose rows. `init` adds it under a lock.
-        None if !published.all_tables && is_new => return None,
-        None if !published.all_tables => (
+        Defect::NotPublished if is_new => return None,
+        Defect::NotPublished => (
             Fault::PublicationWithoutTable,
             "every outbox table in the publication",
         ),
-        _ if has_filter && !now.filtered => (
+        Defect::RowFilter if !now.filtered => (
             Fault::PublicationFilter,
             "a publication without a row filter",
         ),
-        _ if !has_filter && now.filtered => {
-            (Fault::PublicationFilter, "a publication with a row filter")
-        }
-        Some(member) if member.columns.is_some() => (
+        Defect::RowFilter => (Fault::PublicationFilter, "a publication with a row filter"),
+        Defect::ColumnList => (
             Fault::PublicationColumns,
             "a publication without a column list",
         ),
-        _ if found.kind == "p" && !published.via_root => (
+        Defect::PartitionRoot => (
             Fault::PublicationRoot,
             "publish_via_partition_root, so that rows are published under the partitioned table's name",
         ),
-        _ => (Fault::TableKind, logged),
+        Defect::Other => (Fault::TableKind, logged),
     };
     Some(Finding::new(kind, what, needed, fix))
 }
@@ -279,13 +281,8 @@ pub(super) async fn before_init(
     }
     let filters = RowFilters::read(client, &[publication]).await?;
     for (table, oid) in readable(server, now).await? {
-        let has_rows = format!(
-            "SELECT EXISTS (SELECT FROM {} WHERE {})",
-            qualified(table),
-            filters.condition(oid)
-        );
         // `init` publishes the rows of a table that a pattern matches.
-        if !is_matched(table) && client.one("read the outbox table", &has_rows, &[]).await? {
+        if !is_matched(table) && has_rows(client, table, &filters.condition(oid)).await? {
             server.report(
                 Warning::RowsBeforeSlot,
                 format!("table {} already contains rows, which a new replication slot will not stream", table.name()),

@@ -4,7 +4,7 @@
 use tokio_postgres::GenericClient;
 
 use super::kinds::{Fault, Note, Warning};
-use super::{finding::Finding, grants::Purpose, server::Server};
+use super::{CheckArgs, finding::Finding, grants::Purpose, server::Server};
 use crate::config::qualified;
 use crate::core::event::{NullKey, OnPoison};
 use crate::core::plural::{counted, counted_as};
@@ -16,7 +16,7 @@ use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_all_columns};
 use crate::postgres::catalog::{delayed, descriptor::Descriptor};
 use crate::setup::trigger::{
-    FlagColumn, check_ownership_column, has_cutover_trigger, overwritten_delayed_values,
+    check_ownership_column, has_cutover_trigger, overwritten_delayed_values,
 };
 use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
 use crate::state::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN};
@@ -284,14 +284,13 @@ pub async fn default_partition(client: &impl GenericClient, table: u32) -> Resul
 }
 
 /// Reports anything that keeps the cutover trigger from setting the ownership column of every new
-/// row. `column` and `flag` describe the pollers' column if the user specified it.
+/// row. `args` describes the pollers' column if the user specified it.
 pub(super) async fn cutover_trigger(
     server: &Server,
     now: &Descriptor,
     has_slot: bool,
     purpose: Purpose,
-    column: Option<&str>,
-    flag: Option<&FlagColumn>,
+    args: &CheckArgs,
 ) -> Result<()> {
     let client = &server.sql.client;
     let is_readable =
@@ -329,7 +328,10 @@ pub(super) async fn cutover_trigger(
     for (table, oid) in server.tables(now) {
         let name = table.name();
         let shared = ownership.and_then(|found| found.columns.get(&oid));
-        let column = shared.map_or(column.unwrap_or(POLLERS_COLUMN), OwnerColumn::name);
+        let column = shared.map_or(
+            args.column.as_deref().unwrap_or(POLLERS_COLUMN),
+            OwnerColumn::name,
+        );
         let sql = "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = $1 AND attname::text = $2 AND NOT attisdropped)";
         let has_column: bool = client
             .one("read the system catalogs", sql, &[&oid, &column])
@@ -337,7 +339,9 @@ pub(super) async fn cutover_trigger(
         if shared.is_none() && (has_slot || (!has_column && !is_cutover)) {
             continue; // there is no sign of pollers
         }
-        if let Err(obstacle) = check_ownership_column(client, oid, column, flag).await? {
+        if let Err(obstacle) =
+            check_ownership_column(client, oid, column, args.flag.to_flag().as_ref()).await?
+        {
             server.report(
                 Warning::Unfenceable.fault_if(expects_trigger || (has_column && is_cutover)),
                 format!("table {name}: {obstacle}"),

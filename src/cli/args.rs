@@ -6,14 +6,14 @@ use std::time::Duration;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Parser, Subcommand};
 
-use crate::check::{OLD_TRANSACTION_SECONDS, Purpose};
+use crate::check::CheckArgs;
 use crate::config::{Overrides, duration};
 use crate::outbox::selection::Selection;
 use crate::outbox::verification::locate::LocateArgs;
 use crate::outbox::verification::verdict::Verdict;
 use crate::recovery::RecoverOptions;
 use crate::setup::options::InitOptions;
-use crate::setup::trigger::FlagColumn;
+use crate::setup::trigger::FlagArgs;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
 #[derive(Debug, Parser)]
@@ -228,29 +228,6 @@ pub struct ParkedArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct CheckArgs {
-    /// Print the result as a JSON object
-    #[arg(long)]
-    pub json: bool,
-    /// Do not let warnings with this name affect the exit code; can be repeated
-    #[arg(long, value_name = "NAME", value_delimiter = ',')]
-    pub accept: Vec<String>,
-    /// Also check that the role has the privileges for this command; cutover also covers handback,
-    /// accept-gap, adopt and handover [default: init before setup, run afterwards]
-    #[arg(long = "for", value_enum, value_name = "COMMAND")]
-    pub purpose: Option<Purpose>,
-    /// With `--for cutover`: timestamp column that pollers set when they publish a row [default:
-    /// published_at]
-    #[arg(long, value_name = "NAME")]
-    pub column: Option<String>,
-    #[command(flatten)]
-    pub flag: FlagArgs,
-    /// Report transactions that have been open for at least this many seconds
-    #[arg(long, default_value_t = OLD_TRANSACTION_SECONDS, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(..=31_536_000))]
-    pub old_transaction: u64,
-}
-
-#[derive(Debug, Args)]
 pub struct StatusArgs {
     /// Print the status as a JSON object
     #[arg(long)]
@@ -310,29 +287,6 @@ pub struct CutoverArgs {
     /// Seconds to wait for locks and for older transactions
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
-}
-
-#[derive(Debug, Args)]
-pub struct FlagArgs {
-    /// Flag or status column by which pollers select rows; the cutover trigger also sets it
-    #[arg(long, value_name = "NAME")]
-    pub flag: Option<String>,
-    /// Value of the --flag column in an unpublished row
-    #[arg(long, default_value = "false", value_name = "VALUE", requires = "flag")]
-    pub pending: String,
-    /// Value that pollers write to the --flag column after publishing a row
-    #[arg(long, default_value = "true", value_name = "VALUE", requires = "flag")]
-    pub delivered: String,
-}
-
-impl FlagArgs {
-    pub(crate) fn to_flag(&self) -> Option<FlagColumn> {
-        Some(FlagColumn {
-            column: self.flag.clone()?,
-            pending: self.pending.clone(),
-            delivered: self.delivered.clone(),
-        })
-    }
 }
 
 #[derive(Debug, Args)]

@@ -29,6 +29,19 @@ pub(super) fn restricted(config: &Config, tables: Vec<TableConfig>) -> Config {
     config
 }
 
+/// Returns whether a row of the table matches the SQL `condition`.
+pub(crate) async fn has_rows(
+    client: &impl Query,
+    table: &TableConfig,
+    condition: &str,
+) -> Result<bool> {
+    let sql = format!(
+        "SELECT EXISTS (SELECT FROM {} WHERE {condition})",
+        qualified(table)
+    );
+    client.one("query the outbox table", &sql, &[]).await
+}
+
 /// Fails if a table must be empty and is not. Returns an error for each table whose rows are to be
 /// published and have no known order.
 pub(super) async fn check(
@@ -45,12 +58,8 @@ pub(super) async fn check(
         ctx.disable_statement_timeout().await?;
         for table in &must_be_empty {
             let name = table.name();
-            let sql = format!(
-                "SELECT EXISTS (SELECT FROM {} WHERE {})",
-                qualified(table),
-                filters.condition(now.table(&name).map_or(0, |table| table.oid))
-            );
-            if client.one(what, &sql, &[]).await? {
+            let oid = now.table(&name).map_or(0, |table| table.oid);
+            if has_rows(client, table, &filters.condition(oid)).await? {
                 return Err(Error::usage(format!("table {name} already contains rows that the replication slot will never stream"))
                     .with_hint(format!("{CHOICES}; to migrate from pollers that mark delivered rows, run `outbox-tailer cutover` instead")));
             }

@@ -51,6 +51,29 @@ pub(crate) struct FlagColumn {
     pub delivered: String,
 }
 
+#[derive(Debug, Default, clap::Args)]
+pub struct FlagArgs {
+    /// Flag or status column by which pollers select rows; the cutover trigger also sets it
+    #[arg(long, value_name = "NAME")]
+    pub flag: Option<String>,
+    /// Value of the --flag column in an unpublished row
+    #[arg(long, default_value = "false", value_name = "VALUE", requires = "flag")]
+    pub pending: String,
+    /// Value that pollers write to the --flag column after publishing a row
+    #[arg(long, default_value = "true", value_name = "VALUE", requires = "flag")]
+    pub delivered: String,
+}
+
+impl FlagArgs {
+    pub(crate) fn to_flag(&self) -> Option<FlagColumn> {
+        Some(FlagColumn {
+            column: self.flag.clone()?,
+            pending: self.pending.clone(),
+            delivered: self.delivered.clone(),
+        })
+    }
+}
+
 impl FlagColumn {
     /// Returns the `--flag`, `--pending` and `--delivered` options that specify this flag.
     pub(crate) fn options(&self) -> String {

@@ -4,10 +4,9 @@ use serde_json::json;
 use strum::VariantArray as _;
 
 use crate::check::{
-    self, CheckScope, Finding, Severity,
+    self, CheckArgs, Finding, Severity,
     kinds::{Fault, Warning},
 };
-use crate::cli::args::CheckArgs;
 use crate::config::Config;
 use crate::core::{plural::counted, quote};
 use crate::error::{Error, Result};
@@ -38,13 +37,7 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         );
         return Err(Error::usage(problem).with_hint(hint));
     }
-    let scope = CheckScope {
-        purpose: args.purpose,
-        column: args.column.as_deref(),
-        flag: args.flag.to_flag(),
-        old_transaction: args.old_transaction,
-    };
-    let mut all = check::run(config, scope).await;
+    let mut all = check::run(config, args).await;
     for finding in &mut all {
         // Some names are also those of faults, which cannot be accepted.
         finding.accepted = finding.severity == Severity::Warning

@@ -20,7 +20,7 @@ mod validation;
 
 pub use difference::DescriptorDiff;
 pub(crate) use difference::is_recreated;
-pub(crate) use validation::{PublicationProblem, check_table_kinds};
+pub(crate) use validation::{Defect, PublicationProblem, check_table_kinds};
 
 /// A snapshot of the catalog entries of the publication and the outbox tables. The position row
 /// stores the accepted one.

@@ -8,14 +8,26 @@ use crate::error::{Error, Result};
 /// A defect of a publication or its tables, with the SQL statement that fixes it if there is one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicationProblem {
+    pub kind: Defect,
     pub what: String,
     pub fix: Option<String>,
+}
+
+/// The kinds of [`PublicationProblem`] that `check` reports under their own names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Defect {
+    Excluded,
+    NotPublished,
+    RowFilter,
+    ColumnList,
+    PartitionRoot,
+    Other,
 }
 
 impl Descriptor {
     /// Describes the first problem with the publication or its tables, with the fix as the hint.
     pub fn problem_message(&self, publication: &str) -> Option<Diagnostic> {
-        let PublicationProblem { what, fix } = self.problem(publication)?;
+        let PublicationProblem { what, fix, .. } = self.problem(publication)?;
         let problem = Diagnostic::new(what);
         Some(match fix.as_deref().map(Command::sql) {
             Some(fix) => problem
@@ -27,10 +39,17 @@ impl Descriptor {
 
     /// Returns the first problem that could keep outbox rows from being streamed.
     pub fn problem(&self, publication: &str) -> Option<PublicationProblem> {
-        let without_fix = |what| Some(PublicationProblem { what, fix: None });
-        let alter = format!("ALTER PUBLICATION {}", quoted_identifier(publication));
-        let with_fix = |what, change: &str| {
+        let without_fix = |kind, what| {
             Some(PublicationProblem {
+                kind,
+                what,
+                fix: None,
+            })
+        };
+        let alter = format!("ALTER PUBLICATION {}", quoted_identifier(publication));
+        let with_fix = |kind, what, change: &str| {
+            Some(PublicationProblem {
+                kind,
                 what,
                 fix: Some(format!("{alter} {change};")),
             })
@@ -41,21 +60,24 @@ impl Descriptor {
             } else {
                 ""
             };
-            return without_fix(format!("publication {publication} does not exist{by_hand}"));
+            return without_fix(
+                Defect::Other,
+                format!("publication {publication} does not exist{by_hand}"),
+            );
         };
         if !p.insert {
             let what = format!(
                 "publication {publication} does not publish inserts (it publishes {})",
                 p.operations()
             );
-            return with_fix(what, "SET (publish = 'insert')");
+            return with_fix(Defect::Other, what, "SET (publish = 'insert')");
         }
         for (name, table) in &self.tables {
             let Some(table) = table else {
-                return without_fix(format!("table {name} does not exist"));
+                return without_fix(Defect::Other, format!("table {name} does not exist"));
             };
             if let Some(problem) = table.problem_message(name) {
-                return without_fix(problem);
+                return without_fix(Defect::Other, problem);
             }
             let quoted = self.quoted(name);
             let add = format!(
@@ -63,37 +85,45 @@ impl Descriptor {
                 if self.filtered { " WHERE (...)" } else { "" }
             );
             let drop_and_add: &str = &format!("DROP TABLE {quoted}; {alter} {add}");
-            let (defect, change) = match &table.member {
+            let (kind, defect, change) = match &table.member {
                 Some(member) if member.excluded => {
-                    return without_fix(format!(
-                        "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published; remove it from that list"
-                    ));
+                    return without_fix(
+                        Defect::Excluded,
+                        format!(
+                            "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published; remove it from that list"
+                        ),
+                    );
                 }
                 None if !p.all_tables => {
                     return with_fix(
+                        Defect::NotPublished,
                         format!("table {name} is not in publication {publication}"),
                         &add,
                     );
                 }
                 _ if table.filter().is_some() && !self.filtered => (
+                    Defect::RowFilter,
                     format!(
                         "has a row filter on table {name}, so other rows would never be published (set postgres.row_filter if other slots publish them)"
                     ),
                     drop_and_add,
                 ),
                 _ if table.filter().is_none() && self.filtered => (
+                    Defect::RowFilter,
                     format!(
                         "has no row filter on table {name}, although postgres.row_filter declares that other slots publish some of its rows"
                     ),
                     drop_and_add,
                 ),
                 Some(member) if member.columns.is_some() => (
+                    Defect::ColumnList,
                     format!(
                         "has a column list on table {name}, so a required column might not be replicated"
                     ),
                     drop_and_add,
                 ),
                 _ if table.kind == "p" && !p.via_root => (
+                    Defect::PartitionRoot,
                     format!(
                         "publishes the rows of partitioned table {name} under the names of its partitions"
                     ),
@@ -101,9 +131,10 @@ impl Descriptor {
                 ),
                 _ => continue,
             };
-            return with_fix(format!("publication {publication} {defect}"), change);
+            return with_fix(kind, format!("publication {publication} {defect}"), change);
         }
         without_fix(
+            Defect::Other,
             self.leaves
                 .iter()
                 .find_map(|(name, leaf)| leaf.problem_message(name))?,
