@@ -66,13 +66,6 @@ impl Diagnostic {
         self
     }
 
-    /// Adds a hint that the line shows in parentheses.
-    pub fn with_hint_in_parentheses(self, hint: impl fmt::Display) -> Self {
-        let mut hinted = self.with_hint_after(" (", hint);
-        hinted.reason.push(')');
-        hinted
-    }
-
     /// Attaches a command that the hint mentions, so that the status page can offer it for copying.
     pub fn suggesting(mut self, command: Command) -> Self {
         self.commands.push(command);
@@ -93,8 +86,9 @@ impl Diagnostic {
 
     /// Adds the hint that `command` fixes what the line has said so far.
     pub fn fixed_by(self, command: Command) -> Self {
-        self.with_hint_in_parentheses(format!("run `{command}` to fix this"))
-            .suggesting(command)
+        let mut hinted = self.with_hint_after(" (", format!("run `{command}` to fix this"));
+        hinted.reason.push(')');
+        hinted.suggesting(command)
     }
 
     pub fn message(&self) -> &str {
@@ -150,10 +144,9 @@ impl<T: Into<String>> From<T> for Diagnostic {
 
 impl From<Explanation> for Diagnostic {
     fn from(why: Explanation) -> Self {
-        let hint = why.hint().map(str::to_owned);
         Diagnostic {
             reason: why.to_string(),
-            hint,
+            hint: why.hint().map(str::to_owned),
             ..Diagnostic::new(why.cause())
         }
     }

@@ -144,10 +144,7 @@ impl LossEvidence<'_> {
             .witness
             .filter(|checkpoint| self.row.is_none() || checkpoint.timeline >= row_timeline);
         if let Some(checkpoint) = witness.filter(|_| !self.is_logical_copy) {
-            let published = checkpoint
-                .published
-                .as_ref()
-                .filter(|published| published.timeline == checkpoint.timeline);
+            let published = checkpoint.published_here();
             let is_within = |end: Lsn| {
                 checkpoint.reached() <= end && published.is_none_or(|last| last.at.commit_lsn < end)
             };

@@ -49,11 +49,11 @@ pub struct MessageSource {
 #[derive(Debug, Clone, Copy)]
 pub struct PrefixIndex(usize);
 
-struct Prefix {
+pub(super) struct Prefix {
     text: String,
-    id: u32,
+    pub id: u32,
     /// The index of the entry in the router.
-    table: u16,
+    pub table: u16,
     outbox: Outbox,
     /// The names of the members that the configuration reads.
     names: Vec<String>,
@@ -99,12 +99,8 @@ impl MessageSource {
         self.ids().position(|known| known == id).map(PrefixIndex)
     }
 
-    pub(super) fn id(&self, prefix: PrefixIndex) -> u32 {
-        self.prefixes[prefix.0].id
-    }
-
-    pub(super) fn table(&self, prefix: PrefixIndex) -> u16 {
-        self.prefixes[prefix.0].table
+    pub(super) fn get(&self, prefix: PrefixIndex) -> &Prefix {
+        &self.prefixes[prefix.0]
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = u32> {

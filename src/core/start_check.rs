@@ -67,16 +67,11 @@ impl Server {
         row: Option<Persisted<'_>>,
         checkpoint: &[Checkpoint],
     ) -> Result<Start, StartError> {
-        let Server {
-            database,
-            system,
-            history,
-        } = self;
         check_start(&Facts {
             slot_name,
-            database,
-            system,
-            history,
+            database: &self.database,
+            system: &self.system,
+            history: &self.history,
             slot,
             row,
             checkpoint,
@@ -138,7 +133,7 @@ impl Checkpoint {
 
     /// Returns the last published event if it is on this checkpoint's timeline. An LSN of an older
     /// timeline may be beyond the switch point, so it is not comparable.
-    fn published_here(&self) -> Option<&LastPublished> {
+    pub(super) fn published_here(&self) -> Option<&LastPublished> {
         self.published
             .as_ref()
             .filter(|published| published.timeline == self.timeline)
@@ -478,27 +473,34 @@ impl<'a> Facts<'a> {
                 .check_not_a_copy(row, checkpoint)
                 .map(|()| (checkpoint.reached(), None));
         }
-        if history.iter().all(|(left, _)| *left > checkpoint.timeline) {
-            return identity(format!(
-                "it is unknown whether this server's timeline {} descends from timeline {}, from which events were published: a timeline history file is missing from pg_wal",
-                system.timeline, checkpoint.timeline
-            ));
-        }
         let Some((_, switch)) = history
             .iter()
             .find(|(timeline, _)| *timeline == checkpoint.timeline)
         else {
-            return identity(format!(
-                "this server's timeline {} does not descend from timeline {}, from which events were published",
-                system.timeline, checkpoint.timeline
-            ));
+            let (now, then) = (system.timeline, checkpoint.timeline);
+            return identity(if history.iter().all(|(left, _)| *left > then) {
+                format!(
+                    "it is unknown whether this server's timeline {now} descends from timeline {then}, from which events were published: a timeline history file is missing from pg_wal"
+                )
+            } else {
+                format!(
+                    "this server's timeline {now} does not descend from timeline {then}, from which events were published"
+                )
+            });
         };
         let lost = (*switch < checkpoint.end()).then_some((*switch, checkpoint.end()));
-        let left = history
+        Ok((
+            self.switches_since(checkpoint.timeline)
+                .fold(checkpoint.reached(), Lsn::min),
+            lost,
+        ))
+    }
+
+    /// Returns the LSNs at which this server left `timeline` and each later one.
+    fn switches_since(&self, timeline: u32) -> impl Iterator<Item = Lsn> {
+        self.history
             .iter()
-            .filter(|(timeline, _)| *timeline >= checkpoint.timeline)
-            .map(|(_, lsn)| *lsn);
-        Ok((left.fold(checkpoint.reached(), Lsn::min), lost))
+            .filter_map(move |&(left, lsn)| (left >= timeline).then_some(lsn))
     }
 
     /// Returns the filter for already published events that a stream starting at `from` would
@@ -515,13 +517,11 @@ impl<'a> Facts<'a> {
         let Some(published) = published.cloned() else {
             return Ok(None);
         };
-        let left = self
-            .history
-            .iter()
-            .filter(|(timeline, _)| *timeline >= published.timeline);
-        let left = left.map(|(_, lsn)| *lsn).min();
         let at = published.at.commit_lsn;
-        let left = left.filter(|left| at >= *left);
+        let left = self
+            .switches_since(published.timeline)
+            .min()
+            .filter(|left| at >= *left);
         if left.is_some_and(|left| from >= left) {
             return Ok(None);
         }

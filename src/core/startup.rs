@@ -355,7 +355,13 @@ impl<C> Startup<C> {
         {
             self.changed = None; // another worker has checked the publication since
         }
-        self.observed.row = now.map(OwnedPositionRow::from);
+        self.observed.row = now.map(|row| OwnedPositionRow {
+            system_identifier: row.system_identifier.to_owned(),
+            timeline: row.timeline,
+            position: row.position,
+            epoch: row.epoch,
+            instance: row.instance.to_owned(),
+        });
         Ok(())
     }
 
@@ -413,27 +419,25 @@ impl<C> Startup<C> {
     /// the start position. The new checkpoint vouches for that position after a failover, even if
     /// no session follows, so it must include `kept`.
     pub fn claimed(&mut self, epoch: i64, instance: String, kept: Option<Lsn>) -> Claim {
-        let Server { system, .. } = &self.observed.server;
-        let checkpoints = self.observed.checkpoints.iter();
-        let remembered = checkpoints.map(|checkpoint| &checkpoint.history[..]);
+        let Observations {
+            server,
+            checkpoints,
+            start,
+            ..
+        } = &self.observed;
+        let remembered = checkpoints.iter().map(|checkpoint| &checkpoint.history[..]);
         let remembered = remembered.max_by_key(|history| history.len());
-        let history = self
-            .observed
-            .server
-            .history_with(remembered.unwrap_or_default());
-        let position = self.observed.start.from;
+        let position = start.from;
         // An event at or after the start position belongs to a history that was lost.
-        let known = self
-            .observed
-            .checkpoints
+        let known = checkpoints
             .iter()
             .filter_map(|checkpoint| checkpoint.set_aside)
             .filter(|lsn| *lsn < position)
             .max();
         let record = Checkpoint {
-            system_identifier: system.identifier.clone(),
-            timeline: system.timeline,
-            history,
+            system_identifier: server.system.identifier.clone(),
+            timeline: server.system.timeline,
+            history: server.history_with(remembered.unwrap_or_default()),
             lsn: position,
             requested: None,
             epoch,
@@ -497,18 +501,6 @@ impl OwnedPositionRow {
             position: self.position,
             epoch: self.epoch,
             instance: &self.instance,
-        }
-    }
-}
-
-impl From<Persisted<'_>> for OwnedPositionRow {
-    fn from(row: Persisted<'_>) -> Self {
-        OwnedPositionRow {
-            system_identifier: row.system_identifier.to_owned(),
-            timeline: row.timeline,
-            position: row.position,
-            epoch: row.epoch,
-            instance: row.instance.to_owned(),
         }
     }
 }

@@ -408,9 +408,12 @@ impl StreamedTransactions {
     fn measure(&mut self, bytes: &[u8], limit: usize, relay: &Relay) {
         match (bytes, &mut self.measured) {
             ([b'I', body @ ..], Some((commit_lsn, size))) => {
-                let table = relation_oid(body).ok();
-                let table = table.and_then(|oid| self.relations.get(&oid));
-                if table.is_some_and(|table| table.is_outbox) {
+                if let Ok(oid) = relation_oid(body)
+                    && self
+                        .relations
+                        .get(&oid)
+                        .is_some_and(|table| table.is_outbox)
+                {
                     *size += ENTRY_BYTES + bytes.len();
                     if *size > limit {
                         self.last_large = Some(*commit_lsn);

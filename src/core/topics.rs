@@ -162,7 +162,13 @@ impl TopicPattern {
         match (&self.fixed, &self.allowed) {
             (Some(fixed), _) => fixed == topic,
             (None, Some(allowed)) => allowed.contains(topic),
-            (None, None) => self.rewrite.is_some() || self.has_prefix_and_suffix(topic),
+            (None, None) => {
+                let texts = &self.template.texts;
+                self.rewrite.is_some()
+                    || topic
+                        .strip_prefix(&texts[0])
+                        .is_some_and(|rest| rest.ends_with(&texts[texts.len() - 1]))
+            }
         }
     }
 
@@ -174,14 +180,6 @@ impl TopicPattern {
             (None, None) => (self.prefix().zip(other.prefix()))
                 .is_none_or(|(a, b)| a.starts_with(b) || b.starts_with(a)),
         }
-    }
-
-    /// Returns whether `topic` has the template's constant prefix and suffix.
-    fn has_prefix_and_suffix(&self, topic: &str) -> bool {
-        let texts = &self.template.texts;
-        topic
-            .strip_prefix(&texts[0])
-            .is_some_and(|rest| rest.ends_with(&texts[texts.len() - 1]))
     }
 
     /// Returns the prefix that all of this pattern's topic names share, if it is known.

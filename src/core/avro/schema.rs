@@ -17,12 +17,9 @@ const HEADER_BYTES: usize = 5;
 
 /// Returns the schema id of a record, or `None` if it is not in Confluent's wire format.
 pub fn schema_id(record: &[u8]) -> Option<u32> {
-    split_header(record).map(|(id, _)| id)
-}
-
-fn split_header(record: &[u8]) -> Option<(u32, &[u8])> {
-    let (id, datum) = record.strip_prefix(&[MAGIC])?.split_first_chunk()?;
-    Some((u32::from_be_bytes(*id), datum))
+    Some(u32::from_be_bytes(
+        *record.strip_prefix(&[MAGIC])?.first_chunk()?,
+    ))
 }
 
 /// Appends the header of the record for `input`, unless that is too large, and the position of
@@ -280,8 +277,9 @@ impl AvroSchema {
 
     /// Decodes a record, including its header, to plain JSON.
     pub fn decode(&self, record: &[u8]) -> Result<String, AvroError> {
-        let (_, datum) = split_header(record)
+        schema_id(record)
             .ok_or_else(|| AvroError::new("the record is not in Confluent's wire format"))?;
+        let datum = &record[HEADER_BYTES..];
         if !self.omits_length {
             return decode(&self.nodes, datum);
         }

@@ -262,15 +262,11 @@ impl Inference<'_> {
     }
 
     fn same(&self, one: Schema, other: Schema) -> bool {
-        let same_field = |one: &Field, other: &Field| {
-            self.document
-                .same_name(one.member as usize, other.member as usize)
-                && self.same(one.schema, other.schema)
-        };
         match (one, other) {
-            (Schema::Array(one), Schema::Array(other)) => {
-                same_field(&self.fields[one as usize], &self.fields[other as usize])
-            }
+            (Schema::Array(one), Schema::Array(other)) => self.same(
+                self.fields[one as usize].schema,
+                self.fields[other as usize].schema,
+            ),
             (
                 Schema::Struct { is_optional, .. },
                 Schema::Struct {
@@ -281,10 +277,11 @@ impl Inference<'_> {
                 let (left, right) = (fields_of(one, &self.fields), fields_of(other, &self.fields));
                 is_optional == is_other_optional
                     && left.len() == right.len()
-                    && left
-                        .iter()
-                        .zip(right)
-                        .all(|(one, other)| same_field(one, other))
+                    && left.iter().zip(right).all(|(one, other)| {
+                        self.document
+                            .same_name(one.member as usize, other.member as usize)
+                            && self.same(one.schema, other.schema)
+                    })
             }
             _ => one == other,
         }

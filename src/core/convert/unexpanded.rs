@@ -1,7 +1,6 @@
 //! Tracks payloads that `payload_format` should have expanded, but that were published as a plain
 //! string, as Debezium does.
 
-use std::fmt;
 use std::ops::Add;
 
 use crate::core::plural::counted;
@@ -61,8 +60,9 @@ impl Add for UnexpandedCounts {
 #[derive(Debug, Default)]
 pub struct Unexpanded {
     pub counts: UnexpandedCounts,
-    /// The reports that have not been logged yet, at most one for each reason.
-    reports: Vec<UnexpandedReport>,
+    /// For each reason that has not been logged yet: the report of its first event, and how many
+    /// events followed that.
+    reports: Vec<(UnexpandedReason, String, u64)>,
 }
 
 impl Unexpanded {
@@ -74,48 +74,30 @@ impl Unexpanded {
         event_id: String,
     ) {
         self.counts.0[reason as usize] += 1;
-        match self
-            .reports
-            .iter_mut()
-            .find(|report| report.reason == reason)
-        {
-            Some(report) => report.later += 1,
-            None => self.reports.push(UnexpandedReport {
-                reason,
-                table,
-                event_id,
-                later: 0,
-            }),
+        if let Some((.., later)) = self.reports.iter_mut().find(|(known, ..)| *known == reason) {
+            *later += 1;
+            return;
         }
+        let report = format!(
+            "the payload of event {} of {} is published as a string, not expanded: {reason}",
+            quote::value(&event_id),
+            quote::text(&table)
+        );
+        self.reports.push((reason, report, 0));
     }
 
     /// Returns one log line for each reason that has occurred since the previous call.
-    pub fn take_reports(&mut self) -> Vec<UnexpandedReport> {
-        std::mem::take(&mut self.reports)
-    }
-}
-
-/// The first event that was not expanded for one reason, and how many followed it.
-#[derive(Debug)]
-pub struct UnexpandedReport {
-    reason: UnexpandedReason,
-    table: String,
-    event_id: String,
-    later: u64,
-}
-
-impl fmt::Display for UnexpandedReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "the payload of event {} of {} is published as a string, not expanded: {}",
-            quote::value(&self.event_id),
-            quote::text(&self.table),
-            self.reason
-        )?;
-        match self.later {
-            0 => Ok(()),
-            later => write!(f, "; the same applies to {}", counted(later, "later event")),
-        }
+    pub fn take_reports(&mut self) -> Vec<String> {
+        Vec::from_iter(
+            self.reports
+                .drain(..)
+                .map(|(_, report, later)| match later {
+                    0 => report,
+                    _ => format!(
+                        "{report}; the same applies to {}",
+                        counted(later, "later event")
+                    ),
+                }),
+        )
     }
 }

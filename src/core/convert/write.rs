@@ -9,9 +9,9 @@ use super::unexpanded::UnexpandedReason;
 use super::value::{self, Style};
 use super::{default, number, object, schema, text};
 use crate::core::json::Escapes::Jackson;
+use crate::core::outbox::BYTEA_OID;
 
-/// The OIDs of `bytea` and `jsonb`, from `pg_type.dat`.
-const BYTEA: u32 = 17;
+/// The OID of `jsonb`, from `pg_type.dat`.
 const JSONB: u32 = 3802;
 
 /// The name, column and value of a field in an envelope.
@@ -129,7 +129,9 @@ impl<'o> Converter<'o> {
     fn convert(&mut self, column: &Column, value: Option<&[u8]>) -> Result<Written> {
         match (self.format, value) {
             (Format::Text, None) => return Ok(Written::Null),
-            (Format::Text, Some(value)) if column.type_oid == BYTEA => text::bytea(value, self.out),
+            (Format::Text, Some(value)) if column.type_oid == BYTEA_OID => {
+                text::bytea(value, self.out)
+            }
             (Format::Text, _) => return Ok(Written::AsIs),
             (Format::Integer, _) => return self.integer(column, value),
             (Format::Json { schema: false, .. }, Some(_))
@@ -137,17 +139,15 @@ impl<'o> Converter<'o> {
             {
                 return Ok(Written::AsIs);
             }
-            (Format::Json { schema: true, .. } | Format::Expanded { schema: true, .. }, _) => {
+            (Format::Json { schema, .. } | Format::Expanded { schema, .. }, _) => {
                 let content = self.content(column, value, true);
-                self.out.extend(br#"{"schema":"#);
-                self.schema(column, &content, None, 1)?;
-                self.out.extend(br#","payload":"#);
-                self.value(&content, 1)?;
-                self.out.push(b'}');
-            }
-            (Format::Json { .. } | Format::Expanded { .. }, _) => {
-                let content = self.content(column, value, true);
-                self.value(&content, 0)?;
+                if schema {
+                    self.out.extend(br#"{"schema":"#);
+                    self.schema(column, &content, None, 1)?;
+                    self.out.extend(br#","payload":"#);
+                }
+                self.value(&content, schema.into())?;
+                self.out.extend(schema.then_some(b'}'));
             }
             _ => return self.unquoted(column, value, true),
         }

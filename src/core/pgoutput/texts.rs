@@ -26,37 +26,45 @@ impl Text {
 /// Finds the non-ASCII strings in a Relation, Type, Origin, Message or Insert message. Fails if the
 /// message is truncated; other defects are left for the decoder to report.
 pub fn texts(message: &[u8]) -> Result<Vec<Text>, DecodeError> {
-    let mut found = Finder {
-        end: message.len(),
-        reader: Cursor(message),
-        texts: Vec::new(),
+    let (mut r, mut found) = (Cursor(message), Vec::new());
+    let offset = |r: &Cursor<'_>| message.len() - r.0.len();
+    let mut name_after = |r: &mut Cursor<'_>, skipped| {
+        r.take(skipped)?;
+        let start = offset(r);
+        r.terminated().map(|name| {
+            if !name.is_ascii() {
+                found.push(Text::Name(start..start + name.len()));
+            }
+        })
     };
-    match found.reader.u8()? {
+    match r.u8()? {
         tag @ (b'R' | b'Y') => {
-            found.name_after(4)?;
-            found.name_after(0)?;
+            name_after(&mut r, 4)?;
+            name_after(&mut r, 0)?;
             if tag == b'R' {
-                found.reader.u8()?;
-                for _ in 0..found.reader.u16()? {
-                    found.name_after(1)?;
-                    found.reader.take(8)?;
+                r.u8()?;
+                for _ in 0..r.u16()? {
+                    name_after(&mut r, 1)?;
+                    r.take(8)?;
                 }
             }
         }
-        b'O' => found.name_after(8)?,
-        b'M' => found.name_after(9)?,
+        b'O' => name_after(&mut r, 8)?,
+        b'M' => name_after(&mut r, 9)?,
         b'I' => {
-            found.reader.take(5)?;
-            for _ in 0..found.reader.u16()? {
-                if found.reader.u8()? == b't' {
-                    let value = found.reader.counted()?;
-                    found.add(value, 0, Text::Value);
+            r.take(5)?;
+            for _ in 0..r.u16()? {
+                if r.u8()? == b't'
+                    && let value = r.counted()?
+                    && !value.is_ascii()
+                {
+                    found.push(Text::Value(offset(&r) - value.len()..offset(&r)));
                 }
             }
         }
         _ => {}
     }
-    Ok(found.texts)
+    Ok(found)
 }
 
 /// Returns a copy of `message` in which each string found by [`texts`] is replaced with the given
@@ -108,31 +116,6 @@ pub fn display(value: &[u8]) -> Cow<'_, str> {
         }
     };
     Cow::Owned(stored.iter().map(text).collect())
-}
-
-struct Finder<'a> {
-    /// The length of the message.
-    end: usize,
-    reader: Cursor<'a>,
-    texts: Vec<Text>,
-}
-
-impl Finder<'_> {
-    /// Skips this many bytes, and reads a name.
-    fn name_after(&mut self, skipped: usize) -> Result<(), DecodeError> {
-        self.reader.take(skipped)?;
-        self.reader
-            .terminated()
-            .map(|name| self.add(name, 1, Text::Name))
-    }
-
-    /// Adds the string that was just read with `trailing` further bytes, unless it is ASCII.
-    fn add(&mut self, text: &[u8], trailing: usize, kind: fn(Range<usize>) -> Text) {
-        let end = self.end - self.reader.0.len() - trailing;
-        if !text.is_ascii() {
-            self.texts.push(kind(end - text.len()..end));
-        }
-    }
 }
 
 #[cfg(test)]

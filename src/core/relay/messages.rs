@@ -23,8 +23,7 @@ impl Relay {
 
     /// Returns whether it makes a difference if this message is not read.
     pub(crate) fn needs(&self, message: &LogicalMessage<'_>) -> bool {
-        self.messages.find(message.prefix).is_some()
-            || self.replay.awaited_message() == Some(message.lsn)
+        self.has_prefix(message.prefix) || self.replay.awaited_message() == Some(message.lsn)
     }
 
     /// Handles a logical decoding message, given without its type byte.
@@ -48,7 +47,7 @@ impl Relay {
             (_, None) => return Ok(None),
             (_, Some(prefix)) if !message.is_transactional => {
                 self.non_transactional += 1;
-                let (table, lsn) = (self.messages.table(prefix), message.lsn);
+                let (table, lsn) = (self.messages.get(prefix).table, message.lsn);
                 let reason = IgnoreReason::NonTransactional { table, lsn };
                 return Ok(Some(Outcome::Ignored(reason)));
             }
@@ -58,7 +57,7 @@ impl Relay {
         let mut earlier = EarlierOutcome::Nothing;
         if self.replay.filter.is_some() {
             // The last published event can have a prefix that was removed since.
-            let id = prefix.map(|prefix| self.messages.id(prefix));
+            let id = prefix.map(|prefix| self.messages.get(prefix).id);
             earlier = self
                 .replay
                 .classify_message(begin, origin.row_position(), id)?;

@@ -77,7 +77,7 @@ impl ReplayState {
     }
 
     pub(super) fn timeline(&self) -> Option<u32> {
-        self.last.as_ref().map(|last| last.timeline)
+        Some(self.last.as_ref()?.timeline)
     }
 
     /// Returns the last event for the witness record of a Kafka transaction that ends now.
