@@ -22,7 +22,7 @@ use crate::outbox::{
     topics::topics_of_matching_rows,
 };
 use crate::output::note;
-use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters, slot::read_slot};
+use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters, slot::active_pid};
 use crate::postgres::time::{now_ms, postgres_micros};
 use crate::postgres::{self, CouldNot, Query};
 use crate::state::{audit, position::PositionRow, watermark::Watermark};
@@ -68,11 +68,7 @@ pub(crate) async fn check_stream(config: &Config, row: Option<&PositionRow>) -> 
         let row = row.filter(|_| config.tables.iter().any(has_time_column))?;
         let client = &postgres::connect(&config.postgres).await.ok()?.client;
         let slot = &config.postgres.slot;
-        if read_slot(client, slot)
-            .await
-            .ok()?
-            .is_some_and(|slot| slot.active_pid.is_some())
-        {
+        if active_pid(client, slot).await.ok()?.is_some() {
             return None;
         }
         let found = Watermark::find(client, slot, row.confirmed, Duration::ZERO).await;
@@ -175,8 +171,7 @@ async fn try_table(
         return Ok(Hazards::default()); // other checks report that
     };
     if config.postgres.row_filter {
-        stored = stored
-            .with_row_filters(&RowFilters::read(client, &[&config.postgres.publication]).await?);
+        stored = stored.with_row_filters(&RowFilters::of(client, config).await?);
     }
     let relation = stored.relation();
     stored.from = format!(

@@ -7,14 +7,16 @@
 
 use std::collections::BTreeMap;
 
+use serde::{Deserialize, Serialize};
 use uuid::{Uuid, Variant};
 
 use crate::core::event_position::Lsn;
 use crate::core::start_check::{Checkpoint, Persisted, Server};
 
 /// A point in the database's history, such as a failover or a restore, after which events might
-/// have been published that the database no longer has.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// have been published that the database no longer has. Its JSON is stored in the audit
+/// table, so the field names must not change.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
     /// Whether published events are known to be lost from the database. If `false`, a loss merely
     /// cannot be ruled out.
@@ -31,11 +33,18 @@ pub struct Fork {
 }
 
 /// The transaction that advanced the position row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "(i64, i64)")] // serde also reads a struct from an array
 pub struct PositionUpdate {
     pub xid: i64,
     /// The time of the update, in milliseconds since 1970.
     pub at_ms: i64,
+}
+
+impl From<PositionUpdate> for (i64, i64) {
+    fn from(update: PositionUpdate) -> Self {
+        (update.xid, update.at_ms)
+    }
 }
 
 /// The transaction and the kind of id of an outbox row, which determine whether a [`Fork`] affects

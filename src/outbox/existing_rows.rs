@@ -196,7 +196,7 @@ impl ExistingRows {
         {
             mark = serde_json::from_slice(&value).unwrap_or_default();
         }
-        sent.retain(|row| mark.covers(&row.batch, row.number));
+        sent.retain(|row| mark.covers(&row.batch, row.number.unsigned_abs()));
         let (tables, digests): (Vec<_>, Vec<_>) =
             sent.iter().map(|row| (row.table, &*row.digest)).unzip();
         if !sent.is_empty() {
@@ -389,7 +389,7 @@ async fn describe_tables(
     config: &Config,
     now: &Descriptor,
 ) -> Result<Vec<StoredTable>> {
-    let filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
+    let filters = RowFilters::of(client, config).await?;
     let mut tables = Vec::new();
     for table in &config.tables {
         let name = table.name();

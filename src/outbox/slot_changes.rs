@@ -252,7 +252,7 @@ pub(crate) async fn record_not_streamed(
     transaction.script(what, create).await?;
     let mut stored = 0;
     let mut tables = Vec::new();
-    let filters = RowFilters::read(transaction, &[&config.postgres.publication]).await?;
+    let filters = RowFilters::of(transaction, config).await?;
     for table in &config.tables {
         let heaps = Heap::of(transaction, table, descriptor).await?;
         let Some(root) = heaps.first().map(|heap| heap.root) else {

@@ -15,7 +15,7 @@ use crate::outbox::{
     unproven::PassedWatermark,
 };
 use crate::postgres::Query;
-use crate::postgres::catalog::{descriptor::Descriptor, row_filters::RowFilters, slot::database};
+use crate::postgres::catalog::{descriptor::Descriptor, row_filters::RowFilters};
 use crate::recovery::deliveries::{Deliveries, Delivery};
 use crate::recovery::{plan::RecoveryPlan, skips::Skips};
 use crate::state::context::Context;
@@ -52,7 +52,7 @@ impl<'a> OutboxRows<'a> {
         sources: &Sources,
     ) -> Result<Self> {
         let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
-        let filters = RowFilters::read(client, &[ctx.publication()]).await?;
+        let filters = RowFilters::of(client, ctx.config).await?;
         let (mut tables, mut labels) = (Vec::new(), Vec::new());
         for (table, source) in config.tables.iter().zip(&sources.tables) {
             let table = StoredTable::read(client, slot, table, source.oid)
@@ -180,8 +180,7 @@ impl<'a> OutboxRows<'a> {
     /// Determines the forks. Call it once the earlier producers are fenced.
     pub(super) async fn find_forks(&mut self, ctx: &Context<'_>) -> Result<()> {
         let (client, row) = (ctx.client(), self.plan.row.as_ref());
-        let (_, server) =
-            snapshot::connect(&self.config.postgres, &ctx.sql, database(client).await?).await?;
+        let (_, server) = snapshot::connect(&self.config.postgres, &ctx.sql).await?;
         let mut witness = self.plan.witness.clone();
         if let Some(record) = witness.take_if(|record| record.in_transaction) {
             // The witness record is exact only after fencing, and only if no open transaction hides

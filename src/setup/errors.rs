@@ -3,15 +3,6 @@
 use crate::core::quote::Command;
 use crate::error::Error;
 
-/// Returns the error for a command that needs a slot that `init` has set up.
-pub(crate) fn no_position_row(slot: &str) -> Error {
-    Error::usage(format!(
-        "replication slot {slot} has no position row in this database"
-    ))
-    .with_hint("run `outbox-tailer init` to set it up")
-    .suggesting(Command::tailer("init"))
-}
-
 /// Returns the error for a command that needs an inactive slot.
 pub(crate) fn slot_in_use(slot: &str, pid: impl std::fmt::Display) -> Error {
     Error::usage(format!("replication slot {slot} is in use (PID {pid})"))

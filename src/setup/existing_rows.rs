@@ -8,9 +8,7 @@ use crate::error::{Error, Result};
 use crate::outbox::existing_rows::{self, ExistingRows};
 use crate::output::{note, outln};
 use crate::postgres::Query;
-use crate::postgres::catalog::{
-    descriptor::Descriptor, event::EventSql, members::MemberSql, row_filters::RowFilters,
-};
+use crate::postgres::catalog::{descriptor::Descriptor, event::EventSql, row_filters::RowFilters};
 use crate::setup::options::{InitOptions, Policy, RowCounts};
 use crate::state::{context::Context, expired, not_streamed};
 
@@ -53,7 +51,7 @@ pub(super) async fn check(
     if !must_be_empty.is_empty() {
         let (client, what) = (ctx.client(), "query the outbox table");
         let now = ctx.describe().await?;
-        let filters = RowFilters::read(client, &[ctx.publication()]).await?;
+        let filters = RowFilters::of(client, ctx.config).await?;
         // With a row filter that matches nothing, this query scans the whole table.
         ctx.disable_statement_timeout().await?;
         for table in &must_be_empty {
@@ -115,9 +113,8 @@ pub(super) async fn record_not_streamed(
         let oid = oid.ok_or_else(|| {
             Error::bug("the outbox table is missing from the publication definition")
         })?;
-        let members = MemberSql::read(transaction, table).await?;
-        let event = EventSql::read(transaction, table, oid, &members).await?;
-        let filters = RowFilters::read(transaction, &[&config.postgres.publication]).await?;
+        let event = EventSql::read(transaction, table, oid).await?;
+        let filters = RowFilters::of(transaction, config).await?;
         let rows = format!(
             "SELECT {} FROM {} r WHERE {} IS NOT NULL AND {}",
             not_streamed::entry(&event),

@@ -17,13 +17,12 @@ use crate::outbox::slot_changes;
 use crate::output::outln;
 use crate::postgres::catalog::{descriptor::Descriptor, slot::drop_slot};
 use crate::postgres::{self, Query};
-use crate::setup::errors::no_position_row;
 use crate::setup::locks::lock_out_writers;
 use crate::setup::open_transactions::wait_for_emitters;
 use crate::state::acknowledged::SlotState;
-use crate::state::not_streamed::{self, published_rows};
 use crate::state::position::{self, PositionRow};
-use crate::state::{diagnosis, notes, quarantine, tables, verification, watermark};
+use crate::state::schema::SlotRows;
+use crate::state::{diagnosis, quarantine, tables, verification};
 
 /// A destructive step, which determines the events that must have been delivered.
 #[derive(Clone, Copy)]
@@ -89,8 +88,7 @@ async fn count_in_slot(config: &Config, step: Step<'_>) -> Result<u64> {
         (Step::Remove { abandon: false, .. }, Err(e)) if is_gap(&e) => return Err(e),
         _ => {}
     }
-    let row = position::read(client, slot).await?;
-    let row = row.ok_or_else(|| no_position_row(slot))?;
+    let row = position::require(client, slot).await?;
     let now = position::describe(client, config).await?;
     let sources = match step {
         Step::Remove { source, .. } => source,
@@ -209,22 +207,22 @@ pub(crate) async fn teardown_sql(
     publication: Option<&str>,
 ) -> Result<String> {
     let mut statements = vec![
-        not_streamed::delete_sql(slot),
-        published_rows::delete_sql(slot),
-        watermark::delete_sql(slot),
-        notes::delete_sql(slot),
+        SlotRows::NotStreamed.delete_sql(slot),
+        SlotRows::Published.delete_sql(slot),
+        SlotRows::Watermarks.delete_sql(slot),
+        SlotRows::Notes.delete_sql(slot),
         position::delete_sql(slot),
     ];
     statements.extend(
         quarantine::table_exists(client)
             .await?
-            .then(|| quarantine::delete_sql(slot)),
+            .then(|| SlotRows::Quarantine.delete_sql(slot)),
     );
     if let Some(row) = verification::read(client, slot).await? {
         // Known losses outlast the slot, so that a later `prune` still keeps their rows.
         match row.status.problem() {
             Some(problem) => outln!("keeping the result of continuous verification: {problem}"),
-            None => statements.push(verification::delete_sql(slot)),
+            None => statements.push(SlotRows::Verification.delete_sql(slot)),
         }
     }
     statements

@@ -20,9 +20,10 @@ use crate::setup::{fresh, kafka, migrations, new_slot, new_tables, preconditions
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::Context;
-use crate::state::not_streamed::{self, published_rows};
+use crate::state::not_streamed::published_rows;
 use crate::state::position::{self, PositionRow};
 use crate::state::schema;
+use crate::state::schema::SlotRows;
 
 /// The position row and the slot that exist before a setup.
 pub(crate) struct ExistingSetup {
@@ -134,7 +135,10 @@ pub(crate) async fn complete(
         (row, None) => {
             if row.is_some() {
                 outln!("an earlier init did not finish; starting again");
-                let delete = [position::delete_sql(name), not_streamed::delete_sql(name)];
+                let delete = [
+                    position::delete_sql(name),
+                    SlotRows::NotStreamed.delete_sql(name),
+                ];
                 let what = "delete the position row of the unfinished init";
                 ctx.execute(what, &delete.join(";\n")).await?;
             }

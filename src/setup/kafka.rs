@@ -184,11 +184,7 @@ pub(crate) async fn accept(ctx: &Context<'_>) -> Result<()> {
         outln!("-- record Kafka cluster {cluster} and {counts}");
         return Ok(());
     }
-    if ctx
-        .slot()
-        .await?
-        .is_some_and(|slot| slot.active_pid.is_some())
-    {
+    if ctx.active_pid().await?.is_some() {
         return Err(Error::usage(format!(
             "cannot apply --accept-kafka while replication slot {slot} is in use"
         ))

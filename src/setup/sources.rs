@@ -189,11 +189,7 @@ pub(super) async fn remove(
         return Ok(());
     }
     let cannot = Error::usage(format!("cannot remove {what}"));
-    if ctx
-        .slot()
-        .await?
-        .is_some_and(|slot| slot.active_pid.is_some())
-    {
+    if ctx.active_pid().await?.is_some() {
         return Err(cannot
             .because(format!("replication slot {slot} is in use"))
             .with_hint("let the worker catch up, stop it, and run this command again"));

@@ -185,8 +185,7 @@ impl CutoverTable {
         let mut all = Vec::new();
         for table in tables {
             let name = table.name();
-            let missing = || Error::usage(format!("table {name} does not exist"));
-            let oid = now.table(&name).ok_or_else(missing)?.oid;
+            let oid = now.require_oid(&name)?;
             let type_name = check_ownership_column(client, oid, column, given)
                 .await?
                 .map_err(|obstacle| {
@@ -208,7 +207,7 @@ impl CutoverTable {
                 config: table.clone(),
                 oid,
                 table: qualified(table),
-                column: OwnerColumn::new(column),
+                column: OwnerColumn(column.to_owned()),
                 type_name,
                 function,
                 flag,

@@ -4,6 +4,7 @@ use serde_json::json;
 
 use crate::error::{Error, Result};
 use crate::output::outln;
+use crate::state::schema::SlotRows;
 use crate::state::{audit::AuditAction, context::Context, schema, verification};
 
 /// Fails if turning verification off would let `prune` delete rows that could not be verified.
@@ -34,7 +35,7 @@ pub(crate) async fn set_up(ctx: &Context<'_>) -> Result<()> {
             let detail = json!({ "compared_events": row.status.compared_events });
             let audit = AuditAction::StopVerifying.insert_sql(slot, Some(&detail));
             (
-                format!("{};\n{audit}", verification::delete_sql(slot)),
+                format!("{};\n{audit}", SlotRows::Verification.delete_sql(slot)),
                 "off, because the configuration has no verify.interval",
             )
         }

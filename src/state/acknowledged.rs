@@ -102,7 +102,8 @@ pub(crate) struct Heap {
     pub pages: u32,
     /// The partition's key in the publication definition, or `None` for an unpartitioned table.
     leaf: Option<String>,
-    is_delayed: String,
+    /// The SQL condition, never NULL, for a row that is meant for later.
+    pub is_delayed: String,
 }
 
 impl Heap {
@@ -153,11 +154,6 @@ impl Heap {
                 .is_some_and(|now| accepted.traces(leaf, now))
         };
         accepted.descriptor.by_oid(self.root).is_some() && self.leaf.iter().all(is_traced)
-    }
-
-    /// Returns the SQL condition, never NULL, for a row that is meant for later.
-    pub(crate) fn is_delayed(&self) -> &str {
-        &self.is_delayed
     }
 
     pub(crate) fn is_partition(&self) -> bool {

@@ -15,7 +15,10 @@ use crate::core::start_check::consistent_point::{
 use crate::error::{Error, Result};
 use crate::output::{Waiter, note};
 use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStream};
-use crate::postgres::{self, Query, SqlSession, catalog::slot::read_slot};
+use crate::postgres::{
+    self, Query, SqlSession,
+    catalog::slot::{active_pid, read_slot},
+};
 
 /// A walsender that sends nothing for this long is asked for a keepalive.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -64,7 +67,7 @@ async fn search<T>(
             filled?;
             last_received = Instant::now();
             continue;
-        } else if is_blocked(client, config, stream.walsender()).await? {
+        } else if is_blocked(client, config, stream.walsender).await? {
             Signal::Blocked
         } else if last_received.elapsed() < config.postgres.silence_timeout.max(PING_INTERVAL * 2) {
             stream.status(nothing, nothing, true).await?;
@@ -102,13 +105,10 @@ pub(crate) async fn release(
     config: &Config,
     slot: &str,
 ) -> Result<()> {
-    let walsender = stream.walsender();
+    let walsender = stream.walsender;
     stream.finish().await;
     let waiting = Waiter::new(config.postgres.connect_timeout);
-    let is_held = async || {
-        let slot = read_slot(client, slot).await?;
-        Ok::<_, Error>(slot.is_some_and(|slot| slot.active_pid == Some(walsender)))
-    };
+    let is_held = async || Ok::<_, Error>(active_pid(client, slot).await? == Some(walsender));
     if is_held().await?
         && client
             .execute("SELECT pg_terminate_backend($1)", &[&walsender])

@@ -11,11 +11,14 @@ use crate::core::start_check::Slot;
 use crate::error::{Error, Result};
 use crate::output::{Waiter, out_sql};
 use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::catalog::slot::read_slot;
+use crate::postgres::catalog::slot::{active_pid, read_slot};
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, Query, SqlSession};
 use crate::state::position::{self, PositionRow};
 use crate::state::recovery;
+
+/// The key of [`Lock::Setup`].
+const SETUP_KEY: &str = "hashtextextended('outbox-tailer init', 0)";
 
 pub(crate) struct Context<'a> {
     pub config: &'a Config,
@@ -65,10 +68,8 @@ impl<'a> Context<'a> {
     }
 
     async fn lock_setup(&self) -> Result<()> {
-        let holder = "SELECT coalesce(' (backend PID ' || min(pid) || ')', '') FROM pg_locks
-                      WHERE locktype = 'advisory' AND granted AND objsubid = 1
-                        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
-                        AND (classid::bigint << 32) | objid::bigint = hashtextextended('outbox-tailer init', 0)";
+        let holders = recovery::holders_sql(SETUP_KEY);
+        let holder = &format!("SELECT coalesce(' (backend PID ' || min(pid) || ')', '') {holders}");
         let mut waiting = self.waiter();
         while !self.try_lock_setup().await? {
             // Stay quiet for a second, because a command that has just exited can still hold the
@@ -89,7 +90,7 @@ impl<'a> Context<'a> {
 
     /// Acquires [`Lock::Setup`]. Returns false if another session has it.
     pub(crate) async fn try_lock_setup(&self) -> Result<bool> {
-        let sql = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer init', 0))";
+        let sql = &format!("SELECT pg_try_advisory_lock({SETUP_KEY})");
         let what = "acquire the advisory lock that serializes setup commands";
         self.client().one(what, sql, &[]).await
     }
@@ -144,6 +145,11 @@ impl<'a> Context<'a> {
 
     pub(crate) async fn slot(&self) -> Result<Option<Slot>> {
         read_slot(self.client(), self.slot_name()).await
+    }
+
+    /// Returns the backend that is using the replication slot.
+    pub(crate) async fn active_pid(&self) -> Result<Option<i32>> {
+        active_pid(self.client(), self.slot_name()).await
     }
 
     /// Reads the present definition of the publication and the outbox tables.

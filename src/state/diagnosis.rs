@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{position::PositionRow, refusal::LastRefusal, tables};
+use super::{position::PositionRow, refusal::LastRefusal, schema, tables};
 use crate::config::{Config, PostgresConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
@@ -108,10 +108,7 @@ impl StartProblem {
                 .suggesting(init)
         };
         let ((name, needed), error) = match self {
-            Self::NotSetUp(what) => (
-                SET_UP,
-                Error::usage(Diagnostic::new(what).run(Command::tailer("init"))),
-            ),
+            Self::NotSetUp(what) => (SET_UP, schema::needs_init(what)),
             Self::Pollers(what) => (SET_UP, Error::usage(what)),
             Self::NotReady(what) => (READY, Error::transient(what)),
             Self::InUse(what) => (READY, Error::new(ErrorKind::Standby, what)),

@@ -52,16 +52,7 @@ struct Discovery {
 struct ForkDetail {
     #[serde(flatten)]
     discovery: Discovery,
-    forks: Vec<StoredFork>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct StoredFork {
-    is_certain: bool,
-    shared_below_xid: i64,
-    last_update: Option<(i64, i64)>,
-    end_offsets: BTreeMap<String, Vec<i64>>,
-    settled_ms: i64,
+    forks: Vec<Fork>,
 }
 
 /// Returns an SQL expression that widens the 32-bit id of a committed transaction to 64 bits.
@@ -182,19 +173,13 @@ impl Forks {
         for Json(ForkDetail { discovery, forks }) in stored {
             let same_xids = discovery.system_identifier == now.system_identifier
                 && discovery.position_table == now.position_table;
-            // Transaction ids are meaningless in a logical copy.
-            all.extend(forks.into_iter().map(|fork| {
-                Fork {
-                    is_certain: fork.is_certain,
-                    shared_below_xid: if same_xids { fork.shared_below_xid } else { 0 },
-                    last_update: fork
-                        .last_update
-                        .filter(|_| same_xids)
-                        .map(|(xid, at_ms)| PositionUpdate { xid, at_ms }),
-                    end_offsets: fork.end_offsets,
-                    settled_ms: fork.settled_ms,
+            for mut fork in forks {
+                // Transaction ids are meaningless in a logical copy.
+                if !same_xids {
+                    (fork.shared_below_xid, fork.last_update) = (0, None);
                 }
-            }));
+                all.push(fork);
+            }
             last = same_xids.then_some(discovery);
         }
         let known_timeline = last.as_ref().map_or(0, |then| then.timeline);
@@ -314,13 +299,7 @@ impl Forks {
         if !self.has_new() {
             return Ok(());
         }
-        let forks = Vec::from_iter(self.all[self.stored..].iter().map(|fork| StoredFork {
-            is_certain: fork.is_certain,
-            shared_below_xid: fork.shared_below_xid,
-            last_update: fork.last_update.map(|update| (update.xid, update.at_ms)),
-            end_offsets: fork.end_offsets.clone(),
-            settled_ms: fork.settled_ms,
-        }));
+        let forks = self.all[self.stored..].to_vec();
         let discovery = self.discovery.clone();
         AuditAction::Fork
             .record(
@@ -329,5 +308,20 @@ impl Forks {
                 &serde_json::json!(ForkDetail { discovery, forks }),
             )
             .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fork_keeps_its_stored_format() {
+        let stored = serde_json::json!({
+            "is_certain": true, "shared_below_xid": 7, "last_update": [8, 9], "end_offsets": { "t": [1] }, "settled_ms": 10
+        });
+        let fork = Fork::deserialize(&stored).unwrap();
+        assert_eq!(fork.last_update, Some(PositionUpdate { xid: 8, at_ms: 9 }));
+        assert_eq!(serde_json::json!(fork), stored);
     }
 }

@@ -250,11 +250,3 @@ pub(crate) async fn delete_tables(client: &impl Query, slot: &str, tables: &[u32
     let sql = "DELETE FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = ANY ($2)";
     client.run(UPDATE, sql, &[&slot, &tables]).await
 }
-
-/// Returns the statement that deletes all rows of a slot from `outbox_tailer.not_streamed`.
-pub(crate) fn delete_sql(slot: &str) -> String {
-    format!(
-        "DELETE FROM outbox_tailer.not_streamed WHERE slot = {}",
-        escape_literal(slot)
-    )
-}

@@ -6,7 +6,6 @@
 
 use std::{collections::BTreeMap, fmt::Display};
 
-use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio_postgres::Client;
@@ -104,12 +103,6 @@ impl NoteKind {
             .write(&self.what("delete"), sql, &[&self.prefix(slot), &names])
             .await
     }
-}
-
-/// Returns the statement that deletes all notes of a slot.
-pub(crate) fn delete_sql(slot: &str) -> String {
-    let prefix = escape_literal(&format!("{slot}/"));
-    format!("DELETE FROM outbox_tailer.watermark WHERE starts_with(slot, {prefix})")
 }
 
 /// The name of the note of a blocked event; each slot has at most one.

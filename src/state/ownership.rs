@@ -288,14 +288,6 @@ pub(crate) async fn returned(
     client.optional(READ, sql, &[&slot, &schemas, &names]).await
 }
 
-/// Returns the DELETE that removes a slot's cutover state.
-pub(crate) fn delete_sql(slot: &str) -> String {
-    format!(
-        "DELETE FROM outbox_tailer.ownership WHERE slot = {}",
-        escape_literal(slot)
-    )
-}
-
 /// Deletes the state of a cutover that `handback` undid. It does not apply to a slot that is set
 /// up without pollers.
 pub(crate) async fn delete_returned(client: &impl Query, slot: &str) -> Result<()> {
@@ -312,13 +304,9 @@ pub(crate) async fn delete_returned(client: &impl Query, slot: &str) -> Result<(
 /// The ownership column of an outbox table, which records whether the pollers or the worker deliver
 /// each row. Its methods return SQL conditions on the alias `r` that never evaluate to NULL.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct OwnerColumn(String);
+pub(crate) struct OwnerColumn(pub String);
 
 impl OwnerColumn {
-    pub(crate) fn new(name: &str) -> Self {
-        OwnerColumn(name.to_owned())
-    }
-
     /// Returns the ownership column of the table with this OID, or `None` if every row is
     /// stream-owned. A completed handback is ignored, because it says nothing about the rows of
     /// another slot.

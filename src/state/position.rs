@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Client, types::Json};
 
-use super::{audit, refusal::LastRefusal, watermark};
+use super::{audit, refusal::LastRefusal, schema::SlotRows};
 use crate::config::Config;
 use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result};
@@ -19,7 +19,7 @@ use crate::postgres::{CouldNot, Query, encoding::storable_json};
 mod row;
 
 pub(crate) use crate::postgres::catalog::descriptor::describe;
-pub(crate) use row::{PositionRow, PositionView, read, read_to_migrate, read_view};
+pub(crate) use row::{PositionRow, PositionView, read, read_to_migrate, read_view, require};
 
 const READ: &str = "read the position row";
 const KAFKA: &str = "record the Kafka cluster id in the position row";
@@ -46,7 +46,11 @@ pub(crate) async fn insert(
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     check_unshared(client, slot, &descriptor.prefixes).await?;
     client
-        .run("delete old watermarks", &watermark::delete_sql(slot), &[])
+        .run(
+            "delete old watermarks",
+            &SlotRows::Watermarks.delete_sql(slot),
+            &[],
+        )
         .await?;
     let sql = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1 AND fence_lsn IS NOT NULL";
     client

@@ -2,7 +2,6 @@
 
 use std::{sync::Arc, time::SystemTime};
 
-use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Row;
 
 use super::schema;
@@ -116,14 +115,6 @@ pub(crate) async fn parked_tables(client: &impl Query, slot: &str) -> Result<Vec
     client
         .rows("forget a dropped outbox table", sql, &[&slot])
         .await
-}
-
-/// Returns the statement that deletes all quarantined events of a slot, including staged ones.
-pub(crate) fn delete_sql(slot: &str) -> String {
-    format!(
-        "DELETE FROM outbox_tailer.set_aside WHERE split_part(slot, '/', 1) = {}",
-        escape_literal(slot)
-    )
 }
 
 /// Returns how many of the events with these sizes fit into one statement of [`BATCH_BYTES`], but

@@ -45,14 +45,19 @@ pub(crate) fn in_progress(slot: &str) -> Diagnostic {
     ))
 }
 
-/// Returns whether any session holds the slot's recovery lock. The manual's page on `pg_locks`
-/// describes how a 64-bit key is displayed.
-pub(crate) async fn is_locked(client: &impl Query, slot: &str) -> Result<bool> {
-    let sql = format!(
-        "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1
+/// Returns the FROM and WHERE clauses for the sessions that hold the advisory lock `key`. The
+/// manual's page on `pg_locks` describes how a 64-bit key is displayed.
+pub(super) fn holders_sql(key: &str) -> String {
+    format!(
+        "FROM pg_locks WHERE locktype = 'advisory' AND granted AND objsubid = 1
            AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
-           AND (classid::bigint << 32) | objid::bigint = {LOCK_KEY})"
-    );
+           AND (classid::bigint << 32) | objid::bigint = {key}"
+    )
+}
+
+/// Returns whether any session holds the slot's recovery lock.
+pub(crate) async fn is_locked(client: &impl Query, slot: &str) -> Result<bool> {
+    let sql = format!("SELECT EXISTS (SELECT {})", holders_sql(LOCK_KEY));
     client.one("read pg_locks", &sql, &[&slot]).await
 }
 

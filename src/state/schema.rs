@@ -1,4 +1,6 @@
-//! Checks the existence and the version of schema `outbox_tailer`.
+//! Schema `outbox_tailer` as a whole: its existence, its version, and the rows that a slot has in it.
+
+use postgres_protocol::escape::escape_literal;
 
 use crate::config::Config;
 use crate::core::{Diagnostic, quote::Command};
@@ -53,7 +55,7 @@ pub(super) async fn require_table(client: &impl Query, table: &str, setting: &st
     )))
 }
 
-fn needs_init(problem: impl Into<Diagnostic>) -> Error {
+pub(super) fn needs_init(problem: impl Into<Diagnostic>) -> Error {
     Error::usage(problem.into().run(Command::tailer("init")))
 }
 
@@ -104,4 +106,42 @@ pub(crate) async fn flush_wal(client: &impl Query) -> Result<()> {
             "SELECT FROM outbox_tailer.schema_version FOR KEY SHARE",
         )
         .await
+}
+
+/// The kinds of rows that a slot has besides its position row.
+#[derive(Clone, Copy)]
+pub(crate) enum SlotRows {
+    NotStreamed,
+    /// The existing rows that `init` has published.
+    Published,
+    Watermarks,
+    Notes,
+    /// The quarantined events, including staged ones.
+    Quarantine,
+    /// Without these rows, continuous verification is off.
+    Verification,
+    /// The cutover state.
+    Ownership,
+}
+
+impl SlotRows {
+    /// Returns the SQL that deletes these rows of a slot.
+    pub(crate) fn delete_sql(self, slot: &str) -> String {
+        let [slot, prefix, published, sending] = ["", "/", "/published", "/sending"]
+            .map(|suffix| escape_literal(&format!("{slot}{suffix}")));
+        let of_slot = format!("slot = {slot}");
+        let delete =
+            |table, condition: &str| format!("DELETE FROM outbox_tailer.{table} WHERE {condition}");
+        match self {
+            Self::NotStreamed => delete("not_streamed", &of_slot),
+            Self::Published => delete("not_streamed", &format!("slot IN ({published}, {sending})")),
+            Self::Watermarks => delete("watermark", &of_slot),
+            Self::Notes => delete("watermark", &format!("starts_with(slot, {prefix})")),
+            Self::Quarantine => delete("set_aside", &format!("split_part(slot, '/', 1) = {slot}")),
+            Self::Verification => {
+                delete("unverified", &of_slot) + ";\n" + &delete("verification", &of_slot)
+            }
+            Self::Ownership => delete("ownership", &of_slot),
+        }
+    }
 }

@@ -254,8 +254,8 @@ impl<'a> StateSnapshot<'a> {
 pub(crate) async fn connect(
     settings: &PostgresConfig,
     sql: &SqlSession,
-    database: String,
 ) -> Result<(ReplicationSession, Server)> {
+    let database = database(&sql.client).await?;
     let mut replication = ReplicationSession::connect(settings, &sql.endpoint).await?;
     let server = identify(&mut replication, database).await?;
     Ok((replication, server))

@@ -16,7 +16,7 @@ use crate::config::{TableConfig, qualified};
 use crate::core::{convert::Format, fork::is_random_id};
 use crate::error::Result;
 use crate::postgres::catalog::event::{EventSql, output};
-use crate::postgres::{Query, apply, catalog::members::MemberSql, from_row};
+use crate::postgres::{Query, apply, from_row};
 
 /// What is known about the delivery of a stored row. If several apply, the first one counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
@@ -96,9 +96,8 @@ impl Standings {
         table: &TableConfig,
         oid: u32,
     ) -> Result<Self> {
-        let members = MemberSql::read(client, table).await?;
         Ok(Standings {
-            event: EventSql::read(client, table, oid, &members).await?,
+            event: EventSql::read(client, table, oid).await?,
             ..Standings::default()
         })
     }

@@ -144,14 +144,6 @@ pub(crate) fn insert_sql(slot: &str) -> String {
     )
 }
 
-/// Returns the statements that turn continuous verification off for a slot.
-pub(crate) fn delete_sql(slot: &str) -> String {
-    format!(
-        "DELETE FROM outbox_tailer.unverified WHERE slot = {0};\nDELETE FROM outbox_tailer.verification WHERE slot = {0}",
-        escape_literal(slot)
-    )
-}
-
 /// Advances the cursor. The pass's unverified rows must be stored first, because `prune` may then
 /// delete all others.
 pub(crate) async fn finish_pass(

@@ -6,8 +6,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use postgres_protocol::escape::escape_literal;
-
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
@@ -39,14 +37,6 @@ pub(crate) async fn observe(client: &impl Query) -> Result<(i64, Lsn)> {
     let sql =
         "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()";
     client.one("take a snapshot", sql, &[]).await
-}
-
-/// Returns the statement that deletes all watermarks of a slot.
-pub(crate) fn delete_sql(slot: &str) -> String {
-    format!(
-        "DELETE FROM outbox_tailer.watermark WHERE slot = {}",
-        escape_literal(slot)
-    )
 }
 
 /// Proves that every committed transaction older than `xid` has its commit record before `lsn`.

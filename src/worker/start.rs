@@ -87,7 +87,7 @@ pub(super) async fn start(
     let row = in_time(steps.read_row()).await?;
     let row = in_time(steps.check_start(Step::Take, row, None)).await?;
     let mut stream = steps.check_consistent_point(&row, stream).await?;
-    let claim = in_time(steps.acquire_position(&row, stream.walsender())).await?;
+    let claim = in_time(steps.acquire_position(&row, stream.walsender)).await?;
     let epoch = claim.record.epoch;
     in_time(steps.retry_parked(&destination, &accepted, epoch, &mut stream)).await?;
     relay.set_quarantine(in_time(steps.read_quarantine()).await?);

@@ -18,7 +18,7 @@ use crate::cli::args::BackfillArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::event::{Header, NullKey};
 use crate::core::{Lsn, outbox::ColumnName, plural::counted, quote, topics::TopicPattern};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::outbox::backfill::{BackfillCounts, Clearing, omission};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::publisher::Publisher;
@@ -33,7 +33,6 @@ use crate::postgres::catalog::{
 };
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{CouldNot, Query, use_walsender_search_path};
-use crate::setup::errors::no_position_row;
 use crate::signals::interruptible;
 use crate::state::audit::{self, BackfillCursor, BackfillRun};
 use crate::state::context::Context;
@@ -64,9 +63,7 @@ pub(crate) async fn backfill(
     let config = &config;
     let ctx = &Context::open(config, &[], args.dry_run, args.wait).await?;
     let (client, slot) = (ctx.client(), ctx.slot_name());
-    let row = position::read(client, slot)
-        .await?
-        .ok_or_else(|| no_position_row(slot))?;
+    let row = position::require(client, slot).await?;
     check_columns(client, &config.tables).await?;
     if !args.dry_run {
         require_privileges(config, Purpose::Backfill).await?;
@@ -163,14 +160,11 @@ async fn select(
     now: &Descriptor,
 ) -> Result<Vec<TableSelection>> {
     let client = ctx.client();
-    let filters = RowFilters::read(client, &[&ctx.config.postgres.publication]).await?;
+    let filters = RowFilters::of(client, ctx.config).await?;
     let mut selected = Vec::new();
     for table in &ctx.config.tables {
         let name = table.name();
-        let oid = now
-            .table(&name)
-            .ok_or_else(|| Error::usage(format!("table {name} does not exist")))?
-            .oid;
+        let oid = now.require_oid(&name)?;
         // An event with a NULL key can have been published only if `null_key` is `spread`.
         let has_keyless = table.null_key == NullKey::Spread;
         for keyless in [false].into_iter().chain(has_keyless.then_some(true)) {

@@ -26,7 +26,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use self::flag_values::FlagValues;
-use self::shared::{active_pid, mark_delivered, triggers_sql, update_sql};
+use self::shared::{mark_delivered, triggers_sql, update_sql};
 use crate::check::{grants, hazards, require_replication};
 use crate::cli::args::CutoverArgs;
 use crate::config::{Config, TableConfig};
@@ -199,7 +199,7 @@ async fn is_done(
 ) -> Result<bool> {
     match (
         ownership.pending(ctx.client()).await?,
-        active_pid(ctx).await?,
+        ctx.active_pid().await?,
     ) {
         (0, worker) => {
             let rest = worker.map_or(" except start the worker", |_| "");

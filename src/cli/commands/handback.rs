@@ -16,9 +16,7 @@ use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::cutover::shared::{
-    active_pid, mark_delivered, position_row, script, triggers_sql, update_sql,
-};
+use super::cutover::shared::{mark_delivered, position_row, script, triggers_sql, update_sql};
 use crate::check::{Purpose, require_privileges};
 use crate::cli::args::HandbackArgs;
 use crate::config::Config;
@@ -133,7 +131,7 @@ async fn warn_of_delayed_rows(
             "SELECT count(*) FROM ONLY {} r WHERE {} AND {}",
             heap.name,
             table.column.is_stream_owned(),
-            heap.is_delayed()
+            heap.is_delayed
         );
         rows += ctx.client().one::<i64>(READ_TABLE, &count, &[]).await?;
     }
@@ -223,7 +221,7 @@ async fn run_steps(
     }
     // The worker must not stream the poller-owned rows that follow.
     let mut noted = Instant::now();
-    while let Some(pid) = active_pid(ctx).await? {
+    while let Some(pid) = ctx.active_pid().await? {
         if noted.elapsed() >= NUDGE_INTERVAL {
             note(&format!(
                 "waiting for PID {pid} to release replication slot {slot}"
@@ -304,7 +302,7 @@ async fn check_not_streamed(ctx: &Context<'_>, tables: &[CutoverTable]) -> Resul
 async fn wait_for_worker(ctx: &Context<'_>) -> Result<()> {
     let slot = ctx.slot_name();
     let mut waiting = ctx.waiter();
-    while active_pid(ctx).await?.is_none() {
+    while ctx.active_pid().await?.is_none() {
         let why = match position::read(ctx.client(), slot)
             .await?
             .and_then(|row| row.refusal)
@@ -346,7 +344,7 @@ async fn wait_for_stream(ctx: &Context<'_>) -> Result<Lsn> {
         }
         if nudged.is_none_or(|at| at.elapsed() > NUDGE_INTERVAL) {
             if nudged.is_some() {
-                let doing = match (active_pid(ctx).await?, row.refusal) {
+                let doing = match (ctx.active_pid().await?, row.refusal) {
                     (Some(_), _) => "the worker is still publishing",
                     (None, Some(refusal)) => {
                         &format!("the worker has halted: {}", refusal.message())
@@ -414,7 +412,7 @@ async fn print_plan(
     tables: &[CutoverTable],
 ) -> Result<()> {
     let (slot, lock) = (ctx.slot_name(), lock_command(&ctx.config.tables));
-    if ownership.phase == Streaming && active_pid(ctx).await?.is_none() {
+    if ownership.phase == Streaming && ctx.active_pid().await?.is_none() {
         outln!("-- no worker is streaming from replication slot {slot}; start one first");
     }
     out_sql!(

@@ -206,13 +206,11 @@ async fn write_seal(
     if let Some(now) = delivered {
         record_untraced(&transaction, config, now).await?;
         let checksums = held.insert(BTreeMap::new());
-        let filters = RowFilters::read(&transaction, &[&config.postgres.publication]).await?;
+        let filters = RowFilters::of(&transaction, config).await?;
         for table in &config.tables {
             let name = table.name();
-            let found = now
-                .table(&name)
-                .ok_or_else(|| Error::usage(format!("table {name} does not exist")))?;
-            let stored = StoredTable::read(&transaction, slot, table, found.oid).await?;
+            let oid = now.require_oid(&name)?;
+            let stored = StoredTable::read(&transaction, slot, table, oid).await?;
             checksums.insert(
                 name,
                 stored

@@ -13,7 +13,6 @@ use crate::error::{Error, Refusal, Result};
 use crate::output::{Waiter, outln, print, seconds, visible};
 use crate::postgres::encoding::{storable, storable_json};
 use crate::postgres::{self, CouldNot};
-use crate::setup::errors::no_position_row;
 use crate::state::audit::AuditAction;
 use crate::state::parked::{self, QuarantineEntry};
 use crate::state::{position, quarantine};
@@ -26,9 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     let client = &mut postgres::connect(&config.postgres).await?.client;
     let slot = &config.postgres.slot;
-    position::read(client, slot)
-        .await?
-        .ok_or_else(|| no_position_row(slot))?;
+    position::require(client, slot).await?;
     if let Some(event_id) = &args.give_up {
         let event_id = unescape(client, slot, event_id).await?;
         give_up(client, slot, &event_id, &args.reason).await?;

@@ -6,7 +6,6 @@ use crate::core::quote;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::{note, outln};
 use crate::postgres;
-use crate::setup::errors::no_position_row;
 use crate::state::{audit::AuditAction, notes::BlockedEvent, position};
 
 /// Writes an audit record that lets the worker skip the event at which it has halted or is blocked.
@@ -14,9 +13,7 @@ use crate::state::{audit::AuditAction, notes::BlockedEvent, position};
 pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let client = &postgres::connect(&config.postgres).await?.client;
     let slot = &config.postgres.slot;
-    let row = position::read(client, slot)
-        .await?
-        .ok_or_else(|| no_position_row(slot))?;
+    let row = position::require(client, slot).await?;
     let wanted = quote::value(&args.event_id);
     let not_stopped = |doing: &str| {
         Err(Error::usage(format!(

@@ -12,7 +12,6 @@ use crate::outbox::reading::disable_timeouts;
 use crate::outbox::selection::Selection;
 use crate::output::{outln, print};
 use crate::postgres::{self, CouldNot};
-use crate::setup::errors::no_position_row;
 use crate::state::audit::AuditAction;
 use crate::state::unverified::{UnverifiedEvent, UnverifiedFilter, recount};
 use crate::state::{position, verification};
@@ -25,20 +24,12 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
     let slot = &config.postgres.slot;
     let mut tables = Vec::new();
     if args.table.is_some() {
-        let row = position::read(client, slot)
-            .await?
-            .ok_or_else(|| no_position_row(slot))?;
+        let row = position::require(client, slot).await?;
         let selection = Selection {
             table: args.table.clone(),
             ..Selection::default()
         };
-        let name = selection.restrict(config)?.tables[0].name();
-        let table = row.descriptor.table(&name);
-        tables.push(
-            table
-                .ok_or_else(|| Error::usage(format!("table {name} is not set up")))?
-                .oid,
-        );
+        tables.push(row.table_oid(&selection.restrict(config)?.tables[0].name())?);
     }
     if verification::read(client, slot).await?.is_none() {
         return Err(Error::usage(format!(

@@ -166,7 +166,7 @@ async fn drop_partition(
     let name = &heap.name;
     let scan = format!(
         "SELECT count(*), coalesce(bool_and({proven} AND NOT {} AND ({}) IS NULL), true) FROM ONLY {name} r",
-        heap.is_delayed(),
+        heap.is_delayed,
         references.referencing_key_sql(),
     );
     let droppable = |row: tokio_postgres::Row| {
@@ -249,7 +249,7 @@ impl RowPruner<'_> {
              FROM (SELECT r.ctid AS place, {} AS keeping, {} AS is_delayed FROM ONLY {name} r WHERE {pages} AND {proven}) rows
              GROUP BY keeping, is_delayed",
             self.references.referencing_key_sql(),
-            heap.is_delayed(),
+            heap.is_delayed,
         );
         let groups: Vec<(Option<i32>, i64, Option<_>, bool)> =
             self.client.rows(&format!("scan {name}"), &sql, &[]).await?;
@@ -280,7 +280,7 @@ impl RowPruner<'_> {
         let from = format!(
             "FROM ONLY {name} r WHERE r.ctid = ANY ($1::text[]::tid[]) AND {} AND NOT {} AND {} IS NULL",
             self.proven,
-            self.heap.is_delayed(),
+            self.heap.is_delayed,
             self.references.referencing_key_sql()
         );
         let mut all = 0;

@@ -86,7 +86,7 @@ impl StreamHistory {
             }
             history.partition_counts = row.partitions;
             history.watermarks = watermark::times(client, slot).await?;
-            history.filters = RowFilters::read(client, &[&config.postgres.publication]).await?;
+            history.filters = RowFilters::of(client, config).await?;
         }
         let counts = &mut history.partition_counts;
         let is_known = |table: &TableConfig| {

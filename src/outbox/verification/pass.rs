@@ -93,11 +93,8 @@ async fn run_locked(config: &Config, client: &Client, slot: &str, rate: u32) -> 
     let mut tables = Vec::new();
     for table in &config.tables {
         let name = table.name();
-        let recorded = row
-            .descriptor
-            .table(&name)
-            .ok_or_else(|| Error::usage(format!("table {name} is not set up")))?;
-        tables.push(VerifiedTable::of(client, table, recorded.oid).await?);
+        let oid = row.table_oid(&name)?;
+        tables.push(VerifiedTable::of(client, table, oid).await?);
     }
     let topics = BTreeSet::from_iter(row.partitions.into_keys().chain(config.topics()));
     // A topic that is left out is read from its start, and its error then fails the pass.

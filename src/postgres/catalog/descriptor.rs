@@ -6,7 +6,7 @@
 //! a warning. OIDs do not reveal a change that was reverted before the next read, but the `xmin` of
 //! the catalog rows does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
@@ -196,19 +196,16 @@ impl Descriptor {
             .is_some_and(|was| was.filter() == table.filter())
     }
 
+    fn existing(&self) -> impl Iterator<Item = &TableDefinition> {
+        self.tables.values().flatten()
+    }
+
     pub(crate) fn by_oid(&self, oid: u32) -> Option<&TableDefinition> {
-        self.tables
-            .values()
-            .flatten()
-            .find(|table| table.oid == oid)
+        self.existing().find(|table| table.oid == oid)
     }
 
     pub(crate) fn table_oids(&self) -> Vec<u32> {
-        self.tables
-            .values()
-            .flatten()
-            .map(|table| table.oid)
-            .collect()
+        self.existing().map(|table| table.oid).collect()
     }
 
     /// Returns the names of the tables for which `other` has no entry.
@@ -220,6 +217,12 @@ impl Descriptor {
 
     pub fn table(&self, name: &str) -> Option<&TableDefinition> {
         self.tables.get(name)?.as_ref()
+    }
+
+    /// Returns the OID of a table, or a usage error if it does not exist.
+    pub(crate) fn require_oid(&self, name: &str) -> Result<u32> {
+        let missing = || Error::usage(format!("table {name} does not exist"));
+        Ok(self.table(name).ok_or_else(missing)?.oid)
     }
 
     /// Returns a copy without the selected tables and their partitions.
@@ -257,10 +260,8 @@ impl Descriptor {
 
     /// Returns whether the two descriptors have a table in common.
     pub fn shares_table(&self, other: &Descriptor) -> bool {
-        self.tables
-            .values()
-            .flatten()
-            .any(|table| other.by_oid(table.oid).is_some())
+        let oids: HashSet<u32> = HashSet::from_iter(other.table_oids());
+        self.existing().any(|table| oids.contains(&table.oid))
     }
 }
 

@@ -43,12 +43,8 @@ pub(crate) fn has_updates(oid: &str) -> String {
 
 impl EventSql {
     /// Fails if the table has no id column. Any other missing column counts as NULL.
-    pub(crate) async fn read(
-        client: &impl Query,
-        table: &TableConfig,
-        oid: u32,
-        members: &MemberSql,
-    ) -> Result<Self> {
+    pub(crate) async fn read(client: &impl Query, table: &TableConfig, oid: u32) -> Result<Self> {
+        let members = MemberSql::read(client, table).await?;
         let sql = "SELECT attname::text, format_type(atttypid, atttypmod),
                           EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indisunique AND indisvalid
                                     AND indpred IS NULL AND indnkeyatts = 1 AND indkey[0] = attnum)

@@ -24,6 +24,11 @@ pub(crate) const STATISTICS_DELAY: Duration = Duration::from_secs(12);
 pub(crate) struct RowFilters(BTreeMap<u32, String>);
 
 impl RowFilters {
+    /// Reads the filters of the configured publication.
+    pub(crate) async fn of(client: &impl Query, config: &Config) -> Result<Self> {
+        Self::read(client, &[&config.postgres.publication]).await
+    }
+
     /// Reads the filters of `publications`, combined with OR for each table.
     pub(crate) async fn read(client: &impl Query, publications: &[&str]) -> Result<Self> {
         // The `rowfilter` column exists from PostgreSQL 15 on. A row for which the filter is NULL

@@ -66,6 +66,13 @@ pub(crate) async fn read_slot(client: &impl Query, slot: &str) -> Result<Option<
     client.optional(READ, sql, &[&slot]).await
 }
 
+/// Returns the backend that is using the slot.
+pub(crate) async fn active_pid(client: &impl Query, slot: &str) -> Result<Option<i32>> {
+    Ok(read_slot(client, slot)
+        .await?
+        .and_then(|slot| slot.active_pid))
+}
+
 from_row!(impl Slot {
     plugin, slot_type, database, temporary, two_phase, active_pid, wal_status, invalidation_reason, confirmed, holder
 });

@@ -44,7 +44,8 @@ pub(crate) struct ReplicationStream {
     taken_messages: usize,
     /// The number of bytes to drop from the start of the buffer, as they arrive.
     unwanted_bytes: usize,
-    walsender: i32,
+    /// The process id of the walsender.
+    pub walsender: i32,
     /// The slot's `restart_lsn`; `None` if the server did not report it.
     restart: Option<Lsn>,
 }
@@ -88,11 +89,6 @@ impl ReplicationStream {
             walsender,
             restart,
         }
-    }
-
-    /// Returns the process id of the walsender.
-    pub(crate) fn walsender(&self) -> i32 {
-        self.walsender
     }
 
     /// Takes the next message about the search for the consistent point from the buffer, without

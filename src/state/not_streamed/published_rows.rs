@@ -15,7 +15,7 @@ use tokio_postgres::types::Json;
 
 use crate::error::Result;
 use crate::kafka::offsets::checks::Destination;
-use crate::postgres::Query;
+use crate::postgres::{Query, apply, from_row};
 use crate::state::{audit, schema};
 
 const TRACK: &str = "track the published rows in outbox_tailer.not_streamed";
@@ -87,25 +87,20 @@ pub(crate) async fn begin_batch(
 }
 
 /// A row of a batch that an interrupted `init` was sending.
+#[apply(from_row)]
 pub(crate) struct SentRow {
     pub batch: String,
-    pub number: u64,
+    pub number: i64,
     pub table: u32,
     pub digest: String,
 }
 
 /// Returns the rows of the batch that has not ended, if there is one.
 pub(crate) async fn unfinished_batch(client: &impl Query, slot: &str) -> Result<Vec<SentRow>> {
-    let sql = "SELECT split_part(event_id, ':', 1), split_part(event_id, ':', 2)::bigint, table_oid::oid, split_part(event_id, ':', 3)
+    let sql = "SELECT split_part(event_id, ':', 1) AS batch, split_part(event_id, ':', 2)::bigint AS number,
+                      table_oid::oid AS \"table\", split_part(event_id, ':', 3) AS digest
                FROM outbox_tailer.not_streamed WHERE slot = $1::text || '/sending'";
-    let rows = client.rows(TRACK, sql, &[&slot]).await?;
-    let sent = |(batch, number, table, digest)| SentRow {
-        batch,
-        number: i64::unsigned_abs(number),
-        table,
-        digest,
-    };
-    Ok(rows.into_iter().map(sent).collect())
+    client.rows(TRACK, sql, &[&slot]).await
 }
 
 /// Forgets the rows of the tables that the slot now streams, and of dropped tables.
@@ -125,14 +120,7 @@ pub(crate) async fn forget_finished(client: &impl Query, slot: &str) -> Result<(
 
 /// Forgets all rows of a slot, so that they are published again.
 pub(crate) async fn forget_all(client: &impl Query, slot: &str) -> Result<()> {
-    client.script(TRACK, &delete_sql(slot)).await
-}
-
-/// Returns the statement that forgets all rows of a slot.
-pub(crate) fn delete_sql(slot: &str) -> String {
-    format!(
-        "DELETE FROM outbox_tailer.not_streamed WHERE slot IN ({}, {})",
-        escape_literal(&format!("{slot}/published")),
-        escape_literal(&format!("{slot}/sending"))
-    )
+    client
+        .script(TRACK, &schema::SlotRows::Published.delete_sql(slot))
+        .await
 }

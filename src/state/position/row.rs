@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use tokio_postgres::Row;
 
 use crate::config::Config;
-use crate::core::{Diagnostic, Lsn, router::Partitioner, start_check::Persisted};
+use crate::core::{Diagnostic, Lsn, quote::Command, router::Partitioner, start_check::Persisted};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::topics::{ClusterMetadata, check_partition_counts, kafka_changed};
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
@@ -55,6 +55,12 @@ impl PositionRow {
     pub(crate) fn carries(&self, now: &TableDefinition) -> bool {
         self.descriptor.covers(now)
             || self.is_upgraded() && self.descriptor.by_oid(now.oid).is_some()
+    }
+
+    /// Returns the recorded OID of a table, or a usage error if the table is not set up.
+    pub(crate) fn table_oid(&self, name: &str) -> Result<u32> {
+        let missing = || Error::usage(format!("table {name} is not set up"));
+        Ok(self.descriptor.table(name).ok_or_else(missing)?.oid)
     }
 
     fn is_upgraded(&self) -> bool {
@@ -136,6 +142,17 @@ impl PositionRow {
 pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
     schema::check(client).await?;
     read_unchecked(client, slot).await
+}
+
+/// Works like [`read`], for a command that needs a slot that `init` has set up.
+pub(crate) async fn require(client: &impl Query, slot: &str) -> Result<PositionRow> {
+    read(client, slot).await?.ok_or_else(|| {
+        Error::usage(format!(
+            "replication slot {slot} has no position row in this database"
+        ))
+        .with_hint("run `outbox-tailer init` to set it up")
+        .suggesting(Command::tailer("init"))
+    })
 }
 
 /// Reads the position row even if schema `outbox_tailer` is too old, because no migration has

@@ -21,7 +21,7 @@ use crate::output::Throttle;
 use crate::postgres::SqlSession;
 use crate::postgres::catalog::columns::check_columns;
 use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::catalog::slot::{database, read_slot};
+use crate::postgres::catalog::slot::{active_pid, read_slot};
 use crate::postgres::catalog::{delayed, row_filters};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStream};
@@ -234,9 +234,7 @@ impl<'a> Steps<'a> {
 
     pub(super) async fn identify_server(&mut self) -> Result<ReplicationSession> {
         self.expect(Step::Server);
-        let database = database(self.client).await?;
-        let (replication, server) =
-            snapshot::connect(&self.config.postgres, self.sql, database).await?;
+        let (replication, server) = snapshot::connect(&self.config.postgres, self.sql).await?;
         self.carry.startup.server(server);
         Ok(replication)
     }
@@ -378,7 +376,7 @@ impl<'a> Steps<'a> {
                 start.from,
             )
             .await?;
-        self.carry.startup.stream_started(stream.walsender());
+        self.carry.startup.stream_started(stream.walsender);
         Ok((stream, sender_timeout))
     }
 
@@ -497,11 +495,7 @@ impl<'a> Steps<'a> {
             };
             witness::write_once(config, &record).await?;
             // Only a worker that acquires the slot after this point is certain to read the record.
-            if read_slot(client, slot)
-                .await?
-                .and_then(|now| now.active_pid)
-                != Some(walsender)
-            {
+            if active_pid(client, slot).await? != Some(walsender) {
                 return Err(Error::transient(
                     "the replication connection ended while this worker was starting",
                 ));

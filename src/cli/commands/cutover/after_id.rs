@@ -149,7 +149,7 @@ async fn refuse_delayed_rows(ctx: &Context<'_>, table: &TableConfig, backlog: &s
         ..
     } = stored
         .ok_or_else(|| Error::usage(table.not_found()))?
-        .with_row_filters(&RowFilters::read(ctx.client(), &[ctx.publication()]).await?);
+        .with_row_filters(&RowFilters::of(ctx.client(), ctx.config).await?);
     let count =
         format!("SELECT count(*) FROM {from} WHERE {is_delayed} AND ({backlog}) IS NOT TRUE");
     match ctx.client().one::<i64>(READ_TABLE, &count, &[]).await? {

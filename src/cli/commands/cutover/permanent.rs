@@ -1,13 +1,14 @@
 //! `cutover --for-good`: removes the cutover trigger, after which a handback is impossible.
 
-use super::{preflight, shared::active_pid};
+use super::preflight;
 use crate::config::qualified;
 use crate::core::plural::counted_as;
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::setup::locks::alter_tables;
 use crate::setup::trigger::{drop_trigger_sql, function_name, unnamed_delayed_value};
-use crate::state::ownership::{self, Ownership, OwnershipPhase};
+use crate::state::ownership::{Ownership, OwnershipPhase};
+use crate::state::schema::SlotRows;
 use crate::state::{audit::AuditAction, context::Context, position};
 
 /// Makes the cutover permanent by removing the trigger. From then on every row is streamed
@@ -32,7 +33,7 @@ pub(super) async fn make_permanent(ctx: &Context<'_>) -> Result<()> {
             "--for-good requires a completed cutover: the outbox has not been taken over from its pollers yet",
         ));
     };
-    if let Some(pid) = active_pid(ctx).await? {
+    if let Some(pid) = ctx.active_pid().await? {
         return Err(Error::usage(format!(
             "cannot apply --for-good while replication slot {slot} is in use (PID {pid})"
         ))
@@ -76,7 +77,7 @@ pub(super) async fn make_permanent(ctx: &Context<'_>) -> Result<()> {
         }
     }
     statements.extend([
-        ownership::delete_sql(slot),
+        SlotRows::Ownership.delete_sql(slot),
         position::increment_epoch_sql(slot),
         AuditAction::CutoverForGood.insert_sql(slot, None),
     ]);

@@ -103,8 +103,7 @@ pub(super) async fn stored_events(
 ) -> Result<()> {
     let config = ctx.config;
     let now = ctx.describe().await?;
-    let missing = || Error::usage(format!("table {} does not exist", table.name()));
-    let oid = now.table(&table.name()).ok_or_else(missing)?.oid;
+    let oid = now.require_oid(&table.name())?;
     let mut reader = ctx.connect().await?;
     let stored = StoredTable::describe(&reader.client, table, oid).await?;
     let transaction = begin(&mut reader.client).await?;

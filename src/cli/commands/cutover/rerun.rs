@@ -1,7 +1,6 @@
 //! Reads the state that an earlier cutover left, and checks that it can be resumed or repeated.
 
 use super::preflight;
-use super::shared::active_pid;
 use crate::core::quote::{self, Command};
 use crate::core::{Lsn, plural::counted};
 use crate::error::{Error, Refusal, Result};
@@ -134,7 +133,7 @@ pub(super) async fn require_stream_caught_up(ctx: &Context<'_>) -> Result<()> {
     if was_bypassed(&row) {
         return Ok(());
     }
-    if let Some(pid) = active_pid(ctx).await? {
+    if let Some(pid) = ctx.active_pid().await? {
         return Err(Error::usage(
             "the cutover trigger on the outbox table was dropped or disabled",
         )

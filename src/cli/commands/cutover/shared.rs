@@ -68,11 +68,6 @@ pub(crate) fn triggers_sql(tables: &[CutoverTable], mode: TriggerMode) -> String
     script(tables, |table| table.create_trigger_sql(mode))
 }
 
-/// Returns the backend that is using the replication slot.
-pub(crate) async fn active_pid(ctx: &Context<'_>) -> Result<Option<i32>> {
-    Ok(ctx.slot().await?.and_then(|slot| slot.active_pid))
-}
-
 /// Reads the position row, which existed when `command` began.
 pub(crate) async fn position_row(ctx: &Context<'_>, command: &str) -> Result<PositionRow> {
     let slot = ctx.slot_name();

@@ -25,11 +25,7 @@ impl Descriptor {
             // The command that clears the refusal recreates a dropped publication. The operator
             // must undo any other change.
             let expected = Descriptor {
-                filtered: self
-                    .tables
-                    .values()
-                    .flatten()
-                    .any(|table| table.filter().is_some()),
+                filtered: self.existing().any(|table| table.filter().is_some()),
                 ..now.clone()
             };
             let fix = now
