@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::observe::status::SharedStatus;
-use super::reused_ids::ReusedIdsCheck;
+use super::task::AbortOnDrop;
 use crate::config::{Config, WitnessConfig};
 use crate::core::fallback::{Doubt, Fallback, FallbackReason};
 use crate::core::schemas::SchemaCache;
@@ -40,7 +40,9 @@ pub(super) struct CarryOver {
     pub fallback: Fallback,
     /// When this worker last found that it could take over from the one that has the slot.
     pub standby_checked: Option<Instant>,
-    pub reused_ids: ReusedIdsCheck,
+    /// The server's timeline and the row's epoch at the last search for reused ids.
+    pub ids_checked: Option<(u32, i64)>,
+    pub id_search: Option<AbortOnDrop<()>>,
     /// The schemas that this process has fetched.
     pub schemas: Arc<Mutex<SchemaCache>>,
 }
@@ -60,7 +62,8 @@ impl CarryOver {
             uses_database_encoding: false,
             fallback: Fallback::default(),
             standby_checked: None,
-            reused_ids: ReusedIdsCheck::default(),
+            ids_checked: None,
+            id_search: None,
             schemas: Arc::default(),
         }
     }

@@ -12,7 +12,7 @@ use tokio_postgres::Client;
 
 use super::observe::status::{SharedStatus, WorkerState};
 use super::task::Stopwatch;
-use crate::config::{Config, WitnessConfig};
+use crate::config::Config;
 use crate::core::hazards::Hazard;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
@@ -275,8 +275,7 @@ struct StoredRetryRecord {
 impl RetryRecord {
     /// Returns `None` unless events are published in transactions.
     async fn read(config: &Config, client: &Client) -> Result<Option<Self>> {
-        let (WitnessConfig::Kafka { topic }, true) = (&config.witness, config.kafka.exactly_once)
-        else {
+        let (Some(topic), true) = (config.witness.topic(), config.kafka.exactly_once) else {
             return Ok(None);
         };
         let server = identify_by_sql(client).await?;
@@ -291,7 +290,7 @@ impl RetryRecord {
             marks.push(RetryMark(*id, *time, None));
         }
         Ok(Some(RetryRecord {
-            topic: topic.clone(),
+            topic: topic.to_owned(),
             key,
             marks,
         }))

@@ -20,40 +20,11 @@ use crate::state::position::PositionRow;
 /// The longest that one request to Kafka may delay a start.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Searches for reused ids in the background, once for each state of the position row.
-#[derive(Default)]
-pub(crate) struct ReusedIdsCheck {
-    /// The server's timeline and the row's epoch at the last check.
-    checked: Option<(u32, i64)>,
-    search: Option<AbortOnDrop<()>>,
-}
-
-impl ReusedIdsCheck {
-    /// Starts a search if the database might have lost published events. Call it before the worker
-    /// takes over the position row.
-    ///
-    /// `is_older_copy` means that the start check found this server to lack published events.
-    pub(crate) async fn start(
-        &mut self,
-        config: &Config,
-        client: &Client,
-        server: &Server,
-        row: &PositionRow,
-        is_older_copy: bool,
-    ) {
-        let state = Some((server.system.timeline, row.epoch));
-        // Another system identifier most often means a wrong postgres.url.
-        if self.checked == state || row.system_identifier != server.system.identifier {
-            return;
-        }
-        match search(config, client, server, row, is_older_copy).await {
-            Ok(search) => (self.checked, self.search) = (state, search),
-            Err(e) => tracing::warn!("could not check whether event ids are reused: {}", e.line()),
-        }
-    }
-}
-
-async fn search(
+/// Starts a search in the background if the database might have lost published events. Call it
+/// before the worker takes over the position row.
+///
+/// `is_older_copy` means that the start check found this server to lack published events.
+pub(super) async fn search(
     config: &Config,
     client: &Client,
     server: &Server,

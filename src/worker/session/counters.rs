@@ -53,20 +53,14 @@ impl Counters {
     pub(crate) fn new(config: &Config, carry: &CarryOver) -> Self {
         let totals = carry.status.snapshot();
         let dropped = config.matches.dropped.iter().map(|dropped| &dropped.table);
-        let tables = Vec::from_iter(
-            config
-                .tables
-                .iter()
-                .chain(dropped)
-                .chain(&config.prefixes)
-                .map(|table| {
-                    let entry = table.entry();
-                    (
-                        table.name(),
-                        totals.entries.partition_point(|other| other.name < entry),
-                    )
-                }),
-        );
+        let tables = config.tables.iter().chain(dropped).chain(&config.prefixes);
+        let (entry_by_index, entry_by_name) = tables
+            .map(|table| {
+                let entry = table.entry();
+                let index = totals.entries.partition_point(|other| other.name < entry);
+                (index, (table.name(), index))
+            })
+            .unzip();
         Counters {
             status: carry.status.clone(),
             published: carry.published,
@@ -75,8 +69,8 @@ impl Counters {
             before: totals.counts,
             counts: totals.counts,
             entries: totals.entries,
-            entry_by_index: tables.iter().map(|(_, entry)| *entry).collect(),
-            entry_by_name: tables.into_iter().collect(),
+            entry_by_index,
+            entry_by_name,
             ..Self::default()
         }
     }

@@ -1,6 +1,6 @@
 //! Commits the Kafka transactions of `delivery = "exactly_once"`, each with a witness record.
 
-use crate::config::{Config, WitnessConfig};
+use crate::config::Config;
 use crate::core::Relay;
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result};
@@ -24,15 +24,13 @@ pub(crate) struct Transactions {
 impl Transactions {
     /// Returns `None` unless events are published in Kafka transactions.
     pub(crate) fn new(config: &Config) -> Option<Self> {
-        match &config.witness {
-            WitnessConfig::Kafka { topic } if config.kafka.exactly_once => Some(Transactions {
-                witness_topic: topic.clone(),
-                slot: config.postgres.slot.clone(),
-                prefix: config.kafka.recorded_prefix(),
-                ..Self::default()
-            }),
-            _ => None,
-        }
+        let topic = config.witness.topic()?;
+        config.kafka.exactly_once.then(|| Transactions {
+            witness_topic: topic.to_owned(),
+            slot: config.postgres.slot.clone(),
+            prefix: config.kafka.recorded_prefix(),
+            ..Self::default()
+        })
     }
 
     /// Sets the witness record of the next commit. Returns `false` if the caller must check the

@@ -26,7 +26,7 @@ use crate::postgres::catalog::{delayed, row_filters};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStream};
 use crate::setup::trigger::overwritten_delayed_values;
-use crate::state::consistent_point::{self};
+use crate::state::consistent_point;
 use crate::state::diagnosis::{self, StartProblem};
 use crate::state::ownership::{HELD_BACK, Ownership, OwnershipPhase};
 use crate::state::parked::ParkedStore;
@@ -36,7 +36,7 @@ use crate::state::{audit, quarantine, recovery, refusal, verification};
 use crate::worker::carry_over::CarryOver;
 use crate::worker::destination::{Destination, PendingProducer, connect};
 use crate::worker::observe::status::WorkerState;
-use crate::worker::{parked, publication};
+use crate::worker::{parked, publication, reused_ids};
 
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without a producer id for its transactions, the worker reports that it is blocked.
@@ -160,12 +160,18 @@ impl<'a> Steps<'a> {
         self.carry.startup.observed_server()
     }
 
+    /// Searches for reused ids, once for each state of the position row.
     async fn check_reused_ids(&mut self, row: &PositionRow, is_older_copy: bool) {
-        let server = self.carry.startup.observed_server();
-        self.carry
-            .reused_ids
-            .start(self.config, self.client, server, row, is_older_copy)
-            .await;
+        let server = self.server();
+        let state = Some((server.system.timeline, row.epoch));
+        // Another system identifier most often means a wrong postgres.url.
+        if self.carry.ids_checked == state || row.system_identifier != server.system.identifier {
+            return;
+        }
+        match reused_ids::search(self.config, self.client, server, row, is_older_copy).await {
+            Ok(search) => (self.carry.ids_checked, self.carry.id_search) = (state, search),
+            Err(e) => tracing::warn!("could not check whether event ids are reused: {}", e.line()),
+        }
     }
 
     pub(super) async fn read_decision(&mut self) -> Result<()> {
