@@ -350,9 +350,16 @@ fn connector(settings: ConnectSettings) -> Result<ConnectorFile, String> {
 /// Maps the settings under `debezium.format.`, such as `key = json`, to converters (`ConverterBuilder`).
 /// An option such as `schemas.enable` applies to all converters.
 fn add_converters(mut formats: ConnectSettings, settings: &mut ConnectSettings) {
-    for (part, own) in PARTS.map(|part| (part, formats.take(&format!("{part}.")))) {
-        let format = formats.remove(part).unwrap_or("json".into());
-        let format = format.trim().to_lowercase();
+    // What remains in `formats` are the shared options.
+    let parts = PARTS.map(|part| {
+        (
+            part,
+            formats.remove(part),
+            formats.take(&format!("{part}.")),
+        )
+    });
+    for (part, format, own) in parts {
+        let format = format.as_deref().unwrap_or("json").trim().to_lowercase();
         let class = match &*format {
             "json" | "jsonbytearray" => "org.apache.kafka.connect.json.JsonConverter",
             "simplestring" => "org.apache.kafka.connect.storage.StringConverter",
@@ -596,6 +603,21 @@ mod tests {
                 .err()
                 .unwrap()
                 .contains("publishes to Kafka only")
+        );
+    }
+
+    #[test]
+    fn the_format_of_one_part_is_not_an_option_of_another() {
+        let settings = settings(&format!(
+            "debezium.source.connector.class={CLASS}\ndebezium.format.key=avro\ndebezium.format.value=avro\n\
+             debezium.format.header=json\ndebezium.format.schemas.enable=false\n"
+        ));
+        assert_eq!(
+            settings.names("key.converter.* value.converter.*"),
+            [
+                "key.converter.schemas.enable",
+                "value.converter.schemas.enable"
+            ]
         );
     }
 
