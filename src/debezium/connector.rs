@@ -210,17 +210,13 @@ fn translate_router(
     tracker.becomes(INCLUDE_LIST, "outbox.table");
 
     let type_settings = rules::type_settings(tracker, &mut outbox);
-    let untranslated = tracker.clone();
     let mut avro = Vec::new();
     let [key, value, header] = ["key.converter", "value.converter", "header.converter"]
         .map(|name| converters::read(tracker, worker, name, &mut avro));
-    // Comparing records can settle a setting that the file omits, but not a delivery guarantee.
+    // Comparing records can settle a setting that the files omit. A sample proves nothing about
+    // one that they have, such as a partitioner or a delivery guarantee.
     let mut unconfirmed = tracker.differences.clone();
-    unconfirmed.retain(|name| {
-        !untranslated.contains_key(name)
-            && !worker.contains_key(name)
-            && !name.starts_with("exactly.once.")
-    });
+    unconfirmed.retain(|name| !all.contains_key(name) && !worker.contains_key(name));
     // The format "text" writes a bytea key as raw bytes.
     outbox.key_format = if key == FormatName::Bytes {
         FormatName::Text
@@ -330,6 +326,18 @@ mod tests {
             .find(|line| line.contains("Struct{"))
             .unwrap();
         assert!(!line.contains("StringConverter"), "{line}");
+    }
+
+    #[test]
+    fn matching_records_do_not_settle_a_partitioner_or_a_delivery_guarantee() {
+        for (name, value) in [
+            ("producer.override.partitioner.class", "a.Custom"),
+            ("exactly.once.support", "required"),
+        ] {
+            let plan = planned(&format!("{name}={value}"));
+            assert_eq!(plan.differences, [name]);
+            assert!(plan.unconfirmed.is_empty(), "{name}");
+        }
     }
 
     #[test]
