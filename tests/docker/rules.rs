@@ -125,6 +125,21 @@ pub fn queried() -> BTreeSet<String> {
         .collect()
 }
 
+/// Asserts that a section of `docs/reference.md` has this content. With `OUTBOX_WRITE_PAGES=1`, it
+/// writes the section instead.
+pub fn assert_reference(heading: &str, content: &str) {
+    let page = text("docs/reference.md");
+    let heading = format!("\n## {heading}\n\n");
+    let (before, rest) = page.split_once(&heading).unwrap();
+    let (shown, after) = rest.split_at(rest.find("\n## ").unwrap_or(rest.len()));
+    if std::env::var_os("OUTBOX_WRITE_PAGES").is_some() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/reference.md");
+        std::fs::write(path, [before, &heading, content, after].concat()).unwrap();
+    } else {
+        assert_eq!(shown, content, "OUTBOX_WRITE_PAGES=1 corrects the page");
+    }
+}
+
 /// Returns the worker's metrics that the manual lists.
 pub fn documented() -> BTreeSet<String> {
     let manual = text("docs/reference.md");

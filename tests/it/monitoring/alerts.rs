@@ -263,6 +263,21 @@ fn the_alert_rules_pass_their_promtool_tests() {
     }
 }
 
+/// Formats the name, label and help text of each metric in a scrape.
+fn metrics_table(scrape: &str) -> String {
+    let mut table = "| metric | meaning |\n|---|---|\n".to_owned();
+    for family in scrape.split("# HELP ").skip(1) {
+        let mut lines = family.lines();
+        let (_, help) = lines.next().unwrap().split_once(' ').unwrap();
+        let sample = lines.find(|line| !line.starts_with('#')).unwrap();
+        let name = rules::family(sample.split(['{', ' ']).next().unwrap());
+        let label = sample.split_once('{').and_then(|(_, labels)| labels.split_once('='));
+        let label = label.map_or(String::new(), |(label, _)| format!("{{{label}}}"));
+        table += &format!("| `{name}{label}` | {help} |\n");
+    }
+    table
+}
+
 #[apply(test)]
 #[unless(missing)]
 fn a_live_worker_has_the_metrics_of_the_manual() {
@@ -277,6 +292,7 @@ fn a_live_worker_has_the_metrics_of_the_manual() {
     let there: BTreeSet<String> = samples
         .map(|line| rules::family(line.split(['{', ' ']).next().unwrap()))
         .collect();
+    rules::assert_reference("Metrics", &metrics_table(&text));
     assert_eq!(there, rules::documented());
     // Request the probe paths of the Kubernetes example.
     let manifest = rules::text("docker/kubernetes.yaml");
