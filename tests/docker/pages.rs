@@ -326,3 +326,22 @@ fn the_reference_lists_every_finding() {
     }
     crate::rules::assert_reference("Findings", &content);
 }
+
+#[test]
+fn the_help_groups_every_command_and_keeps_overrides_out_of_the_short_form() {
+    let help = |arguments: &[&str]| {
+        let program = std::process::Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
+            .args(arguments)
+            .output();
+        String::from_utf8(program.unwrap().stdout).unwrap()
+    };
+    let overview = help(&["--help"]);
+    assert!(overview.contains("\nMigrate:\n  cutover "), "{overview}");
+    for command in program().get_subcommands() {
+        let line = format!("\n  {} ", command.get_name());
+        let is_listed = overview.contains(&line) || command.get_name() == "help";
+        assert!(is_listed, "{line}: {overview}");
+    }
+    assert!(!help(&["init", "-h"]).contains("--start-over"));
+    assert!(help(&["init", "--help"]).contains("--start-over"));
+}

@@ -207,16 +207,8 @@ pub fn messages(env: &TestEnv, since: &[i64]) -> Vec<String> {
 /// Returns `command --option <>` for each option of every command, and its default.
 pub fn flags(help: impl Fn(&[&str]) -> String) -> BTreeSet<String> {
     let overview = help(&["--help"]);
-    let commands = overview
-        .lines()
-        .skip_while(|line| *line != "Commands:")
-        .skip(1);
-    let commands = commands.take_while(|line| !line.is_empty());
-    let names = commands
-        .filter(|line| !line.starts_with("   "))
-        .filter_map(|line| line.split_whitespace().next());
     let mut all = BTreeSet::new();
-    for command in names.filter(|name| *name != "help") {
+    for command in crate::support::worker::commands_in(&overview) {
         let text = help(&[command, "--help"]);
         // An option's description follows after two spaces or on the next line, and can span
         // several lines.

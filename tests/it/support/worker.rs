@@ -77,17 +77,20 @@ fn remember(arguments: &[&str]) {
     }
 }
 
+/// Returns the commands that the output of `--help` lists, except `help`.
+pub fn commands_in(help: &str) -> impl Iterator<Item = &str> {
+    let names = help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    names.filter(|name| name.starts_with(|c: char| c.is_ascii_lowercase()) && *name != "help")
+}
+
 /// Fails if `--help` lists a command that needs servers, and that no test has run.
 pub fn assert_every_command_ran() {
     let help = run_in(&[], &["--help"]).stdout;
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let names = listed.take_while(|line| !line.is_empty());
-    let mut names =
-        Vec::from_iter(names.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()));
+    let mut names = Vec::from_iter(commands_in(&help));
     assert!(names.contains(&"recover"), "{help}");
     let ran = ARGUMENTS.lock().unwrap();
-    // The tests of `demo` in `steady.rs` start the program without this module.
-    let unseen = ["", "help", "manual", "demo"];
+    // The tests of `demo` start the program without this module.
+    let unseen = ["manual", "demo"];
     names.retain(|name| !ran.contains(*name) && !unseen.contains(name));
     assert!(names.is_empty(), "no test has run the commands {names:?}");
 }
