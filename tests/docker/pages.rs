@@ -309,7 +309,8 @@ fn the_tests_that_the_guarantees_name_exist() {
 #[test]
 fn the_reference_lists_every_finding() {
     let source = read("src/check/kinds.rs");
-    let mut content = "`check` reports these names, which do not change between releases.\n".to_owned();
+    let mut content =
+        "`check` reports these names, which do not change between releases.\n".to_owned();
     for severity in ["Fault", "Warning", "Note"] {
         let (_, rest) = source.split_once(&format!("enum {severity} {{\n")).unwrap();
         let lines: Vec<&str> = rest.lines().take_while(|line| *line != "}").collect();
@@ -318,7 +319,12 @@ fn the_reference_lists_every_finding() {
             let meaning = variant[0].trim().strip_prefix("/// ").unwrap();
             let letters = variant[1].trim().trim_end_matches(',').chars();
             let name: String = letters
-                .flat_map(|c| c.is_uppercase().then_some('_').into_iter().chain(c.to_lowercase()))
+                .flat_map(|c| {
+                    c.is_uppercase()
+                        .then_some('_')
+                        .into_iter()
+                        .chain(c.to_lowercase())
+                })
                 .skip(1)
                 .collect();
             content += &format!("| `{name}` | {meaning} |\n");

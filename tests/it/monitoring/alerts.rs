@@ -271,7 +271,9 @@ fn metrics_table(scrape: &str) -> String {
         let (_, help) = lines.next().unwrap().split_once(' ').unwrap();
         let sample = lines.find(|line| !line.starts_with('#')).unwrap();
         let name = rules::family(sample.split(['{', ' ']).next().unwrap());
-        let label = sample.split_once('{').and_then(|(_, labels)| labels.split_once('='));
+        let label = sample
+            .split_once('{')
+            .and_then(|(_, labels)| labels.split_once('='));
         let label = label.map_or(String::new(), |(label, _)| format!("{{{label}}}"));
         table += &format!("| `{name}{label}` | {help} |\n");
     }

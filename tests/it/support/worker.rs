@@ -79,7 +79,9 @@ fn remember(arguments: &[&str]) {
 
 /// Returns the commands that the output of `--help` lists, except `help`.
 pub fn commands_in(help: &str) -> impl Iterator<Item = &str> {
-    let names = help.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let names = help
+        .lines()
+        .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     names.filter(|name| name.starts_with(|c: char| c.is_ascii_lowercase()) && *name != "help")
 }
 
