@@ -17,12 +17,49 @@ use crate::setup::trigger::FlagArgs;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
 #[derive(Debug, Parser)]
-#[command(version, after_help = EXIT_CODES)]
+#[command(version, after_help = EXIT_CODES, help_template = overview())]
 pub struct Cli {
     #[command(flatten)]
     pub common: GlobalArgs,
     #[command(subcommand)]
     pub command: Command,
+}
+
+/// Returns the template of the main help, in which the commands are grouped by situation.
+fn overview() -> String {
+    const GROUPS: [(&str, &[&str]); 6] = [
+        ("Set up and run", &["init", "run", "check", "drop"]),
+        (
+            "Find out what has happened",
+            &["status", "peek", "locate", "verify", "unverified"],
+        ),
+        (
+            "Resolve a halt or a loss",
+            &["recover", "repair", "parked", "skip", "accept-gap"],
+        ),
+        ("Manage stored events", &["backfill", "prune"]),
+        ("Migrate", &["cutover", "handback", "adopt", "handover"]),
+        ("Try it and read about it", &["demo", "manual"]),
+    ];
+    let all = Command::augment_subcommands(clap::Command::new(""));
+    let groups = GROUPS.map(|(heading, names)| {
+        let commands = names
+            .iter()
+            .filter_map(|name| all.find_subcommand(name))
+            .zip(0..);
+        let mut group = clap::Command::new("")
+            .subcommands(commands.map(|(command, at)| command.clone().display_order(at)))
+            .disable_help_subcommand(true)
+            .help_template("{subcommands}");
+        format!(
+            "{heading}:\n  {}\n",
+            group.render_help().to_string().trim_start()
+        )
+    });
+    format!(
+        "{{about}}\n\n{{usage-heading}} {{usage}}\n\n{}Options:\n{{options}}{{after-help}}",
+        groups.concat()
+    )
 }
 
 const EXIT_CODES: &str = "\
@@ -263,7 +300,7 @@ pub struct CutoverArgs {
     pub flag: FlagArgs,
     /// Confirm that pollers select rows by the timestamp column only, even if the table has a
     /// status column or the previous cutover used --flag
-    #[arg(long, conflicts_with = "flag")]
+    #[arg(long, hide_short_help = true, conflicts_with = "flag")]
     pub no_flag: bool,
     /// Publish the pending rows that stopped pollers left behind
     #[arg(long)]
@@ -366,7 +403,7 @@ pub struct BackfillArgs {
     #[arg(long, conflicts_with = "topic")]
     pub not_streamed: bool,
     /// Publish the events with these IDs although an operator has skipped them
-    #[arg(long, requires = "id")]
+    #[arg(long, hide_short_help = true, requires = "id")]
     pub include_skipped: bool,
     /// Publish to this topic instead of the configured one
     #[arg(long, value_name = "NAME")]
@@ -469,10 +506,10 @@ pub struct HandoverArgs {
     #[arg(long, value_name = "EVENT_ID", conflicts_with = "seal")]
     pub skip: Vec<String>,
     /// Also publish old events that might already have been published, at the risk of duplicates
-    #[arg(long, conflicts_with = "seal")]
+    #[arg(long, hide_short_help = true, conflicts_with = "seal")]
     pub repeat_unproven: bool,
     /// Create a slot although logical decoding messages emitted since the seal cannot be recovered
-    #[arg(long, conflicts_with = "seal")]
+    #[arg(long, hide_short_help = true, conflicts_with = "seal")]
     pub abandon_messages: bool,
     /// Print the planned steps without changing anything
     #[arg(long)]
@@ -488,7 +525,7 @@ pub struct DropArgs {
     #[arg(long, conflicts_with = "give_up_undelivered")]
     pub keep_slot: bool,
     /// Drop the slot even if it has unpublished events; give the slot's name to confirm
-    #[arg(long, value_name = "SLOT")]
+    #[arg(long, hide_short_help = true, value_name = "SLOT")]
     pub give_up_undelivered: Option<String>,
     /// Reason to store in the audit record
     #[arg(long, default_value = "")]

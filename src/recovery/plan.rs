@@ -30,16 +30,16 @@ pub struct RecoverOptions {
     pub skip: Vec<String>,
     /// Search each topic from its beginning for published events; this also finds the events of old
     /// rows that were updated later
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     pub whole_topic: bool,
     /// Also publish old events that might already have been published, at the risk of duplicates
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     pub repeat_unproven: bool,
     /// Accept a different or restored PostgreSQL server in place of the recorded one
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     pub accept_identity: bool,
     /// Replace the slot although the logical decoding messages in the gap cannot be recovered
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     pub abandon_messages: bool,
     /// Seconds to wait for locks and for older transactions
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]

@@ -15,26 +15,26 @@ pub struct InitOptions {
     #[arg(long, conflicts_with_all = ["from_now", "adopt_slot"])]
     pub publish_existing: bool,
     /// Publish existing rows even if the order of a key's rows is unknown
-    #[arg(long, conflicts_with_all = ["from_now", "adopt_slot"])]
+    #[arg(long, hide_short_help = true, conflicts_with_all = ["from_now", "adopt_slot"])]
     pub any_order: bool,
     /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
     #[arg(long, value_name = "ROLE")]
     pub worker_role: Option<String>,
     /// Take over an existing pgoutput slot, starting at its confirmed_flush_lsn
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, hide_short_help = true, value_name = "NAME")]
     pub adopt_slot: Option<String>,
     /// Recreate the slot and the position row. Events that are not yet published are skipped
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     pub start_over: bool,
     /// Remove a prefix that is no longer configured even if the slot still holds its messages
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     pub abandon_messages: bool,
     /// Accept the current Kafka cluster, partition counts and partitioner in place of the recorded ones
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     pub accept_kafka: bool,
     /// Accept that this topic has lost events, so that prune resumes deleting their rows; do
     /// nothing else
-    #[arg(long, value_name = "TOPIC")]
+    #[arg(long, hide_short_help = true, value_name = "TOPIC")]
     #[arg(conflicts_with_all = ["from_now", "adopt_slot", "start_over", "accept_kafka", "sample"])]
     #[arg(conflicts_with_all = ["publish_existing", "any_order", "worker_role", "json"])]
     pub accept_lost_topic: Option<String>,
