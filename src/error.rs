@@ -106,7 +106,7 @@ pub(crate) fn with_wrong_server_hint(diagnostic: impl Into<Diagnostic>) -> Diagn
 /// A longer id is impractical to paste, and Linux rejects an argument above 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
 const SKIP_ID_MAX_BYTES: usize = 1024;
 
-/// A command that gives up events without asking again.
+/// A command, or an option of the running one, that gives up events without asking again.
 ///
 /// An operator will paste it. Suggest one only where the evidence points at those events, and only
 /// after the remedies that lose nothing.
@@ -115,36 +115,72 @@ pub(crate) enum Destructive<'a> {
     AcceptGap,
     AcceptIdentity,
     AcceptLostTopic(&'a str),
+    GiveUpParked,
+    StartOver,
+    /// `drop` for this slot, suggested by another command.
+    DropSlot(&'a str),
+    /// The option of `drop`, for this slot.
+    GiveUpUndelivered(&'a str),
+    AbandonMessages,
+    /// The options of `recover` that skip these events.
+    SkipRows(Vec<&'a str>),
 }
 
 impl Destructive<'_> {
     /// Appends the command to the hint of `remedies`, after `condition` and with what it gives up.
     pub(crate) fn suggest(self, remedies: Diagnostic, condition: &str) -> Diagnostic {
-        let (command, loss) = match self {
-            Destructive::Skip(event) => (
+        const UNDELIVERED: &str = "abandons the undelivered events";
+        let run = |command: Command| (format!("run `{command}`"), Some(command));
+        let add = |options: String| (format!("add {options}"), None);
+        let ((action, command), loss) = match self {
+            Self::Skip(event) => (
                 // The id is escaped before it is quoted, because not every shell has a syntax for control characters.
-                Command::tailer("skip").operand(match event.event_id.len() {
+                run(Command::tailer("skip").operand(match event.event_id.len() {
                     ..=SKIP_ID_MAX_BYTES => quote::text(&event.event_id).into_owned(),
                     _ => event.place.to_string(),
-                }),
+                })),
                 "leaves the event unpublished",
             ),
-            Destructive::AcceptGap => (
-                Command::tailer("accept-gap"),
+            Self::AcceptGap => (
+                run(Command::tailer("accept-gap")),
                 "leaves the events of the gap unpublished",
             ),
-            Destructive::AcceptIdentity => (
-                Command::tailer("recover --accept-identity"),
+            Self::AcceptIdentity => (
+                run(Command::tailer("recover --accept-identity")),
                 "gives up the unpublished events that only the previous server has",
             ),
-            Destructive::AcceptLostTopic(topic) => (
-                Command::tailer("init").option("--accept-lost-topic", topic),
+            Self::AcceptLostTopic(topic) => (
+                run(Command::tailer("init").option("--accept-lost-topic", topic)),
                 "lets prune delete the last copy of the lost events",
             ),
+            Self::GiveUpParked => (
+                run(Command::tailer("parked --give-up EVENT_ID")),
+                "leaves that event unpublished",
+            ),
+            Self::StartOver => (
+                run(Command::tailer("init --start-over --from-now")),
+                "leaves them unpublished",
+            ),
+            Self::DropSlot(slot) => (
+                run(Command::tailer("drop").option("--give-up-undelivered", slot)),
+                UNDELIVERED,
+            ),
+            Self::GiveUpUndelivered(slot) => (
+                add(quote::option("--give-up-undelivered", slot)),
+                UNDELIVERED,
+            ),
+            Self::AbandonMessages => (
+                add("--abandon-messages".into()),
+                "loses the unpublished messages",
+            ),
+            Self::SkipRows(events) => {
+                let options =
+                    Vec::from_iter(events.iter().map(|event| quote::option("--skip", event)));
+                (add(options.join(" ")), "leaves what it names unpublished")
+            }
         };
-        remedies
-            .with_hint(format!("{condition}, run `{command}`, which {loss}"))
-            .suggesting(command)
+        let hinted = remedies.with_hint(format!("{condition}, {action}, which {loss}"));
+        command.into_iter().fold(hinted, Diagnostic::suggesting)
     }
 }
 
@@ -209,6 +245,12 @@ impl Error {
     /// Attaches a command that the hint mentions.
     pub(crate) fn suggesting(mut self, command: Command) -> Self {
         *self.diagnostic = self.diagnostic.suggesting(command);
+        self
+    }
+
+    /// Adds the last hint; see [`Destructive::suggest`].
+    pub(crate) fn or_give_up(mut self, condition: &str, how: Destructive<'_>) -> Self {
+        *self.diagnostic = how.suggest(*self.diagnostic, condition);
         self
     }
 

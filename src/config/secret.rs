@@ -1,5 +1,8 @@
 //! Passwords and tokens, and the files and commands that provide them, including libpq's password
 //! file (PostgreSQL manual, "The Password File"), whose lines are `host:port:database:user:password`.
+//!
+//! A password command runs for every connection, and a standby or disconnected worker connects
+//! repeatedly. An expensive command should therefore cache its result.
 
 use std::fmt;
 use std::io::{ErrorKind, Read};

@@ -4,6 +4,9 @@
 //! The row has a column for each member of the content that the configuration names, and a last
 //! column with the whole content. Content that has no such row gives one that is unpublishable, so
 //! `on_poison` applies to it.
+//!
+//! A string that is the `timestamp_column` is read as a time in RFC 3339 format. An integer beyond
+//! 64 bits acts as `text`, and `true` and `false` as `boolean`.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

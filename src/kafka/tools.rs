@@ -1,7 +1,7 @@
 //! Builds the commands for Kafka's own tools that messages suggest.
 
 use crate::config::KafkaConfig;
-use crate::core::quote::Command;
+use crate::core::{quote::Command, router::Unpublishable};
 
 /// The operations that the worker needs on a topic of events.
 pub(crate) const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeConfigs"];
@@ -48,6 +48,27 @@ pub(crate) fn alter_topic(kafka: &KafkaConfig, topic: &str, settings: String) ->
         .flag("--alter")
         .option("--topic", topic)
         .option("--add-config", settings)
+}
+
+/// Returns the hint and the command to raise the limit of `topic`, if that is the limit which the event exceeds.
+pub(crate) fn raise_limit(
+    kafka: &KafkaConfig,
+    topic: Option<&str>,
+    why: &Unpublishable,
+) -> Option<(String, Command)> {
+    let (Some(topic), &Unpublishable::TooLarge { bytes, limits }) = (topic, why) else {
+        return None;
+    };
+    limits.exceeded_topic_limit(bytes)?;
+    let raise = alter_topic(
+        kafka,
+        topic,
+        format!("max.message.bytes={}", limit_for(bytes)),
+    );
+    Some((
+        format!("raise the limit of topic {topic} with `{raise}`"),
+        raise,
+    ))
 }
 
 /// Returns whether a suggested command changes ACLs, as those of [`allow`] do.

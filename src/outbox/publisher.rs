@@ -445,13 +445,9 @@ impl Publisher {
     /// Returns the refusal for an event that has no record. A stored row can be older than its schema.
     fn not_routed(&self, event: &UnpublishableEvent) -> Error {
         let error = unpublishable_error(event);
-        if let Unpublishable::TooLarge { bytes, limits } = event.why
-            && limits.exceeded_topic_limit(bytes).is_some()
-            && let Some(topic) = self.driver.halted_topic()
+        if let Some((hint, raise)) =
+            tools::raise_limit(&self.config.kafka, self.driver.halted_topic(), &event.why)
         {
-            let setting = format!("max.message.bytes={}", tools::limit_for(bytes));
-            let raise = tools::alter_topic(&self.config.kafka, topic, setting);
-            let hint = format!("raise the limit of topic {topic} with `{raise}`");
             return error.with_hint(hint).suggesting(raise);
         }
         let is_refused = matches!(event.why, Unpublishable::Refused(_));

@@ -1,5 +1,11 @@
 //! Reads the Avro records of a topic under the schemas with which they were written, so that a newer
 //! version of a subject does not make them look different from their rows.
+//!
+//! Schema ids are looked up in the contexts that the configured subjects name literally, so the
+//! schemas of a context whose name comes from a placeholder cannot be found. A schema of `bytes` is
+//! tried with and without its length prefix. If an id repeats with the same key, and the earlier
+//! payload is the later one with that prefix, the earlier record can therefore pass for the later
+//! event.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

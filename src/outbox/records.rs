@@ -28,7 +28,7 @@ pub(crate) type RecordHeader<'a> = (&'a str, Option<&'a [u8]>);
 ///
 /// Call [`RecordBuilder::with_record`] for each row.
 pub(crate) struct RecordBuilder {
-    driver: Driver,
+    pub driver: Driver,
     format: RowFormat,
 }
 

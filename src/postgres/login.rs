@@ -3,6 +3,9 @@
 //!
 //! The worker opens sessions from several tasks, each on its own schedule. Servers and directories lock a role out after too
 //! many failed logins, so the limit on retries is here, where all of those tasks share it.
+//!
+//! If `user_file` and `password_file` are replaced one after the other, a login in between is
+//! rejected. Both belong in one Kubernetes Secret, whose files change together, or in `url_file`.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

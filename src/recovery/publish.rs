@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::Transaction;
 
 use crate::core::{event::OnPoison, pgoutput::texts::marked, quarantine::Disposition, quote};
-use crate::error::{Error, Result};
+use crate::error::{Destructive, Error, Result};
 use crate::outbox::{
     publisher::Publisher, reading::Scan, records::digest_of, schemas::WITHOUT_SCHEMA,
 };
@@ -207,9 +207,8 @@ impl Republisher {
         let Some(name) = name(&without_schema[0], &without_schema[1]) else {
             return Err(error);
         };
-        let skip = quote::option("--skip", name);
         Err(Error::new(error.kind, error.diagnostic())
-            .with_hint(format!("or, to skip this event permanently, add {skip}")))
+            .or_give_up("as a last resort", Destructive::SkipRows(vec![&name])))
     }
 
     /// Fails if events cannot be published, and says how to skip them.
@@ -217,14 +216,8 @@ impl Republisher {
         let Some(first) = self.unpublishable.values().next() else {
             return Ok(());
         };
-        let skips = Vec::from_iter(
-            self.unpublishable
-                .keys()
-                .map(|name| quote::option("--skip", name)),
-        )
-        .join(" ");
-        let (problem, causes, events) = match self.unpublishable.len() {
-            1 => (first.diagnostic(), "cause", "this event"),
+        let (problem, causes) = match self.unpublishable.len() {
+            1 => (first.diagnostic(), "cause"),
             count => {
                 self.unpublishable
                     .values()
@@ -233,10 +226,12 @@ impl Republisher {
                 (
                     format!("{at_least}{count} events cannot be published").into(),
                     "causes",
-                    "them",
                 )
             }
         };
-        Err(Error::new(first.kind, problem).with_hint(format!("remove the {causes} and run this command again, or, to skip {events} permanently, add {skips}")))
+        let names = self.unpublishable.keys().map(String::as_str).collect();
+        Err(Error::new(first.kind, problem)
+            .with_hint(format!("remove the {causes} and run this command again"))
+            .or_give_up("as a last resort", Destructive::SkipRows(names)))
     }
 }

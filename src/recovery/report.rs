@@ -9,7 +9,7 @@ use crate::config::Config;
 use crate::core::hazards::Hazards;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command};
-use crate::error::{Error, Refusal};
+use crate::error::{Destructive, Error, Refusal};
 use crate::outbox::{gaps::MissingRange, reused_ids::ReusedIds};
 use crate::output::{Report, visible};
 use crate::recovery::plan::RecoveryPlan;
@@ -185,7 +185,7 @@ impl LostMessages {
                 .with_hint(format!("the slot still holds them: run `{accept}` to see whether streaming can resume from it"))
                 .suggesting(accept);
         }
-        error.with_hint("to replace the slot and lose them, add --abandon-messages")
+        error.or_give_up("to replace the slot anyway", Destructive::AbandonMessages)
     }
 
     /// Returns the error with which a recovery ends although it has replaced the slot.

@@ -68,7 +68,14 @@ pub(super) async fn check(
     if published.is_empty() {
         return Ok(Vec::new());
     }
-    existing_rows::check(&restricted(ctx.config, published), args.any_order).await
+    let config = restricted(ctx.config, published);
+    if !ctx.dry_run && config.kafka.new_topics.is_none() {
+        // The setup creates only the dead-letter topics, and the rows cannot wait for the others.
+        let mut topics = config.topics();
+        topics.retain(|topic| !config.dead_letter_topics().any(|other| other == topic));
+        crate::kafka::preflight(&config.kafka, topics).await?;
+    }
+    existing_rows::check(&config, args.any_order).await
 }
 
 /// Returns a publisher for the tables whose rows are to be published, if there are any.

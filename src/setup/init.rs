@@ -63,10 +63,12 @@ pub(crate) async fn validate(ctx: &Context<'_>, args: &InitOptions) -> Result<Ex
     })
 }
 
-/// Validates the setup, waits for open transactions, and then creates the Kafka topics and the
-/// worker's schema.
-pub(crate) async fn prepare(ctx: &mut Context<'_>, args: &InitOptions) -> Result<ExistingSetup> {
-    let mut found = validate(ctx, args).await?;
+/// Waits for open transactions, and then creates the Kafka topics and the worker's schema.
+pub(crate) async fn prepare(
+    ctx: &mut Context<'_>,
+    args: &InitOptions,
+    mut found: ExistingSetup,
+) -> Result<ExistingSetup> {
     if !ctx.dry_run && (found.slot.is_none() || args.start_over) {
         interruptible(wait_for_open_transactions(ctx)).await?;
     }
@@ -88,7 +90,8 @@ pub(crate) async fn create_topics_and_schema(
 
 /// Runs all three stages.
 pub(crate) async fn set_up(ctx: &mut Context<'_>, args: &InitOptions) -> Result<()> {
-    let found = prepare(ctx, args).await?;
+    let found = validate(ctx, args).await?;
+    let found = prepare(ctx, args, found).await?;
     complete(ctx, args, found).await.map(drop)
 }
 

@@ -4,7 +4,7 @@ use tokio_postgres::types::Json;
 
 use crate::config::TableConfig;
 use crate::core::{event::prefix_name, start_check::Slot};
-use crate::error::{Error, Result};
+use crate::error::{Destructive, Error, Result};
 use crate::postgres::{Query, catalog::slot::database};
 use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::{existing_rows, options::InitOptions};
@@ -23,15 +23,14 @@ pub(crate) async fn refuse_after_handback(ctx: &Context<'_>) -> Result<()> {
         if left.has_row {
             return Err(handback_unfinished());
         }
-        let mut hint = "to take over from them, run `outbox-tailer cutover`".to_owned();
-        if left.has_slot {
-            hint += &format!(
-                ", after dropping replication slot {name} with `outbox-tailer drop --give-up-undelivered {name}`, which abandons any event that only the slot has"
-            );
-        }
-        return Err(Error::usage("the outbox was handed back to the pollers")
+        let error = Error::usage("the outbox was handed back to the pollers")
             .because("streaming alongside them would publish every event twice")
-            .with_hint(hint));
+            .with_hint("to take over from them, run `outbox-tailer cutover`");
+        return Err(if left.has_slot {
+            error.or_give_up("before that", Destructive::DropSlot(name))
+        } else {
+            error
+        });
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 use crate::config::{self, DroppedTable, TableConfig, qualified};
 use crate::core::event::prefix_name;
 use crate::core::plural::{counted, counted_as};
-use crate::error::{Error, Result};
+use crate::error::{Destructive, Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::existing_rows::{self, restricted};
@@ -211,11 +211,14 @@ pub(super) async fn remove(
             let left = left.in_slot?;
             let holds = |noun| format!("the replication slot still holds {}", counted(left, noun));
             return Err(if is_prefix {
-                cannot.because(holds("message")).with_hint("run the worker with the old configuration until it has caught up, or add --abandon-messages to lose those that are unpublished")
+                cannot
+                    .because(holds("message"))
+                    .with_hint("run the worker with the old configuration until it has caught up")
+                    .or_give_up("otherwise", Destructive::AbandonMessages)
             } else if config.tables.is_empty() {
                 cannot
                     .because(format!("{what} was dropped with {} that can no longer be published", counted(left, "event")))
-                    .with_hint("deal with these and any other events that have not been streamed yet, then run `outbox-tailer init --start-over --from-now`, which leaves them unpublished")
+                    .or_give_up("once you have dealt with these and any other events that have not been streamed yet", Destructive::StartOver)
             } else {
                 cannot
                     .because(holds("unpublished event"))

@@ -173,7 +173,8 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if needs_slot {
         if has_flag && !ctx.dry_run {
             // Update the rows before the slot exists, so that it does not have to decode these updates.
-            init::prepare(ctx, setup).await?;
+            let found = init::validate(ctx, setup).await?;
+            init::prepare(ctx, setup, found).await?;
             set_timestamps(ctx, tables).await?;
         }
         init::set_up(ctx, setup).await?;

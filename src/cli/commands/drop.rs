@@ -12,7 +12,7 @@ use crate::cli::args::DropArgs;
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::Command;
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Destructive, Error, Refusal, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::catalog::slot::database;
 use crate::setup::errors::{handback_unfinished, slot_in_use};
@@ -153,13 +153,16 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
 }
 
 fn refusal(slot: &str, left: Undelivered) -> Error {
-    if left.parked > 0 {
-        let events = counted_as(left.parked, "event is", "events are");
-        return Error::refusal(Refusal::Poison, format!("{events} parked and would never be published"))
-            .with_hint(format!("publish parked events with `outbox-tailer parked --retry`, or abandon them with --give-up-undelivered {slot}"))
-            .suggesting(Command::tailer("parked --retry"));
-    }
     let error = match left.in_slot {
+        _ if left.parked > 0 => {
+            let events = counted_as(left.parked, "event is", "events are");
+            Error::refusal(
+                Refusal::Poison,
+                format!("{events} parked and would never be published"),
+            )
+            .with_hint("publish parked events with `outbox-tailer parked --retry`")
+            .suggesting(Command::tailer("parked --retry"))
+        }
         Ok(count) => Error::refusal(
             Refusal::Gap,
             format!(
@@ -174,7 +177,8 @@ fn refusal(slot: &str, left: Undelivered) -> Error {
         )
         .because(e.line()),
     };
-    error.with_hint(format!(
-        "to abandon undelivered events instead, add --give-up-undelivered {slot}"
-    ))
+    error.or_give_up(
+        "to drop the slot anyway",
+        Destructive::GiveUpUndelivered(slot),
+    )
 }

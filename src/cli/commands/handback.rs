@@ -22,7 +22,7 @@ use crate::cli::args::HandbackArgs;
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Lsn, quote::Command};
-use crate::error::{Error, Result};
+use crate::error::{Destructive, Error, Result};
 use crate::outbox::{catch_up::nudge, reading::READ_TABLE};
 use crate::output::{Waiter, note, out_sql, outln};
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
@@ -395,9 +395,15 @@ async fn clean_up(ctx: &Context<'_>, tables: &[CutoverTable], cleared: &Cleared<
 /// never the parked ones.
 fn parked_error(left: Undelivered) -> Error {
     let parked = counted_as(left.parked, "event is", "events are");
-    Error::usage(format!("{parked} parked and would never be delivered after a handback"))
-        .with_hint("first run `outbox-tailer parked --retry` or `outbox-tailer parked --give-up EVENT_ID`, which leaves the event unpublished")
-        .suggesting(Command::tailer("parked --retry"))
+    Error::usage(format!(
+        "{parked} parked and would never be delivered after a handback"
+    ))
+    .with_hint("first run `outbox-tailer parked --retry`")
+    .suggesting(Command::tailer("parked --retry"))
+    .or_give_up(
+        "for an event that can never be published",
+        Destructive::GiveUpParked,
+    )
 }
 
 fn reset_to_pending_sql(tables: &[CutoverTable], which: fn(&OwnerColumn) -> String) -> String {

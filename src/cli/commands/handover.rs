@@ -13,6 +13,9 @@
 //! `pg_upgrade` (PostgreSQL 17) keeps a slot only if its confirmed_flush_lsn is at the end of the
 //! WAL, including the commit of the seal. This is the only case in which the slot is advanced past
 //! the position.
+//!
+//! The subscription of a logical replica must not be `binary`, or the replica loses track of which
+//! events were poller-owned and which were never streamed. The command does not check this.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -51,11 +51,12 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         require_privileges(config, Purpose::Init).await?;
     }
     verification::validate(&ctx).await?;
-    let found = init::prepare(&mut ctx, args).await?;
+    let found = init::validate(&ctx, args).await?;
     // An `init` that has nothing to do also works with the worker's role.
     if !found.changes.is_empty() && !args.dry_run {
         require_privileges(config, Purpose::Init).await?;
     }
+    let found = init::prepare(&mut ctx, args, found).await?;
     let row = ctx.row().await?.filter(|_| !args.start_over);
     let is_due = |table: &TableConfig| {
         let is_new = row

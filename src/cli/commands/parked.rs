@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use crate::cli::args::ParkedArgs;
 use crate::config::Config;
 use crate::core::{plural::counted_as, quote};
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Destructive, Error, Refusal, Result};
 use crate::output::{Waiter, outln, print, seconds, visible};
 use crate::postgres::encoding::{storable, storable_json};
 use crate::postgres::{self, CouldNot};
@@ -120,10 +120,18 @@ async fn report_outcome(
     }
     let events = parked::list(client, slot).await?;
     list(&events, false)?;
-    match events.iter().filter(|event| event.is_parked() && is_meant(event)).count() {
+    match events
+        .iter()
+        .filter(|event| event.is_parked() && is_meant(event))
+        .count()
+    {
         0 => Ok(()),
-        left => Err(Error::refusal(Refusal::Poison, counted_as(left, "event is still parked", "events are still parked"))
-            .with_hint("fix the error listed for the first event of each key, or abandon that event with --give-up EVENT_ID")),
+        left => Err(Error::refusal(
+            Refusal::Poison,
+            counted_as(left, "event is still parked", "events are still parked"),
+        )
+        .with_hint("fix the error listed for the first event of each key")
+        .or_give_up("as a last resort", Destructive::GiveUpParked)),
     }
 }
 

@@ -4,6 +4,9 @@
 //! It streams a temporary copy of the replication slot through the same decoder and relay as the
 //! worker. PostgreSQL drops the copy when the connection ends. The real slot and the position row
 //! do not change, so a running worker is unaffected.
+//!
+//! A topic whose name comes from a column is added without its size limit, so `peek` can show a
+//! record that the worker would find too large.
 
 use std::{fmt, time::Duration};
 
@@ -22,7 +25,7 @@ use crate::core::{Lsn, Relay, RelayError, Sources, UnpublishableEvent};
 use crate::core::{
     avro::schema_id, pgoutput::texts, plural::counted, quarantine::QuarantinedEvent, quote,
 };
-use crate::error::{Error, Refusal, Result, from_relay_error};
+use crate::error::{Error, Refusal, Result, from_relay_error, poison_error};
 use crate::kafka::{self, ClusterMetadata, TopicDescription};
 use crate::outbox::records::unlimited_topic;
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
@@ -351,7 +354,12 @@ impl Preview<'_> {
                     break (seq, PeekedRecord::new(&record), None);
                 }
                 Outcome::Unpublishable(poison) => {
-                    return Err(from_relay_error(RelayError::Poison(poison)));
+                    let topic = self.relay.driver.halted_topic();
+                    let raise = kafka::tools::raise_limit(&self.config.kafka, topic, &poison.why);
+                    return Err(poison_error(
+                        &poison,
+                        raise.as_ref().map(|(hint, _)| &**hint),
+                    ));
                 }
                 Outcome::Blocked { .. } => unreachable!("no record is in flight"),
                 omitted => {

@@ -1,4 +1,7 @@
 //! `repair`: republishes exactly the events that `verify` finds missing.
+//!
+//! Only the selected stored rows show which events will arrive after newer ones of their key. Newer
+//! events whose rows were pruned are not considered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

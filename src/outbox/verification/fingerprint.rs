@@ -1,4 +1,7 @@
 //! Reduces a record to hashes, in the same way whether it was built from a row or read from Kafka.
+//!
+//! A fingerprint leaves out the record's timestamp, the `backfill` header and Debezium's
+//! `__debezium.context` headers.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, Hash, Hasher, RandomState};

@@ -7,6 +7,9 @@
 //!
 //! An UPDATE gives a row a new transaction id, and a recreated topic has new offsets. Before a pass
 //! reports an event, it therefore searches the whole topic.
+//!
+//! Each pass scans every outbox table sequentially, because rows have no commit LSN and `xmin`
+//! cannot be indexed. Order is checked only among the events of one pass.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

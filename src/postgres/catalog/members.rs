@@ -2,6 +2,10 @@
 //!
 //! No value may make these expressions fail, because one bad row would make its whole table
 //! unreadable. A member that cannot be read is NULL.
+//!
+//! Finding an id or a key that is a member scans the table, unless the column is `jsonb` and has a
+//! matching expression index. Before PostgreSQL 16, a `text` column is much slower than `json`,
+//! because regular expressions must validate it first.
 
 use std::collections::BTreeMap;
 

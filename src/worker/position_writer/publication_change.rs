@@ -4,6 +4,10 @@
 //! synchronous standby. It is then in the WAL and affects the stream, but no query sees it. All
 //! earlier commits were streamed completely, so the position may move up to the change's commit
 //! record, which releases it. Only the WAL shows that LSN.
+//!
+//! The position cannot pass a transaction that alters the publication while it is open. A fallback
+//! waits for the position to be stored, so one that begins during that time pauses delivery until
+//! the transaction ends.
 
 use std::time::{Duration, Instant};
 

@@ -946,6 +946,9 @@ fn commands_suggest_raising_a_limit_before_giving_up_an_event() {
     env.exempt(crate::support::test_env::POSITIONS, "the slot is replaced");
     env.init();
     insert_large(&mut env);
+    let peeked = env.run(&["peek"]).stderr;
+    let (before, _) = peeked.split_once(" skip ").expect(&peeked);
+    assert!(before.contains("max.message.bytes=262144"), "{peeked}");
     crate::outbox::recover::drop_slot(&mut env);
     let refusal = env.run(&["recover", "--wait", "100"]).stderr;
     let raise = format!(

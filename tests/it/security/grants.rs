@@ -325,6 +325,18 @@ fn a_command_that_lacks_a_privilege_changes_nothing() {
     let slot = env.slot.clone();
     env.assert_usage_error(&["drop", "--give-up-undelivered", &slot], &["lacks these"]);
     env.assert_usage_error(&["init", "--start-over", "--from-now"], &["lacks these"]);
+    env.sql("CREATE TABLE second (LIKE outbox_event)");
+    let entry = |table| {
+        format!(
+            "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",
+            env.topic.name
+        )
+    };
+    let both = entry("outbox_event") + &entry("second");
+    env.sql(&format!("GRANT SELECT ON second TO {role}"));
+    env.configure(set().outbox(both));
+    env.assert_usage_error(&["init"], &[]);
+    env.configure(set().outbox(""));
     assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_event"), 4);
     assert_eq!(env.topic.count(), 3);
     env.log_in_as("postgres");

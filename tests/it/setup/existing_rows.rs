@@ -520,3 +520,15 @@ fn a_row_that_the_broker_rejects_and_that_cannot_be_parked_does_not_count_as_pub
     json(&env, INIT);
     assert_topic_has(&mut env, "outbox_event WHERE revision <> 64");
 }
+
+#[apply(test)]
+fn a_missing_topic_is_found_before_anything_is_created() {
+    let mut env = TestEnv::new();
+    env.insert(1, 3);
+    env.configure(set().outbox("[[outbox]]\ntable = 'outbox_event'\ntopic = 'no_such_topic'"));
+    let before = env.inventory();
+    let output = env.run_retrying_timeouts(&["init", "--publish-existing"]);
+    assert_eq!(output.code, Some(4), "{output:#?}");
+    assert!(output.stderr.contains("no_such_topic"), "{output:#?}");
+    assert_eq!(env.inventory(), before);
+}

@@ -2,6 +2,9 @@
 //! publish them in order, wait for the acknowledgements, mark them, commit. A poller that is still
 //! running causes duplicates, though no loss or reordering, so the drain stops as soon as another
 //! session marks rows.
+//!
+//! A poller that polls less often than the initial watch lasts is noticed only after publishing has
+//! begun, so some events can be duplicated.
 
 use std::time::Duration;
 

@@ -149,10 +149,21 @@ pub(super) async fn stored_events(
                 .with_record(&stored.values(&row), origin, new_topic, schema, |_| ())
                 .await?
             {
+                let raise = kafka::tools::raise_limit(
+                    &config.kafka,
+                    builder.driver.halted_topic(),
+                    &event.why,
+                );
+                let remedy = raise.map_or("remove the cause".to_owned(), |(hint, _)| hint);
                 let (id, table) = (quote::value(&event.event_id), quote::text(&event.table));
-                return Err(Error::refusal(Refusal::Poison, format!("event {id} of {table} cannot be published"))
-                    .because(&event.why)
-                    .with_hint("remove the cause, or let a poller publish the event; deleting its row loses it"));
+                return Err(Error::refusal(
+                    Refusal::Poison,
+                    format!("event {id} of {table} cannot be published"),
+                )
+                .because(&event.why)
+                .with_hint(format!(
+                    "{remedy}, or let a poller publish the event; deleting its row loses it"
+                )));
             }
         }
     }
