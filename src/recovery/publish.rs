@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::Transaction;
 
-use crate::core::{event::OnPoison, pgoutput::texts::marked, quarantine::Disposition, quote};
+use crate::core::{event::OnPoison, pgoutput::texts::marked, quarantine::Disposition};
 use crate::error::{Destructive, Error, Result};
 use crate::outbox::{
     publisher::Publisher, reading::Scan, records::digest_of, schemas::WITHOUT_SCHEMA,
