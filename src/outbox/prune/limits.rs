@@ -70,7 +70,7 @@ impl fmt::Display for PruneReport {
         let Some(before) = &self.before else {
             return writeln!(
                 f,
-                "nothing to delete: no confirmed watermark is {} old yet; a row's age counts from the first watermark after its commit, not from any of its columns, and a worker records one watermark a minute while events flow",
+                "nothing to delete: no row is known to be {} old yet; a row's age counts from the first watermark after its commit, not from any of its columns; a watermark is a note of progress, which the worker stores once a minute while events flow",
                 seconds(self.retention.as_secs_f64())
             );
         };

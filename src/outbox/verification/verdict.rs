@@ -56,7 +56,11 @@ impl Verdict {
         let accounted_for = |reason, text| ("accounted_for", Some(reason), text);
         match self {
             Verdict::Present => ("present", None, "the topic has the event's record"),
-            Verdict::Missing => ("missing", None, "confirmed, but the topic has no record"),
+            Verdict::Missing => (
+                "missing",
+                None,
+                "the worker is past the event, but the topic has no record",
+            ),
             Verdict::OutOfOrder => (
                 "out_of_order",
                 None,
@@ -117,7 +121,10 @@ impl Verdict {
                 "not_streamed",
                 "written before the slot was created, or in an accepted gap",
             ),
-            Verdict::Pollers => accounted_for("pollers", "owned by the pollers"),
+            Verdict::Pollers => accounted_for(
+                "pollers",
+                "left to the pollers, and the topic has no identical record",
+            ),
         }
     }
 

@@ -380,7 +380,9 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     }
     // `check` also examines Kafka and runs later, so a count would differ from its own.
     if !worker.findings.is_empty() {
-        screen.more("the worker has found problems; run `outbox-tailer check` for details");
+        screen.more(
+            "the worker has warnings or faults to report; run `outbox-tailer check` to see them",
+        );
     }
 }
 
