@@ -114,7 +114,7 @@ async fn report_outcome(
     let waiting = Waiter::new(Duration::from_secs(wait));
     while parked::has_request(client, slot).await? {
         let late = || {
-            "no worker has processed the request yet; it stays queued for the next worker that streams".to_owned()
+            "no worker has finished the request yet; a running worker continues with it, and otherwise it stays queued for the next one".to_owned()
         };
         waiting.pause(POLL_INTERVAL, late).await?;
     }
