@@ -176,11 +176,21 @@ impl Destructive<'_> {
             Self::SkipRows(events) => {
                 let options =
                     Vec::from_iter(events.iter().map(|event| quote::option("--skip", event)));
-                (add(options.join(" ")), "leaves what it names unpublished")
+                (
+                    add(options.join(" ")),
+                    "leaves the named events unpublished",
+                )
             }
         };
-        let hinted = remedies.with_hint(format!("{condition}, {action}, which {loss}"));
-        command.into_iter().fold(hinted, Diagnostic::suggesting)
+        match command {
+            Some(command) => remedies
+                .with_hint(format!("{condition}, {action}, which {loss}"))
+                .suggesting(command),
+            // Options end the line, where they are easy to copy.
+            None => remedies.with_hint(format!(
+                "{condition}, if you accept that this {loss}, {action}"
+            )),
+        }
     }
 }
 
