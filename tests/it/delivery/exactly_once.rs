@@ -346,6 +346,42 @@ fn an_event_after_70_000_parked_ones_in_its_transaction_is_published() {
     assert_eq!(env.topic.read().len(), 1);
 }
 
+#[apply(test)]
+fn a_witness_record_that_is_too_large_halts_the_worker_until_the_limit_is_raised() {
+    let mut env = crate::faults::refusals::small_limit("");
+    let name = format!("witness.{}", env.database);
+    let settings = [("cleanup.policy", "compact"), ("max.message.bytes", "2000")];
+    let witness = Topic::create(&env.brokers, &name, 1, &settings);
+    env.configure(
+        set()
+            .kafka("delivery = 'exactly_once'")
+            .witness(format!("topic = '{name}'")),
+    );
+    configure_on_poison(&mut env, "park_key");
+    env.exempt(EVENTS, "most are parked");
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         SELECT 1 + n / 1000, n, 'Paid', to_jsonb(repeat('x', (n = 1)::int * 200000))
+         FROM generate_series(1, 1000) n",
+    );
+    let message = worker.wait_for_refusal("kafka");
+    assert!(
+        message.contains("max.message.bytes of the witness topic"),
+        "{message}"
+    );
+    worker.stop();
+    witness.set("max.message.bytes", "1000000");
+    let mut worker = env.start();
+    assert_eq!(env.topic.wait_for_count(1)[0].key(), "2");
+    eventually("the others are parked", || {
+        (env.value::<i64>("SELECT count(*) FROM outbox_tailer.set_aside") == 999).then_some(())
+    });
+    worker.stop();
+    assert_eq!(env.topic.read().len(), 1);
+}
+
 /// A killed worker's open transaction blocks `read_committed` consumers until the next worker
 /// fences it.
 #[apply(test)]
