@@ -1,7 +1,6 @@
 //! The names and values that users of release 81b2427 have in their scripts and configurations.
 
 use std::path::Path;
-use std::process::Command;
 
 use super::{file, read};
 use crate::compat::surface::{self, expect, expect_at_least};
@@ -87,19 +86,16 @@ fn the_configurations_of_81b2427_load_from_a_file_and_from_variables() {
     }
 }
 
-/// No single setup provokes every fault and note, so this test searches the source.
+/// No single setup provokes every fault and note, so this test reads the reference, which is generated
+/// from the table of findings.
 #[apply(test)]
 fn each_finding_name_of_81b2427_is_still_in_the_source() {
-    let literals = Command::new("grep")
-        .args(["-rhoE", "\"[a-z_]+\"", "src"])
-        .current_dir(ROOT)
-        .output();
-    let literals = String::from_utf8(literals.unwrap().stdout).unwrap();
+    let reference = std::fs::read_to_string(format!("{ROOT}/docs/reference.md")).unwrap();
     let names = read("findings.txt");
     let gone = Vec::from_iter(
         names
             .lines()
-            .filter(|name| !literals.contains(&format!("\"{name}\""))),
+            .filter(|name| !reference.contains(&format!("\n| `{name}` |"))),
     );
     assert!(gone.is_empty(), "{gone:?}");
 }
