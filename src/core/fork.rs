@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
 use uuid::{Uuid, Variant};
 
 use crate::core::event_position::Lsn;
@@ -16,7 +15,8 @@ use crate::core::start_check::{Checkpoint, Persisted, Server};
 /// A point in the database's history, such as a failover or a restore, after which events might
 /// have been published that the database no longer has. Its JSON is stored in the audit
 /// table, so the field names must not change.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "worker", derive(serde::Serialize, serde::Deserialize))]
 pub struct Fork {
     /// Whether published events are known to be lost from the database. If `false`, a loss merely
     /// cannot be ruled out.
@@ -33,8 +33,13 @@ pub struct Fork {
 }
 
 /// The transaction that advanced the position row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "(i64, i64)")] // serde also reads a struct from an array
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// serde also reads a struct from an array.
+#[cfg_attr(
+    feature = "worker",
+    derive(serde::Serialize, serde::Deserialize),
+    serde(into = "(i64, i64)")
+)]
 pub struct PositionUpdate {
     pub xid: i64,
     /// The time of the update, in milliseconds since 1970.

@@ -236,9 +236,17 @@ impl BrokerErrors {
     /// precedence.
     pub(crate) fn cause(&self, has_metadata: bool) -> ConnectionFailure {
         let lines = self.lines.lock();
-        let current = lines
-            .iter()
-            .filter(|(_, (at, _))| at.elapsed() < ERROR_LIFETIME);
+        // librdkafka forgets a broker when it bootstraps again, so the broker's last error is never
+        // replaced. It is out of date once its address has refused a connection.
+        let address = |broker: &str| broker.rsplit_once('/').map(|(at, _)| at.to_owned());
+        let is_superseded = |broker: &str, at: &Instant| {
+            lines.iter().any(|(other, (then, reason))| {
+                then > at && reason.contains("refused") && address(other) == address(broker)
+            })
+        };
+        let current = lines.iter().filter(|(broker, (at, _))| {
+            at.elapsed() < ERROR_LIFETIME && !is_superseded(broker, at)
+        });
         let cause = current
             .map(|(broker, (_, reason))| self.classify(broker, reason))
             .min_by_key(|cause| ((cause.kind == Advertised) != has_metadata, cause.kind))
@@ -455,5 +463,18 @@ mod tests {
                 "{cause}"
             );
         }
+    }
+
+    #[test]
+    fn a_refused_connection_supersedes_a_closed_one() {
+        let errors = BrokerErrors {
+            brokers: "b:9".into(),
+            ..BrokerErrors::default()
+        };
+        errors.enable_warnings();
+        errors.record("b:9/1: Disconnected: connection closed by peer (after 3ms in state UP)");
+        assert_eq!(errors.cause(false).kind, Protocol);
+        errors.record("b:9/bootstrap: Connect to ipv4#b:9 failed: Connection refused (after 0ms in state CONNECT)");
+        assert_eq!(errors.cause(false).kind, Unreachable);
     }
 }

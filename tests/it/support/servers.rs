@@ -473,6 +473,7 @@ impl Kafka {
                 "default.replication.factor=3".to_owned(),
                 "min.insync.replicas=2".to_owned(),
                 "offsets.topic.replication.factor=3".to_owned(),
+                "transaction.state.log.replication.factor=3".to_owned(),
                 // Remove a dead follower from the in-sync replicas, and replace a dead controller,
                 // within seconds (defaults: 30 s and 2 s).
                 "replica.lag.time.max.ms=3000".to_owned(),
