@@ -15,7 +15,7 @@ INTERVAL_S = 0.1
 
 PENDING = """SELECT id, event_id::text, order_id::text, revision::text, event_type, payload::text
              FROM outbox_event WHERE published_at IS NULL ORDER BY id LIMIT %s"""
-MARK = "UPDATE outbox_event SET published_at = now() WHERE id = ANY (%s::bigint[])"
+MARK = "UPDATE outbox_event SET published_at = now() WHERE published_at IS NULL AND id = ANY (%s::bigint[])"
 
 
 def main(url: str, brokers: str, topic: str) -> None:
