@@ -49,6 +49,13 @@ fn delivering(env: &mut TestEnv) -> Worker {
     env.start_and_deliver(10)
 }
 
+/// Returns the number of duplicates once the slot is confirmed. Until then, a worker can still
+/// repeat events that the topic already has.
+fn count_duplicates(env: &mut TestEnv) -> usize {
+    wait_until_confirmed(env);
+    env.wait_delivered().1.duplicates
+}
+
 /// Kills the worker and discards the bytes that the proxy holds. Asserts that the next worker
 /// publishes `repeats` duplicates.
 fn kill_and_restart(env: &mut TestEnv, proxy: &Proxy, worker: &mut Worker, repeats: usize) {
@@ -57,7 +64,7 @@ fn kill_and_restart(env: &mut TestEnv, proxy: &Proxy, worker: &mut Worker, repea
     proxy.heal();
     let mut next = env.start_streaming();
     env.insert(2, 1);
-    assert_eq!(wait_until_confirmed(env), repeats);
+    assert_eq!(count_duplicates(env), repeats);
     next.stop();
 }
 
@@ -138,7 +145,7 @@ fn a_kill_before_the_position_is_written_duplicates_the_acknowledged_events() {
     });
     lock.rollback().unwrap();
     let mut next = env.start_streaming();
-    assert_eq!(wait_until_confirmed(&mut env), 50);
+    assert_eq!(count_duplicates(&mut env), 50);
     next.stop();
 }
 
@@ -194,7 +201,7 @@ fn position_write_cut_off(cut: crate::support::proxy::Fault, repeats: usize) {
     env.insert(1, 10);
     proxy.wait_for_faults(1);
     worker.wait_for_session(2);
-    assert_eq!(wait_until_confirmed(&mut env), repeats);
+    assert_eq!(count_duplicates(&mut env), repeats);
     worker.stop();
 }
 
@@ -224,6 +231,6 @@ fn a_kill_after_the_confirmation_causes_no_duplicates() {
     }
     let mut worker = env.start_streaming();
     env.insert(1, 1);
-    assert_eq!(wait_until_confirmed(&mut env), 0);
+    assert_eq!(count_duplicates(&mut env), 0);
     worker.stop();
 }
