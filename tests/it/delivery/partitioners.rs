@@ -8,6 +8,7 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
+use crate::support::eventually;
 use crate::support::servers::{shared_kafka, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
@@ -55,8 +56,10 @@ fn placements(env: &TestEnv, records: usize) -> usize {
 fn the_pollers_partitioner_is_named_and_keeps_every_key_in_place() {
     let mut env = after_poller("consistent_random");
     let advice = r#"set kafka.partitioner = "crc32", which"#;
-    let checked = env.run_retrying_timeouts(&["check"]).stdout;
-    assert!(checked.contains(advice), "{checked}");
+    // `check` omits the warning if it cannot sample the topic within two seconds.
+    eventually("check names the partitioner", || {
+        env.run(&["check"]).stdout.contains(advice).then_some(())
+    });
     let plan = env.run_ok(&["cutover", "--dry-run"]).stderr;
     assert!(plan.contains(advice), "{plan}");
     choose(&mut env, "CRC");
