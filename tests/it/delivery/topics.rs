@@ -12,6 +12,7 @@ use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
+use crate::support::timeouts::fail_timed_out;
 
 const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
 
@@ -375,13 +376,17 @@ fn topics_of_stored_rows_are_resolved_by_init_check_and_the_first_event() {
     for topic in topics.iter().chain([&last]) {
         topic.wait_for_count(1);
     }
-    // The newest topic can need a request of its own, if it had no leader yet.
+    worker.stop();
     let resolved = worker.logged("the first event to this topic");
+    if resolved.len() == 3 {
+        drop(env); // dropped in a panic, an environment without event checks would forbid the retry
+        fail_timed_out("the worker did not prefetch the other topics within its two seconds");
+    }
+    // The newest topic can need a request of its own, if it had no leader yet.
     assert!(
         (1..3).contains(&resolved.len()),
         "the other topics are resolved together with the first: {resolved:#?}"
     );
-    worker.stop();
     // `--accept-kafka` also updates the partition counts of the topics that rows were routed to.
     let placed = "SELECT count(*) FROM outbox_tailer.position p, jsonb_object_keys(p.partitions)";
     assert_eq!(env.value::<i64>(placed), 3);
