@@ -229,8 +229,10 @@ fn a_reattached_partition_halts_the_worker() {
     let delivered = env.committed();
     env.sql("ALTER TABLE outbox_event DETACH PARTITION outbox_2");
     insert_day(&mut env, "outbox_2", 2, 10); // never streamed
+    env.sql("BEGIN"); // otherwise the worker might halt before the last event is inserted
     env.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_2 FOR VALUES FROM (2) TO (3)");
     insert_day(&mut env, "outbox_event", 1, 1);
+    env.sql("COMMIT");
     let message = worker.wait_for_refusal("publication");
     assert!(message.contains("detached and attached again"), "{message}");
     let (confirmed, _) = env.positions();
