@@ -28,8 +28,7 @@ fn env_with_encoding(encoding: &str) -> TestEnv {
         EVENTS,
         "the observer slot cannot decode the invalid text either",
     );
-    let output = env.run(&["init", "--wait", "100"]);
-    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    env.run_ok(&["init", "--wait", "100"]);
     env
 }
 

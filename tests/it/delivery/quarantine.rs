@@ -316,11 +316,8 @@ fn recover_keeps_parked_events_and_parks_later_events_of_their_keys() {
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
     env.insert(1, 2);
     env.insert(2, 2);
-    let said = env.run(&["recover"]);
-    assert!(
-        said.code == Some(0) && said.stdout.contains("published 2 events"),
-        "{said:#?}"
-    );
+    let said = env.run_ok(&["recover", "--wait", "100"]);
+    assert!(said.stdout.contains("published 2 events"), "{said:#?}");
     assert!(said.stdout.contains("parked 2 events behind"), "{said:#?}");
     assert_eq!((listed(&env).len(), of_key(&env, "2")), (4, 0));
 
@@ -362,9 +359,9 @@ fn recover_parks_a_new_event_that_cannot_be_published() {
     let id = insert_large(&mut env);
     env.insert(1, 2);
     env.insert(2, 2);
-    let message = env.run(&["recover"]);
+    let message = env.run_ok(&["recover", "--wait", "100"]);
     assert!(
-        message.code == Some(0) && message.stdout.contains("published 2 events"),
+        message.stdout.contains("published 2 events"),
         "{message:#?}"
     );
     assert!(

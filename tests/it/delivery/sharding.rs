@@ -205,6 +205,5 @@ fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
         "DROP PUBLICATION {publication}; {}",
         make("WHERE (hashint8(order_id) & 1 = 0)")
     ));
-    let created = env.run(&["init"]);
-    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    env.run_ok(&["init", "--wait", "100"]);
 }
