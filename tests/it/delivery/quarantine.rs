@@ -79,6 +79,7 @@ fn parks_and_delivers(properties: &str) {
         listed(&env)
     );
 
+    env.wait_confirmed(); // otherwise the next worker might repeat events of the other key
     worker.kill();
     let mut worker = env.start_streaming();
     env.insert(2, 1);
