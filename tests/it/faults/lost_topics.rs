@@ -41,6 +41,8 @@ pub fn delete(topic: &Topic) {
 pub fn recreate(env: &mut TestEnv, partitions: i32) {
     delete(&env.topic);
     env.topic = Topic::create(&env.topic.brokers, &env.topic.name, partitions, &[]);
+    // The broker lists the partitions before it leads them, and until then reports no offsets.
+    env.topic.end_offsets();
 }
 
 fn status(env: &TestEnv) -> Value {
