@@ -54,6 +54,16 @@ fn status(env: &TestEnv) -> Value {
     })
 }
 
+/// Returns the status once it reports the topic as lost. It omits a loss that no worker has recorded
+/// if Kafka does not return the offsets in time.
+fn status_with_loss(env: &TestEnv) -> Value {
+    let status = eventually("status reports a lost topic", || {
+        Some(status(env)).filter(|status| status["lost_topics"] != json!([]))
+    });
+    assert_eq!(status["lost_topics"], json!([env.topic.name]), "{status:#}");
+    status
+}
+
 fn assert_rows_are_kept(env: &mut TestEnv) {
     let before = stored(env);
     let pruned = prune(env, &[]).stdout;
@@ -62,8 +72,7 @@ fn assert_rows_are_kept(env: &mut TestEnv) {
         pruned.contains(&format!("init --accept-lost-topic {}", env.topic.name)),
         "{pruned}"
     );
-    let status = status(env);
-    assert_eq!(status["lost_topics"], json!([env.topic.name]), "{status:#}");
+    let status = status_with_loss(env);
     assert!(
         status["summary"]
             .as_str()
@@ -134,7 +143,7 @@ fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
     let name = env.topic.name.clone();
     worker.signal("STOP");
     recreate(&mut env, 6);
-    assert_eq!(status(&env)["lost_topics"], json!([name]));
+    status_with_loss(&env);
     eventually("init gives up on the worker", || {
         let output = env.run(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
         assert_eq!(output.code, Some(4), "{output:#?}");
@@ -154,7 +163,7 @@ fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
     worker.stop();
     env.wait_slot_released();
     recreate(&mut env, 6);
-    assert_eq!(status(&env)["lost_topics"], json!([name]));
+    status_with_loss(&env);
     env.run_ok(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
     assert_eq!(status(&env)["lost_topics"], json!([]));
 }
