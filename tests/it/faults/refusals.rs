@@ -13,6 +13,7 @@ use crate::support::oracle::{self, Committed, Topic};
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, OUTBOX, POSITIONS, TestEnv};
+use crate::support::timeouts::run_parallel;
 use crate::support::worker::Worker;
 
 /// Starts a worker and waits until it has published ten events of two keys.
@@ -916,28 +917,26 @@ fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped()
 /// Raising the limit is the alternative to `skip`, and preserves the order of the key.
 #[apply(test)]
 fn an_oversized_payload_is_published_in_order_once_the_limit_is_raised() {
-    std::thread::scope(|scope| {
-        for properties in ["", "\"compression.type\" = \"lz4\""] {
-            scope.spawn(move || {
-                let mut env = small_limit(properties);
-                let mut worker = streaming(&mut env);
-                insert_large(&mut env);
-                env.insert(2, 5);
-                env.insert(1, 5);
-                let message = worker.wait_for_refusal("poison");
-                let raise = format!(
-                    "--alter --topic {} --add-config max.message.bytes=262144`",
-                    env.topic.name
-                );
-                assert!(message.contains(&raise), "{message}");
-                assert!(!message.contains("message.max.bytes"), "{message}");
-                env.topic.set("max.message.bytes", "262144");
-                env.wait_delivered();
-                env.wait_confirmed();
-                worker.stop();
-            });
+    run_parallel(["", "\"compression.type\" = \"lz4\""].map(|properties| {
+        move || {
+            let mut env = small_limit(properties);
+            let mut worker = streaming(&mut env);
+            insert_large(&mut env);
+            env.insert(2, 5);
+            env.insert(1, 5);
+            let message = worker.wait_for_refusal("poison");
+            let raise = format!(
+                "--alter --topic {} --add-config max.message.bytes=262144`",
+                env.topic.name
+            );
+            assert!(message.contains(&raise), "{message}");
+            assert!(!message.contains("message.max.bytes"), "{message}");
+            env.topic.set("max.message.bytes", "262144");
+            env.wait_delivered();
+            env.wait_confirmed();
+            worker.stop();
         }
-    });
+    }));
 }
 
 #[apply(test)]
