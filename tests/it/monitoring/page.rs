@@ -100,16 +100,17 @@ fn the_page_shows_state_positions_and_events_and_no_payload() {
     env.wait_delivered();
     env.wait_confirmed();
     let url = format!("http://{}/", worker.address());
-    // A position may advance between the page's request and the test's.
-    let page = eventually("the page shows the worker's positions", || {
-        let page = dom(&url);
+    // A position may advance between the page's request and the test's, and the worker is blocked
+    // while Kafka answers slowly.
+    let page = eventually("the page shows the worker's state and positions", || {
+        let page = Some(dom(&url)).filter(|page| page.contains(">Streaming<"))?;
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
         let positions = status["positions"].as_object().unwrap();
         let shown = |lsn: &Value| page.contains(&format!(">{}<", lsn.as_str().unwrap()));
         (positions.len() == 4 && positions.values().all(shown)).then_some(page)
     });
     let database = format!(">in database {}<", env.database);
-    for text in [">Streaming<", &env.slot, &database, &id, ">4711<"] {
+    for text in [env.slot.as_str(), &database, &id, ">4711<"] {
         assert!(page.contains(text), "{text:?} is not on the page: {page}");
     }
     assert!(
@@ -208,8 +209,11 @@ fn the_page_is_incomplete_while_an_event_is_parked() {
         (status["state"] == "streaming" && status["parked_events"] == 1).then_some(())
     });
     let url = format!("http://{}/", worker.address());
-    let page = eventually("the page has left the state of catching up", || {
-        Some(dom(&url)).filter(|page| page.contains(">live<") && !page.contains(">Catching up<"))
+    // The worker is blocked while Kafka answers slowly.
+    let page = eventually("the worker is neither catching up nor blocked", || {
+        let page = dom(&url);
+        let is_delayed = page.contains(">Catching up<") || page.contains(">Blocked<");
+        (page.contains(">live<") && !is_delayed).then_some(page)
     });
     assert!(page.contains(">Incomplete<"), "{page}");
     worker.stop();
