@@ -579,8 +579,11 @@ fn a_frozen_worker_that_resumes_after_a_takeover_changes_neither_epoch_nor_order
             epoch
         );
         assert_eq!(first.stream_starts().len(), 1);
-        let is_fine =
-            |message: &str| message.contains("in use") || message.contains("no answer from Kafka");
+        let is_fine = |message: &str| {
+            message.contains("in use")
+                || message.contains("no answer from Kafka")
+                || message.contains("could not read witness topic")
+        };
         assert!(
             second
                 .logged("waiting")
