@@ -10,6 +10,7 @@ use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Kafka, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, TestEnv};
+use crate::support::timeouts::fail_timed_out;
 use crate::support::{env_number, eventually, oracle};
 
 fn cluster() -> (Vec<Arc<Kafka>>, TestEnv) {
@@ -158,6 +159,10 @@ fn commands_and_starts_succeed_while_one_broker_is_down() {
             "backfill --key 1 --dry-run",
         ] {
             let output = env.run(&Vec::from_iter(command.split(' ')));
+            // `status` gives each server only a few seconds.
+            if command == "status" && output.code == Some(4) {
+                fail_timed_out(&format!("{command}: {output:#?}"));
+            }
             assert!(matches!(output.code, Some(0 | 6)), "{command}: {output:#?}");
         }
         worker.stop();
