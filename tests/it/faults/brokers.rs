@@ -169,7 +169,7 @@ fn commands_and_starts_succeed_while_one_broker_is_down() {
     }
     env.insert(1, 5);
     env.drop_slot();
-    env.run_ok(&["recover"]);
+    env.run_ok(&["recover", "--wait", "100"]);
     env.wait_delivered();
 }
 

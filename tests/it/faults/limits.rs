@@ -137,7 +137,7 @@ fn what_is_published_does_not_depend_on_settings() {
     let drop = format!("SELECT pg_drop_replication_slot('{}')", env.slot);
     env.sql(&drop);
     env.exempt(POSITIONS, "recover replaces the slot");
-    env.run_ok(&["recover"]);
+    env.run_ok(&["recover", "--wait", "100"]);
     let by_default = [
         "2026-03-01 12:00:00+00",
         "1 day 02:00:00",
