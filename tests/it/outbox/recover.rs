@@ -174,21 +174,41 @@ fn a_lost_slot_is_recovered_under_load() {
     env.lose_slot();
     let mut worker = env.start();
     worker.wait_for_refusal("gap");
+    let wait_for_more = |env: &TestEnv, before: i64| {
+        eventually("some are published", || {
+            (env.topic.count() >= before + 30).then_some(())
+        });
+    };
+    let slots =
+        "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^outbox_tailer_init_'";
+    let mut open = env.connect();
     for kill in 0..4 {
+        // The new slot waits for this transaction, so the run cannot finish before it is killed.
+        open.batch_execute("BEGIN; SELECT pg_current_xact_id()")
+            .unwrap();
+        env.insert(1000, 30);
+        let before = env.topic.count();
         let mut recover = worker::spawn(&env.config, &["recover", "--rate", "300"]);
         if kill % 2 == 0 {
-            let before = env.topic.count();
-            eventually("some are published", || {
-                (env.topic.count() >= before + 30).then_some(())
-            });
+            wait_for_more(&env, before);
         } else {
-            let slots = "SELECT count(*) FROM pg_replication_slots WHERE slot_name ~ '^outbox_tailer_init_'";
             eventually("a new slot is being created", || {
-                (env.value::<i64>(slots) == 1).then_some(())
+                (env.value::<i64>(slots) > 0).then_some(())
             });
+        }
+        if kill == 3 {
+            // The last run is killed while it publishes these from the new slot's snapshot.
+            env.insert(1000, 5000);
+            let before = env.topic.count();
+            open.batch_execute("ROLLBACK").unwrap();
+            wait_for_more(&env, before);
         }
         recover.kill().unwrap();
         recover.wait().unwrap();
+        open.batch_execute("ROLLBACK").unwrap();
+        eventually("the new slot is gone", || {
+            (env.value::<i64>(slots) == 0).then_some(())
+        });
     }
     recovers(&env, &[]);
     worker.wait_until_streaming();
