@@ -346,6 +346,16 @@ fn not_streamed_rows_are_published_and_removed_from_not_streamed() {
     worker.stop();
 }
 
+/// Waits until a running backfill has saved that Kafka has acknowledged more than `events` events.
+fn wait_for_progress(env: &mut TestEnv, events: i64) {
+    let saved = format!(
+        "SELECT EXISTS (SELECT FROM outbox_tailer.audit WHERE action = 'backfill' AND (detail->>'published')::int > {events})"
+    );
+    eventually("progress is saved", || {
+        env.value::<bool>(&saved).then_some(())
+    });
+}
+
 #[apply(test)]
 fn a_killed_backfill_resumes_where_it_stopped() {
     let mut env = new_env();
@@ -354,9 +364,9 @@ fn a_killed_backfill_resumes_where_it_stopped() {
     (1..51).for_each(|key| env.insert(key, 20));
     env.wait_delivered();
     let other = Topic::create(&env.brokers, &format!("{}.other", env.topic.name), 3, &[]);
-    let arguments = ["backfill", "--topic", &other.name, "--rate", "100"];
+    let arguments = ["backfill", "--topic", &other.name, "--rate", "50"];
     let mut killed = worker::spawn(&env.config, &arguments);
-    eventually("half is published", || (other.count() >= 250).then_some(()));
+    wait_for_progress(&mut env, 80);
     killed.kill().unwrap();
     killed.wait().unwrap();
     let published = usize::try_from(other.count()).unwrap();
@@ -400,10 +410,7 @@ fn a_killed_backfill_starts_again_if_its_topic_was_recreated() {
         &env.config,
         &["backfill", "--topic", &topic, "--rate", "100"],
     );
-    let saved = "SELECT EXISTS (SELECT FROM outbox_tailer.audit WHERE action = 'backfill' AND (detail->>'published')::int > 40)";
-    eventually("progress is saved", || {
-        env.value::<bool>(saved).then_some(())
-    });
+    wait_for_progress(&mut env, 40);
     killed.kill().unwrap();
     killed.wait().unwrap();
     recreate(&mut env, 6);
@@ -430,9 +437,7 @@ fn a_killed_backfill_resumes_among_events_without_a_key() {
         &env.config,
         &["backfill", "--topic", &other.name, "--rate", "100"],
     );
-    eventually("some are published", || {
-        (other.count() >= 250).then_some(())
-    });
+    wait_for_progress(&mut env, 150);
     killed.kill().unwrap();
     killed.wait().unwrap();
     let published = other.count();
