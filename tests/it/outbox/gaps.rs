@@ -269,7 +269,12 @@ fn a_killed_accept_gap_can_be_run_again() {
         std::thread::sleep(Duration::from_millis(random.u64(0..800))); // randomizes the moment of the kill
         let _ = accepting.kill();
         accepting.wait().unwrap();
-        env.wait_slot_released();
+        // Its sessions can still run a statement that takes the slot or commits.
+        let sessions = "SELECT count(*) FROM pg_stat_activity
+                        WHERE datname = current_database() AND application_name = 'outbox-tailer'";
+        eventually("the sessions have ended", || {
+            (env.value::<i64>(sessions) == 0).then_some(())
+        });
         let again = env.run(&["accept-gap"]);
         // The killed process might have finished.
         let done = again.code == Some(2) && again.stderr.contains("has no gap");
