@@ -200,7 +200,10 @@ fn parked_and_deleted_events_are_told_from_others_with_their_id() {
     for key in [2, 3] {
         write(&mut env, key, &"large ".repeat(20_000));
     }
-    let parked = "SELECT count(*) FROM outbox_tailer.set_aside WHERE way = 'parked'";
+    // Until the position passes them, the events are staged under another name than the slot's.
+    let parked =
+        "SELECT count(*) FROM outbox_tailer.set_aside JOIN outbox_tailer.position USING (slot)
+         WHERE way = 'parked'";
     eventually("both are parked", || {
         (env.value::<i64>(parked) == 2).then_some(())
     });
