@@ -252,6 +252,7 @@ fn peek_reports_a_renamed_column_once() {
          ALTER TABLE outbox_event RENAME renamed TO revision; COMMIT",
     );
     worker.wait_for_refusal("columns");
+    env.wait_refusal_recorded();
     let output = run_with_kafka(&env, &["peek"]);
     assert_eq!(
         (output.code, output.stderr.matches("has no column").count()),
