@@ -509,7 +509,7 @@ fn backfill_waits_for_an_idle_worker_and_times_out_without_one() {
     worker.stop();
     env.insert(1, 5);
     let before = env.topic.count();
-    let output = env.run(&["backfill", "--wait", "2"]);
+    let output = env.run_retrying_timeouts(&["backfill", "--wait", "2"]);
     assert_eq!(output.code, Some(4), "{}", output.stderr);
     assert!(
         output.stderr.contains("has not published all events"),

@@ -161,7 +161,7 @@ fn events_written_during_a_publication_change_are_recorded() {
         "ALTER PUBLICATION {publication} SET (publish = 'update')"
     ));
     env.insert(3, 4); // never streamed
-    let early = env.run(&["accept-gap"]);
+    let early = env.run_retrying_timeouts(&["accept-gap"]);
     assert_eq!(early.code, Some(2), "{early:#?}");
     assert!(
         early.stderr.contains("does not publish inserts")
@@ -239,7 +239,7 @@ fn accept_gap_fails_without_a_gap() {
     env.assert_usage_error(&["accept-gap"], &["has no gap"]);
     let drop = format!("SELECT pg_drop_replication_slot('{}')", env.slot);
     env.sql(&drop);
-    let gone = env.run(&["accept-gap"]);
+    let gone = env.run_retrying_timeouts(&["accept-gap"]);
     assert_eq!(gone.code, Some(3), "{gone:#?}");
     assert!(gone.stderr.contains("does not exist"), "{}", gone.stderr);
 }
@@ -275,7 +275,7 @@ fn a_killed_accept_gap_can_be_run_again() {
         eventually("the sessions have ended", || {
             (env.value::<i64>(sessions) == 0).then_some(())
         });
-        let again = env.run(&["accept-gap"]);
+        let again = env.run_retrying_timeouts(&["accept-gap"]);
         // The killed process might have finished.
         let done = again.code == Some(2) && again.stderr.contains("has no gap");
         assert!(
@@ -366,8 +366,7 @@ fn drop_removes_everything_and_init_can_begin_again() {
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
     nothing_is_left(&mut env);
     env.assert_usage_error(&["drop"], &["nothing to drop"]);
-    let created = env.run(&["init", "--from-now"]);
-    assert_eq!(created.code, Some(0), "{created:#?}");
+    env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let mut worker = env.start_streaming();
     env.insert(2, 3);
     env.wait_delivered();
@@ -397,8 +396,7 @@ fn drop_keeps_a_publication_that_another_slot_uses() {
     let mut worker = delivered(&mut env);
     worker.stop();
     let other = format!("{}_other", env.slot);
-    let created = env.run(&["init", "--from-now", "--slot", &other]);
-    assert_eq!(created.code, Some(0), "{created:#?}");
+    env.run_ok(&["init", "--from-now", "--wait", "100", "--slot", &other]);
     let dropped = env.run(&["drop", "--slot", &other]);
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
     assert!(

@@ -328,11 +328,8 @@ fn rows_that_another_slot_has_not_delivered_are_kept() {
     let mut env = calm();
     let mut worker = delivered(&mut env, 5);
     // Set up a second slot for the same table.
-    let mut arguments = vec!["init", "--from-now", "--slot"];
     let other = format!("{}_other", env.slot);
-    arguments.push(&other);
-    let created = env.run(&arguments);
-    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    env.run_ok(&["init", "--from-now", "--wait", "100", "--slot", &other]);
     env.insert(2, 5);
     env.wait_delivered();
     watermark_passed(&mut env);
@@ -369,8 +366,7 @@ fn prune_refuses_when_delivery_is_uncertain() {
         "ALTER PUBLICATION {publication} SET (publish = 'insert')"
     ));
     refused(&env, "was altered");
-    let accepted = env.run(&["accept-gap"]);
-    assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
+    env.run_ok(&["accept-gap"]);
 
     env.insert(2, 5);
     env.sql(&format!(

@@ -102,8 +102,7 @@ impl History {
             steps: Vec::new(),
         };
         history.insert();
-        let made = history.env.run(&["init", "--from-now"]);
-        assert_eq!(made.code, Some(0), "{made:#?}");
+        history.env.run_ok(&["init", "--from-now"]);
         history.env.sql("SET lock_timeout = '300ms'");
         history
     }

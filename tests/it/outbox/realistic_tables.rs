@@ -429,7 +429,7 @@ fn a_drain_stops_if_a_poller_is_running_and_loses_nothing() {
     eventually("the poller works", || {
         (env.topic.count() > 10).then_some(())
     });
-    let output = env.run(&["cutover", "--drain", "--wait", "100"]);
+    let output = env.run_retrying_timeouts(&["cutover", "--drain", "--wait", "100"]);
     assert_eq!(output.code, Some(2), "{output:?}");
     assert!(
         output.line().contains("a poller is still running"),

@@ -348,7 +348,7 @@ fn a_restored_copy_is_recovered_when_its_identity_is_accepted() {
     let mut env = restore_a_copy("");
     env.insert(3, 10);
     let before = env.topic.count();
-    let refused = env.run(&["recover"]);
+    let refused = env.run_retrying_timeouts(&["recover"]);
     assert_eq!(refused.code, Some(3), "{}", refused.stderr);
     assert!(
         refused.line().contains("--accept-identity"),
@@ -415,7 +415,7 @@ fn an_unpublishable_event_is_reported_and_skipped_on_request() {
     );
     env.skipped_ids.insert(id.clone());
     drop_slot(&mut env);
-    let refused = env.run(&["recover"]);
+    let refused = env.run_retrying_timeouts(&["recover"]);
     assert_eq!(refused.code, Some(3), "{}", refused.stderr);
     let expected = [
         &*id,

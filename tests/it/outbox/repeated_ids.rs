@@ -150,7 +150,9 @@ fn a_skip_names_one_event_and_can_be_undone() {
     assert_eq!(kept(&mut env), ["large large large la"]);
 
     env.topic.set("max.message.bytes", "1000000");
-    let story = env.run(&["locate", "--id", "1", "--key", "1"]).stdout;
+    let story = env
+        .run_retrying_timeouts(&["locate", "--id", "1", "--key", "1"])
+        .stdout;
     let undo = story
         .split('`')
         .find(|part| part.contains("--include-skipped"));

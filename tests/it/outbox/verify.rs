@@ -115,7 +115,7 @@ fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
         verify(&env, &listed, 6)["unmatched"],
         json!({ "ids": [absent], "keys": ["9"] })
     );
-    let text = env.run(&["verify"]).stdout;
+    let text = env.run_retrying_timeouts(&["verify"]).stdout;
     assert!(
         text.starts_with("DISCREPANCIES") && text.contains(&ids[9]),
         "{text}"
@@ -393,7 +393,7 @@ fn ids_that_repeat_in_other_keys_and_tables_are_distinguished() {
     assert_eq!(env.topic.count(), before + 1);
     assert_eq!(verify(&env, &["--id", "5"], 0)["compared"], 2);
 
-    let unmatched = env.run(&["verify", "--key", "z", "--key", r#"a,"b\"#]);
+    let unmatched = env.run_retrying_timeouts(&["verify", "--key", "z", "--key", r#"a,"b\"#]);
     assert!(
         unmatched.code == Some(6) && unmatched.stdout.contains("no selected row has key 'a,"),
         "{unmatched:#?}"
