@@ -186,6 +186,18 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
             );
         }
     }
+
+    // The refusal of an oversized event names the command that raises the topic's limit.
+    env.sql("UPDATE outbox_event SET order_id = 3, payload = to_jsonb(repeat('x', 2000000)) WHERE order_id IS NULL");
+    let hint = format!(
+        "raise the limit of topic {topic} with `kafka-configs.sh --bootstrap-server {} --alter --topic {topic} --add-config max.message.bytes=2031616`",
+        env.brokers
+    );
+    let output = env.run_retrying_timeouts(FLAG);
+    assert!(
+        output.code == Some(3) && output.line().contains(&hint),
+        "{output:#?}"
+    );
     assert_eq!((env.inventory(), env.topic.count()), (before, 0));
 
     let role = format!("stranger_{}", env.database);
