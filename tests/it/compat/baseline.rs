@@ -255,12 +255,22 @@ fn the_worker_and_the_commands_continue_from_the_state_that_81b2427_stored() {
     run(&env, "prune --retention 0s --json");
     found("kept by prune", stored_ids(&mut env));
     run(&env, "backfill --not-streamed --json");
+    // The worker's findings appear a few seconds after its start, and its count of missing events
+    // disappears a few seconds after the repair.
+    let mut endpoints = Observations::default();
+    let report = eventually("the worker has findings and a missing event", || {
+        let report = env.status();
+        let missing = &report["worker"]["verification"]["unverified_events"]["missing"];
+        (missing.is_number() && report["worker"]["findings"][0].is_object()).then_some(report)
+    });
+    surface::keys("status", &report, &mut endpoints.documents);
+    let document: Value = worker.get("/status.json").1.parse().unwrap();
+    surface::keys("/status.json", &document, &mut endpoints.documents);
     run(&env, "repair --id missing");
     wait_for(&env, &["before-init", "in-accepted-gap", "missing"]);
     run(&env, &format!("init --accept-lost-topic {}", refunds.name));
 
     // The remaining steps show the documents and exit codes of the other states.
-    let mut endpoints = Observations::default();
     eventually("the history has a sample with latencies", || {
         let document: Value = worker.get("/status.json").1.parse().unwrap();
         let mut history = document["history"].as_array().unwrap().iter();
