@@ -92,6 +92,7 @@ fn record_first_day(env: &mut TestEnv) {
 
     let poison = pay(env, 1, 3, TOO_LARGE);
     worker.wait_for_refusal("poison");
+    env.wait_refusal_recorded();
     env.run_ok(&["skip", &poison, "--reason", "too large"]);
     let next = pay(env, 1, 4, 10);
     env.topic.wait_for([&next]);
@@ -124,6 +125,7 @@ fn record_first_day(env: &mut TestEnv) {
     insert_last_events(env);
     let mut worker = env.start();
     worker.wait_for_refusal("poison");
+    env.wait_refusal_recorded();
     worker.stop();
     stored::save_rows(env, file);
 }
@@ -166,6 +168,7 @@ fn check_next_day(env: &mut TestEnv) {
 
     let mut worker = env.start();
     worker.wait_for_refusal("poison");
+    env.wait_refusal_recorded();
     seen.query_endpoints(&mut worker, "refused");
     seen.run_command(env, &["status", "--json"]);
     seen.run_command(env, &["skip", &refused]);

@@ -331,6 +331,7 @@ fn handback_warns_of_a_skipped_delayed_row() {
     ));
     let mut worker = env.start();
     worker.wait_for_log("outbox-tailer skip");
+    env.wait_refusal_recorded();
     env.run_ok(&["skip", "2", "--reason", "a test"]);
     drop(worker);
     let mut worker = env.start_streaming();
