@@ -115,6 +115,11 @@ impl Observations {
     }
 
     pub fn query_endpoints(&mut self, worker: &mut Worker, state: &str) {
+        // A sample that times out is repeated only five seconds later.
+        eventually("the worker has sampled the slot", || {
+            let document: Value = worker.get("/status.json").1.parse().unwrap();
+            document["slot_sample"].is_object().then_some(())
+        });
         for path in [
             "/",
             "/healthz",
