@@ -693,7 +693,10 @@ fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     worker.wait_for_session(3);
     env.wait_confirmed();
 
-    // The trigger can be removed only while no worker relies on it.
+    // The trigger can be removed only while no worker relies on it, and once the position has
+    // passed the cutover LSN, which a later event ensures.
+    pay(&mut env.client, 1);
+    env.wait_confirmed();
     env.assert_usage_error(&["cutover", "--for-good"], &["in use", "stop the worker"]);
     worker.stop();
     env.wait_slot_released();
@@ -705,7 +708,7 @@ fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     env.sql(insert);
     let mut worker = env.start_streaming();
     let (messages, verdict) = env.wait_delivered();
-    assert_eq!((messages.len(), verdict.duplicates), (28, 0));
+    assert_eq!((messages.len(), verdict.duplicates), (29, 0));
     env.wait_confirmed();
     worker.stop();
 }
