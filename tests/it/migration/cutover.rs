@@ -896,6 +896,7 @@ fn an_interrupted_handback_is_reported_until_it_is_finished() {
     handback.kill().unwrap();
     handback.wait().unwrap();
     worker.kill();
+    env.wait_slot_released(); // each attempt to start logs the warning
     worker = env.start_streaming();
     assert_eq!(worker.logged("new events are held back until").len(), 1);
     pay_all(&mut env, 1..11);
