@@ -20,6 +20,7 @@ use crate::support::oracle::Message;
 use crate::support::registry::Registry;
 use crate::support::servers::{self, Postgres, free_port};
 use crate::support::test_env::{EVENTS, Load, TestEnv};
+use crate::support::timeouts::fail_timed_out;
 use crate::support::worker::{self, CommandOutput};
 use crate::support::{debezium, eventually};
 
@@ -103,11 +104,14 @@ impl AdoptProcess {
         let mut all = String::new();
         while !all.contains(text) {
             let read = self.output.read_line(&mut all).unwrap();
-            assert!(
-                read > 0,
-                "it ended without {text:?}: {all}{}",
-                self.stderr()
-            );
+            if read == 0 {
+                let stderr = self.stderr();
+                let what = format!("it ended without {text:?}: {all}{stderr}");
+                if stderr.contains("no answer from Kafka") {
+                    fail_timed_out(&what);
+                }
+                panic!("{what}");
+            }
         }
     }
 
@@ -374,7 +378,7 @@ fn a_connector_becomes_a_configuration_file() {
     // The generated file is complete enough to take over the slot.
     env.config = file;
     let before = env.inventory();
-    let dry = env.run(&["adopt", &connector, "--dry-run"]);
+    let dry = env.run_retrying_timeouts(&["adopt", &connector, "--dry-run"]);
     assert_eq!(dry.code, Some(0), "{}", dry.stderr);
     assert!(
         dry.stdout.contains("CREATE PUBLICATION \"outbox_tailer\""),
@@ -468,7 +472,8 @@ fn differences_visible_to_consumers_must_be_accepted() {
             .contains("! public.outbox_event.order_id: the key column allows NULL"),
         "{refused:#?}"
     );
-    let accepted = env.run(&["adopt", &connector, "--accept-differences", "--dry-run"]);
+    let accepted =
+        env.run_retrying_timeouts(&["adopt", &connector, "--accept-differences", "--dry-run"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
     env.sql("ALTER TABLE outbox_event ALTER order_id SET NOT NULL, ALTER revision TYPE int");
     env.sql(
@@ -492,7 +497,7 @@ fn differences_visible_to_consumers_must_be_accepted() {
     assert!(text.contains(strings));
     let bytes = "\"key.converter\":\"org.apache.kafka.connect.converters.ByteArrayConverter\"";
     std::fs::write(&connector, text.replace(strings, bytes)).unwrap();
-    let same = env.run(&["adopt", &connector, "--dry-run"]);
+    let same = env.run_retrying_timeouts(&["adopt", &connector, "--dry-run"]);
     assert_eq!(same.code, Some(0), "{same:#?}");
 }
 
@@ -642,7 +647,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         .retain(|name, _| name != "key.converter" && name != "value.converter");
     let last = |output: &CommandOutput| output.stdout.lines().last().unwrap().to_owned();
 
-    let none = env.run(&["adopt", &connector, "--dry-run"]);
+    let none = env.run_retrying_timeouts(&["adopt", &connector, "--dry-run"]);
     assert_eq!(none.code, Some(0), "{}", none.stderr);
     assert!(
         last(&none).starts_with("compared no records: the outbox has no rows"),
@@ -654,7 +659,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, {revision}, 'A', '{{\"a\": 1.50}}')"
         ));
         if revision == 1 {
-            let none = env.run(&["adopt", &connector, "--dry-run"]);
+            let none = env.run_retrying_timeouts(&["adopt", &connector, "--dry-run"]);
             assert!(
                 last(&none).starts_with("compared no records: ")
                     && last(&none).ends_with("newest 1 outbox row"),
@@ -671,7 +676,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
     }
     for settings in [&unset, &settings] {
         std::fs::write(&connector, settings.to_string()).unwrap();
-        let equal = env.run(&["adopt", &connector, "--dry-run"]);
+        let equal = env.run_retrying_timeouts(&["adopt", &connector, "--dry-run"]);
         assert_eq!(equal.code, Some(0), "{}{}", equal.stdout, equal.stderr);
         let compared = format!(
             "compared 3 of Debezium's newest records in {} ",
@@ -694,7 +699,8 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         "{}",
         refused.stdout
     );
-    let accepted = env.run(&["adopt", &connector, "--dry-run", "--accept-differences"]);
+    let accepted =
+        env.run_retrying_timeouts(&["adopt", &connector, "--dry-run", "--accept-differences"]);
     assert_eq!(accepted.code, Some(0), "{}", accepted.stderr);
     assert!(
         last(&accepted).starts_with("compared 4 ") && last(&accepted).ends_with(": 1 differs"),

@@ -1098,7 +1098,7 @@ fn rerunning_a_cutover_does_not_move_the_cutover_lsn() {
     bypassing_trigger(&mut env, |env| {
         env.sql("UPDATE outbox_event SET published_at = NULL WHERE order_id = 1")
     });
-    let output = env.run(&["cutover", "--drain"]);
+    let output = env.run_retrying_timeouts(&["cutover", "--drain"]);
     assert!(
         output.code == Some(2) && output.line().contains("stop the worker"),
         "{output:?}"
@@ -1152,7 +1152,7 @@ fn a_cutover_does_not_report_success_after_the_slot_was_dropped() {
     env.run_ok(&["cutover"]);
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
     for arguments in [&["cutover"][..], &["cutover", "--drain"]] {
-        let output = env.run(arguments);
+        let output = env.run_retrying_timeouts(arguments);
         assert_eq!(output.code, Some(3), "{output:#?}");
         assert!(
             output.stderr.contains("`outbox-tailer recover`"),

@@ -30,8 +30,7 @@ fn streaming(version: &str, tables: &str) -> (TestEnv, Worker) {
     );
     env.exempt(POSITIONS, "the two servers have unrelated LSNs");
     env.configure(set().worker("idle_interval_ms = 100"));
-    let created = env.run(&["init"]);
-    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    env.run_ok(&["init"]);
     let worker = env.start_streaming();
     let load = Load::start(&env, 3, Duration::from_millis(2));
     eventually("events flow", || (env.topic.count() > 500).then_some(()));
@@ -248,7 +247,9 @@ fn late_events_remove_the_seal_and_the_same_server_can_accept_it() {
     });
     hands_over(&env, &["--seal"]);
     env.insert(901, 5);
-    let status = env.run(&["status"]);
+    let status = eventually("PostgreSQL answers in time", || {
+        Some(env.run(&["status"])).filter(|status| status.code != Some(4))
+    });
     assert!(
         status.stdout.contains("handover --accept"),
         "{}",
