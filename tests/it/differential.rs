@@ -260,7 +260,15 @@ impl<'a> Pair<'a> {
             return Err(format!("adopt: {} {named:?}", adopted.stderr));
         }
         self.named.set(named).unwrap();
-        let made = self.program(&["init"]).output().unwrap();
+        // Creating a slot waits for the transactions of other tests, and Kafka can be slow to answer.
+        let made = eventually("init ends without a transient error", || {
+            let made = self.program(&["init", "--wait", "100"]).output().unwrap();
+            if made.status.code() == Some(4) {
+                eprintln!("init: {}", String::from_utf8_lossy(&made.stderr));
+                return None;
+            }
+            Some(made)
+        });
         made.status
             .success()
             .then_some(())
