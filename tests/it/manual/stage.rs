@@ -10,6 +10,7 @@ use postgres::Client;
 
 use super::blocks::{PagePart, Step, parts};
 use super::compare::output_matches;
+use crate::faults::lost_topics::delete;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
@@ -114,7 +115,7 @@ impl ManualEnv {
             server.batch_execute(sql).unwrap();
         }
         for name in ["orders", "outbox-tailer.witness"] {
-            Topic::at(&self.kafka.kafka.brokers(), name, 1).delete();
+            delete(&Topic::at(&self.kafka.kafka.brokers(), name, 1));
         }
         self.sql(tables);
         let readme = fs::read_to_string(format!("{ROOT}/README.md")).unwrap();
