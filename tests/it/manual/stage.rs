@@ -4,18 +4,22 @@
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
 
 use postgres::Client;
 
 use super::blocks::{PagePart, Step, parts};
 use super::compare::output_matches;
 use crate::faults::lost_topics::delete;
-use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
+use crate::support::timeouts::fail_timed_out;
 use crate::support::users::SecuredKafka;
+use crate::support::{eventually, poll};
 
+/// How long `status` and `check` are repeated until they print what the page shows.
+const SETTLE_LIMIT: Duration = Duration::from_secs(60);
 const DATABASE: &str = "shop";
 pub const TABLE: &str =
     "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,
@@ -286,7 +290,7 @@ impl ManualEnv {
     /// Runs a setup command that the page does not show.
     pub fn run(&self, line: &str) {
         let status = self.command(line, "output").status().unwrap();
-        assert!(status.success(), "{line}: {}", self.printed("output"));
+        self.assert_succeeded(line, status);
     }
 
     /// Runs a command from a page, and compares its output with the page.
@@ -304,29 +308,54 @@ impl ManualEnv {
         if line.ends_with(" run") && !line.contains(" check ") {
             return self.start(step);
         }
+        // `check` and `status` report their findings through the exit code.
+        let is_status = line.contains(" status");
+        let tells = is_status || line.contains(" check");
+        let began = Instant::now();
+        loop {
+            let status = self.run_with_cues(line, cues);
+            let printed = self.printed("output");
+            let lines: Vec<&str> = printed.trim_end().lines().collect();
+            if !output_matches(&step.prints, &lines, false) {
+                // Both give a server only seconds to answer, and the worker's status lags behind its log.
+                let may_settle = is_status || (tells && printed.contains("no answer from Kafka"));
+                if may_settle && began.elapsed() < SETTLE_LIMIT {
+                    poll(began);
+                    continue;
+                }
+                self.mismatches.push(format!(
+                    "{line} is shown with {:#?}\nand prints\n{printed}",
+                    step.prints
+                ));
+            }
+            if !tells {
+                self.assert_succeeded(line, status);
+            }
+            return;
+        }
+    }
+
+    /// Runs a command to its end, and acts on the cues in its output.
+    fn run_with_cues(&self, line: &str, cues: &mut [OutputTrigger<'_>]) -> ExitStatus {
         let mut child = self.command(line, "output").spawn().unwrap();
         let mut client = self.connect();
-        let status = eventually(line, || {
+        eventually(line, || {
             for (text, act) in cues.iter_mut() {
                 if self.printed("output").contains(*text) {
                     act(&mut client);
                 }
             }
             child.try_wait().unwrap()
-        });
-        let printed = self.printed("output");
-        let lines: Vec<&str> = printed.trim_end().lines().collect();
-        if !output_matches(&step.prints, &lines, false) {
-            self.mismatches.push(format!(
-                "{line} is shown with {:#?}\nand prints\n{printed}",
-                step.prints
-            ));
+        })
+    }
+
+    /// Asserts that the last command has succeeded. A transient error counts as a timeout.
+    fn assert_succeeded(&self, line: &str, status: ExitStatus) {
+        let what = format!("{line}: {status}: {}", self.printed("output"));
+        if status.code() == Some(4) {
+            fail_timed_out(&what);
         }
-        // `check` and `status` report their findings through the exit code.
-        let tells = ["check", "status"]
-            .iter()
-            .any(|name| line.contains(&format!(" {name}")));
-        assert!(status.success() || tells, "{line}: {status}");
+        assert!(status.success(), "{what}");
     }
 
     /// Starts a worker, which keeps running during the following steps.
