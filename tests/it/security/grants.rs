@@ -335,7 +335,8 @@ fn a_command_that_lacks_a_privilege_changes_nothing() {
     let both = entry("outbox_event") + &entry("second");
     env.sql(&format!("GRANT SELECT ON second TO {role}"));
     env.configure(set().outbox(both));
-    env.assert_usage_error(&["init"], &[]);
+    let lacks = ["lacks these", "TABLE public.second is owned by postgres"];
+    env.assert_usage_error(&["init"], &lacks);
     env.configure(set().outbox(""));
     assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_event"), 4);
     assert_eq!(env.topic.count(), 3);
