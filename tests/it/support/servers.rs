@@ -1,13 +1,14 @@
 //! Real servers, started by the project's own scripts.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 
 use postgres::{Client, NoTls};
+use tokio::net::TcpSocket;
 
 use super::proxy::Proxy;
 use super::timeouts::{fail_timed_out, run_parallel};
@@ -129,7 +130,11 @@ pub fn free_port() -> u16 {
     loop {
         let number = first.wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
         let port = 11_000 + u16::try_from(number % 20_000).unwrap();
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        // The probe does not listen: a process that another thread is starting can have a copy of
+        // it for a moment, and a listener would keep the caller from binding the port.
+        let probe = TcpSocket::new_v4().unwrap();
+        probe.set_reuseaddr(true).unwrap();
+        if probe.bind(SocketAddr::from(([127, 0, 0, 1], port))).is_ok() {
             return port;
         }
     }
