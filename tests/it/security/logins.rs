@@ -87,6 +87,7 @@ fn authenticating_broker() -> Arc<AuthenticatingBroker> {
     let module = "org.apache.kafka.common.security";
     let kafka = Kafka::start(&[
         &format_log_dir(&folder),
+        servers::LONG_SESSION,
         "listener.security.protocol.map=CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SCRAM:SASL_PLAINTEXT,BEARER:SASL_PLAINTEXT,CERTIFICATE:SSL",
         &format!(
             "listeners=PLAINTEXT://127.0.0.1:{{port}},SCRAM://127.0.0.1:{scram},BEARER://127.0.0.1:{bearer},CERTIFICATE://127.0.0.1:{certificate}"

@@ -118,7 +118,7 @@ pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
 /// with replication factor 3 and `min.insync.replicas` 2. All other settings are defaults.
 #[apply(test)]
 fn a_correct_setup_has_no_findings() {
-    let brokers = Kafka::cluster(&[]);
+    let brokers = Kafka::cluster(&[servers::LONG_SESSION, "replica.lag.time.max.ms=30000"]);
     let server = Postgres::start(&["max_slot_wal_keep_size=10GB"]);
     let mut env = TestEnv::on(Arc::new(server), Arc::clone(&brokers[0]));
     let before = env.inventory();

@@ -414,6 +414,10 @@ const SHARED: (&str, &str) = (
     "-Xms512m -Xmx1500m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -XX:+ExitOnOutOfMemoryError",
 );
 
+/// A property for a broker that is never killed. With the short timeout of `scripts/kafka.sh`, a
+/// stall gets the broker fenced, and its clients can then lose it for good.
+pub const LONG_SESSION: &str = "broker.session.timeout.ms=60000";
+
 /// Selects the oldest supported broker. Earlier ones cannot create a topic with the default
 /// replication factor (KIP-464), which `init` requests.
 const OLDEST: (&str, &str) = ("KAFKA_OLD_VERSION", "2.4.0");
@@ -638,9 +642,7 @@ fn kafka_with_proxies() -> Kafka {
         "listeners=PLAINTEXT://127.0.0.1:{port}".to_owned(),
         "advertised.listeners=PLAINTEXT://127.0.0.1:{port}".to_owned(),
     ];
-    // The shared broker can stall for longer than the short session timeout that suits brokers
-    // which tests kill.
-    let mut more = vec!["broker.session.timeout.ms=60000".to_owned()];
+    let mut more = vec![LONG_SESSION.to_owned()];
     for n in 0..LISTENERS_BEHIND_PROXIES {
         let listener = free_port();
         let proxy = free_port();

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use super::servers::{Kafka, free_port};
+use super::servers::{Kafka, LONG_SESSION, free_port};
 use super::test_env::TestEnv;
 
 /// Operation codes from Kafka's protocol (`AclOperation`).
@@ -54,6 +54,7 @@ impl SecuredKafka {
             &jaas,
             "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
             "super.users=User:ANONYMOUS",
+            LONG_SESSION,
         ];
         SecuredKafka {
             kafka: Arc::new(Kafka::start(&[&own, properties].concat())),
