@@ -211,7 +211,9 @@ fn a_missing_privilege_on_the_ownership_column_is_reported() {
     let mut message = BufReader::new(cutover.stdout.take().unwrap())
         .lines()
         .map_while(Result::ok);
-    assert!(message.any(|line| line.starts_with("5 events are still to be delivered")));
+    if !message.any(|line| line.starts_with("5 events are still to be delivered")) {
+        panic!("{:#?}", worker::finish(cutover));
+    }
     cutover.kill().unwrap();
     cutover.wait().unwrap();
     role_granted_for(&mut env, "works", "run");

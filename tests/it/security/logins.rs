@@ -272,7 +272,7 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
     env.configure(set().kafka(format!(
         "oauth_token_command = ['sh', {script:?}, '14', {runs:?}]"
     )));
-    let output = env.run(&["init"]);
+    let output = env.run_retrying_timeouts(&["init"]);
     assert!(
         output.code == Some(2) && output.line().contains("create it manually"),
         "{output:#?}"

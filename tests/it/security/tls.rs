@@ -113,7 +113,7 @@ fn certificates_from_the_postgresql_manual_are_accepted_as_by_psql() {
         env.configure(set().url(format!(
             "postgres://{user}@{host}:{port}/{database}?{parameters}"
         )));
-        let output = env.run(&["init", "--dry-run"]);
+        let output = env.run_retrying_timeouts(&["init", "--dry-run"]);
         assert!(
             output.code == Some(0) || output.stderr.lines().count() == 1,
             "{output:#?}"

@@ -280,8 +280,7 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
 
     // The remaining findings need a configuration change and `init --from-now`.
     configure(&mut env, &tables[..7]);
-    let created = env.run(&["init", "--from-now", "--wait", "100"]);
-    assert_eq!(created.code, Some(0), "{}", created.stderr);
+    env.run_ok(&["init", "--from-now", "--wait", "100"]);
     assert_findings(&env, &arguments, &["replication_factor"]);
 }
 
@@ -443,7 +442,7 @@ fn faults_of_slot_and_position_are_found() {
 fn an_unreserved_slot_and_a_lost_slot_have_different_findings() {
     let server = Arc::new(Postgres::start(&["max_slot_wal_keep_size=16MB"]));
     let mut env = TestEnv::on(server, servers::shared_kafka());
-    assert_eq!(env.run(&["init", "--wait", "100"]).code, Some(0));
+    env.run_ok(&["init", "--wait", "100"]);
     let always = ["replication_factor", "wal_limit"];
     assert_findings(&env, &[], &always);
     for _ in 0..4 {

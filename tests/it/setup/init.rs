@@ -17,7 +17,7 @@ use crate::support::servers::{
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
 use crate::support::verification::verify;
-use crate::support::worker::{self, Worker};
+use crate::support::worker::{self, CommandOutput, Worker};
 
 #[apply(test)]
 fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
@@ -44,8 +44,7 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     // A second init must keep the unconfirmed events in the slot.
     env.insert(1, 3);
     let before = env.inventory();
-    let kept = env.run(&["init"]);
-    assert_eq!(kept.code, Some(0), "{}", kept.stderr);
+    let kept = env.run_ok(&["init"]);
     assert!(
         kept.stdout.contains(&format!(
             "kept publication {publication}, replication slot {slot}"
@@ -57,8 +56,7 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
     let _worker = env.start_streaming();
     assert_eq!(env.topic.wait_for_count(3).len(), 3);
     // init also succeeds while the worker runs.
-    let kept = env.run(&["init"]);
-    assert_eq!(kept.code, Some(0), "{}", kept.stderr);
+    env.run_ok(&["init"]);
 }
 
 #[apply(test)]
@@ -108,8 +106,7 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
     let publication = env.publication.clone();
     let dry = |env: &mut TestEnv, arguments: &[&str], expected: &[&str]| {
         let before = env.inventory();
-        let output = env.run(&[&["init", "--dry-run"], arguments].concat());
-        assert_eq!(output.code, Some(0), "{arguments:?}: {}", output.stderr);
+        let output = env.run_ok(&[&["init", "--dry-run"], arguments].concat());
         for text in expected {
             assert!(
                 output.stdout.contains(text),
@@ -331,7 +328,7 @@ fn init_killed_at_any_moment_can_be_run_again() {
         if round == 0 {
             whole = began.elapsed();
         }
-        let again = env.run(&["init", "--wait", "100"]);
+        let again = env.run_retrying_timeouts(&["init", "--wait", "100"]);
         assert_eq!(
             again.code,
             Some(0),
@@ -405,8 +402,7 @@ fn init_enables_failover_if_an_earlier_run_was_killed_before_that() {
     ));
     let failover = format!("SELECT failover FROM pg_replication_slots WHERE slot_name = '{slot}'");
     assert!(!env.value::<bool>(&failover));
-    let again = env.run(&["init"]);
-    assert_eq!(again.code, Some(0), "{}", again.stderr);
+    env.run_ok(&["init"]);
     assert!(env.value::<bool>(&failover));
     let _worker = env.start_streaming();
     env.insert(1, 1);
@@ -571,10 +567,15 @@ fn says(child: &mut Child, text: &str) {
     let mut seen = String::new();
     loop {
         let at = seen.len();
-        assert!(
-            lines.read_line(&mut seen).unwrap() > 0,
-            "the command exited without printing {text:?}: {seen}"
-        );
+        if lines.read_line(&mut seen).unwrap() == 0 {
+            let ended = CommandOutput {
+                code: child.wait().unwrap().code(),
+                stdout: String::new(),
+                stderr: seen,
+            };
+            ended.assert_answered();
+            panic!("the command exited without printing {text:?}: {ended:#?}");
+        }
         if seen[at..].contains(text) {
             break;
         }
@@ -588,7 +589,7 @@ fn a_command_continues_after_its_stdout_is_closed() {
     let env = TestEnv::new();
     let mut init = worker::spawn(&env.config, &["init", "--wait", "100"]);
     drop(init.stdout.take()); // as `| head -1` does
-    assert_eq!(init.wait().unwrap().code(), Some(0));
+    assert_eq!(worker::finish(init).code, Some(0));
     env.start_streaming().stop();
 }
 
@@ -683,8 +684,7 @@ fn an_existing_slot_is_adopted_only_on_request() {
     );
     env.insert(1, 3); // committed after the slot was created, so it must arrive
     env.create_observer();
-    let adopted = env.run(&["init", "--adopt-slot", &slot]);
-    assert_eq!(adopted.code, Some(0), "{}", adopted.stderr);
+    env.run_ok(&["init", "--adopt-slot", &slot]);
     let (confirmed, persisted) = env.positions();
     assert_eq!(confirmed, persisted);
     let mut worker = env.start_streaming();
@@ -742,12 +742,12 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
     assert_eq!(init.wait().unwrap().code(), Some(2));
     env.insert(1, 1);
     env.wait_delivered();
-    let mut init = worker::spawn(&env.config, &["init", "--from-now"]);
+    let init = worker::spawn(&env.config, &["init", "--from-now"]);
     // With concurrent writes, each row is either recorded or streamed.
     for key in 101..120 {
         insert_extra(&mut env.client, key);
     }
-    assert_eq!(init.wait().unwrap().code(), Some(0));
+    assert_eq!(worker::finish(init).code, Some(0));
     for key in 120..125 {
         insert_extra(&mut env.client, key);
     }
@@ -801,8 +801,7 @@ fn a_table_is_added_without_losing_what_is_committed_meanwhile() {
 fn a_table_is_removed_once_its_events_are_delivered() {
     let mut env = bed_with_extra();
     configure(&mut env, &["outbox_event", "extra"]);
-    let added = env.run(&["init"]);
-    assert_eq!(added.code, Some(0), "{}", added.stderr);
+    env.run_ok(&["init"]);
     insert_extra(&mut env.client, 1);
     env.settings.worker = "idle_interval_ms = 600000".to_owned(); // the position stays where it is
     configure(&mut env, &["outbox_event"]);
@@ -818,8 +817,7 @@ fn a_table_is_removed_once_its_events_are_delivered() {
     env.assert_usage_error(&["init"], &["cannot remove table public.extra", "in use"]);
     worker.stop();
     env.wait_slot_released();
-    let removed = env.run(&["init"]);
-    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    let removed = env.run_ok(&["init"]);
     assert!(
         removed
             .stdout
@@ -918,7 +916,7 @@ fn the_stream_of_another_service_is_not_replaced() {
 fn a_table_that_was_dropped_can_be_removed() {
     let mut env = bed_with_extra();
     configure(&mut env, &["outbox_event", "extra"]);
-    assert_eq!(env.run(&["init"]).code, Some(0));
+    env.run_ok(&["init"]);
     insert_extra(&mut env.client, 1);
     env.sql("DROP TABLE extra");
     configure(&mut env, &["outbox_event"]);
@@ -941,11 +939,10 @@ fn a_table_that_was_dropped_can_be_removed() {
 
     let mut env = bed_with_extra();
     configure(&mut env, &["outbox_event", "extra"]);
-    assert_eq!(env.run(&["init"]).code, Some(0));
+    env.run_ok(&["init"]);
     env.sql("DROP TABLE extra");
     configure(&mut env, &["outbox_event"]);
-    let removed = env.run(&["init"]);
-    assert_eq!(removed.code, Some(0), "{}", removed.stderr);
+    env.run_ok(&["init"]);
     let mut worker = env.start_streaming();
     env.insert(1, 1);
     env.wait_delivered();

@@ -12,7 +12,7 @@ use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres, shared_kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
-use crate::support::worker::{CommandOutput, run_in};
+use crate::support::worker::{retry_timeouts, run_in};
 
 #[apply(test)]
 #[before_release]
@@ -54,7 +54,7 @@ fn a_server_without_logical_replication_is_named_with_every_setting_that_is_wron
     fix(&mut env, "max_replication_slots = 1");
     env.assert_usage_error(&["init"], &["max_replication_slots is 1, and 0 slots"]);
     fix(&mut env, "max_replication_slots = 2");
-    assert_eq!(env.run(&["init"]).code, Some(0));
+    env.run_ok(&["init"]);
 }
 
 /// Creates a role, configures the program to log in with it, and returns its name.
@@ -496,16 +496,16 @@ fn flags_override_the_environment_which_overrides_the_file() {
         ("OUTBOX_TAILER_OUTBOX", &outbox),
         ("OUTBOX_TAILER_WORKER_WINDOW_EVENTS", "100"),
     ];
-    let works = |output: CommandOutput| assert_eq!(output.code, Some(0), "{}", output.stderr);
+    let works = |environment: &[(&str, &str)], arguments: &[&str]| {
+        let output = retry_timeouts(arguments, || run_in(environment, arguments));
+        assert_eq!(output.code, Some(0), "{}", output.stderr);
+    };
     // (a) The environment alone is enough.
-    works(run_in(&all, &["init", "--wait", "100"]));
+    works(&all, &["init", "--wait", "100"]);
     // (b) The environment overrides the file, and a flag overrides both.
     env.configure(set().url("postgres://nobody@127.0.0.1:1/nowhere"));
-    works(run_in(
-        &[("OUTBOX_TAILER_CONFIG", &config), all[0]],
-        &["init"],
-    ));
-    works(run_in(
+    works(&[("OUTBOX_TAILER_CONFIG", &config), all[0]], &["init"]);
+    works(
         &[
             ("OUTBOX_TAILER_CONFIG", &config),
             (
@@ -514,7 +514,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
             ),
         ],
         &["--database-url", &url, "init"],
-    ));
+    );
     // (c) libpq's variables are ignored.
     let foreign = [
         ("PGHOST", "10.9.9.9"),
@@ -523,7 +523,7 @@ fn flags_override_the_environment_which_overrides_the_file() {
         ("PGDATABASE", "y"),
         ("PGOPTIONS", "-c x"),
     ];
-    works(run_in(&[&all[..], &foreign].concat(), &["init"]));
+    works(&[&all[..], &foreign].concat(), &["init"]);
     // (d) An unknown variable is a configuration error.
     let output = run_in(
         &[&all[..], &[("OUTBOX_TAILER_POSTGRES_PUBLICATON", "x")]].concat(),
@@ -663,7 +663,11 @@ fn no_secret_is_printed() {
     let runs = |env: &mut TestEnv, what: &str, code: i32, arguments: &[&str]| {
         env.write_config();
         for log in ["info", "trace"] {
-            let output = env.run(&[&["--log", log], arguments].concat());
+            let arguments = [&["--log", log], arguments].concat();
+            let output = match code {
+                0 => env.run_retrying_timeouts(&arguments),
+                _ => env.run(&arguments),
+            };
             assert_eq!(output.code, Some(code), "{what}: {output:#?}");
             hides(what, &output.stderr);
             hides(what, &output.stdout);
@@ -936,7 +940,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         right_file.display()
     ));
     env.write_config();
-    assert_eq!(env.run(&["init"]).code, Some(0));
+    env.run_ok(&["init"]);
     // Make the server reject connections without TLS.
     let rules = format!(
         "local all all trust\nhostnossl all {user} all reject\nhost all postgres all trust\nhost all all all scram-sha-256\n"
@@ -949,7 +953,7 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         (output.code == Some(2) && output.line().contains("pg_hba.conf")).then_some(())
     });
     set(&mut env, "require", None, "localhost");
-    assert_eq!(env.run(&["init"]).code, Some(0));
+    env.run_ok(&["init"]);
     let _ = std::fs::remove_dir_all(folder);
 }
 

@@ -238,27 +238,7 @@ impl TestEnv {
     /// Runs a command, and reruns it if it fails only because a server responded too slowly, which
     /// is normal on a busy machine.
     pub fn run_retrying_timeouts(&self, arguments: &[&str]) -> CommandOutput {
-        let unanswered = [
-            "no answer",
-            "not answer",
-            "no response",
-            "did not respond",
-            ": timed out",
-            "not acknowledge",
-            "could not read witness topic",
-            "could not write to witness topic",
-        ];
-        let gave_up = |ended: &CommandOutput| {
-            ended.code == Some(4) && unanswered.iter().any(|text| ended.stderr.contains(text))
-        };
-        super::eventually("the servers answer", || {
-            let ended = self.run(arguments);
-            if gave_up(&ended) {
-                eprintln!("{arguments:?} is run again: {}", ended.line());
-                return None;
-            }
-            Some(ended)
-        })
+        worker::retry_timeouts(arguments, || self.run(arguments))
     }
 
     /// Runs `init`, and creates the observer slot at the same LSN.
@@ -289,8 +269,7 @@ impl TestEnv {
     /// Runs `init`, and creates an observer slot that is synchronized to standbys. No events may be
     /// written meanwhile.
     pub fn init_with_failover(&mut self) {
-        let ended = self.run(&["init"]);
-        assert_eq!(ended.code, Some(0), "init: {}", ended.stderr);
+        self.run_ok(&["init"]);
         let sql = "SELECT pg_create_logical_replication_slot($1::text::name, 'pgoutput', false, false, true)";
         self.client.execute(sql, &[&self.observer()]).unwrap();
         self.observing.set(true);

@@ -35,6 +35,41 @@ impl CommandOutput {
     pub fn line(&self) -> &str {
         self.stderr.trim()
     }
+
+    /// Returns whether the command failed only because a server responded too slowly.
+    fn is_unanswered(&self) -> bool {
+        let unanswered = [
+            "no answer",
+            "not answer",
+            "no response",
+            "did not respond",
+            ": timed out",
+            "not acknowledge",
+            "could not read witness topic",
+            "could not write to witness topic",
+        ];
+        self.code == Some(4) && unanswered.iter().any(|text| self.stderr.contains(text))
+    }
+
+    /// Fails the test with a timeout if a server responded too slowly for the command.
+    #[track_caller]
+    pub fn assert_answered(&self) {
+        if self.is_unanswered() {
+            fail_timed_out(self.line());
+        }
+    }
+}
+
+/// Repeats `run`, which runs the command `arguments`, while a server responds too slowly for it.
+pub fn retry_timeouts(arguments: &[&str], run: impl Fn() -> CommandOutput) -> CommandOutput {
+    super::eventually("the servers answer", || {
+        let ended = run();
+        if ended.is_unanswered() {
+            eprintln!("{arguments:?} is run again: {}", ended.line());
+            return None;
+        }
+        Some(ended)
+    })
 }
 
 thread_local! {
@@ -184,6 +219,19 @@ pub fn spawn(config: &Path, arguments: &[&str]) -> Child {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap()
+}
+
+/// Waits for a command from [`spawn`], and applies [`CommandOutput::assert_answered`].
+#[track_caller]
+pub fn finish(child: Child) -> CommandOutput {
+    let output = child.wait_with_output().unwrap();
+    let output = CommandOutput {
+        code: output.status.code(),
+        stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+        stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+    };
+    output.assert_answered();
+    output
 }
 
 /// A running worker (`run`, with its log as JSON); killed when dropped.
