@@ -291,7 +291,7 @@ fn recover_as_the_workers_role_publishes_nothing() {
     env.assert_usage_error(&["recover"], &["lacks these privileges"]);
     assert_eq!(env.topic.count(), 0);
     env.log_in_as("postgres");
-    env.run_ok(&["recover"]);
+    env.run_ok(&["recover", "--wait", "100"]);
     env.wait_delivered();
 }
 
@@ -302,7 +302,7 @@ fn a_command_that_lacks_a_privilege_changes_nothing() {
     env.exempt(EVENTS, "an event from before the slot is not published");
     env.configure(set().worker(EAGER));
     env.insert(1, 1);
-    env.run_ok(&["init", "--from-now"]);
+    env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let mut worker = env.start_streaming();
     env.insert(2, 3);
     watermark_passed(&mut env);

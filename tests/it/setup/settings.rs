@@ -121,7 +121,7 @@ fn an_applications_url_connects_to_its_server() {
     ] {
         env.settings.url.clone_from(&url);
         env.write_config();
-        let output = env.run_retrying_timeouts(&["init"]);
+        let output = env.run_retrying_timeouts(&["init", "--wait", "100"]);
         assert_eq!(output.code, Some(0), "{url}: {}", output.stderr);
     }
     env.configure(set().url(format!(
@@ -164,7 +164,7 @@ fn a_passfile_logs_in() {
         format!("127.0.0.1:{}:*:postgres:S3cr3t\n", env.postgres.port),
     )
     .unwrap();
-    env.run_ok(&["--database-url", &url, "init"]);
+    env.run_ok(&["--database-url", &url, "init", "--wait", "100"]);
 }
 
 #[apply(test)]
@@ -174,7 +174,7 @@ fn ignored_url_parameters_are_logged() {
         "{}?pool=5&schema=public",
         env.postgres.url(&env.database)
     )));
-    let output = env.run_ok(&["--log", "Information", "init"]);
+    let output = env.run_ok(&["--log", "Information", "init", "--wait", "100"]);
     assert!(
         output
             .stderr
