@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, Weak};
 use serde_json::Value;
 
 use crate::faults::servers_fail::wait_until_confirmed;
-use crate::setup::check::findings;
+use crate::setup::check::{findings, report_with_kafka};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers;
@@ -69,17 +69,10 @@ fn the_documented_acls_suffice_for_every_command() {
         let mut worker = env.start_and_deliver(10);
         worker.stop();
     }
-    let output = env.run(&["check", "--json"]);
-    assert!(
-        !output.stdout.contains("kafka_") && !output.stdout.contains("topic_denied"),
-        "{}",
-        output.stdout
-    );
-    assert!(
-        !output.stdout.contains("is not compacted"),
-        "{}",
-        output.stdout
-    );
+    let report = report_with_kafka(&env);
+    for text in ["kafka_", "topic_denied", "is not compacted"] {
+        assert!(!report.contains(text), "{report}");
+    }
     wait_until_confirmed(&mut env);
 }
 

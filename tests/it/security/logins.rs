@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use crate::faults::servers_fail::wait_until_confirmed;
 use crate::security::credentials::recipe;
+use crate::setup::check::report_with_kafka;
 use crate::setup::usage_errors::TestCa;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
@@ -172,8 +173,8 @@ fn assert_all_clients_authenticate(env: &mut TestEnv) {
         wait_until_confirmed(env);
         worker.stop();
     }
-    let output = env.run(&["check", "--json"]);
-    assert!(!output.stdout.contains("\"kafka_"), "{}", output.stdout);
+    let report = report_with_kafka(env);
+    assert!(!report.contains("\"kafka_"), "{report}");
 }
 
 #[apply(test)]

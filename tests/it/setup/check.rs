@@ -54,21 +54,29 @@ pub fn names(findings: &[Value]) -> BTreeSet<&str> {
         .collect()
 }
 
+/// The findings that `check`'s short timeouts can cause on a busy machine.
+const LATE: &[&str] = &[
+    "kafka_unreachable",
+    "kafka_write",
+    "not_checked",
+    "postgres_unreachable",
+    "replicas_in_sync",
+    "topic_broken",
+    "topic_settings_denied",
+    "witness",
+];
+
+/// Runs `check --json` until Kafka responds in time, and returns what it has printed.
+pub fn report_with_kafka(env: &TestEnv) -> String {
+    eventually("Kafka responds in time", || {
+        let report = env.run(&["check", "--json"]).stdout;
+        (!report.contains("\"kafka_unreachable\"")).then_some(report)
+    })
+}
+
 /// Asserts that the set of finding names is exactly `expected`, and returns the findings.
 #[track_caller]
 pub fn assert_findings(env: &TestEnv, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
-    // These findings can be caused by `check`'s short timeouts on a busy machine, so retry if they
-    // are unexpected.
-    const LATE: &[&str] = &[
-        "kafka_unreachable",
-        "kafka_write",
-        "not_checked",
-        "postgres_unreachable",
-        "replicas_in_sync",
-        "topic_broken",
-        "topic_settings_denied",
-        "witness",
-    ];
     const YOUNGER: &str = "publication_younger_than_slot";
     let found = eventually("both servers respond in time", || {
         let found = findings(env, arguments);
@@ -749,8 +757,10 @@ fn standbys_poolers_and_multiple_primaries_are_reported() {
 #[apply(test)]
 fn the_text_output_shows_found_needed_and_fix() {
     let env = TestEnv::new();
-    let output = eventually("Kafka answers in time", || {
-        Some(env.run(&["check"])).filter(|output| !output.stdout.contains("FAULT  kafka_"))
+    let output = eventually("both servers respond in time", || {
+        let output = env.run(&["check"]);
+        let has_fault = |name: &&str| output.stdout.contains(&format!("FAULT  {name}\n"));
+        (!LATE.iter().any(has_fault)).then_some(output)
     });
     assert_eq!((output.code, output.stderr.as_str()), (Some(3), ""));
     let fault = format!(
