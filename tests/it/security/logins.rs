@@ -202,11 +202,12 @@ fn client_certificate_authentication_works() {
     );
     let mut env = broker.env(broker.certificate, "SSL", &trusted);
     env.write_config();
-    let output = env.run(&["init"]);
-    assert!(
-        output.code == Some(4) && output.line().contains("correct ssl.*"),
-        "{output:#?}"
-    );
+    // A broker that has just started can take longer for a handshake than the command waits.
+    eventually("the broker rejects the handshake", || {
+        let output = env.run(&["init"]);
+        assert_eq!(output.code, Some(4), "{output:#?}");
+        output.line().contains("correct ssl.*").then_some(())
+    });
     env.settings.properties = format!("'security.protocol' = 'SSL'\n{shown}");
     assert_all_clients_authenticate(&mut env);
 }
