@@ -42,21 +42,35 @@ fn json(output: &CommandOutput) -> Value {
     serde_json::from_str(&output.stdout).unwrap_or_else(|_| panic!("{output:#?}"))
 }
 
+/// Repeats a command until the servers respond in time for its trial of the stored rows.
+fn tried(run: impl Fn() -> CommandOutput) -> CommandOutput {
+    let is_late = |text: &str| text.contains("_unreachable\"") || text.contains("not all tried");
+    eventually("the stored rows are tried", || {
+        Some(run()).filter(|output| !is_late(&output.stdout) && !is_late(&output.stderr))
+    })
+}
+
 /// Returns the text of the warning of `check` that has this name, or an empty one.
 fn warning(env: &TestEnv, name: &str) -> String {
-    let report = json(&env.run_retrying_timeouts(&["check", "--json"]));
+    let report = json(&tried(|| env.run(&["check", "--json"])));
     let mut all = report["findings"].as_array().unwrap().iter();
     let found = all.find(|finding| finding["name"] == name);
     found.map_or(String::new(), |finding| finding["found"].to_string())
 }
 
-/// Waits for a count in the metrics, and returns the output of `status`.
-fn wait_for_count(env: &TestEnv, worker: &mut Worker, kind: &str, count: u64) -> String {
+/// Waits for a count in the metrics.
+fn wait_for_count(worker: &mut Worker, kind: &str, count: u64) {
     let line = format!("outbox_tailer_hazards_total{{kind=\"{kind}\"}} {count}\n");
     eventually(&line, || {
         worker.get("/metrics").1.contains(&line).then_some(())
     });
-    env.run(&["status"]).stdout
+}
+
+/// Returns the output of `status` once it has `text`. It omits the warnings of a worker that is slow to answer.
+fn status_with(env: &TestEnv, text: &str) -> String {
+    eventually(text, || {
+        Some(env.run(&["status"]).stdout).filter(|status| status.contains(text))
+    })
 }
 
 fn audited(env: &mut TestEnv, action: &str) -> String {
@@ -88,7 +102,7 @@ fn timestamps_past_retention_are_announced_and_counted() {
     assert!(found.contains("11 events"), "{found}");
     let plan = env.run_ok(&["init", "--from-now", "--dry-run"]);
     assert!(!plan.stderr.contains(EXPIRED), "{plan:#?}");
-    let plan = env.run_ok(&["init", "--publish-existing", "--dry-run"]);
+    let plan = tried(|| env.run_ok(&["init", "--publish-existing", "--dry-run"]));
     assert!(plan.stderr.contains(EXPIRED), "{plan:#?}");
     let created = env.run_ok(&["init", "--publish-existing", "--json", "--wait", "100"]);
     assert_eq!(json(&created)["existing_rows"]["expired_events"], 11);
@@ -99,8 +113,8 @@ fn timestamps_past_retention_are_announced_and_counted() {
     assert!(found.contains(" 1 event:"), "only the backlog: {found}");
     let mut worker = env.start_streaming();
     env.sql(neighbours);
-    let status = wait_for_count(&env, &mut worker, "expired_timestamp", 2);
-    assert!(status.contains("2 events: the timestamp is"), "{status}");
+    wait_for_count(&mut worker, "expired_timestamp", 2);
+    status_with(&env, "2 events: the timestamp is");
     assert_eq!(worker.logged(EXPIRED).len(), 1);
     // Rows that were published earlier are no reason for a warning, however old they are.
     assert_eq!(warning(&env, "expired_timestamp"), "");
@@ -108,7 +122,7 @@ fn timestamps_past_retention_are_announced_and_counted() {
     let plan = json(&env.run_ok(&["prune", "--retention", "0s", "--dry-run", "--json"]));
     assert_eq!([&plan["rows"], &plan["expired_events"]], [28, 13]);
 
-    let plan = env.run_ok(&["backfill", "--dry-run"]);
+    let plan = tried(|| env.run_ok(&["backfill", "--dry-run"]));
     assert!(plan.stderr.contains(EXPIRED), "{plan:#?}");
     let again = env.run_ok(&["backfill", "--json", "--wait", "100"]);
     assert!(again.stderr.contains(EXPIRED), "{again:#?}");
@@ -152,7 +166,7 @@ fn a_commit_time_past_retention_is_counted() {
     env.run_ok(&["init", "--wait", "100"]);
     env.sql("INSERT INTO event DEFAULT VALUES");
     let mut worker = env.start_streaming();
-    wait_for_count(&env, &mut worker, "expired_timestamp", 1);
+    wait_for_count(&mut worker, "expired_timestamp", 1);
     worker.stop();
 }
 
@@ -181,9 +195,9 @@ fn a_missing_payload_member_and_ignored_prefixes_are_reported() {
            SELECT pg_logical_emit_message(true, prefix, '') FROM unnest('{{app_order,app_order,outbox-tailer}}'::text[]) prefix;
            SELECT pg_logical_emit_message(true, 'other' || n, '') FROM generate_series(1, 30) n"#
     ));
-    wait_for_count(&env, &mut worker, "missing_payload", 4);
-    let status = wait_for_count(&env, &mut worker, "ignored_prefix", 32);
-    assert!(status.contains("4 events: the payload member"), "{status}");
+    wait_for_count(&mut worker, "missing_payload", 4);
+    wait_for_count(&mut worker, "ignored_prefix", 32);
+    let status = status_with(&env, "4 events: the payload member");
     assert!(status.contains("prefix app_order, other1,") && !status.contains("other30"));
     assert_eq!(worker.logged("payload member is missing").len(), 2);
     assert_eq!(worker.logged("is not configured").len(), 10);
