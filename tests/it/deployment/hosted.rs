@@ -120,11 +120,12 @@ fn every_command_rejects_a_pooler_that_drops_startup_options() {
         let arguments = Vec::from_iter(command.split(' '));
         env.assert_usage_error(&arguments, &["connection pooler", "set postgres.url"]);
     }
-    let status = env.run_retrying_timeouts(&["status"]).stdout;
-    assert!(
-        status.starts_with("MISTAKE: cannot use the connection pooler"),
-        "{status}"
-    );
+    // `status` waits only a few seconds for a connection.
+    eventually("status names the pooler", || {
+        let status = env.run(&["status"]).stdout;
+        let says = "MISTAKE: cannot use the connection pooler";
+        status.starts_with(says).then_some(())
+    });
     findings_with(&env, "pooler");
 }
 
