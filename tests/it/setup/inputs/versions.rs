@@ -43,6 +43,7 @@ fn a_table_in_the_except_list_of_a_publication_is_not_published() {
     env.insert(1, 1);
     let refusal = worker.wait_for_refusal("publication");
     assert!(refusal.contains("EXCEPT list"), "{refusal}");
+    env.wait_refusal_recorded();
     env.assert_usage_error(&["recover"], &["EXCEPT list"]);
 
     exclude(&mut env, "other");
