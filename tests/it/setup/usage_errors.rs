@@ -471,6 +471,7 @@ fn only_exact_names_are_used() {
     let messages = env.topic.wait_for_count(1);
     assert_eq!(messages.iter().map(|m| m.key()).collect::<Vec<_>>(), ["2"]);
     worker.stop();
+    env.wait_slot_released();
     env.run(&["skip", "none"]);
     env.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
     assert_eq!(of_sibling(&mut env), before);
