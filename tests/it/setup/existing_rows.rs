@@ -258,6 +258,8 @@ fn assert_starts_again(mut env: TestEnv, fault: &str, change: fn(&mut TestEnv)) 
          ALTER TABLE outbox_tailer.not_streamed DROP CONSTRAINT IF EXISTS fails",
     );
     change(&mut env);
+    // This also waits until the broker serves the new topic's offsets, which `init` asks for only once.
+    assert_eq!(env.topic.count(), 0);
     assert_eq!(json(&env, INIT)["existing_rows"]["published"], 70);
     assert_topic_has(&mut env, "outbox_event");
 }
