@@ -14,6 +14,7 @@ help:
 	@echo 'make torture [KILLS=n] [PG=n] [BROKER=n] [REQUESTS=n] [PROMOTIONS=n] [COPIED_SLOTS=n] [REGISTRY=n]'
 	@echo '             [POISON=n] [EXACTLY_ONCE=1] [STREAMING=1] [MESSAGES=1] [AVRO=1] [SEED=n]'
 	@echo '                                     kill the worker and the servers under load, and check that no event is lost'
+	@echo 'make torture SOAK=minutes            check that one worker does not grow while its servers keep failing'
 	@echo 'make torture ROWS=n | BACKLOG=n [AS_MB=n]'
 	@echo '                                     measure memory use for one large transaction, or for a Kafka outage'
 	@echo 'make bench [QUICK=1] [ONLY=path]     benchmark against pg_recvlogical and Debezium (about 40 minutes)'
@@ -49,7 +50,7 @@ fuzz:
 torture:
 	@KILLS='$(KILLS)' PG='$(PG)' BROKER='$(BROKER)' REQUESTS='$(REQUESTS)' PROMOTIONS='$(PROMOTIONS)' POISON='$(POISON)' EXACTLY_ONCE='$(EXACTLY_ONCE)' SEED='$(SEED)' \
 		REGISTRY='$(REGISTRY)' STREAMING='$(STREAMING)' MESSAGES='$(MESSAGES)' AVRO='$(AVRO)' \
-		COPIED_SLOTS='$(COPIED_SLOTS)' ROWS='$(ROWS)' BACKLOG='$(BACKLOG)' AS_MB='$(AS_MB)' scripts/torture.sh
+		COPIED_SLOTS='$(COPIED_SLOTS)' SOAK='$(SOAK)' ROWS='$(ROWS)' BACKLOG='$(BACKLOG)' AS_MB='$(AS_MB)' scripts/torture.sh
 
 bench:
 	@QUICK='$(QUICK)' ALL='$(ALL)' BASELINE='$(BASELINE)' ONLY='$(ONLY)' EVENTS='$(EVENTS)' ROUNDS='$(ROUNDS)' scripts/bench.sh

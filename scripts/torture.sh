@@ -8,6 +8,7 @@
 #   STREAMING=1                          PostgreSQL streams some transactions (logical_decoding_work_mem = 64kB)
 #   MESSAGES=1 AVRO=1                    logical messages, or Avro, in every round; 0 for none; by default in mixed rounds
 #   SEED=n                               repeat the random choices of an earlier run
+#   SOAK=n                               instead, check for n minutes of faults that one worker does not grow
 #   ROWS=n                               instead, measure memory for one transaction of n rows
 #   BACKLOG=n                            instead, measure memory for n rows committed while Kafka is down
 #   AS_MB=n                              limit the worker's address space

@@ -41,6 +41,8 @@
 //!   `--abandon-messages`, and the run counts them as `accepted_losses`.
 //! - `AVRO=1` encodes the payloads as Avro. If neither variable is set, only the rounds that mix
 //!   faults use logical messages and Avro; `0` turns each off.
+//! - `SOAK=n` instead keeps one worker running for n minutes, through the faults that do not kill
+//!   it. Its memory, file descriptors and own tables must stay flat.
 //! - `ROWS=n` and `BACKLOG=n` measure memory instead, for one large transaction and for a backlog
 //!   that built up while Kafka was down. `AS_MB=n` limits the worker's address space.
 
@@ -52,6 +54,7 @@ mod promotion;
 mod requests;
 mod results;
 mod rows;
+mod soak;
 #[path = "../it/support/mod.rs"]
 #[allow(dead_code)] // only the integration tests use the rest
 mod support;
@@ -61,6 +64,7 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use environment::{FaultKind, TortureEnv};
 use results::Results;
@@ -86,6 +90,8 @@ struct Plan {
     /// `AVRO`: the payloads are encoded as Avro. By default, only in mixed rounds. A round with
     /// registry outages always uses Avro.
     is_avro: Option<bool>,
+    /// `SOAK`: how long the only round lasts.
+    soak: Option<Duration>,
     /// `ROWS`: instead of injecting faults, measures the worker's memory for one transaction of
     /// this many rows.
     rows: Option<u64>,
@@ -107,7 +113,8 @@ impl Plan {
             .map(|kind| number(kind.variable()))
             .collect();
         let copied_slots = number("COPIED_SLOTS");
-        let some = copied_slots.is_some() || asked.iter().any(Option::is_some);
+        let soak = number("SOAK").map(Duration::from_mins);
+        let some = copied_slots.is_some() || soak.is_some() || asked.iter().any(Option::is_some);
         let count = |asked: &Option<u64>| asked.unwrap_or(if some { 0 } else { 2 }) as usize;
         Plan {
             faults: FaultKind::ALL
@@ -121,6 +128,7 @@ impl Plan {
             is_streamed: number("STREAMING").is_some_and(|n| n != 0),
             has_messages: number("MESSAGES").map(|n| n != 0),
             is_avro: number("AVRO").map(|n| n != 0),
+            soak,
             rows: number("ROWS"),
             backlog: number("BACKLOG"),
         }
@@ -129,6 +137,12 @@ impl Plan {
     /// Returns the rounds: each kind of fault alone, which is measured, then a quarter of all
     /// faults in random order.
     fn rounds(&self, random: &mut fastrand::Rng) -> Vec<Round> {
+        if self.soak.is_some() {
+            return vec![Round {
+                name: "soak",
+                faults: soak::FAULTS.to_vec(),
+            }];
+        }
         let several = self.faults.iter().filter(|(_, count)| *count > 0).count() > 1;
         let mut rounds = Vec::new();
         let mut mixed = Vec::new();
@@ -191,10 +205,7 @@ fn torture(plan: &Plan, figures: &mut Results) -> bool {
     eprintln!("SEED={}", plan.seed);
     let mut random = fastrand::Rng::with_seed(plan.seed);
     let rounds = plan.rounds(&mut random);
-    let has_requests = plan
-        .faults
-        .iter()
-        .any(|(kind, count)| *kind == FaultKind::Requests && *count > 0);
+    let has_requests = (rounds.iter()).any(|round| round.faults.contains(&FaultKind::Requests));
     let short_expiry = requests::short_expiry(plan.exactly_once);
     let cluster: Vec<Arc<Kafka>> = Kafka::cluster(if has_requests { &short_expiry } else { &[] });
     for (number, round) in rounds.iter().enumerate() {
@@ -215,7 +226,10 @@ fn torture(plan: &Plan, figures: &mut Results) -> bool {
                 random.fork(),
                 figures,
             );
-            environment.run(&round.faults);
+            match plan.soak {
+                Some(duration) => soak::run(&mut environment, duration),
+                None => environment.run(&round.faults),
+            }
             environment.finish();
         }));
         if let Err(why) = ran {

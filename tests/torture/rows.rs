@@ -1,7 +1,6 @@
 //! Measures the worker's memory, from /proc, for one transaction of millions of rows or for a
 //! backlog that grew while Kafka was down.
 
-use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,7 +9,7 @@ use crate::support::oracle::{Reader, Topic};
 use crate::support::servers::{Kafka, Postgres};
 use crate::support::tally::{Counts, NUMBERED, Tally};
 use crate::support::test_env::{EVENTS, TestEnv};
-use crate::support::worker::Worker;
+use crate::support::worker::{Worker, status_bytes};
 
 const KEYS: u64 = 1000;
 /// The table has no indexes, so that millions of rows can be inserted in a minute.
@@ -119,10 +118,6 @@ fn read(topic: &Topic, rows: u64) -> Counts {
 
 /// Returns the worker's peak resident size and peak address space.
 fn peaks_kb(worker: &Worker) -> (u64, u64) {
-    let status = fs::read_to_string(format!("/proc/{}/status", worker.pid())).unwrap_or_default();
-    let field = |name: &str| {
-        let line = status.lines().find(|line| line.starts_with(name))?;
-        line.split_whitespace().nth(1)?.parse().ok()
-    };
-    (field("VmHWM:").unwrap_or(0), field("VmPeak:").unwrap_or(0))
+    let kb = |field| status_bytes(worker.pid(), field).unwrap_or(0) >> 10;
+    (kb("VmHWM"), kb("VmPeak"))
 }

@@ -426,14 +426,16 @@ impl Worker {
     /// A debug build maps about twice as much, which says nothing about the memory that users need.
     pub fn peak_rss_bytes(&self) -> u64 {
         const RELEASE_CODE: u64 = 24 << 20;
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
-        let bytes = |field: &str| {
-            let value = status.lines().find_map(|line| line.strip_prefix(field));
-            let kilobytes = value.expect(field).trim().trim_end_matches(" kB");
-            kilobytes.parse::<u64>().unwrap() * 1024
-        };
-        bytes("VmHWM:") - bytes("RssFile:").saturating_sub(RELEASE_CODE)
+        let bytes = |field| status_bytes(self.pid(), field).expect(field);
+        bytes("VmHWM") - bytes("RssFile").saturating_sub(RELEASE_CODE)
     }
+}
+
+/// Returns a size from a process's status in `/proc`, or `None` if the process has ended.
+pub fn status_bytes(pid: i32, field: &str) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let value = (status.lines()).find_map(|line| line.strip_prefix(field)?.strip_prefix(':'))?;
+    Some(value.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10)
 }
 
 impl Drop for Worker {
