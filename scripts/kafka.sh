@@ -131,7 +131,8 @@ start() {
   elif [[ -s $dir/server.properties ]]; then
     cport=$(sed -n 's#^listeners=.*CONTROLLER://[^,]*:\([0-9]*\).*#\1#p' "$dir/server.properties" | tail -n 1)
   fi
-  while [[ -z $cport || $cport == "$port" ]] || ! port_free "$cport"; do cport=$((31000 + RANDOM % 1700)); done
+  cport=${cport:-$((31000 + port % 1700))} # brokers that start together have nearby ports, and so do not collide
+  while [[ $cport == "$port" ]] || ! port_free "$cport"; do cport=$((31000 + RANDOM % 1700)); done
 
   # Add the controller's listener if the caller's `listeners` omits it.
   local listeners=${given[listeners]:-}
