@@ -679,7 +679,7 @@ fn a_large_foreign_message_and_a_large_expanded_row_fit_into_memory() {
     assert!(before < 70 << 20, "{before}");
     env.sql("INSERT INTO event VALUES ('c', 'k', '{\"a\":[' || repeat('1, ', 2000000) || '1]}')");
     assert!(worker.wait_for_refusal("poison").contains("too large"));
-    let more = worker.peak_rss_bytes() - before;
+    let more = worker.peak_rss_bytes().saturating_sub(before);
     assert!(more < 8 * 6_000_000, "{more}");
     worker.stop();
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use crate::faults::lost_topics::recreate;
@@ -574,65 +574,39 @@ fn the_primary_key_orders_where_no_column_is_configured() {
     worker.stop();
 }
 
-/// Runs a command to completion, and returns its peak resident size in bytes and its standard
-/// output.
+/// Runs a command to completion, and returns the peak of its anonymous memory in bytes and its
+/// standard output. Mapped code is left out: how much of it is resident depends on the page cache.
 pub fn measured(env: &TestEnv, arguments: &[&str]) -> (u64, String) {
     let mut child = worker::spawn(&env.config, arguments);
-    let status = format!("/proc/{}/status", child.id());
-    let mut peak_kb = 0;
+    let mut peak = 0;
     while child.try_wait().unwrap().is_none() {
-        let text = std::fs::read_to_string(&status).unwrap_or_default();
-        let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-        peak_kb = line
-            .and_then(|line| line.split_whitespace().next()?.parse().ok())
-            .unwrap_or(peak_kb);
+        let now = worker::status_bytes(child.id().cast_signed(), "RssAnon");
+        peak = peak.max(now.unwrap_or(0));
         std::thread::sleep(Duration::from_millis(20)); // the sampling interval
     }
-    let output = child.wait_with_output().unwrap();
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    (
-        peak_kb << 10,
-        String::from_utf8_lossy(&output.stdout).into_owned(),
-    )
+    let output = worker::finish(child);
+    assert_eq!(output.code, Some(0), "{}", output.stderr);
+    eprintln!("{arguments:?} took {} kB", peak >> 10);
+    (peak, output.stdout)
 }
 
-/// Commits single events while `meanwhile` runs, and returns the median and 99th percentile of the
-/// commit latency.
-pub fn commit_times<T>(
-    env: &TestEnv,
-    key: i64,
-    meanwhile: impl FnOnce() -> T,
-) -> ([Duration; 2], T) {
-    let stop = Arc::new(AtomicBool::new(false));
+/// Commits single events while `meanwhile` runs. Fails if one of them has to wait long for a lock.
+pub fn beside_a_writer<T>(env: &TestEnv, meanwhile: impl FnOnce() -> T) -> T {
+    let (running, ended) = mpsc::channel::<()>();
     let mut client = env.connect();
-    let stopped = Arc::clone(&stop);
+    client.batch_execute("SET lock_timeout = '5s'").unwrap();
     let writer = std::thread::spawn(move || {
-        let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ($1, $2, 'OrderPaid', '{}')";
-        let insert = client.prepare(insert).unwrap();
-        let mut times = Vec::new();
+        let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, $1, 'OrderPaid', '{}')";
         let mut revision = 0i64;
-        while !stopped.load(Ordering::Relaxed) {
+        while ended.recv_timeout(Duration::from_millis(2)) == Err(RecvTimeoutError::Timeout) {
             revision += 1;
-            let began = Instant::now();
-            client.execute(&insert, &[&key, &revision]).unwrap();
-            times.push(began.elapsed());
-            std::thread::sleep(Duration::from_millis(2)); // paces the load
+            client.execute(insert, &[&revision]).unwrap();
         }
-        times.sort_unstable();
-        [50, 99].map(|percent| {
-            times
-                .get(times.len() * percent / 100)
-                .copied()
-                .unwrap_or_default()
-        })
     });
     let done = meanwhile();
-    stop.store(true, Ordering::Relaxed);
-    (writer.join().unwrap(), done)
+    drop(running);
+    writer.join().unwrap();
+    done
 }
 
 #[apply(test)]
@@ -640,37 +614,18 @@ pub fn commit_times<T>(
 fn a_large_table_takes_little_memory_and_does_not_block_writers() {
     let mut env = TestEnv::new();
     let rows = env.rows_exceeding_memory();
-    let limit = if rows > 100_000 { 192 << 20 } else { 64 << 20 };
+    let limit = if rows > 100_000 { 168 << 20 } else { 40 << 20 };
+    // A slow broker fills the window, and the default one holds a quarter of these rows.
+    env.configure(set().worker("window_bytes = 2000000"));
     env.init();
     env.insert_in_transactions(1, rows, 1000);
     let other = Topic::create(&env.brokers, &format!("{}.other", env.topic.name), 6, &[]);
-    let limited = ["backfill", "--topic", &other.name, "--rate", "20000"];
-    let plain = &limited[..3];
-    // The latencies are printed for manual comparison, and not asserted.
-    let (pause, runs) = if rows > 100_000 {
-        (3, &[plain, &limited][..])
-    } else {
-        (0, &[plain][..])
-    };
-    let (alone, ()) = commit_times(&env, 1, || std::thread::sleep(Duration::from_secs(pause)));
-    for (key, arguments) in (2..).zip(runs) {
-        let began = Instant::now();
-        let (concurrent, (peak, stdout)) = commit_times(&env, key, || measured(&env, arguments));
-        let per_second = rows as f64 / began.elapsed().as_secs_f64();
-        eprintln!(
-            "rows={rows} peak_kb={} per_second={per_second:.0} commit p50, p99: {alone:?} alone, {concurrent:?} during {arguments:?}: {stdout}",
-            peak >> 10
-        );
-        assert!(peak < limit, "the backfill took {peak} bytes");
-    }
-    env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
-    let began = Instant::now();
-    let (peak, stdout) = measured(&env, &["recover"]);
-    eprintln!(
-        "rows={rows} peak_kb={} took={:?}: {stdout}",
-        peak >> 10,
-        began.elapsed()
-    );
+    let backfill = ["backfill", "--topic", &other.name];
+    let (peak, _) = beside_a_writer(&env, || measured(&env, &backfill));
+    assert!(peak < limit, "the backfill took {peak} bytes");
+    assert!(other.count() >= rows);
+    env.drop_slot();
+    let (peak, _) = measured(&env, &["recover", "--wait", "100"]);
     assert!(peak < limit, "recover took {peak} bytes");
     assert!(env.topic.count() >= rows);
 }

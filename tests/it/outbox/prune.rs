@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::outbox::backfill::{commit_times, measured};
+use crate::outbox::backfill::{beside_a_writer, measured};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, POSITIONS, TestEnv};
@@ -630,22 +630,12 @@ fn a_large_outbox_is_pruned_in_little_memory_and_leaves_writers_alone() {
     within(Duration::from_secs(600), "all is published", &mut { sent });
     watermark_passed(&mut env);
     worker.stop();
-    let (alone, ()) = commit_times(&env, 1, || {
-        std::thread::sleep(Duration::from_secs(if rows > 100_000 { 3 } else { 0 }))
-    });
-    let began = Instant::now();
-    let (beside, (peak, said)) =
-        commit_times(&env, 2, || measured(&env, &["prune", "--retention", "0s"]));
-    eprintln!(
-        "rows={rows} peak_kb={} took={:?} commit p50, p99: {alone:?} alone, {beside:?} beside: {said}",
-        peak >> 10,
-        began.elapsed()
-    );
+    let (peak, said) = beside_a_writer(&env, || measured(&env, &["prune", "--retention", "0s"]));
     assert!(
         said.starts_with(&format!("deleted {rows} delivered events")),
         "{said}"
     );
-    assert!(peak < 64 << 20, "prune took {peak} bytes");
+    assert!(peak < 40 << 20, "prune took {peak} bytes");
 }
 
 #[apply(test)]

@@ -110,7 +110,7 @@ fn large_rows_are_parked_in_bounded_memory() {
          SELECT 6, n, 'Large', to_jsonb(repeat('x', 1000000)) FROM generate_series(1, 150) n",
     );
     let (peak, _) = measured(&env, &["recover", "--wait", "100"]);
-    assert!(peak < 120 << 20, "{} MiB", peak >> 20);
+    assert!(peak < 96 << 20, "{} MiB", peak >> 20);
     let copies = format!(
         "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = '{}' AND length(message) > 1000000",
         env.slot
