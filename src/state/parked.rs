@@ -238,8 +238,10 @@ impl ParkedStore<'_> {
     /// Clears the retry request for these events, and stores why the first one stays parked. If an
     /// operator skipped one of them during the retry, the request remains.
     pub(crate) async fn keep_parked(&self, ids: &[i64], why: &str) -> Result<()> {
+        // If the statement waits for a row's lock, only the condition on that row sees the new version.
         let sql = "UPDATE outbox_tailer.set_aside SET wanted = NULL, why = CASE WHEN id = ($3::bigint[])[1] THEN $4 ELSE why END
-                   WHERE id = ANY ($3) AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')";
+                   WHERE id = ANY ($3) AND wanted IS DISTINCT FROM 'give_up'
+                     AND NOT EXISTS (SELECT FROM outbox_tailer.set_aside WHERE id = ANY ($3) AND wanted = 'give_up')";
         let why = storable(self.client, why).await?;
         self.change(sql, &[&ids, &why]).await.map(drop)
     }

@@ -58,9 +58,9 @@ fn a_transaction_of_large_rows_is_parked_and_retried_in_bounded_memory() {
     let idle = worker.peak_rss_bytes();
     insert_2_mb_rows(&mut env, 70);
     wait_for_parked(&mut env, 70);
-    let parking = worker.peak_rss_bytes() - idle;
+    let parking = worker.peak_rss_bytes().saturating_sub(idle);
     retry_all(&env);
-    let retrying = worker.peak_rss_bytes() - idle;
+    let retrying = worker.peak_rss_bytes().saturating_sub(idle);
     eprintln!(
         "idle {} MiB, parking +{} MiB, retrying +{} MiB",
         idle / MIB,
@@ -213,6 +213,30 @@ fn an_event_just_below_the_limit_of_the_client_stays_parked_and_other_keys_conti
     assert_eq!(retried.code, Some(3), "{retried:#?}");
     insert(&mut env, "2", "b", "{}");
     assert_eq!(env.topic.wait_for_count(1)[0].key(), "b");
+    worker.stop();
+}
+
+/// The statement that ends a failed retry waits for the lock of `--give-up`, but has the older snapshot.
+#[apply(test)]
+fn an_event_that_is_given_up_while_its_retry_fails_does_not_stay_parked() {
+    let mut env = small_limit("");
+    let mut worker = start(&mut env);
+    let large = insert_large(&mut env);
+    wait_for_parked(&mut env, 1);
+    env.skipped_ids.insert(large);
+    worker.stop();
+    env.sql("UPDATE outbox_tailer.set_aside SET wanted = 'retry'");
+    let mut operator = env.connect();
+    let give_up = "BEGIN; UPDATE outbox_tailer.set_aside SET wanted = 'give_up'";
+    operator.batch_execute(give_up).unwrap();
+    let mut worker = env.start();
+    let waits = "SELECT count(*) > 0 FROM pg_stat_activity
+                 WHERE wait_event = 'transactionid' AND datname = current_database() AND query ~ 'wanted = NULL'";
+    eventually("the worker waits for the row", || {
+        env.value::<bool>(waits).then_some(())
+    });
+    operator.batch_execute("COMMIT").unwrap();
+    wait_for_parked(&mut env, 0);
     worker.stop();
 }
 
