@@ -13,7 +13,7 @@
 //! Around the producer:
 //!
 //! - `producer_setup`: its configuration and size limits. `delivery_errors`: the wording of its failures.
-//! - `health`, [`statistics`]: probe its client. `broker_loss`: detects a client that has permanently
+//! - `health`, [`statistics`]: probe its client. `broker_loss`: a client that has permanently
 //!   lost its brokers. `fenced`: detects a broker that is cut off from the controller.
 //! - [`offsets`]: detects topics that have lost acknowledged records.
 //!
@@ -39,7 +39,7 @@ mod health;
 pub(crate) mod metadata;
 pub(crate) mod offsets;
 mod pause;
-mod polled_producer;
+pub(crate) mod polled_producer;
 pub(crate) mod previous_prefix;
 mod producer;
 mod producer_setup;

@@ -3,12 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
+use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
-use rdkafka::producer::{Producer, ThreadedProducer};
+use rdkafka::producer::Producer as _;
 use rdkafka::{Offset, TopicPartitionList};
 use tokio::{task::spawn_blocking, time::timeout};
 
@@ -16,11 +15,11 @@ use super::finding::{Finding, Findings};
 use super::kinds::{Fault, Warning};
 use crate::config::{Config, KafkaConfig, TableConfig};
 use crate::core::{plural::counted, router::Partitioner};
-use crate::error::{Result, blocking};
 use crate::kafka::broker_errors::ConnectionFailure;
 use crate::kafka::broker_errors::ConnectionFailureKind::{Login, Protocol, Tls};
-use crate::kafka::client::{Detached, ErrorContext, REQUEST_TIMEOUT, with_properties};
-use crate::kafka::metadata::{find_topic, has_unreachable_leader};
+use crate::kafka::client::REQUEST_TIMEOUT;
+use crate::kafka::metadata::{self, find_topic, probe_leaders, with_client};
+use crate::kafka::polled_producer::PolledProducer;
 use crate::kafka::{self, ClusterMetadata, TopicDescription, tools, witness};
 use crate::kafka::{previous_prefix::PreviousPrefix, transactions::transactional_id};
 use crate::postgres::{self, replication::ReplicationSession};
@@ -37,6 +36,9 @@ const TOO_LONG_MS: &str = "2147483647";
 /// The timeout for initializing a transaction. A cluster's first one has to wait until `__transaction_state`
 /// exists and has leaders.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+const ALL_ACKS: (&str, &str) = ("acks", "all");
+const IDEMPOTENCE: (&str, &str) = ("enable.idempotence", "true");
 
 /// The metadata that later checks need from the brokers.
 #[derive(Default)]
@@ -71,11 +73,10 @@ impl KafkaCheck {
             findings: findings.clone(),
             ..self.clone()
         };
-        let probe = move |producer: &Probe| check.probe(producer, names);
-        match self
-            .with_producer(&[("statistics.interval.ms", "100")], probe)
-            .await
-        {
+        // An idempotent producer obtains a producer id only if the user may write, which tests the ACLs.
+        let settings = &[ALL_ACKS, IDEMPOTENCE, ("statistics.interval.ms", "100")];
+        let probe = move |producer: &_| check.probe(producer, names);
+        match with_client(&self.config.kafka, settings, probe).await {
             Ok(Ok(brokers)) => {
                 self.findings.list().extend(findings.take());
                 return Some(brokers);
@@ -94,24 +95,17 @@ impl KafkaCheck {
     /// Fetches the metadata of the topics and waits for a producer id. Blocks the calling thread.
     fn probe(
         &self,
-        producer: &Probe,
+        producer: &PolledProducer,
         names: BTreeSet<String>,
     ) -> Result<Brokers, ConnectionFailure> {
         let client = producer.client();
-        let broker_errors = &producer.context().broker_errors;
-        let (mut brokers, mut failed, mut leaders) =
-            (Brokers::default(), Vec::new(), BTreeSet::new());
+        let (mut brokers, mut leaders) = (Brokers::default(), BTreeSet::new());
         for name in names {
-            let metadata = client.fetch_metadata(Some(&name), REQUEST_TIMEOUT);
-            let metadata = metadata.map_err(|_| broker_errors.cause(false))?;
+            let metadata = metadata::fetch(producer, Some(&name), REQUEST_TIMEOUT)?;
             brokers.count = metadata.brokers().len();
             match find_topic(&metadata, &name) {
-                Ok(topic)
-                    if has_unreachable_leader(client, topic, &mut leaders, REQUEST_TIMEOUT) =>
-                {
-                    return Err(broker_errors.cause(true));
-                }
                 Ok(topic) => {
+                    probe_leaders(producer, topic, &mut leaders, REQUEST_TIMEOUT)?;
                     let (mut all, mut in_sync) = (usize::MAX, usize::MAX);
                     for partition in topic.partitions() {
                         all = all.min(partition.replicas().len());
@@ -133,18 +127,13 @@ impl KafkaCheck {
                 }
                 // How serious this is depends on whether `init` has been run, which is not known yet.
                 Err(RDKafkaErrorCode::UnknownTopicOrPartition) => brokers.missing.push(name),
-                Err(code) => failed.push((name, code)),
-            }
-        }
-        for (name, code) in failed {
-            match code {
-                RDKafkaErrorCode::TopicAuthorizationFailed => self.findings.add(
+                Err(RDKafkaErrorCode::TopicAuthorizationFailed) => self.findings.add(
                     Fault::TopicDenied,
                     format!("the Kafka user is not authorized to describe topic {name}"),
                     "the Write, Describe and DescribeConfigs ACLs on the topic",
                     self.allow(&name, self.reads),
                 ),
-                _ => self.findings.add(
+                Err(code) => self.findings.add(
                     Fault::TopicBroken,
                     format!("the brokers report an error for topic {name}: {code}"),
                     "a topic whose metadata has no error",
@@ -154,7 +143,7 @@ impl KafkaCheck {
         }
         brokers.current.cluster = client.fetch_cluster_id(REQUEST_TIMEOUT).unwrap_or_default();
         let until = Instant::now() + PRODUCER_ID_TIMEOUT;
-        while !producer.context().has_producer_id.load(Ordering::Relaxed) {
+        while !producer.statistics().has_producer_id {
             // An authorization failure for the producer id is a fatal error (librdkafka,
             // `rd_kafka_idemp_check_error`).
             if let Some((_, why)) = client.fatal_error() {
@@ -167,7 +156,7 @@ impl KafkaCheck {
                 break;
             }
             if Instant::now() > until {
-                self.connection_failure(broker_errors.cause(true));
+                self.connection_failure(producer.context().broker_errors.cause(true));
                 break;
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -249,20 +238,20 @@ impl KafkaCheck {
     async fn try_prefix(&self, prefix: &str, system: &str, denied: String) -> Option<Finding> {
         let id = transactional_id(prefix, system, &self.config.postgres.slot) + "/check";
         let settings = [
+            ALL_ACKS,
+            IDEMPOTENCE,
             ("transactional.id", &*id),
             ("transaction.timeout.ms", TOO_LONG_MS),
         ];
-        let initialize = |producer: &Probe| {
+        let initialize = |producer: &PolledProducer| {
             // Another check reports unreachable brokers.
             producer.client().fetch_cluster_id(REQUEST_TIMEOUT)?;
-            producer.init_transactions(TRANSACTION_TIMEOUT).err()
+            producer.inner.init_transactions(TRANSACTION_TIMEOUT).err()
         };
-        let error = self.with_producer(&settings, initialize).await.ok()??;
-        let code = match &error {
-            KafkaError::Transaction(e) => Some(e.code()),
-            other => other.rdkafka_error_code(),
-        };
-        Some(match code {
+        let error = with_client(&self.config.kafka, &settings, initialize)
+            .await
+            .ok()??;
+        Some(match error.rdkafka_error_code() {
             Some(RDKafkaErrorCode::InvalidTransactionTimeout) => return None,
             Some(RDKafkaErrorCode::TransactionalIdAuthorizationFailed) => Finding::new(
                 Fault::TransactionsDenied,
@@ -280,25 +269,6 @@ impl KafkaCheck {
             ),
         })
     }
-
-    /// Runs blocking `work` with an idempotent producer. That obtains a producer id only if the user may
-    /// write, which tests the ACLs.
-    async fn with_producer<T: Send + 'static>(
-        &self,
-        settings: &[(&str, &str)],
-        work: impl FnOnce(&Probe) -> T + Send + 'static,
-    ) -> Result<T> {
-        let mut client = with_properties(&self.config.kafka)?;
-        for &(name, value) in [("acks", "all"), ("enable.idempotence", "true")]
-            .iter()
-            .chain(settings)
-        {
-            client.set(name, value);
-        }
-        let context = ErrorContext::new(&self.config.kafka);
-        let producer = Detached::new(client.create_with_context(context))?;
-        blocking("queries the brokers", move || work(&producer)).await
-    }
 }
 
 /// Returns PostgreSQL's system identifier, which is part of the transactional id. Other checks
@@ -313,8 +283,6 @@ async fn system_identifier(config: &Config) -> Option<String> {
         .ok()?;
     Some(replication.identify_system().await.ok()?.identifier)
 }
-
-type Probe = ThreadedProducer<ErrorContext>;
 
 /// The maximum number of topics sampled for a different partitioner, and the time for each.
 const READ_TOPICS: usize = 10;
@@ -450,7 +418,7 @@ impl KeySample {
         for partition in 0..partitions {
             newest.add_partition_offset(topic, partition, Offset::OffsetTail(NEWEST))?;
         }
-        let Ok(reader) = kafka::consumer(kafka, &[("auto.offset.reset", "earliest")]) else {
+        let Ok(reader) = kafka::consumer(kafka, &[]) else {
             return Ok(None);
         };
         let until = Instant::now() + READ_TIMEOUT;

@@ -2,7 +2,6 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,11 +9,10 @@ use rdkafka::client::OAuthToken;
 use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
 use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::KafkaError;
-use rdkafka::producer::{DeliveryResult, ProducerContext};
 use rdkafka::{ClientContext, Statistics};
 
 use super::broker_errors::{BrokerErrors, is_login_rejected};
-use super::{broker_loss::BrokerLoss, end_txn::EndTxnCounter, statistics::ProducerStatistics};
+use super::statistics::ProducerStatistics;
 use crate::config::KafkaConfig;
 use crate::config::TokenProvider;
 use crate::error::{Error, Result};
@@ -103,11 +101,8 @@ pub(crate) fn property_error(e: KafkaError) -> Error {
 /// receives a producer's delivery reports.
 pub(crate) struct ErrorContext<D = ()> {
     pub broker_errors: BrokerErrors,
-    pub broker_loss: Arc<BrokerLoss>,
-    /// Whether an idempotent producer has obtained a producer id.
-    pub has_producer_id: AtomicBool,
-    pub(super) end_txn: EndTxnCounter,
-    pub(super) statistics: Mutex<ProducerStatistics>,
+    /// The latest statistics. They are shared, because a `FutureProducer` does not expose its context.
+    pub(super) statistics: Arc<Mutex<ProducerStatistics>>,
     pub(super) deliveries: D,
     tokens: Option<Arc<TokenProvider>>,
 }
@@ -116,10 +111,7 @@ impl<D: Default> ErrorContext<D> {
     pub(crate) fn new(kafka: &KafkaConfig) -> Self {
         ErrorContext {
             broker_errors: BrokerErrors::new(kafka),
-            broker_loss: Arc::default(),
-            has_producer_id: false.into(),
-            end_txn: EndTxnCounter::new(),
-            statistics: Mutex::default(),
+            statistics: Arc::default(),
             deliveries: D::default(),
             tokens: kafka.tokens.clone(),
         }
@@ -134,16 +126,8 @@ impl<D: Send + Sync> ClientContext for ErrorContext<D> {
     }
 
     fn stats(&self, statistics: Statistics) {
-        self.broker_loss.update(&statistics);
         self.broker_errors.statistics(&statistics);
-        self.end_txn.statistics(&statistics);
         *self.statistics.lock() = ProducerStatistics::of(&statistics);
-        if statistics
-            .eos
-            .is_some_and(|eos| eos.idemp_state == "Assigned")
-        {
-            self.has_producer_id.store(true, Ordering::Relaxed);
-        }
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
@@ -161,12 +145,6 @@ impl<D: Send + Sync> ClientContext for ErrorContext<D> {
 }
 
 impl ConsumerContext for ErrorContext {}
-
-impl ProducerContext for ErrorContext {
-    type DeliveryOpaque = ();
-
-    fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
-}
 
 /// A librdkafka client that is never destroyed on the runtime's thread, because that blocks.
 pub(crate) struct Detached<T: Send + 'static>(Option<T>);

@@ -33,10 +33,11 @@ pub(crate) async fn existing_topics(
 
 /// Returns whether a topic exists.
 pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
-    let (client, topic) = (metadata::connect(kafka)?, topic.to_owned());
-    let count =
-        move || metadata::partition_count(&client, &topic, &mut BTreeSet::new(), REQUEST_TIMEOUT);
-    Ok(blocking("reads topic metadata", count).await??.is_some())
+    let topic = topic.to_owned();
+    let count = metadata::with_client(kafka, &[], move |client| {
+        metadata::partition_count(client, &topic, &mut BTreeSet::new(), REQUEST_TIMEOUT)
+    });
+    Ok(count.await??.is_some())
 }
 
 /// Returns the current settings of those topics whose settings can be read now.
@@ -185,7 +186,7 @@ impl Cluster {
         let (topics, timeout) = (names.clone(), self.timeout);
         let counts = blocking("reads Kafka metadata", move || {
             if topics.is_empty() {
-                metadata::fetch(&client, None, timeout)?;
+                metadata::fetch(&client, None, timeout).map_err(|cause| metadata::no_answer(&client, cause))?;
             }
             let (mut probed, mut counts) = (BTreeSet::new(), Vec::new());
             for topic in topics {

@@ -9,11 +9,12 @@
 //! Only the statistics count requests, and they arrive once a second. They are needed only after a commit that took as
 //! long as the backoff before a retry (`rd_kafka_broker_buf_retry`).
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-use rdkafka::Statistics;
 use rdkafka::config::ClientConfig;
+
+use super::polled_producer::PolledProducer;
 
 const BACKOFF: [&str; 2] = ["retry.backoff.ms", "retry.backoff.max.ms"];
 /// librdkafka's default. With less, every commit would have to wait for the statistics.
@@ -41,47 +42,9 @@ pub(super) fn retry_backoff(config: &ClientConfig) -> Duration {
     Duration::from_millis(first.unwrap_or(BACKOFF_MIN_MS).min(most.unwrap_or(1000)) * 4 / 5)
 }
 
-/// Counts one producer's commits and EndTxn requests.
-pub(super) struct EndTxnCounter {
-    /// A time just before the client was created, from which the statistics count their `age`.
-    created: Instant,
-    counts: Mutex<EndTxnCounts>,
-}
-
-#[derive(Default)]
-struct EndTxnCounts {
-    commits: i64,
-    requests: i64,
-    /// The age of the client when `requests` was read.
-    age: Duration,
-}
-
-impl EndTxnCounter {
-    pub(crate) fn new() -> Self {
-        EndTxnCounter {
-            created: Instant::now(),
-            counts: Mutex::default(),
-        }
-    }
-
-    pub(crate) fn statistics(&self, statistics: &Statistics) {
-        let mut counts = self.counts.lock();
-        counts.requests = statistics
-            .brokers
-            .values()
-            .filter_map(|broker| broker.req.get("EndTxn"))
-            .sum();
-        counts.age = Duration::from_micros(statistics.age.try_into().unwrap_or(0));
-    }
-
-    /// Counts the commit of a transaction that had records; an empty one sends no request.
-    pub(crate) fn committed(&self) {
-        self.counts.lock().commits += 1;
-    }
-
-    /// Returns whether there were more requests than commits, or `None` until statistics from after `since` arrive.
-    pub(crate) fn was_repeated(&self, since: Instant) -> Option<bool> {
-        let counts = self.counts.lock();
-        (self.created + counts.age >= since).then_some(counts.requests > counts.commits)
-    }
+/// Returns whether there were more requests than commits, or `None` until statistics from after `since` arrive.
+pub(super) fn was_repeated(producer: &PolledProducer, since: Instant) -> Option<bool> {
+    let statistics = producer.statistics();
+    let commits = producer.commits.load(Ordering::Relaxed);
+    (producer.created + statistics.age >= since).then_some(statistics.end_txn_requests > commits)
 }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -10,9 +11,10 @@ use rdkafka::error::RDKafkaErrorCode::UnknownTopicOrPartition;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
+use super::broker_loss::client_lost;
 use super::client::REQUEST_TIMEOUT;
 use super::fenced;
-use super::metadata::{self, find_topic, has_unreachable_leader};
+use super::metadata::{self, find_topic, probe_leaders};
 use super::polled_producer::PolledProducer;
 use super::producer::Producer;
 use super::statistics::ProducerStatistics;
@@ -63,22 +65,22 @@ impl KafkaHealth {
             throttle_time: errors.throttle_time(),
             ..KafkaHealth::default()
         };
-        let unreachable = |health, has_metadata| KafkaHealth {
-            fault: Some(format!(
-                "Kafka does not answer: {}",
-                errors.cause(has_metadata)
-            )),
+        let unreachable = |health, cause| KafkaHealth {
+            fault: Some(format!("Kafka does not answer: {cause}")),
             is_unreachable: true,
             ..health
         };
-        if topics.is_empty() && metadata::fetch(client, None, WATCH_TIMEOUT).is_err() {
-            return unreachable(health, false);
+        if topics.is_empty()
+            && let Err(cause) = metadata::fetch(client, None, WATCH_TIMEOUT)
+        {
+            return unreachable(health, cause);
         }
         // Probe only those leaders for which librdkafka has reported a connection error.
         let mut checked = BTreeSet::new();
         for (topic, is_required) in topics {
-            let Ok(metadata) = metadata::fetch(client, Some(&topic), WATCH_TIMEOUT) else {
-                return unreachable(health, false);
+            let metadata = match metadata::fetch(client, Some(&topic), WATCH_TIMEOUT) {
+                Ok(metadata) => metadata,
+                Err(cause) => return unreachable(health, cause),
             };
             let brokers = metadata.brokers().iter().map(|broker| broker.id());
             checked.extend(brokers.filter(|id| !errors.has_recent_error(*id)));
@@ -87,8 +89,8 @@ impl KafkaHealth {
                     health
                         .partitions
                         .push((topic, found.partitions().len() as i32));
-                    if has_unreachable_leader(client.client(), found, &mut checked, WATCH_TIMEOUT) {
-                        return unreachable(health, true);
+                    if let Err(cause) = probe_leaders(client, found, &mut checked, WATCH_TIMEOUT) {
+                        return unreachable(health, cause);
                     }
                 }
                 _ if !is_required => health.deleted.push(topic),
@@ -158,7 +160,10 @@ impl Producer {
     /// Returns a transient error if the client has permanently lost its brokers and must be
     /// replaced.
     pub(crate) fn check(&self) -> Result<()> {
-        self.client.context().broker_loss.check()
+        if self.statistics().has_no_brokers || self.client.is_lost.load(Ordering::Relaxed) {
+            return Err(client_lost());
+        }
+        Ok(())
     }
 
     /// Returns a transient error if a batch waits for a topic that does not exist; the topic must
@@ -187,7 +192,7 @@ impl Producer {
                 topic.as_deref(),
                 fenced::TIMEOUT,
             ) {
-                client.context().broker_loss.mark_lost();
+                client.is_lost.store(true, Ordering::Relaxed);
             }
         });
     }
@@ -208,7 +213,7 @@ impl Producer {
                 match client.upgrade() {
                     None => return,
                     Some(client) if is_stranded(&client) => {
-                        return client.context().broker_loss.mark_lost();
+                        return client.is_lost.store(true, Ordering::Relaxed);
                     }
                     Some(_) => {}
                 }
@@ -224,7 +229,7 @@ impl Producer {
 
     /// Returns librdkafka's latest statistics, which are a few seconds old.
     pub(crate) fn statistics(&self) -> ProducerStatistics {
-        *self.client.context().statistics.lock()
+        self.client.statistics()
     }
 
     /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
@@ -240,7 +245,7 @@ impl Producer {
 fn is_stranded(client: &PolledProducer) -> bool {
     let is_answered =
         |client: &PolledProducer| metadata::fetch(client, None, REQUEST_TIMEOUT).is_ok();
-    let is_cut_off = || client.context().broker_loss.is_disconnected() && !is_answered(client);
+    let is_cut_off = || client.statistics().is_disconnected && !is_answered(client);
     // The second attempt gives the client time to reconnect after an outage that has just ended.
     is_cut_off()
         && metadata::connect(&client.kafka).is_ok_and(|new| is_answered(&new))

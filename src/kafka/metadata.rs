@@ -5,37 +5,49 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rdkafka::ClientContext;
-use rdkafka::client::Client;
 use rdkafka::error::RDKafkaErrorCode::{self, TopicAuthorizationFailed, UnknownTopicOrPartition};
 use rdkafka::metadata::{Metadata, MetadataTopic};
 
-use super::broker_errors::is_connection_error;
+use super::broker_errors::{ConnectionFailure, is_connection_error};
 use super::client::with_properties;
 use super::polled_producer::PolledProducer;
 use super::tools;
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, blocking};
 
 /// Creates a client that only requests metadata.
 pub(super) fn connect(kafka: &KafkaConfig) -> Result<Arc<PolledProducer>> {
     PolledProducer::start(&with_properties(kafka)?, kafka)
 }
 
+/// Runs blocking `work` with a temporary client, which has `settings` in addition to the configured ones.
+pub(crate) async fn with_client<T: Send + 'static>(
+    kafka: &KafkaConfig,
+    settings: &[(&str, &str)],
+    work: impl FnOnce(&PolledProducer) -> T + Send + 'static,
+) -> Result<T> {
+    let mut config = with_properties(kafka)?;
+    for &(name, value) in settings {
+        config.set(name, value);
+    }
+    let client = PolledProducer::start(&config, kafka)?;
+    blocking("queries the brokers", move || work(&client)).await
+}
+
 /// Fetches the metadata of one topic, or of all. The error gives the most likely reason why no
 /// broker answers.
-pub(super) fn fetch(
+pub(crate) fn fetch(
     client: &PolledProducer,
     topic: Option<&str>,
     timeout: Duration,
-) -> Result<Metadata> {
+) -> Result<Metadata, ConnectionFailure> {
     let metadata = client.client().fetch_metadata(topic, timeout);
-    metadata.map_err(|_| no_answer(client, false))
+    metadata.map_err(|_| client.context().broker_errors.cause(false))
 }
 
-fn no_answer(client: &PolledProducer, has_metadata: bool) -> Error {
-    let cause = client.context().broker_errors.cause(has_metadata);
+/// Returns the transient error for brokers that do not answer.
+pub(super) fn no_answer(client: &PolledProducer, cause: ConnectionFailure) -> Error {
     cause.into_error(format!("no answer from Kafka at {}", client.kafka.brokers))
 }
 
@@ -54,18 +66,19 @@ pub(crate) fn find_topic<'a>(
 }
 
 /// Returns a topic's partition count, or `None` if it does not exist. `probed` is as in
-/// [`has_unreachable_leader`].
+/// [`probe_leaders`].
 pub(super) fn partition_count(
     client: &PolledProducer,
     topic: &str,
     probed: &mut BTreeSet<i32>,
     timeout: Duration,
 ) -> Result<Option<i32>> {
-    match find_topic(&fetch(client, Some(topic), timeout)?, topic) {
-        Ok(found) if has_unreachable_leader(client.client(), found, probed, timeout) => {
-            Err(no_answer(client, true))
+    let failed = |cause| no_answer(client, cause);
+    match find_topic(&fetch(client, Some(topic), timeout).map_err(failed)?, topic) {
+        Ok(found) => {
+            probe_leaders(client, found, probed, timeout).map_err(failed)?;
+            Ok(Some(found.partitions().len() as i32))
         }
-        Ok(found) => Ok(Some(found.partitions().len() as i32)),
         Err(UnknownTopicOrPartition) => Ok(None),
         Err(TopicAuthorizationFailed) => {
             let denied = Diagnostic::new(format!(
@@ -81,28 +94,33 @@ pub(super) fn partition_count(
     }
 }
 
-/// Returns whether a leader of one of the topic's partitions is unreachable. The bootstrap server
+/// Fails if a leader of one of the topic's partitions is unreachable. The bootstrap server
 /// can answer and still advertise unreachable addresses. Brokers in `probed` are skipped, and the
 /// others are added to it.
-pub(crate) fn has_unreachable_leader(
-    client: &Client<impl ClientContext>,
+pub(crate) fn probe_leaders(
+    client: &PolledProducer,
     topic: &MetadataTopic,
     probed: &mut BTreeSet<i32>,
     timeout: Duration,
-) -> bool {
+) -> Result<(), ConnectionFailure> {
     let is_unreachable = |partition| {
         let deadline = Instant::now() + timeout;
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
-            match client.fetch_watermarks(topic.name(), partition, left) {
+            match client
+                .client()
+                .fetch_watermarks(topic.name(), partition, left)
+            {
                 Err(e) if is_connection_error(&e) => std::thread::sleep(Duration::from_millis(100)),
                 _ => return false,
             }
         }
         true
     };
-    topic.partitions().iter().any(|partition| {
-        partition.leader() >= 0
-            && probed.insert(partition.leader())
-            && is_unreachable(partition.id())
-    })
+    for partition in topic.partitions() {
+        let leader = partition.leader();
+        if leader >= 0 && probed.insert(leader) && is_unreachable(partition.id()) {
+            return Err(client.context().broker_errors.cause(true));
+        }
+    }
+    Ok(())
 }

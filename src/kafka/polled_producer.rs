@@ -1,6 +1,6 @@
 //! librdkafka's producer, the thread that polls it, and its callbacks.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
@@ -17,6 +17,7 @@ use super::client::{Detached, ErrorContext};
 use super::delivery_errors::RejectionContext;
 use super::offsets::AcknowledgedOffsets;
 use super::rejections::TimestampAge;
+use super::statistics::ProducerStatistics;
 use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
 use crate::core::session_state::{DeliveryError, Report};
@@ -35,7 +36,9 @@ type ProducerCallbacks = ErrorContext<ReportQueue>;
 type ProducerRecord<'a> = BaseRecord<'a, [u8], [u8], usize>;
 
 /// librdkafka's producer, with a background thread that polls it to run its callbacks.
-pub(super) struct PolledProducer {
+pub(crate) struct PolledProducer {
+    /// A time just before the client was created, from which its statistics count their `age`.
+    pub created: Instant,
     pub inner: Detached<BaseProducer<ProducerCallbacks>>,
     pub kafka: KafkaConfig,
     /// Whether the session polls instead of the background thread. That saves a wake-up, and memory
@@ -43,16 +46,23 @@ pub(super) struct PolledProducer {
     caller_polls: AtomicBool,
     /// Whether a record was sent since the last commit.
     pub has_sent: AtomicBool,
+    /// The number of committed transactions that had records; an empty one sends no request.
+    pub commits: AtomicI64,
+    /// Whether a probe has found the client [lost](super::broker_loss), whatever its statistics show.
+    pub is_lost: AtomicBool,
     poller: OnceLock<Thread>,
 }
 
 impl PolledProducer {
     pub(super) fn start(config: &ClientConfig, kafka: &KafkaConfig) -> Result<Arc<Self>> {
         let producer = Arc::new(PolledProducer {
+            created: Instant::now(),
             inner: Detached::new(config.create_with_context(ErrorContext::new(kafka)))?,
             kafka: kafka.clone(),
             caller_polls: false.into(),
             has_sent: false.into(),
+            commits: 0.into(),
+            is_lost: false.into(),
             poller: OnceLock::new(),
         });
         let weak = Arc::downgrade(&producer);
@@ -77,7 +87,7 @@ impl PolledProducer {
         Ok(producer)
     }
 
-    pub(super) fn client(&self) -> &Client<ProducerCallbacks> {
+    pub(crate) fn client(&self) -> &Client<ProducerCallbacks> {
         self.inner.client()
     }
 
@@ -85,8 +95,12 @@ impl PolledProducer {
         &self.context().deliveries
     }
 
-    pub(super) fn context(&self) -> &ProducerCallbacks {
+    pub(crate) fn context(&self) -> &ProducerCallbacks {
         self.inner.context()
+    }
+
+    pub(crate) fn statistics(&self) -> ProducerStatistics {
+        *self.context().statistics.lock()
     }
 
     /// Enqueues a record in librdkafka, and retries briefly if its queue is full. The queue holds
@@ -136,14 +150,14 @@ impl PolledProducer {
 
 /// Carries delivery reports from librdkafka's callback to the streaming session.
 #[derive(Default)]
-pub(super) struct ReportQueue {
+pub(crate) struct ReportQueue {
     reports: Mutex<Vec<Report>>,
     pub ready: Notify,
     /// The first failure that is only a consequence of another one, and when it was reported.
     consequence: Mutex<Option<(Instant, Report)>>,
     /// The first delivery that librdkafka reported as successful without an offset. No later report is trusted.
     pub without_offset: OnceLock<String>,
-    pub rejections: OnceLock<RejectionContext>,
+    pub(super) rejections: OnceLock<RejectionContext>,
     pub offsets: Arc<AcknowledgedOffsets>,
 }
 

@@ -1,4 +1,6 @@
-//! Enables librdkafka's statistics, and summarizes those that are exported as metrics.
+//! Enables librdkafka's statistics, and summarizes them for the metrics and the client's diagnosis.
+
+use std::time::Duration;
 
 use rdkafka::{ClientConfig, Statistics};
 
@@ -19,16 +21,25 @@ pub(crate) struct ProducerStatistics {
     pub retries: u64,
     /// The average request round-trip time of the slowest broker.
     pub round_trip_micros: i64,
+    /// Whether an idempotent producer has obtained a producer id.
+    pub has_producer_id: bool,
+    /// Whether the client has [lost](super::broker_loss) all its brokers.
+    pub(super) has_no_brokers: bool,
+    /// Whether the client is connected to no broker.
+    pub(super) is_disconnected: bool,
+    pub(super) end_txn_requests: i64,
+    /// The age of the client when the statistics were taken.
+    pub(super) age: Duration,
 }
 
 impl ProducerStatistics {
     pub(super) fn of(statistics: &Statistics) -> Self {
-        let brokers = || {
-            statistics
-                .brokers
-                .values()
-                .filter(|broker| broker.nodeid >= 0)
-        };
+        let all = || statistics.brokers.values();
+        let brokers = || all().filter(|broker| broker.nodeid >= 0);
+        // A transactional producer always lists its coordinator, as a "logical" broker that only borrows the address of a real
+        // one (librdkafka, `rd_kafka_txns_init` and `rd_kafka_broker_add_logical`).
+        let physical = || all().filter(|broker| broker.source != "logical");
+        let eos = statistics.eos.as_ref();
         ProducerStatistics {
             queue_messages: statistics.msg_cnt,
             request_errors: brokers().map(|b| b.txerrs + b.req_timeouts).sum(),
@@ -37,6 +48,11 @@ impl ProducerStatistics {
                 .filter_map(|b| Some(b.rtt.as_ref()?.avg))
                 .max()
                 .unwrap_or(0),
+            has_producer_id: eos.is_some_and(|eos| eos.idemp_state == "Assigned"),
+            has_no_brokers: physical().next().is_none(),
+            is_disconnected: physical().all(|broker| broker.state != "UP"),
+            end_txn_requests: all().filter_map(|b| b.req.get("EndTxn")).sum(),
+            age: Duration::from_micros(statistics.age.try_into().unwrap_or(0)),
         }
     }
 }

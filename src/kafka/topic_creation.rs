@@ -16,7 +16,7 @@ use super::cluster::{Answer, Cluster, exists, preflight};
 use super::metadata;
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
-use crate::error::{Error, ErrorKind, Result, blocking};
+use crate::error::{Error, ErrorKind, Result};
 use crate::output::{ProgressMeter, Waiter, note};
 
 /// The values of `max.message.bytes` to try for a dead-letter topic, in order. The first is ten times Kafka's default, because some
@@ -274,18 +274,11 @@ fn unified(name: &str) -> String {
     name.replace('.', "_")
 }
 
-/// Returns the names of all topics that this user may see.
-async fn visible_topics(kafka: &KafkaConfig) -> Result<BTreeSet<String>> {
-    let client = metadata::connect(kafka)?;
-    blocking("lists the topics", move || {
-        let all = metadata::fetch(&client, None, REQUEST_TIMEOUT)?;
-        Ok(all
-            .topics()
-            .iter()
-            .map(|topic| topic.name().to_owned())
-            .collect())
-    })
-    .await?
+/// Returns the names of all topics that this user may see, if Kafka answers.
+async fn visible_topics(kafka: &KafkaConfig) -> Option<BTreeSet<String>> {
+    let list = |client: &_| metadata::fetch(client, None, REQUEST_TIMEOUT);
+    let all = metadata::with_client(kafka, &[], list).await.ok()?.ok()?;
+    Some(all.topics().iter().map(|topic| topic.name().to_owned()).collect())
 }
 
 #[cfg(test)]

@@ -111,12 +111,11 @@ impl Producer {
                 producer.inner.commit_transaction(CALL_TIMEOUT)
             })?;
             let ended = Instant::now();
-            let counter = &producer.context().end_txn;
             if producer.has_sent.swap(false, Ordering::Relaxed) {
-                counter.committed();
+                producer.commits.fetch_add(1, Ordering::Relaxed);
             }
             if ended - began >= retry_backoff
-                && wait_for(is_cancelled, || counter.was_repeated(ended))?
+                && wait_for(is_cancelled, || end_txn::was_repeated(producer, ended))?
             {
                 return Ok(CommitOutcome::NeedsNewEpoch);
             }
@@ -201,11 +200,7 @@ fn retry(
 }
 
 fn failed(what: &str, e: &KafkaError) -> Error {
-    let code = match e {
-        KafkaError::Transaction(e) => Some(e.code()),
-        other => other.rdkafka_error_code(),
-    };
-    match code {
+    match e.rdkafka_error_code() {
         Some(TransactionalIdAuthorizationFailed) => Error::transient(what)
             .because("this Kafka user is not authorized to use the transactional.id")
             .with_hint("grant the Write and Describe ACLs on the TransactionalId prefix in kafka.transactional_id_prefix (by default outbox-tailer), or set that key to a prefix that is allowed")

@@ -10,10 +10,10 @@ use serde::{Deserialize, Serialize};
 use self::OffsetComparison::{Intact, Missing, Shorter, Unknown};
 use super::{AcknowledgedOffsets, HIGH_WATERMARK, OffsetMark, TrackedTopic};
 use crate::config::KafkaConfig;
-use crate::error::{Error, Result, blocking};
-use crate::kafka::client::with_properties;
+use crate::error::{Error, Result};
 use crate::kafka::cluster::existing_topics;
 use crate::kafka::fenced::newer_brokers;
+use crate::kafka::metadata::with_client;
 use crate::kafka::polled_producer::PolledProducer;
 use crate::kafka::producer::Producer;
 use crate::kafka::topics::is_other_cluster;
@@ -161,17 +161,15 @@ pub(crate) async fn compare_all(
     if marks.is_empty() {
         return Ok(ComparedTopics::default());
     }
-    let (name, value) = HIGH_WATERMARK;
-    let client = PolledProducer::start(with_properties(kafka)?.set(name, value), kafka)?;
-    let deadline = Instant::now() + limit;
-    blocking("compares topic offsets", move || {
+    with_client(kafka, &[HIGH_WATERMARK], move |client| {
+        let deadline = Instant::now() + limit;
         let mut compared = ComparedTopics::default();
         let mut answers = true;
         for (topic, mark) in marks {
             let comparison = deadline
                 .checked_duration_since(Instant::now())
                 .filter(|_| answers)
-                .and_then(|left| compare(&client, &topic, mark, left.min(POLL_INTERVAL)));
+                .and_then(|left| compare(client, &topic, mark, left.min(POLL_INTERVAL)));
             answers = comparison.is_some();
             match comparison.unwrap_or(Unknown) {
                 Intact => continue,

@@ -4,14 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{FutureProducer, Producer as _};
 
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::error::Error;
-use crate::kafka::broker_loss::BrokerLoss;
+use crate::kafka::broker_loss::client_lost;
 use crate::kafka::client::{Detached, ErrorContext};
+use crate::kafka::statistics::ProducerStatistics;
 use crate::kafka::{fenced, tools};
 
 /// How often a pending witness write checks whether its client has lost all brokers.
@@ -27,7 +29,7 @@ pub struct WitnessClient {
     pub(super) producer: Detached<FutureProducer<ErrorContext>>,
     pub(super) topic: String,
     pub(super) kafka: KafkaConfig,
-    pub(super) broker_loss: Arc<BrokerLoss>,
+    pub(super) statistics: Arc<Mutex<ProducerStatistics>>,
 }
 
 impl WitnessClient {
@@ -36,8 +38,8 @@ impl WitnessClient {
         let check = async {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
-                if let Err(e) = self.broker_loss.check() {
-                    return e;
+                if self.statistics.lock().has_no_brokers {
+                    return client_lost();
                 }
             }
         };

@@ -46,7 +46,7 @@ impl WitnessSink {
         statistics::enable(&mut client, STATISTICS_INTERVAL_MS);
         let context = ErrorContext::new(&config.kafka);
         Ok(Some(WitnessSink::Kafka(Arc::new(WitnessClient {
-            broker_loss: context.broker_loss.clone(),
+            statistics: context.statistics.clone(),
             producer: Detached::new(client.create_with_context(context))?,
             topic,
             kafka: config.kafka.clone(),
