@@ -4,7 +4,7 @@
 //! partitioner uses that count from then on. The whole stream waits too, because one position
 //! covers all topics.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::core::router::TopicMetadata;
 use crate::core::routing::Router;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::{self, Cluster, Producer, TopicDescription, WatchedTopics};
+use crate::kafka::{self, Cluster, ClusterMetadata, Producer, TopicDescription, WatchedTopics};
 use crate::outbox::topics::topics_of_rows;
 use crate::output::{Throttle, bytes, seconds};
 use crate::postgres::catalog::slot::unconfirmed_bytes;
@@ -195,9 +195,9 @@ impl Context {
         let (config, settings) = (&self.config, &self.config.kafka);
         let began = Instant::now();
         let mut log = Throttle::default();
-        let description = loop {
+        let found = loop {
             let mut error = match open.describe(config, &name).await {
-                Ok(description) => break description,
+                Ok(found) => break found,
                 Err(e) if e.kind == ErrorKind::Transient => e,
                 Err(e) => return Err(e),
             };
@@ -238,85 +238,70 @@ impl Context {
             );
         }
         let client = open.client(config).await?;
-        let requested = self
-            .pin_partition_count(client, &name, &description)
-            .await?;
+        let mut topics = self.pin_partition_counts(client, found).await?;
         tracing::info!(
             topic = name,
-            partitions = requested.partitions,
+            partitions = topics[0].0.partitions,
             "publishing the first event to this topic"
         );
-        let mut topics = vec![(requested, description)];
         if let Some(known) = known
             && let Ok(Some(others)) = timeout(PREFETCH_TIMEOUT, self.prefetch(client, &known)).await
         {
-            for (name, description) in others {
-                topics.push((
-                    self.pin_partition_count(client, &name, &description)
-                        .await?,
-                    description,
-                ));
-            }
+            topics.extend(self.pin_partition_counts(client, others).await?);
         }
         Ok(TopicResolution::Topics(topics))
     }
 
-    /// Commits the partition count that the partitioner uses for the topic.
-    async fn pin_partition_count(
+    /// Commits the partition count that the partitioner uses for each topic.
+    async fn pin_partition_counts(
         &self,
         client: &mut Client,
-        name: &str,
-        description: &TopicDescription,
-    ) -> Result<TopicMetadata> {
-        let (slot, current) = (&self.config.postgres.slot, description.partitions);
-        let used = position::pin_partition_count(client, slot, self.epoch, name, current).await?;
-        if used > current {
-            return Err(kafka::topics::fewer_partitions(name, current, used));
+        found: ClusterMetadata,
+    ) -> Result<Vec<(TopicMetadata, TopicDescription)>> {
+        let (config, slot) = (&self.config, &self.config.postgres.slot);
+        let mut pinned = Vec::new();
+        for (name, description) in found.topics {
+            let (current, limit) = (description.partitions, description.max_message_bytes);
+            let used =
+                position::pin_partition_count(client, slot, self.epoch, &name, current).await?;
+            if used > current {
+                return Err(kafka::topics::fewer_partitions(&name, current, used));
+            }
+            pinned.push((
+                topic(config, &name, used, limit, self.client_limit_bytes),
+                description,
+            ));
         }
-        Ok(topic(
-            &self.config,
-            name,
-            used,
-            description.max_message_bytes,
-            self.client_limit_bytes,
-        ))
+        Ok(pinned)
     }
 
     /// Fetches the metadata of the other topics to which stored rows are routed, so that the stream
     /// need not pause for each.
     ///
     /// On any failure it returns nothing, and each topic is resolved at its first event.
-    async fn prefetch(
-        &self,
-        client: &Client,
-        known: &BTreeSet<String>,
-    ) -> Option<BTreeMap<String, TopicDescription>> {
+    async fn prefetch(&self, client: &Client, known: &BTreeSet<String>) -> Option<ClusterMetadata> {
         let topics = topics_of_rows(client, &self.config).await.ok()?;
         let most = self.config.kafka.topics_max.saturating_sub(known.len());
         let topics = Vec::from_iter(topics.difference(known).take(most).cloned());
         if topics.is_empty() {
             return None;
         }
-        Some(
-            kafka::existing_topics(&self.config.kafka, topics)
-                .await
-                .ok()?
-                .topics,
-        )
+        kafka::existing_topics(&self.config.kafka, topics)
+            .await
+            .ok()
     }
 }
 
 impl Connections {
     /// A client whose request has failed is not used again.
-    async fn describe(&mut self, config: &Config, name: &str) -> Result<TopicDescription> {
+    async fn describe(&mut self, config: &Config, name: &str) -> Result<ClusterMetadata> {
         let client = self
             .kafka
             .take()
             .unwrap_or_else(|| Cluster::new(&config.kafka));
-        let mut found = client.preflight(vec![name.to_owned()]).await?;
+        let found = client.preflight(vec![name.to_owned()]).await?;
         self.kafka = Some(client);
-        (found.topics.remove(name))
-            .ok_or_else(|| Error::transient(format!("Kafka returned no metadata for topic {name}")))
+        Ok(found)
     }
 
     async fn client(&mut self, config: &Config) -> Result<&mut Client> {

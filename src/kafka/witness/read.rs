@@ -13,7 +13,7 @@ use rdkafka::{Offset, TopicPartitionList};
 
 use super::file::read_file;
 use super::record::{WitnessRecord, newer_record};
-use crate::config::{Config, KafkaConfig, WitnessConfig};
+use crate::config::{Config, WitnessConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result, blocking, with_wrong_server_hint};
@@ -60,7 +60,7 @@ async fn read_record(
     let slot = &config.postgres.slot;
     let bytes = match &config.witness {
         WitnessConfig::File(path) => read_file(path)?,
-        _ => read_key(config, WitnessRecord::key(slot, system_identifier), open).await?,
+        _ => read_key(config, &WitnessRecord::key(slot, system_identifier), open).await?,
     };
     let Some(bytes) = bytes else { return Ok(None) };
     let record: WitnessRecord = serde_json::from_slice(&bytes).map_err(|e| {
@@ -86,43 +86,29 @@ async fn read_record(
 /// Returns the latest value of a key in the witness topic. A value with `"in_transaction": true`
 /// counts only once its transaction has committed.
 pub(crate) async fn read_value(config: &Config, key: &str) -> Result<Option<Vec<u8>>> {
-    read_key(config, key.to_owned(), OnOpenTransaction::Fail).await
+    read_key(config, key, OnOpenTransaction::Fail).await
 }
 
-async fn read_key(
-    config: &Config,
-    key: String,
-    open: OnOpenTransaction,
-) -> Result<Option<Vec<u8>>> {
+/// Reads the latest value of `key` from the witness topic's only partition.
+async fn read_key(config: &Config, key: &str, open: OnOpenTransaction) -> Result<Option<Vec<u8>>> {
     let WitnessConfig::Kafka { topic } = &config.witness else {
         return Ok(None);
     };
-    let (kafka, topic) = (config.kafka.clone(), topic.clone());
-    blocking("reads the witness record", move || {
-        read_topic(&kafka, &topic, &key, open)
-    })
-    .await?
-}
-
-/// Reads the latest value of `key` from the witness topic's only partition. Blocks.
-fn read_topic(
-    kafka: &KafkaConfig,
-    topic: &str,
-    key: &str,
-    open: OnOpenTransaction,
-) -> Result<Option<Vec<u8>>> {
-    let newest = |level| {
-        let consumer = current_consumer(kafka, &[("isolation.level", level)], Some(topic))?;
-        newest(&consumer, topic, key)
+    let newest = |level: &'static str| {
+        let (kafka, topic, key) = (config.kafka.clone(), topic.clone(), key.to_owned());
+        blocking("reads the witness record", move || {
+            let consumer = current_consumer(&kafka, &[("isolation.level", level)], Some(&topic))?;
+            newest(&consumer, &topic, &key)
+        })
     };
-    let NewestValue { at, value, .. } = newest("read_uncommitted")?;
+    let NewestValue { at, value, .. } = newest("read_uncommitted").await??;
     let json = serde_json::from_slice::<serde_json::Value>(value.as_deref().unwrap_or_default());
     if json.unwrap_or_default()["in_transaction"] != true {
         return Ok(value);
     }
     // The record's transaction may be open or aborted. Any open transaction, even another worker's,
     // hides later records.
-    let NewestValue { end, value, .. } = newest("read_committed")?;
+    let NewestValue { end, value, .. } = newest("read_committed").await??;
     if Some(end) <= at && open == OnOpenTransaction::Fail {
         return Err(Error::transient(format!(
             "a Kafka transaction is still open in witness topic {topic}; it stays open until its worker ends it or the broker aborts it after transaction.timeout.ms"
@@ -142,7 +128,7 @@ struct NewestValue {
 
 /// Searches the topic for the key, in growing ranges from its end. Compaction keeps the last record
 /// rather than the highest-ranking one, but it affects only closed segments, and by then the slot's
-/// current worker has written again.
+/// current worker has written again. Blocks.
 fn newest(consumer: &PartitionReader, topic: &str, key: &str) -> Result<NewestValue> {
     let failed = |e: KafkaError| {
         let message = format!("could not read witness topic {topic}");
