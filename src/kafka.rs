@@ -62,5 +62,6 @@ pub(crate) use reader::{PartitionReader, consumer, current_consumer};
 pub(crate) use topic_creation::{
     collision, collisions, create_dead_letter_topic, create_topic, create_topics,
     validate_dead_letter_topic, validate_new_topics, validate_topic, wait_for_topic,
+    wait_for_topics,
 };
 pub(crate) use topics::{ClusterMetadata, TopicDescription, check_partition_counts};

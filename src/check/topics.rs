@@ -16,22 +16,19 @@ use crate::core::event::{OnPoison, Time};
 use crate::core::{plural::counted, quote};
 use crate::error::{ErrorKind, Result};
 use crate::kafka::{self, Cluster, tools, witness};
-use crate::kafka::{client::REQUEST_TIMEOUT, cluster::TopicConfigs};
+use crate::kafka::{client::REQUEST_TIMEOUT, cluster::TopicConfigs, topics::DEFAULT_LIMIT_BYTES};
 use crate::outbox::topics::{
-    too_many_topics, topic_columns, topics_of_matching_rows, topics_of_rows,
+    SAMPLE_ROWS, routing_tables, too_many_topics, topic_columns, topics_of_matching_rows,
+    topics_of_rows,
 };
 use crate::postgres::catalog::{columns::read_columns, members::MemberSql};
 use crate::postgres::{self, Query};
 use crate::state::lost_topics::{self, TopicNotes};
 use crate::state::{audit, position};
 
-/// The broker default of `max.message.bytes`.
-const DEFAULT_LIMIT_BYTES: usize = 1_048_588;
 const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
 /// The time limit for finding the routed topics, and for comparing offsets.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
-/// The number of rows sampled from each table, as in `outbox::topics`.
-const ROWS: u32 = 100_000;
 
 #[derive(Default)]
 pub(super) struct RoutedTopics {
@@ -101,13 +98,6 @@ async fn query_routed(config: &Config, findings: &Findings) -> Option<RoutedTopi
     Some(RoutedTopics { stored, all })
 }
 
-fn routing_tables(config: &Config) -> impl Iterator<Item = &TableConfig> {
-    config
-        .tables
-        .iter()
-        .filter(|table| table.topic.fixed().is_none())
-}
-
 /// Returns the topics of the stored rows that no operator has skipped, or `None` if no event was ever
 /// skipped or the rows cannot be read.
 async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Option<BTreeSet<String>> {
@@ -127,7 +117,7 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Option<BT
         let id = table.id.0.iter().find(exists)?;
         let members = MemberSql::read(client, table).await.ok()?;
         let id = format!(", {} AS outbox_tailer_id", members.value(id));
-        let from = members.topic_sample(table, &id, ROWS);
+        let from = members.topic_sample(table, &id, SAMPLE_ROWS);
         topics.extend(
             topics_of_matching_rows(client, config, &table.topic, &from, &unskipped)
                 .await
@@ -159,14 +149,11 @@ pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
         .await
     {
         Ok(TopicConfigs::Described(described)) => {
-            for ((name, replicas), described) in brokers.replicas.iter().zip(described) {
-                match described {
-                    // This is the response to a user without the DescribeConfigs ACL.
-                    Ok(settings) if settings.entries.is_empty() => {
-                        unknown(name, "the broker returns no settings to this user")
-                    }
-                    Ok(settings) => topic_settings(check, name, *replicas, &settings),
-                    Err(e) => unknown(name, &e.to_string()),
+            for (name, settings) in &described {
+                if settings.entries.is_empty() {
+                    unknown(name, "the broker returns no settings to this user");
+                } else {
+                    topic_settings(check, name, brokers.replicas[name], settings);
                 }
             }
         }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
 use rdkafka::admin::{
-    AdminClient, AdminOptions, ConfigResourceResult, NewTopic, ResourceSpecifier,
+    AdminClient, AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicResult,
 };
 use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
@@ -40,19 +40,18 @@ pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
     Ok(count.await??.is_some())
 }
 
-/// Returns the current settings of those topics whose settings can be read now.
+/// Returns the current settings of the topics, or nothing if the brokers do not report them now.
 pub(crate) async fn current_settings(
     kafka: &KafkaConfig,
     topics: &[String],
 ) -> BTreeMap<String, TopicDescription> {
-    let described = Cluster::new(kafka)
-        .settings(topics)
-        .await
-        .unwrap_or_default();
-    let parse = |(topic, described): (_, ConfigResourceResult)| {
-        Some((topic, TopicDescription::parse(&described.ok()?)?))
-    };
-    described.into_iter().filter_map(parse).collect()
+    let described = Cluster::new(kafka).settings(topics).await;
+    let parse = |(topic, settings)| (topic, TopicDescription::parse(&settings));
+    described
+        .unwrap_or_default()
+        .into_iter()
+        .map(parse)
+        .collect()
 }
 
 /// Returns the cleanup settings of those topics that exist and whose configuration this user may read.
@@ -61,9 +60,6 @@ pub(crate) async fn retention(
     topics: &[String],
 ) -> Result<BTreeMap<String, Retention>> {
     static UNKNOWN: Once = Once::new();
-    if !kafka.brokers_report_limits {
-        return Ok(BTreeMap::new());
-    }
     let failure = "could not read the retention settings of the topics";
     let described = Cluster::new(kafka)
         .describe_configs(topics, 4 * REQUEST_TIMEOUT, failure)
@@ -76,11 +72,8 @@ pub(crate) async fn retention(
         });
         return Ok(BTreeMap::new());
     };
-    let settings = topics
-        .iter()
-        .zip(described)
-        .filter_map(|(topic, resource)| Some((topic.clone(), Retention::parse(&resource.ok()?)?)));
-    Ok(settings.collect())
+    let parse = |(topic, settings)| Some((topic, Retention::parse(&settings)?));
+    Ok(described.into_iter().filter_map(parse).collect())
 }
 
 /// A connection to a Kafka cluster. Its clients are created at their first request and then reused,
@@ -98,8 +91,9 @@ type Admin = AdminClient<DefaultClientContext>;
 
 /// The outcome of a DescribeConfigs request. Every caller must work without the settings.
 pub(crate) enum TopicConfigs {
-    /// One result for each topic, in the order of the request.
-    Described(Vec<ConfigResourceResult>),
+    /// The settings by topic. They have no entries for a user without the DescribeConfigs ACL,
+    /// because the `rdkafka` crate drops the error of a single topic.
+    Described(BTreeMap<String, ConfigResource>),
     /// The brokers do not implement the request.
     Unsupported,
     /// The request was not sent, because the admin client cannot log in: see [`Cluster::admin`].
@@ -186,7 +180,8 @@ impl Cluster {
         let (topics, timeout) = (names.clone(), self.timeout);
         let counts = blocking("reads Kafka metadata", move || {
             if topics.is_empty() {
-                metadata::fetch(&client, None, timeout).map_err(|cause| metadata::no_answer(&client, cause))?;
+                metadata::fetch(&client, None, timeout)
+                    .map_err(|cause| metadata::no_answer(&client, cause))?;
             }
             let (mut probed, mut counts) = (BTreeSet::new(), Vec::new());
             for topic in topics {
@@ -203,59 +198,58 @@ impl Cluster {
         // DescribeConfigs.
         let (cluster, counts) = counts??;
         let settings = settings?;
-        let describe = |(topic, partitions): (String, _)| {
-            let known = settings
-                .get(&topic)
-                .and_then(|found| parse_or_warn(&topic, found));
-            (
-                topic,
-                TopicDescription {
-                    partitions,
-                    ..known.unwrap_or_default()
-                },
-            )
-        };
+        let mut topics = BTreeMap::new();
+        for (topic, partitions) in counts {
+            let found = settings.get(&topic);
+            if found.is_some_and(|found| found.entries.is_empty()) {
+                tracing::warn!(
+                    topic,
+                    "this Kafka user is not authorized to read the topic's size limit (the DescribeConfigs ACL is required); an oversized event is detected only when the broker rejects it"
+                );
+            }
+            let mut description = found.map(TopicDescription::parse).unwrap_or_default();
+            description.partitions = partitions;
+            topics.insert(topic, description);
+        }
         Ok(ClusterMetadata {
             cluster: cluster.unwrap_or_default(),
-            topics: counts.into_iter().map(describe).collect(),
+            topics,
         })
     }
 
     /// Fetches the settings of each topic, if the brokers report any. Returns a transient error if
     /// they do not answer, because without the limits a batch of small records could exceed what
     /// the topic accepts.
-    async fn settings(&self, topics: &[String]) -> Result<BTreeMap<String, ConfigResourceResult>> {
+    async fn settings(&self, topics: &[String]) -> Result<BTreeMap<String, ConfigResource>> {
         static WARNING: Once = Once::new();
-        if self.kafka.brokers_report_limits {
-            let failure = format!(
-                "no answer from Kafka at {} to the request for the topics' size limits",
-                self.kafka.brokers
-            );
-            // The response has dozens of settings for each topic.
-            let timeout = REQUEST_TIMEOUT + Duration::from_millis(20) * topics.len() as u32;
-            match self.describe_configs(topics, timeout, &failure).await? {
-                TopicConfigs::Described(described) => return Ok(topics.iter().cloned().zip(described).collect()),
-                TopicConfigs::NoLogin => {}
-                TopicConfigs::Unsupported => WARNING.call_once(|| {
-                    tracing::warn!(
-                        "the brokers do not support DescribeConfigs, so the topics' size limits are unknown; an oversized event is detected only when the broker rejects it"
-                    );
-                }),
-            }
+        let failure = format!(
+            "no answer from Kafka at {} to the request for the topics' size limits",
+            self.kafka.brokers
+        );
+        // The response has dozens of settings for each topic.
+        let timeout = REQUEST_TIMEOUT + Duration::from_millis(20) * topics.len() as u32;
+        match self.describe_configs(topics, timeout, &failure).await? {
+            TopicConfigs::Described(described) => return Ok(described),
+            TopicConfigs::NoLogin => {}
+            TopicConfigs::Unsupported => WARNING.call_once(|| {
+                tracing::warn!(
+                    "the brokers do not support DescribeConfigs, so the topics' size limits are unknown; an oversized event is detected only when the broker rejects it"
+                );
+            }),
         }
         Ok(BTreeMap::new())
     }
 
-    /// Sends a DescribeConfigs request. If the brokers do not answer, the error is transient and
-    /// has the message `failure`.
+    /// Sends a DescribeConfigs request, except to a mock broker. If the brokers do not answer, the
+    /// error is transient and has the message `failure`.
     pub(crate) async fn describe_configs(
         &self,
         topics: &[String],
         timeout: Duration,
         failure: &str,
     ) -> Result<TopicConfigs> {
-        if topics.is_empty() {
-            return Ok(TopicConfigs::Described(Vec::new()));
+        if topics.is_empty() || !self.kafka.brokers_report_limits {
+            return Ok(TopicConfigs::Described(BTreeMap::new()));
         }
         if self.kafka.tokens.is_some() {
             return Ok(TopicConfigs::NoLogin);
@@ -263,7 +257,13 @@ impl Cluster {
         let resources = Vec::from_iter(topics.iter().map(|topic| ResourceSpecifier::Topic(topic)));
         let options = AdminOptions::new().request_timeout(Some(timeout));
         match self.admin()?.describe_configs(&resources, &options).await {
-            Ok(described) => Ok(TopicConfigs::Described(described)),
+            Ok(described) => {
+                let by_topic = topics
+                    .iter()
+                    .zip(described)
+                    .filter_map(|(topic, found)| Some((topic.clone(), found.ok()?)));
+                Ok(TopicConfigs::Described(by_topic.collect()))
+            }
             Err(KafkaError::AdminOp(UNSUPPORTED)) => Ok(TopicConfigs::Unsupported),
             Err(e) => Err(Error::transient(failure).with_source(e)),
         }
@@ -286,25 +286,19 @@ impl Cluster {
         let options = AdminOptions::new()
             .request_timeout(Some(REQUEST_TIMEOUT))
             .validate_only(mode == CreateMode::ValidateOnly);
-        let results = match self.admin()?.create_topics(topics, &options).await {
-            Ok(results) => results,
-            Err(KafkaError::AdminOp(UNSUPPORTED)) => {
-                return Ok(vec![Err(UNSUPPORTED); topics.len()]);
+        match self.admin()?.create_topics(topics, &options).await {
+            // librdkafka restores the order of the request (`rd_kafka_CreateTopicsResponse_parse`).
+            Ok(results) if results.len() == topics.len() => {
+                let answer = |result: TopicResult| result.map(drop).map_err(|(_, code)| code);
+                Ok(results.into_iter().map(answer).collect())
             }
+            Ok(_) => Err(Error::bug("the CreateTopics response contains no result")),
+            Err(KafkaError::AdminOp(UNSUPPORTED)) => Ok(vec![Err(UNSUPPORTED); topics.len()]),
             Err(e) => {
                 let message = format!("no answer from Kafka to the request to create topic {name}");
-                return Err(Error::transient(message).with_source(e));
+                Err(Error::transient(message).with_source(e))
             }
-        };
-        let answers = BTreeMap::from_iter(results.into_iter().map(|result| match result {
-            Ok(name) => (name, Ok(())),
-            Err((name, code)) => (name, Err(code)),
-        }));
-        let missing = || Error::bug("the CreateTopics response contains no result");
-        topics
-            .iter()
-            .map(|topic| answers.get(topic.name).copied().ok_or_else(missing))
-            .collect()
+        }
     }
 
     /// Requests each definition of a topic in turn, until the broker accepts its settings. Returns
@@ -330,16 +324,4 @@ fn get_or_create<T>(cell: &OnceLock<T>, create: impl FnOnce() -> Result<T>) -> R
         Some(value) => Ok(value),
         None => create().map(|value| cell.get_or_init(|| value)),
     }
-}
-
-fn parse_or_warn(topic: &str, described: &ConfigResourceResult) -> Option<TopicDescription> {
-    match described.as_ref().map(TopicDescription::parse) {
-        Ok(Some(settings)) => return Some(settings),
-        Ok(None) => tracing::warn!(
-            topic,
-            "this Kafka user is not authorized to read the topic's size limit (the DescribeConfigs ACL is required); an oversized event is detected only when the broker rejects it"
-        ),
-        Err(e) => tracing::warn!(topic, error = %e, "could not read the topic's size limit"),
-    }
-    None
 }

@@ -13,7 +13,7 @@ use super::delivery_errors::RejectionContext;
 use super::offsets::HIGH_WATERMARK;
 use super::polled_producer::PolledProducer;
 use super::producer::{FIXED_PROPERTIES, Producer};
-use super::topics::{ClusterMetadata, TopicDescription};
+use super::topics::{ClusterMetadata, DEFAULT_LIMIT_BYTES, TopicDescription};
 use super::{end_txn, metadata, statistics, tools};
 use crate::config::{Config, KafkaConfig};
 use crate::core::batches::BatchLimits;
@@ -29,8 +29,6 @@ const REQUEST_OVERHEAD_BYTES: usize = 512;
 /// Batches queued per broker beyond `max.in.flight`, so that a connection never waits for the next
 /// one.
 const SPARE_BATCHES: usize = 4;
-/// Kafka's default `max.message.bytes`.
-const DEFAULT_LIMIT_BYTES: usize = 1_048_588;
 
 /// The client's size limit if a topic's limit is unknown, so that the broker decides. A broker
 /// disconnects on a request above `socket.request.max.bytes` (100 MiB), and librdkafka would retry

@@ -14,6 +14,7 @@ use super::client::REQUEST_TIMEOUT;
 use super::cluster::CreateMode::{self, Create, ValidateOnly};
 use super::cluster::{Answer, Cluster, exists, preflight};
 use super::metadata;
+use super::topics::ClusterMetadata;
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind, Result};
@@ -42,24 +43,38 @@ pub(super) fn single_partition_topic<'a>(
     }
 }
 
-/// Waits until the brokers know a newly created topic. They fetch it from the controller's log only
-/// after CreateTopics has returned (KIP-631), so an immediate request could find no such topic.
-pub(crate) async fn wait_for_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
+/// Waits until the brokers know newly created topics, and describes them. The brokers fetch them from
+/// the controller's log only after CreateTopics has returned (KIP-631), so an immediate request could
+/// find no such topic. `late` turns the last failure into the message for a timeout.
+pub(crate) async fn wait_for_topics(
+    kafka: &KafkaConfig,
+    names: Vec<String>,
+    late: impl Fn(&Error) -> String,
+) -> Result<ClusterMetadata> {
     let waiting = Waiter::new(PROPAGATION_TIMEOUT);
     loop {
-        match preflight(kafka, vec![name.to_owned()]).await {
+        match preflight(kafka, names.clone()).await {
             Err(e) if e.kind == ErrorKind::Transient => {
-                let late = || {
-                    format!(
-                        "topic {name} was created but is not available yet: {}",
-                        e.cause()
-                    )
-                };
-                waiting.pause(Duration::from_millis(100), late).await?;
+                waiting
+                    .pause(Duration::from_millis(100), || late(&e))
+                    .await?;
             }
-            known => return known.map(drop),
+            found => return found,
         }
     }
+}
+
+/// Waits until the brokers know a newly created topic.
+pub(crate) async fn wait_for_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
+    let late = |e: &Error| {
+        format!(
+            "topic {name} was created but is not available yet: {}",
+            e.cause()
+        )
+    };
+    wait_for_topics(kafka, vec![name.to_owned()], late)
+        .await
+        .map(drop)
 }
 
 /// Creates a dead-letter topic with unlimited retention, unless it exists. Returns whether it was
@@ -278,7 +293,12 @@ fn unified(name: &str) -> String {
 async fn visible_topics(kafka: &KafkaConfig) -> Option<BTreeSet<String>> {
     let list = |client: &_| metadata::fetch(client, None, REQUEST_TIMEOUT);
     let all = metadata::with_client(kafka, &[], list).await.ok()?.ok()?;
-    Some(all.topics().iter().map(|topic| topic.name().to_owned()).collect())
+    Some(
+        all.topics()
+            .iter()
+            .map(|topic| topic.name().to_owned())
+            .collect(),
+    )
 }
 
 #[cfg(test)]

@@ -11,6 +11,9 @@ use crate::core::plural::counted;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result};
 
+/// Kafka's default `max.message.bytes`.
+pub(crate) const DEFAULT_LIMIT_BYTES: usize = 1_048_588;
+
 /// A topic's partition count and settings. A setting is `None` if it cannot be read.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TopicDescription {
@@ -49,18 +52,17 @@ impl Retention {
 }
 
 /// Returns the value of a setting in a DescribeConfigs result.
-pub(crate) fn setting<T: FromStr>(resource: &ConfigResource, name: &str) -> Option<T> {
+fn setting<T: FromStr>(resource: &ConfigResource, name: &str) -> Option<T> {
     resource.get(name)?.value.as_ref()?.parse().ok()
 }
 
 impl TopicDescription {
-    /// Parses a DescribeConfigs result. Returns `None` if it has no entries, which is what a user
-    /// without the DescribeConfigs ACL gets: the `rdkafka` crate drops the accompanying error.
-    pub(super) fn parse(resource: &ConfigResource) -> Option<Self> {
+    /// Parses a DescribeConfigs result.
+    pub(super) fn parse(resource: &ConfigResource) -> Self {
         let is =
             |name, value| setting::<String>(resource, name).is_some_and(|found| found == value);
         let retention = Retention::parse(resource).unwrap_or_default();
-        (!resource.entries.is_empty()).then(|| TopicDescription {
+        TopicDescription {
             partitions: 0,
             max_message_bytes: setting(resource, "max.message.bytes"),
             segment_bytes: setting(resource, "segment.bytes"),
@@ -70,7 +72,7 @@ impl TopicDescription {
             retention_ms: retention
                 .max_age_ms
                 .filter(|_| !is("message.timestamp.type", "LogAppendTime")),
-        })
+        }
     }
 
     /// Returns the largest batch size that the topic accepts. A batch must also fit into one log

@@ -22,13 +22,13 @@ use crate::core::routing::{Router, RouterOptions};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 use crate::core::window::WindowLimits;
 use crate::core::{Sources, UnpublishableEvent, quote};
-use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::kafka::offsets::{OffsetMark, UnstoredOffsets};
 use crate::kafka::transactions::{
     CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
 };
 use crate::kafka::{self, ClusterMetadata, Producer, tools};
-use crate::output::{Waiter, note};
+use crate::output::note;
 use crate::postgres;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{tables, topic};
@@ -41,8 +41,6 @@ mod resend;
 
 use resend::{QueuedRow, Resend};
 
-/// How long to wait for the brokers to learn of a newly created topic.
-const NEW_TOPIC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for Kafka before printing a note about the delay.
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -493,20 +491,11 @@ impl Publisher {
             self.rejected_topics.push((topic, why));
         }
         if !missing.is_empty() {
-            kafka::create_topics(&config.kafka, &missing).await?;
-            let waiting = Waiter::new(NEW_TOPIC_TIMEOUT);
-            found = loop {
-                match kafka::preflight(&config.kafka, topics.clone()).await {
-                    // A broker might not know all of the new topics yet.
-                    Err(e)
-                        if e.kind == ErrorKind::Transient && config.kafka.new_topics.is_some() =>
-                    {
-                        waiting
-                            .pause(Duration::from_millis(100), || e.line())
-                            .await?
-                    }
-                    found => break found?,
-                }
+            found = if config.kafka.new_topics.is_some() {
+                kafka::create_topics(&config.kafka, &missing).await?;
+                kafka::wait_for_topics(&config.kafka, topics, Error::line).await?
+            } else {
+                kafka::preflight(&config.kafka, topics).await?
             };
         }
         let slot = &config.postgres.slot;

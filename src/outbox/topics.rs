@@ -16,7 +16,15 @@ use crate::postgres::catalog::members::MemberSql;
 use crate::postgres::{CouldNot, Query};
 
 /// The number of rows that are sampled from each table, because an outbox can hold millions.
-const SAMPLE_ROWS: u32 = 100_000;
+pub(crate) const SAMPLE_ROWS: u32 = 100_000;
+
+/// Returns the tables whose topic depends on a column.
+pub(crate) fn routing_tables(config: &Config) -> impl Iterator<Item = &TableConfig> {
+    config
+        .tables
+        .iter()
+        .filter(|table| table.topic.fixed().is_none())
+}
 
 /// Returns the topics that a sample of the stored rows is routed to, except those that the
 /// configuration names. Rows without a valid topic are ignored.
@@ -26,11 +34,7 @@ pub(crate) async fn topics_of_rows(
 ) -> Result<BTreeSet<String>> {
     let named = config.topics();
     let mut topics = BTreeSet::new();
-    for table in config
-        .tables
-        .iter()
-        .filter(|table| table.topic.fixed().is_none())
-    {
+    for table in routing_tables(config) {
         let from = MemberSql::read(client, table)
             .await?
             .topic_sample(table, "", SAMPLE_ROWS);
