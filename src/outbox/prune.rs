@@ -16,7 +16,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::output::{Throttle, note};
+use crate::output::{Throttle, Waiter, note};
 use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
 use crate::postgres::{self, Query};
 use crate::state::acknowledged::{DeliveryProof, Heap, SlotState, VerifiedRows};
@@ -217,12 +217,23 @@ async fn lost_topics(
     slot_states: &[SlotState],
 ) -> Result<BTreeSet<String>> {
     let mut lost = BTreeSet::new();
+    let mut waiting = Waiter::new(KAFKA_LIMIT);
     for slot_state in slot_states {
         let mut notes = TopicNotes::read(client, config, &slot_state.slot).await?;
         if slot_state.row.kafka_cluster != slot_states[0].row.kafka_cluster {
             notes.marks.clear(); // this configuration names other brokers
         }
-        let compared = notes.compare(config, KAFKA_LIMIT).await;
+        let compared = loop {
+            let compared = notes.clone().compare(config, KAFKA_LIMIT).await;
+            // A topic that was just recreated has no leader yet.
+            if compared.unknown.is_empty() || waiting.has_timed_out() {
+                break compared;
+            }
+            waiting.note_once("", || {
+                "waiting for Kafka to return the topics' offsets".into()
+            });
+            sleep(Duration::from_millis(500)).await;
+        };
         if let Some(topic) = compared.unknown.first() {
             let text = format!(
                 "could not verify with Kafka that topic {topic} still has its events; no loss is recorded, so its rows are pruned"

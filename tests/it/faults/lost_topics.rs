@@ -1,6 +1,8 @@
 //! A deleted topic loses events that Kafka had acknowledged. The loss is reported, and `prune`
 //! keeps their rows.
 
+use std::io::{BufRead as _, BufReader};
+
 use serde_json::{Value, json};
 
 use crate::delivery::quarantine::configure_on_poison;
@@ -8,10 +10,11 @@ use crate::monitoring::status::assert_incomplete;
 use crate::outbox::prune::{calm, prune, stored, watermark_passed};
 use crate::setup::check::{findings, names};
 use crate::support::eventually;
+use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::Topic;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
-use crate::support::worker::Worker;
+use crate::support::worker::{self, Worker};
 
 const LOST: &str = "has lost events that Kafka had acknowledged";
 
@@ -119,6 +122,28 @@ fn a_topic_recreated_under_the_worker_keeps_its_rows_until_the_loss_is_accepted(
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty());
     worker.stop();
+}
+
+#[apply(test)]
+fn prune_asks_again_if_kafka_does_not_return_the_offsets() {
+    const LIST_OFFSETS: i16 = 2;
+    let (mut env, mut worker) = delivered("");
+    worker.kill();
+    recreate(&mut env, 6);
+    let proxy = KafkaProxy::start(&env.brokers);
+    proxy.set_rule(|request| match request.api_key {
+        LIST_OFFSETS => Action::DropResponse,
+        _ => Action::Forward,
+    });
+    env.brokers = proxy.brokers();
+    env.write_config();
+    let mut pruning = worker::spawn(&env.config, &["prune", "--retention", "0s"]);
+    let mut notes = BufReader::new(pruning.stderr.take().unwrap()).lines();
+    assert!(notes.any(|line| line.unwrap().contains("waiting for Kafka")));
+    proxy.set_rule(|_| Action::Forward);
+    let pruned = worker::finish(pruning).stdout;
+    assert!(pruned.contains("init --accept-lost-topic"), "{pruned}");
+    assert_eq!(stored(&mut env).len(), 5);
 }
 
 #[apply(test)]

@@ -52,7 +52,7 @@ fn watermark_after(env: &mut TestEnv, condition: &str) {
 }
 
 pub fn prune(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
-    let output = env.run(
+    let output = env.run_retrying_timeouts(
         &[
             &["prune", "--retention", "0s", "--pause-ms", "0"],
             arguments,
