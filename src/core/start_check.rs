@@ -232,17 +232,6 @@ pub enum StartError {
 
 /// Runs the start check, and returns where streaming resumes or why it cannot start.
 pub fn check_start(facts: &Facts<'_>) -> Result<Start, StartError> {
-    decide(facts, true)
-}
-
-/// Runs the start check for a caller that does not stream, and so ignores whether the slot is in
-/// use.
-#[cfg(feature = "worker")]
-pub(crate) fn check_history(facts: &Facts<'_>) -> Result<Start, StartError> {
-    decide(facts, false)
-}
-
-fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
     let name = facts.slot_name;
     let (slot, row) = facts
         .slot_and_row()
@@ -253,9 +242,7 @@ fn decide(facts: &Facts<'_>, needs_slot: bool) -> Result<Start, StartError> {
     if let Some(problem) = mismatch.or_else(|| slot.lost(name)) {
         return Err(facts.prefer_identity_error(problem));
     }
-    if needs_slot {
-        facts.check_slot_is_free(slot, &row)?;
-    }
+    facts.check_slot_is_free(slot, &row)?;
     facts.check_row_matches_server(&row)?;
     // `phantom` is the published range that a failover lost. `proven` is how far this server's
     // history was published.

@@ -7,9 +7,7 @@ use super::ownership::{Ownership, OwnershipPhase};
 use super::position::{self, PositionRow};
 use super::{audit, refusal, schema};
 use crate::config::{Config, PostgresConfig, WitnessConfig};
-use crate::core::start_check::{
-    Checkpoint, Facts, Server, Slot, Start, StartError, System, check_history, check_start,
-};
+use crate::core::start_check::{Checkpoint, Server, Slot, Start, StartError, System};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::postgres::catalog::descriptor::{Descriptor, describe};
@@ -200,7 +198,11 @@ impl<'a> StateSnapshot<'a> {
     /// Compares the slot, the position row, the witness record and the server, even if the slot is
     /// in use.
     pub(crate) fn start(&self) -> Result<Start, StartProblem> {
-        self.with_facts(check_history)
+        let unused = self.slot.clone().map(|slot| Slot {
+            active_pid: None,
+            ..slot
+        });
+        self.check_start(unused.as_ref())
             .map_err(|why| match (why, &self.pollers) {
                 (StartError::NotSetUp(_), Some(pollers)) => StartProblem::Pollers(pollers.clone()),
                 (why, _) => diagnosis::classify(
@@ -216,25 +218,15 @@ impl<'a> StateSnapshot<'a> {
     /// Returns the problem that the slot is in use or not ready, if that is what would stop a
     /// starting worker.
     pub(crate) fn holder(&self) -> Option<StartProblem> {
-        let why = self.with_facts(check_start).err()?;
+        let why = self.check_start(self.slot.as_ref()).err()?;
         matches!(why, StartError::InUse(_) | StartError::NotYet(_)).then(|| why.into())
     }
 
-    fn with_facts<T>(&self, decide: fn(&Facts<'_>) -> T) -> T {
-        decide(&Facts {
-            slot_name: self.slot_name,
-            database: &self.server.database,
-            system: &self.server.system,
-            history: &self.server.history,
-            slot: self.slot.as_ref(),
-            row: self.row.as_ref().map(PositionRow::persisted),
-            checkpoint: self
-                .witness
-                .clone()
-                .flatten()
-                .map(Checkpoint::from)
-                .as_slice(),
-        })
+    fn check_start(&self, slot: Option<&Slot>) -> Result<Start, StartError> {
+        let row = self.row.as_ref().map(PositionRow::persisted);
+        let checkpoint = self.witness.clone().flatten().map(Checkpoint::from);
+        self.server
+            .check_start(self.slot_name, slot, row, checkpoint.as_slice())
     }
 
     /// Returns whether the unread witness record could justify a slot that is ahead of the position
