@@ -346,7 +346,7 @@ impl<C> Startup<C> {
                 // `init --accept-kafka` also changes the epoch, and the partition counts read
                 // earlier would be stale.
                 return not_yet(
-                    "the position row was claimed by another worker or modified while this worker was starting",
+                    "another worker or a command changed the position row while this worker was starting",
                 );
             }
         }

@@ -12,7 +12,7 @@ use strum::VariantArray as _;
 use super::names::{EventNames, NameRef};
 use super::sorter::SmallSorter;
 use super::verdict::Verdict;
-use crate::core::plural::counted;
+use crate::core::plural::{counted, counted_as};
 use crate::core::quote;
 use crate::error::Result;
 use crate::outbox::selection::{SelectedValue, Selection};
@@ -216,9 +216,13 @@ impl fmt::Display for Summary {
                 self.uncovered_lines()
             );
         }
+        let discrepancies = match self.count(Verdict::is_discrepancy) {
+            0 => String::new(),
+            count => counted_as(count, "discrepancy", "discrepancies") + " and ",
+        };
         writeln!(
             f,
-            "{conclusion}: compared {} with {} and found {}",
+            "{conclusion}: compared {} with {} and found {discrepancies}{}",
             counted(self.count(|_| true), "event"),
             counted(self.topics.len(), "topic"),
             counted(self.duplicates, "duplicate record"),

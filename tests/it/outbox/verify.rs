@@ -116,8 +116,9 @@ fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
         json!({ "ids": [absent], "keys": ["9"] })
     );
     let text = env.run_retrying_timeouts(&["verify"]).stdout;
+    let found = format!("found {} discrepancies and 1 duplicate", expected.len());
     assert!(
-        text.starts_with("DISCREPANCIES") && text.contains(&ids[9]),
+        text.starts_with("DISCREPANCIES") && text.contains(&found) && text.contains(&ids[9]),
         "{text}"
     );
 
