@@ -340,7 +340,7 @@ pub(super) async fn cutover_trigger(
             continue; // there is no sign of pollers
         }
         if let Err(obstacle) =
-            check_ownership_column(client, oid, column, args.flag.to_flag().as_ref()).await?
+            check_ownership_column(client, table, oid, column, args.flag.to_flag().as_ref()).await?
         {
             server.report(
                 Warning::Unfenceable.fault_if(expects_trigger || (has_column && is_cutover)),

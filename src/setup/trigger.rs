@@ -6,7 +6,7 @@ pub(crate) mod dependents;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio_postgres::{error::SqlState, types::ToSql};
+use tokio_postgres::error::SqlState;
 
 use self::dependents::{Dependency, Dependent, dependents};
 use crate::config::{TableConfig, qualified};
@@ -22,7 +22,6 @@ const TREE: &str =
     "(SELECT $1::oid AS relid UNION SELECT relid::oid FROM pg_partition_tree($1::oid))";
 
 const READ_TRIGGERS: &str = "read the triggers of the outbox table";
-const READ_COLUMNS: &str = "read the columns of the outbox table";
 const READ_CONSTRAINTS: &str = "read the constraints of the outbox table";
 
 /// The trigger's name. PostgreSQL fires triggers in name order, so the `~` makes this one fire
@@ -102,19 +101,16 @@ impl FlagColumn {
         of_flag.flat_map(|delayed| delayed.values.clone()).collect()
     }
 
-    /// Reads the flag column that a table's cutover trigger maintains, if any.
-    async fn of(client: &impl Query, table: u32) -> Result<Option<Self>> {
-        let sql = "SELECT obj_description(tgfoid, 'pg_proc') FROM pg_trigger WHERE tgrelid = $1 AND tgname = $2::text::name";
-        Ok(query_comment(client, sql, &table)
-            .await?
-            .map(|comment| comment.flag))
-    }
-
     /// Returns why the trigger cannot maintain this flag column, for example because the existing
-    /// trigger uses another one.
-    async fn obstacle(&self, client: &impl Query, table: u32) -> Result<Option<String>> {
-        match FlagColumn::of(client, table).await? {
-            Some(known) if known == *self => return Ok(None),
+    /// trigger uses another one, which is `known`.
+    async fn obstacle(
+        &self,
+        client: &impl Query,
+        table: u32,
+        known: Option<&Self>,
+    ) -> Result<Option<String>> {
+        match known {
+            Some(known) if known == self => return Ok(None),
             Some(other) => return Ok(Some(format!("this cutover was started with {}", other.options()))),
             None if has_cutover_trigger(client, table).await? => return Ok(Some(
                 "this cutover was started without that option, so pollers that select rows by the flag also publish every event; run `outbox-tailer handback`, then repeat the cutover".to_owned(),
@@ -122,12 +118,12 @@ impl FlagColumn {
             None => {}
         }
         let name = &self.column;
-        let sql = "SELECT format_type(a.atttypid, a.atttypmod), a.attgenerated <> ''
-                   FROM pg_attribute a WHERE a.attrelid = $1 AND a.attname = $2::text::name AND a.attnum > 0 AND NOT a.attisdropped";
-        let kind: String = match client.optional(READ_COLUMNS, sql, &[&table, name]).await? {
+        let kind = match ColumnFacts::read(client, table, name).await? {
             None => return Ok(Some(format!("the table has no column {name:?}"))),
-            Some((_, true)) => return Ok(Some(format!("column {name:?} is generated"))),
-            Some((kind, false)) => kind,
+            Some(found) if found.is_generated => {
+                return Ok(Some(format!("column {name:?} is generated")));
+            }
+            Some(found) => found.type_name,
         };
         // A cast would truncate a value that is too long for the column, but the trigger's assignment fails.
         let differ = format!(
@@ -186,7 +182,7 @@ impl CutoverTable {
         for table in tables {
             let name = table.name();
             let oid = now.require_oid(&name)?;
-            let type_name = check_ownership_column(client, oid, column, given)
+            let type_name = check_ownership_column(client, table, oid, column, given)
                 .await?
                 .map_err(|obstacle| {
                     Error::usage(format!("cannot use the cutover trigger on table {name}"))
@@ -202,7 +198,10 @@ impl CutoverTable {
                 .map(|flag| flag.delayed_values(table))
                 .filter(|values| !values.is_empty())
                 .unwrap_or_else(|| installed_delayed.clone());
-            let is_constrained = !delayed.is_empty() && is_constrained(client, oid, column).await?;
+            let is_constrained = !delayed.is_empty()
+                && !CheckConstraint::on(client, oid, &[column])
+                    .await?
+                    .is_empty();
             all.push(CutoverTable {
                 config: table.clone(),
                 oid,
@@ -403,20 +402,11 @@ struct TriggerComment {
 }
 
 async fn read_comment(client: &impl Query, table: &TableConfig) -> Result<Option<TriggerComment>> {
-    // Unlike a cast to regclass, this needs no privilege on the table's schema.
-    let sql = "SELECT obj_description(g.tgfoid, 'pg_proc') FROM pg_trigger g
-               JOIN pg_class c ON c.oid = g.tgrelid JOIN pg_namespace n ON n.oid = c.relnamespace
-               WHERE n.nspname = (parse_ident($1))[1] AND c.relname = (parse_ident($1))[2] AND g.tgname = $2::text::name";
-    query_comment(client, sql, &qualified(table)).await
-}
-
-async fn query_comment(
-    client: &impl Query,
-    sql: &str,
-    table: &(dyn ToSql + Sync),
-) -> Result<Option<TriggerComment>> {
+    let sql = "SELECT obj_description(tgfoid, 'pg_proc') FROM pg_trigger
+               JOIN pg_class c ON c.oid = tgrelid JOIN pg_namespace n ON n.oid = relnamespace
+               WHERE nspname = $1 AND relname = $2 AND tgname = $3";
     let comment: Option<Option<String>> = client
-        .optional(READ_TRIGGERS, sql, &[table, &TRIGGER])
+        .optional(READ_TRIGGERS, sql, &[&table.schema, &table.table, &TRIGGER])
         .await?;
     Ok(comment.and_then(|comment| serde_json::from_str(&comment?).ok()))
 }
@@ -462,15 +452,6 @@ pub(crate) async fn overwritten_delayed_values(
     Ok(warnings)
 }
 
-/// Returns whether a CHECK constraint of the table or of a partition involves `column`.
-async fn is_constrained(client: &impl Query, table: u32, column: &str) -> Result<bool> {
-    let sql = format!(
-        "SELECT EXISTS (SELECT FROM pg_constraint c JOIN pg_attribute a ON a.attrelid = c.conrelid AND a.attnum = ANY (c.conkey)
-                        WHERE c.contype = 'c' AND a.attname::text = $2 AND c.conrelid IN {TREE})"
-    );
-    client.one(READ_CONSTRAINTS, &sql, &[&table, &column]).await
-}
-
 /// Returns the SQL that drops the cutover trigger and its function. It works even if the ownership
 /// column was dropped.
 pub(crate) fn drop_trigger_sql(table: &str, function: &str) -> String {
@@ -509,32 +490,42 @@ struct ColumnFacts {
     row_security_active: bool,
 }
 
+impl ColumnFacts {
+    /// Returns `None` if the table has no such column.
+    async fn read(client: &impl Query, table: u32, column: &str) -> Result<Option<Self>> {
+        let sql = format!(
+            "SELECT format_type(atttypid, atttypmod) AS type_name, attnotnull, attgenerated <> '' AS is_generated,
+                    atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype) AS is_time,
+                    (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid IN {TREE}
+                       AND NOT tgisinternal AND tgtype & 3 = 3 AND tgtype & 20 <> 0 AND tgname > $3::text::name) AS later_trigger,
+                    row_security_active($1::oid)
+             FROM pg_attribute WHERE attrelid = $1 AND attname = $2::text::name AND attnum > 0 AND NOT attisdropped"
+        );
+        let what = "read the columns of the outbox table";
+        client
+            .optional(what, &sql, &[&table, &column, &TRIGGER])
+            .await
+    }
+}
+
 /// Returns the type of the ownership column, or the reason why the cutover trigger could not mark
 /// every row of the table.
 pub(crate) async fn check_ownership_column(
     client: &impl Query,
-    table: u32,
+    table: &TableConfig,
+    oid: u32,
     column: &str,
     given: Option<&FlagColumn>,
 ) -> Result<Result<String, String>> {
-    let sql = format!(
-        "SELECT format_type(atttypid, atttypmod) AS type_name, attnotnull, attgenerated <> '' AS is_generated,
-                atttypid IN ('timestamptz'::regtype, 'timestamp'::regtype, 'date'::regtype) AS is_time,
-                (SELECT min(tgname::text) FROM pg_trigger WHERE tgrelid IN {TREE}
-                   AND NOT tgisinternal AND tgtype & 3 = 3 AND tgtype & 20 <> 0 AND tgname > $3::text::name) AS later_trigger,
-                row_security_active($1::oid)
-         FROM pg_attribute WHERE attrelid = $1 AND attname = $2::text::name AND attnum > 0 AND NOT attisdropped"
-    );
-    let Some(found) = client
-        .optional::<ColumnFacts>(READ_COLUMNS, &sql, &[&table, &column, &TRIGGER])
-        .await?
-    else {
+    let Some(found) = ColumnFacts::read(client, oid, column).await? else {
         return Ok(Err(format!(
             "the table has no column {column:?} in which pollers mark delivered rows; use --column to name another column, or \
              --after-id if the pollers track the highest published id; if they set a flag or a status, add the column \
              with type timestamptz and name their column with --flag"
         )));
     };
+    let comment = read_comment(client, table).await?;
+    let known = comment.as_ref().map(|comment| &comment.flag);
     let type_name = found.type_name;
     let obstacle = if found.is_generated {
         format!("column {column:?} is generated, so a trigger cannot write it")
@@ -552,12 +543,13 @@ pub(crate) async fn check_ownership_column(
     } else if found.row_security_active {
         "row-level security hides some of the table's rows from this role; run ALTER ROLE ... BYPASSRLS".to_owned()
     } else if let Some(flag) = given
-        && let Some(obstacle) = flag.obstacle(client, table).await?
+        && let Some(obstacle) = flag.obstacle(client, oid, known).await?
     {
         format!("--flag: {obstacle}")
-    } else if let Some(obstacle) = conflicting_dependent(client, table, column, given).await? {
+    } else if let Some(obstacle) = conflicting_dependent(client, oid, column, given).await? {
         obstacle
-    } else if let Some(obstacle) = conflicting_constraint(client, table, column, given).await? {
+    } else if let Some(obstacle) = conflicting_constraint(client, oid, column, known, given).await?
+    {
         obstacle
     } else {
         return Ok(Ok(type_name));
@@ -604,22 +596,32 @@ struct CheckConstraint {
     has_several_columns: bool,
 }
 
+impl CheckConstraint {
+    /// Lists the constraints of a table and of its partitions that involve one of `columns`.
+    async fn on(client: &impl Query, table: u32, columns: &[&str]) -> Result<Vec<Self>> {
+        let sql = format!(
+            "SELECT conname::text AS name, pg_get_expr(conbin, conrelid) AS expression, conrelid::regclass::text AS holder,
+                    $1::oid::regclass::text AS root, has_table_privilege($1::oid, 'SELECT'), cardinality(conkey) > 1 AS has_several_columns
+             FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
+             WHERE contype = 'c' AND attname::text = ANY ($2) AND conrelid IN {TREE}"
+        );
+        client
+            .rows(READ_CONSTRAINTS, &sql, &[&table, &columns])
+            .await
+    }
+}
+
 /// Returns why a CHECK constraint might reject a row that the cutover trigger has marked. A
 /// constraint that also involves other columns is tested with existing rows that could be pending.
+/// `known` is the flag column of the existing trigger.
 async fn conflicting_constraint(
     client: &impl Query,
     table: u32,
     column: &str,
+    known: Option<&FlagColumn>,
     given: Option<&FlagColumn>,
 ) -> Result<Option<String>> {
-    let known = FlagColumn::of(client, table).await?;
-    let flag = known.as_ref().or(given);
-    let sql = format!(
-        "SELECT conname::text AS name, pg_get_expr(conbin, conrelid) AS expression, conrelid::regclass::text AS holder,
-                $1::oid::regclass::text AS root, has_table_privilege($1::oid, 'SELECT'), cardinality(conkey) > 1 AS has_several_columns
-         FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
-         WHERE contype = 'c' AND attname::text = ANY ($2) AND conrelid IN {TREE}"
-    );
+    let flag = known.or(given);
     let marker = midnight(STREAM_OWNED);
     let (mut stamp, mut pending) = (json!({ column: marker }), json!({ column: null }));
     if let Some(flag) = flag {
@@ -627,14 +629,7 @@ async fn conflicting_constraint(
         pending[&flag.column] = json!(flag.pending);
     }
     let [stamp, pending] = [stamp, pending].map(|row| escape_literal(&row.to_string()) + "::jsonb");
-    for found in client
-        .rows::<CheckConstraint>(
-            READ_CONSTRAINTS,
-            &sql,
-            &[&table, &written_columns(column, flag)],
-        )
-        .await?
-    {
+    for found in CheckConstraint::on(client, table, &written_columns(column, flag)).await? {
         let CheckConstraint {
             name,
             expression: check,
