@@ -10,8 +10,10 @@ use std::collections::{BTreeMap, HashSet};
 
 use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
+use tokio_postgres::types::Json;
 
 use crate::config::{Config, TableConfig};
+use crate::core::quote::quoted_identifier;
 use crate::error::{Error, Result};
 use crate::postgres::Query;
 
@@ -40,9 +42,10 @@ pub struct Descriptor {
     /// remaining rows.
     #[serde(skip)]
     pub filtered: bool,
-    /// The schema of each key of `tables`, in which either part may contain a dot. It is not stored.
+    /// Each key of `tables`, in which either part may contain a dot, as a suggested SQL statement
+    /// quotes it. It is not stored, because only the current definition is checked for problems.
     #[serde(skip)]
-    pub schemas: BTreeMap<String, String>,
+    quoted_names: BTreeMap<String, String>,
     /// Whether the server supports `FOR ALL TABLES EXCEPT` (PostgreSQL 19). It is not stored.
     #[serde(skip)]
     pub supports_except: bool,
@@ -181,11 +184,12 @@ widened AS (
 SELECT EXISTS (SELECT FROM widened WHERE xid > 0 AND pg_xact_status(xid::text::xid8) = 'in progress')";
 
 impl Descriptor {
-    /// Adds the schema of each table, given the parameters of [`DESCRIPTOR_SQL`].
-    pub(crate) fn with_schemas(mut self, schemas: &[String], tables: &[String]) -> Self {
-        self.schemas = std::iter::zip(schemas, tables)
-            .map(|(schema, table)| (format!("{schema}.{table}"), schema.clone()))
-            .collect();
+    /// Adds the quoted names of the tables that this definition was read for.
+    pub(crate) fn with_quoted_names(mut self, tables: &[TableConfig]) -> Self {
+        for table in tables {
+            let parts = [&*table.schema, &table.table].map(quoted_identifier);
+            self.quoted_names.insert(table.name(), parts.join("."));
+        }
         self
     }
 
@@ -332,20 +336,18 @@ pub(crate) async fn describe(client: &impl Query, config: &Config) -> Result<Des
     let sql = format!(
         "SELECT {DESCRIPTOR_SQL}, current_setting('server_version_num')::integer >= 190000"
     );
-    let (now, supports_except) = client
+    let (Json::<Descriptor>(now), supports_except) = client
         .one(
             "read the publication definition",
             &sql,
             &[&config.postgres.publication, &schemas, &tables],
         )
         .await?;
-    let now: Descriptor = serde_json::from_value(now)
-        .map_err(|e| Error::bug("could not parse the publication definition").with_source(e))?;
     Ok(Descriptor {
         filtered: config.postgres.row_filter,
         prefixes: config.prefix_ids(),
         supports_except,
-        ..now.with_schemas(&schemas, &tables)
+        ..now.with_quoted_names(&config.tables)
     })
 }
 
@@ -391,7 +393,7 @@ mod tests {
             leaves: [("public.o/4".to_owned(), leaf)].into(),
             prefixes: BTreeMap::new(),
             filtered: false,
-            schemas: BTreeMap::new(),
+            quoted_names: [("public.o".into(), r#""public"."o""#.into())].into(),
             supports_except: false,
         }
     }

@@ -35,8 +35,10 @@ fn require_none(how: &str, names: &[String]) -> Result<()> {
 }
 
 pub(super) struct SessionTables {
+    /// The configuration, whose tables include the dropped ones until they are forgotten.
     config: Config,
     pub publication: String,
+    /// The [`table_parameters`] of those tables.
     schemas: Vec<String>,
     tables: Vec<String>,
     dropped: BTreeMap<String, Dropped>,
@@ -60,15 +62,16 @@ impl Dropped {
 
 impl SessionTables {
     pub(super) fn new(config: &Config) -> Self {
-        let (mut schemas, mut tables) = table_parameters(&config.tables);
-        let dropped = BTreeMap::from_iter(config.matches.dropped.iter().map(|dropped| {
-            schemas.push(dropped.table.schema.clone());
-            tables.push(dropped.table.table.clone());
-            Dropped::log(dropped.table.name(), dropped.oid)
+        let mut config = config.clone();
+        let dropped = BTreeMap::from_iter(config.matches.dropped.drain(..).map(|dropped| {
+            let name = dropped.table.name();
+            config.tables.push(dropped.table);
+            Dropped::log(name, dropped.oid)
         }));
+        let (schemas, tables) = table_parameters(&config.tables);
         SessionTables {
-            config: config.clone(),
             publication: config.postgres.publication.clone(),
+            config,
             schemas,
             tables,
             dropped,
@@ -101,7 +104,7 @@ impl SessionTables {
         accepted: Descriptor,
         now: Descriptor,
     ) -> Result<()> {
-        let now = now.with_schemas(&self.schemas, &self.tables);
+        let now = now.with_quoted_names(&self.config.tables);
         let is_added = |name: &&String| {
             !now.tables.contains_key(*name) && self.config.pattern_for(name).is_some()
         };
@@ -144,8 +147,7 @@ impl SessionTables {
 
     /// Fails if the position row has a table that this session does not know.
     pub(super) async fn check_known(&self, connection: &Connection) -> Result<()> {
-        let names = std::iter::zip(&self.schemas, &self.tables);
-        let known = Vec::from_iter(names.map(|(schema, table)| format!("{schema}.{table}")));
+        let known = Vec::from_iter(self.config.tables.iter().map(|table| table.name()));
         let others = position::other_tables(connection.client(), &connection.slot, &known);
         require_none("added", &connection.in_time(others).await??)
     }
@@ -190,9 +192,10 @@ impl SessionTables {
             );
             self.dropped.remove(table);
         }
-        (self.schemas, self.tables) = std::iter::zip(self.schemas.drain(..), self.tables.drain(..))
-            .filter(|(schema, table)| !done.contains(&format!("{schema}.{table}")))
-            .unzip();
+        self.config
+            .tables
+            .retain(|table| !done.contains(&table.name()));
+        (self.schemas, self.tables) = table_parameters(&self.config.tables);
         Ok(true)
     }
 }

@@ -79,7 +79,7 @@ impl Descriptor {
             if let Some(problem) = table.problem_message(name) {
                 return without_fix(Defect::Other, problem);
             }
-            let quoted = self.quoted(name);
+            let quoted = self.quoted_names.get(name).unwrap_or(name);
             let add = format!(
                 "ADD TABLE {quoted}{}",
                 if self.filtered { " WHERE (...)" } else { "" }
@@ -139,17 +139,6 @@ impl Descriptor {
                 .iter()
                 .find_map(|(name, leaf)| leaf.problem_message(name))?,
         )
-    }
-
-    /// Quotes a key of `tables` for a suggested SQL statement.
-    fn quoted(&self, name: &str) -> String {
-        let (schema, table) = self
-            .schemas
-            .get(name)
-            .and_then(|schema| Some((schema.as_str(), name.get(schema.len() + 1..)?)))
-            .or_else(|| name.split_once('.'))
-            .unwrap_or(("public", name));
-        format!("{}.{}", quoted_identifier(schema), quoted_identifier(table))
     }
 
     /// Returns a warning if an outbox table can be excluded from the publication unnoticed.
