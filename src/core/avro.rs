@@ -24,7 +24,6 @@ mod schema;
 mod time;
 mod types;
 
-pub use failure::AvroError;
 pub use limits::{MAX_BYTES, MAX_DEPTH};
 pub use schema::{AvroSchema, schema_id};
 pub use types::{AvroField, AvroType, Resolution};

@@ -5,9 +5,8 @@ use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 
-use crate::core::avro::{self, AvroError, AvroSchema};
-use crate::core::convert::{Format, Precision, bytea};
-use crate::core::event::plain;
+use crate::core::avro::{self, AvroSchema};
+use crate::core::convert::{JsonValue, bytea};
 use crate::core::event_position::Lsn;
 use crate::core::outbox::BYTEA_OID;
 use crate::core::quote;
@@ -31,6 +30,11 @@ impl SchemaName {
     /// version, because the schema id is part of the bytes that determine the partition.
     pub fn follows_latest(&self) -> bool {
         self.version.is_none() && !self.is_key
+    }
+
+    /// Names the part of a record that the schema is for.
+    pub fn part(&self) -> &'static str {
+        if self.is_key { "key" } else { "payload" }
     }
 }
 
@@ -163,19 +167,19 @@ pub struct AvroInput<'a> {
 impl AvroInput<'_> {
     /// Replaces `out` with the encoding, and returns the number of objects that fit several branches of
     /// a union. A schema that is just a string takes the text of a JSON document, as it does with Debezium.
-    pub fn encode(self, schema: &AvroSchema, id: u32, out: &mut Vec<u8>) -> Result<u32, AvroError> {
-        out.clear();
+    pub fn encode(self, schema: &AvroSchema, id: u32, out: &mut Vec<u8>) -> Result<u32, String> {
         if let Some(name) = self.record {
             return schema.encode_record(id, name, self.bytes, out);
         }
         match self.kind {
             InputKind::Json => match schema.encode_json(id, self.bytes, out) {
-                Err(_) if schema.is_string() => schema.encode_text(id, self.bytes, out),
+                Err(_) if schema.is_string() => {
+                    schema.encode_text(id, self.bytes, self.is_key, out)
+                }
                 encoded => encoded,
             },
             InputKind::Bytes => schema.encode_bytes(id, self.bytes, self.is_key, out),
-            InputKind::Text if self.is_key => schema.encode_key(id, self.bytes, out),
-            InputKind::Text => schema.encode_text(id, self.bytes, out),
+            InputKind::Text => schema.encode_text(id, self.bytes, self.is_key, out),
         }
     }
 }
@@ -206,12 +210,9 @@ pub fn encode_column_key(
 
 /// Decodes an Avro key. A string loses its JSON quotes, so that it reads as it does in its column.
 pub fn decode_key(schema: &AvroSchema, key: &[u8]) -> Option<String> {
-    let format = Format::Json {
-        schema: false,
-        precision: Precision::default(),
-    };
     let json = schema.decode(key).ok()?;
-    String::from_utf8(plain(format, json.as_bytes()).into_owned()).ok()
+    let text = JsonValue(json.as_bytes()).text().unwrap_or_default();
+    String::from_utf8(text.into_owned()).ok()
 }
 
 impl fmt::Display for SchemaName {

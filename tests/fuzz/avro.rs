@@ -39,7 +39,7 @@ pub fn check(input: &[u8]) {
         && let Ok(schema) = compile_avro(&String::from_utf8_lossy(schema), &[])
     {
         encode(&schema, value);
-        let _ = schema.encode_key(1, value, &mut Vec::new());
+        let _ = schema.encode_text(1, value, true, &mut Vec::new());
         let _ = schema.encode_bytes(1, value, true, &mut Vec::new());
     }
 }
@@ -54,9 +54,10 @@ fn encode(schema: &AvroSchema, input: &[u8]) -> Option<(Vec<u8>, String)> {
     };
     let mut record = Vec::new();
     if let Err(error) = schema.encode_json(1, input, &mut record) {
-        assert!(record.is_empty() && error.path.starts_with('$'));
-        assert!(!error.to_string().contains(char::is_control), "{error}");
-        let blames_syntax = error.problem().starts_with("invalid JSON");
+        assert!(error.starts_with('$'));
+        assert!(!error.contains(char::is_control), "{error}");
+        let offset = error.rsplit_once(": invalid JSON at byte ");
+        let blames_syntax = offset.is_some_and(|(_, offset)| offset.parse::<usize>().is_ok());
         assert!(!(blames_syntax && is_json == Some(true)), "{error}");
         return None;
     }
@@ -65,7 +66,7 @@ fn encode(schema: &AvroSchema, input: &[u8]) -> Option<(Vec<u8>, String)> {
         Ok(decoded) => Some((record, decoded)),
         // Defaults add nesting and size. A fuzzed schema's default can be an invalid `big-decimal`.
         Err(error) => {
-            let is_limit = error.problem().contains("exceeds the limit");
+            let is_limit = error.contains("exceeds the limit");
             assert!(is_limit || *schema != *EVERY_TYPE, "{error}");
             None
         }

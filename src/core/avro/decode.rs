@@ -4,7 +4,6 @@ use std::fmt::{Debug, Display};
 use std::io::Write;
 
 use super::binary::read_long;
-use super::failure::AvroError;
 use super::limits::{MAX_DEPTH, decoded_bytes_for};
 use super::node::TypeNode;
 use super::number::format_decimal;
@@ -13,7 +12,7 @@ use super::types::AvroType;
 use crate::core::convert::base64;
 use crate::core::json::Escapes;
 
-pub(super) fn decode(nodes: &[TypeNode], datum: &[u8]) -> Result<String, AvroError> {
+pub(super) fn decode(nodes: &[TypeNode], datum: &[u8]) -> Result<String, String> {
     let max_length = decoded_bytes_for(datum.len());
     let mut decoder = DatumDecoder {
         nodes,
@@ -26,10 +25,10 @@ pub(super) fn decode(nodes: &[TypeNode], datum: &[u8]) -> Result<String, AvroErr
         return Ok(String::from_utf8(decoder.json).expect("only UTF-8 was written"));
     }
     let read = datum.len() - decoder.input.len();
-    Err(AvroError::new(match decoder.exceeded {
+    Err(match decoder.exceeded {
         Some(limit) => format!("the decoded record exceeds the limit of {limit}"),
         None => format!("the record does not match its schema at offset {read} of the datum"),
-    }))
+    })
 }
 
 /// Its methods return `None` if the datum is invalid or exceeds a limit.

@@ -9,37 +9,6 @@ use super::types::AvroType;
 use crate::core::json::{JsonKind, JsonScanner, unescaped};
 use crate::core::quote;
 
-/// Says why a value, a record or a schema is invalid. Any data in it is shortened and escaped.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{path}{}{problem}", if path.is_empty() { "" } else { ": " })]
-#[non_exhaustive]
-pub struct AvroError {
-    /// The path of the value, such as `$.items[2].price`. It is empty if the error is not about a
-    /// JSON value.
-    pub path: String,
-    problem: String,
-}
-
-impl AvroError {
-    pub(super) fn new(problem: impl Into<String>) -> Self {
-        AvroError {
-            path: String::new(),
-            problem: problem.into(),
-        }
-    }
-
-    pub fn problem(&self) -> &str {
-        &self.problem
-    }
-
-    pub(super) fn at_root(problem: String) -> Self {
-        AvroError {
-            path: "$".to_owned(),
-            problem,
-        }
-    }
-}
-
 #[derive(Clone, Copy)]
 pub(super) enum Misfit {
     /// The value is of another type, or a string has another format.
@@ -85,9 +54,10 @@ pub(super) struct EncodeFailure {
 }
 
 impl EncodeFailure {
-    /// Explains a failure to encode `text`, which is JSON unless `is_plain` is set.
+    /// Explains a failure to encode `text`, which is JSON unless `is_plain` is set. The message starts
+    /// with the path of the value, such as `$.items[2].price`.
     #[cold]
-    pub(super) fn explain(self, nodes: &[TypeNode], text: &[u8], is_plain: bool) -> AvroError {
+    pub(super) fn explain(self, nodes: &[TypeNode], text: &[u8], is_plain: bool) -> String {
         let mut path = path_at(text, self.at);
         let expected = describe(self.of_type, nodes);
         let found = match JsonScanner::new(text, self.at).token() {
@@ -128,7 +98,7 @@ impl EncodeFailure {
                 "choosing union branches and adding defaults exceeds the work limit".to_owned()
             }
         };
-        AvroError { path, problem }
+        format!("{path}: {problem}")
     }
 }
 

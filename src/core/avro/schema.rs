@@ -4,7 +4,7 @@ use super::ambiguity::confusable;
 use super::binary::{read_long, write_bytes, write_long};
 use super::decode::decode;
 use super::encode::Encoder;
-use super::failure::{AvroError, shortened};
+use super::failure::shortened;
 use super::limits::{MAX_BYTES, MAX_DIGITS, steps_for};
 use super::node::{TypeNode, rank};
 use super::types::AvroType;
@@ -22,20 +22,18 @@ pub fn schema_id(record: &[u8]) -> Option<u32> {
     ))
 }
 
-/// Appends the header of the record for `input`, unless that is too large, and the position of
-/// its branch in a union.
+/// Replaces `out` with the header of the record for `input`, unless that is too large, and the
+/// position of its branch in a union.
 fn write_header(
     id: u32,
     position: Option<usize>,
     input: &[u8],
     out: &mut Vec<u8>,
-) -> Result<(), AvroError> {
+) -> Result<(), String> {
     if input.len() > MAX_BYTES {
-        return Err(AvroError::at_root(format!(
-            "the size exceeds {} MiB",
-            MAX_BYTES >> 20
-        )));
+        return Err(format!("$: the size exceeds {} MiB", MAX_BYTES >> 20));
     }
+    out.clear();
     out.push(MAGIC);
     out.extend(id.to_be_bytes());
     if let Some(position) = position {
@@ -44,8 +42,10 @@ fn write_header(
     Ok(())
 }
 
-/// An Avro schema that encodes plain JSON. Each method that encodes returns the number of objects
-/// that fit several branches of a union.
+/// An Avro schema that encodes plain JSON.
+///
+/// Each method that encodes replaces `out` with the record, and returns the number of objects that
+/// fit several branches of a union. An error is a message in which any data is shortened and escaped.
 ///
 /// ```
 /// use outbox_tailer::core::avro::{AvroSchema, AvroType};
@@ -55,14 +55,14 @@ fn write_header(
 /// schema.encode_json(7, b"[3, 1]", &mut record)?;
 /// assert_eq!(record, [0, 0, 0, 0, 7, 4, 6, 2, 0]);
 /// assert_eq!(schema.decode(&record)?, "[3,1]");
-/// # Ok::<(), outbox_tailer::core::avro::AvroError>(())
+/// # Ok::<(), String>(())
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AvroSchema {
     /// The first node is the root.
     nodes: Vec<TypeNode>,
     /// Whether the root is `bytes`, and is written without its length, as Confluent's serializers do.
-    omits_length: bool,
+    pub(crate) omits_length: bool,
 }
 
 impl AvroSchema {
@@ -70,9 +70,9 @@ impl AvroSchema {
     ///
     /// An invalid default is not an error here, because registries accept it. It fails the events
     /// that need it.
-    pub fn new(types: Vec<AvroType>) -> Result<Self, AvroError> {
+    pub fn new(types: Vec<AvroType>) -> Result<Self, String> {
         if types.is_empty() {
-            return Err(AvroError::new("the schema is empty"));
+            return Err("the schema is empty".into());
         }
         for definition in &types {
             validate(definition, &types)?;
@@ -143,46 +143,45 @@ impl AvroSchema {
     pub fn encode_record(&self, id: u32, name: &[u8], json: &[u8], out: &mut Vec<u8>) -> Written {
         let Some((position, of_type)) = self.find_record(name) else {
             let name = shortened(name);
-            return Err(AvroError::at_root(format!(
-                "payload_record gives \"{name}\", which names no single record at the root of the schema"
-            )));
+            return Err(format!(
+                "$: payload_record gives \"{name}\", which names no single record at the root of the schema"
+            ));
         };
-        let start = out.len();
         self.encode(id, json, (position, of_type), false, out)
             .or_else(|error| {
                 // The object might be wrapped in the name of the same record.
                 let wrapped = self.encode_json(id, json, out).ok().filter(|_| {
-                    read_long(&mut &out[start + HEADER_BYTES..]) == position.map(|at| at as i64)
+                    read_long(&mut &out[HEADER_BYTES..]) == position.map(|at| at as i64)
                 });
-                wrapped.ok_or_else(|| {
-                    out.truncate(start);
-                    error
-                })
+                wrapped.ok_or(error)
             })
     }
 
-    /// Appends the record for a JSON value to `out`, which is unchanged on failure.
+    /// Encodes a JSON value.
     pub fn encode_json(&self, id: u32, json: &[u8], out: &mut Vec<u8>) -> Written {
         self.encode(id, json, (None, 0), false, out)
     }
 
-    /// Appends the record for the text of a column that is not of a JSON type. The text is read as
-    /// JSON only if the schema is a record, an array, a map, or a union of those.
-    pub fn encode_text(&self, id: u32, text: &[u8], out: &mut Vec<u8>) -> Written {
-        self.encode_scalar(id, 0, text, out)
+    /// Encodes the text of a column that is not of a JSON type. The text is read as JSON only if the
+    /// schema is a record, an array, a map, or a union of those.
+    ///
+    /// If the schema of a key is a record with one field, text that does not begin with a brace is
+    /// the value of that field.
+    pub fn encode_text(&self, id: u32, text: &[u8], is_key: bool, out: &mut Vec<u8>) -> Written {
+        let is_field = is_key && !text.trim_ascii_start().starts_with(b"{");
+        let of_type = if is_field { self.key_type() } else { 0 };
+        let node = &self.nodes[of_type];
+        if node.candidates(JsonKind::Plain).is_empty()
+            && rank(&node.definition, JsonKind::Plain).is_none()
+        {
+            return self.encode_json(id, text, out);
+        }
+        self.encode(id, text, (None, of_type), true, out)
     }
 
-    /// Works like [`encode_text`](Self::encode_text). In addition, if the schema is a record with
-    /// one field, text that does not begin with a brace is the value of that field.
-    pub fn encode_key(&self, id: u32, text: &[u8], out: &mut Vec<u8>) -> Written {
-        let is_object = text.trim_ascii_start().starts_with(b"{");
-        let of_type = if is_object { 0 } else { self.key_type() };
-        self.encode_scalar(id, of_type, text, out)
-    }
-
-    /// Appends the record for raw bytes. They become a `bytes`, a `fixed` or a binary UUID if the
-    /// schema has one of their size, even in a union with a string. Otherwise they are read as text,
-    /// by [`encode_key`](Self::encode_key) or [`encode_text`](Self::encode_text).
+    /// Encodes raw bytes. They become a `bytes`, a `fixed` or a binary UUID if the schema has one of
+    /// their size, even in a union with a string. Otherwise they are read as
+    /// [text](Self::encode_text).
     pub fn encode_bytes(&self, id: u32, bytes: &[u8], is_key: bool, out: &mut Vec<u8>) -> Written {
         let (mut has_fixed, mut has_string) = (false, false);
         for (position, _, definition) in self.branches(if is_key { self.key_type() } else { 0 }) {
@@ -202,14 +201,9 @@ impl AvroSchema {
         }
         // As text, bytes that begin with `\x` would be taken for the hex format of a `fixed`.
         if has_fixed && !has_string && bytes.starts_with(b"\\x") {
-            let problem = format!("no fixed has a size of {} bytes", bytes.len());
-            return Err(AvroError::at_root(problem));
+            return Err(format!("$: no fixed has a size of {} bytes", bytes.len()));
         }
-        if is_key {
-            self.encode_key(id, bytes, out)
-        } else {
-            self.encode_text(id, bytes, out)
-        }
+        self.encode_text(id, bytes, is_key, out)
     }
 
     /// Returns the type of the root's only field, or else the root. The encoding of a record is only
@@ -229,18 +223,6 @@ impl AvroSchema {
             .eq([&AvroType::String])
     }
 
-    /// Encodes text as `of_type` if that, or one of its branches, can be read from text that is not
-    /// JSON. Otherwise the text is JSON for the whole schema.
-    fn encode_scalar(&self, id: u32, of_type: usize, text: &[u8], out: &mut Vec<u8>) -> Written {
-        let node = &self.nodes[of_type];
-        if node.candidates(JsonKind::Plain).is_empty()
-            && rank(&node.definition, JsonKind::Plain).is_none()
-        {
-            return self.encode_json(id, text, out);
-        }
-        self.encode(id, text, (None, of_type), true, out)
-    }
-
     /// Encodes JSON, or one scalar without quotes if `is_plain` is set. If the type is a branch of the
     /// root, its position comes first.
     fn encode(
@@ -251,10 +233,8 @@ impl AvroSchema {
         is_plain: bool,
         out: &mut Vec<u8>,
     ) -> Written {
-        str::from_utf8(text).map_err(|e| {
-            AvroError::at_root(format!("invalid UTF-8 at byte {}", e.valid_up_to() + 1))
-        })?;
-        let start = out.len();
+        str::from_utf8(text)
+            .map_err(|e| format!("$: invalid UTF-8 at byte {}", e.valid_up_to() + 1))?;
         write_header(id, position, text, out)?;
         let mut steps = steps_for(text.len());
         let encoder = Encoder::new(&self.nodes, text, &mut steps, out);
@@ -263,22 +243,18 @@ impl AvroSchema {
         } else {
             encoder.json(of_type)
         };
-        let ambiguous = result.map_err(|failure| {
-            out.truncate(start);
-            failure.explain(&self.nodes, text, is_plain)
-        })?;
+        let ambiguous = result.map_err(|failure| failure.explain(&self.nodes, text, is_plain))?;
         if self.omits_length {
-            let mut datum = &out[start + HEADER_BYTES..];
+            let mut datum = &out[HEADER_BYTES..];
             read_long(&mut datum);
-            out.drain(start + HEADER_BYTES..out.len() - datum.len());
+            out.drain(HEADER_BYTES..out.len() - datum.len());
         }
         Ok(ambiguous)
     }
 
     /// Decodes a record, including its header, to plain JSON.
-    pub fn decode(&self, record: &[u8]) -> Result<String, AvroError> {
-        schema_id(record)
-            .ok_or_else(|| AvroError::new("the record is not in Confluent's wire format"))?;
+    pub fn decode(&self, record: &[u8]) -> Result<String, String> {
+        schema_id(record).ok_or("the record is not in Confluent's wire format")?;
         let datum = &record[HEADER_BYTES..];
         if !self.omits_length {
             return decode(&self.nodes, datum);
@@ -289,10 +265,10 @@ impl AvroSchema {
     }
 }
 
-type Written = Result<u32, AvroError>;
+type Written = Result<u32, String>;
 
 /// Checks the invariants on which the encoder and the decoder rely.
-fn validate(definition: &AvroType, types: &[AvroType]) -> Result<(), AvroError> {
+fn validate(definition: &AvroType, types: &[AvroType]) -> Result<(), String> {
     let children = definition.children();
     let problem = match *definition {
         _ if children.iter().any(|at| *at >= types.len()) => "a type is not defined",
@@ -312,12 +288,12 @@ fn validate(definition: &AvroType, types: &[AvroType]) -> Result<(), AvroError> 
         }
         _ => return Ok(()),
     };
-    Err(AvroError::new(problem))
+    Err(problem.into())
 }
 
 /// Encodes the value that each field has if its member is absent: its default, or else null if its
 /// type allows that.
-fn encode_defaults(types: &[AvroType], nodes: &mut [TypeNode]) -> Result<(), AvroError> {
+fn encode_defaults(types: &[AvroType], nodes: &mut [TypeNode]) -> Result<(), String> {
     let mut pending = Vec::new();
     for (record, definition) in types.iter().enumerate() {
         if let AvroType::Record { fields, .. } = definition {
@@ -337,9 +313,9 @@ fn encode_defaults(types: &[AvroType], nodes: &mut [TypeNode]) -> Result<(), Avr
             steps = steps.saturating_sub(text.len() + encoded.len());
             if steps == 0 {
                 let name = shortened(&field.name);
-                return Err(AvroError::new(format!(
+                return Err(format!(
                     "the defaults exceed the work limit at field {name}"
-                )));
+                ));
             } else if fits {
                 nodes[record].defaults[position] = Some(encoded);
             } else if field.default.is_some() {

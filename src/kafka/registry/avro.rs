@@ -24,7 +24,7 @@ pub fn compile(schema: &str, references: &[(String, String)]) -> Result<AvroSche
         if texts.iter().map(|(_, text)| text.len()).sum::<usize>() > MAX_SCHEMA_BYTES {
             return Err(format!("it exceeds {} MiB", MAX_SCHEMA_BYTES >> 20));
         }
-        AvroSchema::new(parser::parse(&texts)?).map_err(|e| e.to_string())
+        AvroSchema::new(parser::parse(&texts)?)
     };
     compile().map_err(|why| {
         // The error can quote a large part of the schema.

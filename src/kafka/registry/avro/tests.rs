@@ -3,9 +3,12 @@
 use serde_json::{Value, json};
 
 use super::compile;
-use crate::core::avro::{AvroError, AvroSchema, MAX_BYTES, MAX_DEPTH, schema_id};
+use crate::core::avro::{AvroSchema, MAX_BYTES, MAX_DEPTH, schema_id};
 
-type Encode = fn(&AvroSchema, u32, &[u8], &mut Vec<u8>) -> Result<u32, AvroError>;
+type Encode = fn(&AvroSchema, u32, &[u8], &mut Vec<u8>) -> Result<u32, String>;
+
+const TEXT: Encode = |schema, id, text, out| schema.encode_text(id, text, false, out);
+const KEY: Encode = |schema, id, text, out| schema.encode_text(id, text, true, out);
 
 fn schema(definition: &Value) -> AvroSchema {
     compile(&definition.to_string(), &[]).unwrap()
@@ -34,13 +37,10 @@ fn record(name: &str, fields: Value) -> Value {
     json!({ "type": "record", "name": name, "fields": fields })
 }
 
-/// Returns the record that `encode` appends to a buffer that is not empty.
-fn encoded(schema: &AvroSchema, encode: Encode, text: &str) -> Result<Vec<u8>, AvroError> {
+/// Returns the record that `encode` writes to a buffer that is not empty.
+fn encoded(schema: &AvroSchema, encode: Encode, text: &str) -> Result<Vec<u8>, String> {
     let mut out = b"earlier".to_vec();
-    let result = encode(schema, 0x0102_0304, text.as_bytes(), &mut out);
-    let record = out.strip_prefix(b"earlier").unwrap();
-    assert_eq!(record.is_empty(), result.is_err(), "{text}");
-    result.map(|_| record.to_vec())
+    encode(schema, 0x0102_0304, text.as_bytes(), &mut out).and(Ok(out))
 }
 
 fn datum(definition: &Value, json: &str) -> Vec<u8> {
@@ -51,7 +51,7 @@ fn datum(definition: &Value, json: &str) -> Vec<u8> {
 /// Returns the decoded record, or the error.
 fn outcome(schema: &AvroSchema, encode: Encode, text: &str) -> String {
     let record = encoded(schema, encode, text);
-    record.map_or_else(|e| e.to_string(), |record| schema.decode(&record).unwrap())
+    record.map_or_else(|error| error, |record| schema.decode(&record).unwrap())
 }
 
 /// Checks lines of the format `INPUT => OUTCOME`. An outcome that ends in `...` is a prefix.
@@ -276,7 +276,7 @@ fn an_error_has_the_path_of_its_value() {
     let long = format!("{{\"{}\": 1}}", "ä".repeat(100_000));
     assert!(outcome(&schema(&order), AvroSchema::encode_json, &long).len() < 300);
     let error = schema(&order).encode_json(1, b"\"\xff\"", &mut Vec::new());
-    assert_eq!(error.unwrap_err().problem(), "invalid UTF-8 at byte 2");
+    assert_eq!(error.unwrap_err(), "$: invalid UTF-8 at byte 2");
 }
 
 #[test]
@@ -373,7 +373,7 @@ fn an_object_takes_the_closest_record_and_is_never_guessed() {
 #[test]
 fn the_text_of_a_column_needs_no_quotes() {
     let text = |definition: Value, cases| {
-        check_with(&schema(&definition), AvroSchema::encode_text, cases);
+        check_with(&schema(&definition), TEXT, cases);
     };
     text(json!("string"), "42 => \"42\"\n\"a\" => \"\\\"a\\\"\"");
     text(json!(["null", "string"]), r#"null => "null""#);
@@ -394,7 +394,7 @@ fn the_text_of_a_column_needs_no_quotes() {
         "{\"id\": \"a\"} => {\"id\":\"a\"}\na => $: invalid JSON at byte 1",
     );
     let cases = "a => {\"id\":\"a\"}\n{\"id\": \"a\"} => {\"id\":\"a\"}";
-    check_with(&schema(&key), AvroSchema::encode_key, cases);
+    check_with(&schema(&key), KEY, cases);
 }
 
 #[test]
@@ -600,7 +600,7 @@ fn a_root_of_bytes_has_no_length() {
     }
     let raw: Encode = |schema, id, bytes, out| schema.encode_bytes(id, bytes, true, out);
     let bytes = schema(&json!("bytes"));
-    for encode in [raw, AvroSchema::encode_key] {
+    for encode in [raw, KEY] {
         assert_eq!(encoded(&bytes, encode, "ab").unwrap()[5..], *b"ab");
         let prefixed = encoded(&bytes.with_length_prefix(), encode, "ab").unwrap();
         assert_eq!(prefixed[5..], *b"\x04ab");
@@ -625,7 +625,6 @@ fn a_name_chooses_the_record_at_the_root() {
         let mut out = Vec::new();
         let result =
             schema(definition).encode_record(1, name.as_bytes(), json.as_bytes(), &mut out);
-        assert_eq!(result.is_err(), out.is_empty());
         result.map(|ambiguous| (out[5..].to_vec(), ambiguous))
     };
     let (events, id) = (events(), r#"{"id": 1}"#);
@@ -656,7 +655,7 @@ fn a_name_chooses_the_record_at_the_root() {
             "no such field",
         ),
     ] {
-        let error = encode(definition, name, json).unwrap_err().to_string();
+        let error = encode(definition, name, json).unwrap_err();
         assert!(error.contains(expected), "{name}: {error}");
     }
 }
@@ -771,7 +770,7 @@ fn a_schema_cannot_take_unbounded_time_or_memory() {
 fn a_foreign_record_is_decoded_within_limits() {
     let decode = |definition: Value, datum: &[u8]| {
         let decoded = schema(&definition).decode(&[&[0, 0, 0, 0, 1], datum].concat());
-        decoded.unwrap_or_else(|e| e.to_string())
+        decoded.unwrap_or_else(|error| error)
     };
     // Other writers split an array into blocks, which may state their size.
     assert_eq!(
@@ -795,5 +794,5 @@ fn a_foreign_record_is_decoded_within_limits() {
         assert!(error.contains("does not match its schema"), "{error}");
     }
     let error = schema(&json!("int")).decode(b"12345").unwrap_err();
-    assert!(error.problem().contains("not in Confluent's wire format"));
+    assert!(error.contains("not in Confluent's wire format"));
 }
