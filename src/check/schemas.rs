@@ -164,11 +164,9 @@ impl SchemaCheck<'_> {
     }
 
     async fn fetch(&mut self, name: &SchemaName) -> Option<SchemaVersion> {
-        let fetched = match self.fetcher.fetch(name).await {
-            // Other checks report why the recorded version of a key cannot be read.
-            Err(FetchError::Other(_)) => self.fetcher.fetch_key(name, None).await,
-            fetched => fetched,
-        };
+        // Other checks report why the recorded version of a key cannot be read.
+        let recorded = self.fetcher.recorded(name).await.unwrap_or(None);
+        let fetched = self.fetcher.fetch_after(name, recorded).await;
         if let Err(FetchError::Registry(error)) = &fetched {
             self.report(error);
         }
@@ -180,14 +178,11 @@ impl SchemaCheck<'_> {
         self.findings
             .list()
             .extend(warnings(name, &schema, deletion));
-        if name.is_key
-            && let Ok(Some(recorded)) = self.fetcher.recorded(&name.subject).await
-        {
+        if let Some(recorded) = recorded {
             if let Some(change) = key_change(&name.subject, recorded, &schema) {
                 self.findings
                     .add(Warning::KeySchema, change.cause(), SAME_KEY_SCHEMA, "keep the earlier key_schema_version and key_length_prefix; or stop the worker, let the consumers catch up, and start it with the new setting");
-            } else if let Ok(registry) = self.fetcher.registry()
-                && let Ok(latest) = registry.by_subject(&name.subject, None).await
+            } else if let Ok(latest) = self.fetcher.fetch_version(&name.subject, None).await
                 && name.version.is_none()
                 && latest.id != schema.id
             {
@@ -239,18 +234,12 @@ impl SchemaCheck<'_> {
     /// for the first time. A topic that cannot be read is not reported: the worker need not read it.
     async fn keys_in_topics(&self, cluster: &ClusterMetadata) -> Option<()> {
         let (mut used, mut topics) = (Vec::new(), BTreeMap::new());
-        for (
-            SchemaName {
-                subject, is_key, ..
-            },
-            schema,
-        ) in &self.fetched
-        {
-            let (true, Some(schema)) = (is_key, schema) else {
+        for (name, schema) in &self.fetched {
+            let (true, Some(schema), subject) = (name.is_key, schema, &name.subject) else {
                 continue;
             };
             used.push(schema.id);
-            if let Ok(None) = self.fetcher.recorded(subject).await {
+            if let Ok(None) = self.fetcher.recorded(name).await {
                 for topic in cluster.topics.keys() {
                     let has_subject = |table: &TableConfig| {
                         let own = table

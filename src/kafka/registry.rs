@@ -8,5 +8,6 @@ mod client;
 mod error;
 mod http;
 
-pub use client::{RegisteredSchema, RegistryClient};
+pub use crate::core::schemas::SchemaVersion as RegisteredSchema;
+pub use client::RegistryClient;
 pub use error::{RegistryError, RegistryErrorKind};

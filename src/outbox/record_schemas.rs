@@ -17,7 +17,7 @@ use crate::core::avro::{AvroSchema, schema_id};
 use crate::core::schemas::{AvroInput, InputKind, decode_key, encode_column_key};
 use crate::core::subject::context_of;
 use crate::error::{Error, Result};
-use crate::outbox::schemas::{SchemaFetcher, is_gone};
+use crate::outbox::schemas::SchemaFetcher;
 use crate::output::note;
 
 /// The ids come from records, which any producer can have written.
@@ -65,7 +65,7 @@ impl RecordSchemas {
                     schemas.extend([Arc::new(schema.with_length_prefix()), schema]);
                 }
                 Ok(schema) => schemas.push(schema),
-                Err(e) if is_gone(&e) => {}
+                Err(e) if e.is_gone() => {}
                 Err(e) => return Err(Error::transient(*e.diagnostic)),
             }
         }

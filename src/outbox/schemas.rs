@@ -9,7 +9,8 @@ use crate::config::{Config, PostgresConfig};
 use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::{Diagnostic, quote};
 use crate::error::{Error, Result};
-use crate::kafka::registry::{RegistryClient, RegistryError, RegistryErrorKind};
+use crate::kafka::registry::RegistryErrorKind::{self, NotFound};
+use crate::kafka::registry::{RegistryClient, RegistryError};
 use crate::postgres;
 use crate::state::notes::{self, KeySchema};
 
@@ -17,10 +18,11 @@ use crate::state::notes::{self, KeySchema};
 pub(crate) const WITHOUT_SCHEMA: &str = "without_schema";
 
 /// The reason why a schema was not fetched.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
 pub(crate) enum FetchError {
-    Registry(RegistryError),
-    Other(Error),
+    Registry(#[from] RegistryError),
+    Other(#[from] Error),
 }
 
 impl FetchError {
@@ -29,7 +31,7 @@ impl FetchError {
     }
 
     pub(crate) fn is_gone(&self) -> bool {
-        matches!(self, FetchError::Registry(error) if is_gone(error))
+        matches!(self, FetchError::Registry(error) if error.is_gone())
     }
 
     pub(crate) fn into_error(self) -> Error {
@@ -43,7 +45,7 @@ impl FetchError {
     /// event, also under [`WITHOUT_SCHEMA`] in its JSON detail.
     pub(crate) fn into_error_of(self, table: &str, event_id: &str) -> Error {
         match self {
-            FetchError::Registry(error) if is_gone(&error) => {
+            FetchError::Registry(error) if error.is_gone() => {
                 let message = format!(
                     "event {} of table {} has no usable schema",
                     quote::value(event_id),
@@ -55,20 +57,6 @@ impl FetchError {
             other => other.into_error(),
         }
     }
-}
-
-impl From<Error> for FetchError {
-    fn from(error: Error) -> Self {
-        FetchError::Other(error)
-    }
-}
-
-/// Returns whether the registry has answered that it has no such Avro schema.
-pub(crate) fn is_gone(error: &RegistryError) -> bool {
-    matches!(
-        error.kind,
-        RegistryErrorKind::NotFound | RegistryErrorKind::Unusable
-    )
 }
 
 /// The purpose for which a schema is fetched.
@@ -104,44 +92,32 @@ impl SchemaFetcher {
 
     /// Returns the schema that the worker would use. This changes nothing.
     pub(crate) async fn fetch(&self, name: &SchemaName) -> Result<SchemaVersion, FetchError> {
-        if name.is_key {
-            let recorded = self.recorded(&name.subject).await?;
-            return self.fetch_key(name, recorded).await;
-        }
-        self.fetch_version(&name.subject, name.version).await
+        self.fetch_after(name, self.recorded(name).await?).await
     }
 
-    /// Returns the schema that gives keys the same bytes as the `recorded` one, unless the
-    /// configuration asks for a change.
-    pub(crate) async fn fetch_key(
+    /// Works like [`SchemaFetcher::fetch`], given the result of [`SchemaFetcher::recorded`]. Keys keep
+    /// their bytes, unless the configuration asks for a change.
+    pub(crate) async fn fetch_after(
         &self,
         name: &SchemaName,
         recorded: Option<KeySchema>,
     ) -> Result<SchemaVersion, FetchError> {
+        let (registry, subject) = (self.registry()?, &name.subject);
         let version = name.version.or(recorded.map(|key| key.version));
-        let fetched = self.fetch_version(&name.subject, version).await;
-        let mut schema = match (fetched, recorded) {
+        let mut schema = match (registry.by_subject(subject, version).await, recorded) {
             // The id of a permanently deleted version lasts while another subject has the same schema.
-            (
-                Err(error),
-                Some(KeySchema {
-                    id, version: used, ..
-                }),
-            ) if version == Some(used) && error.is(RegistryErrorKind::NotFound) => {
-                match self.registry()?.by_id(id, &name.subject).await {
-                    Ok(avro) => SchemaVersion {
-                        id,
-                        version: used,
-                        avro,
-                    },
-                    Err(e) if e.kind == RegistryErrorKind::NotFound => return Err(error),
-                    Err(e) => return Err(FetchError::Registry(e)),
+            (Err(error), Some(used)) if error.kind == NotFound && version == Some(used.version) => {
+                let by_id = registry.by_id(used.id, subject).await;
+                SchemaVersion {
+                    id: used.id,
+                    version: used.version,
+                    avro: by_id.map_err(|e| if e.kind == NotFound { error } else { e })?,
                 }
             }
             (fetched, _) => fetched?,
         };
         let had_prefix = recorded.is_some_and(|key| key.id == schema.id && !key.omits_length);
-        if schema.avro.is_bytes() && self.key_length_prefix.unwrap_or(had_prefix) {
+        if name.is_key && schema.avro.is_bytes() && self.key_length_prefix.unwrap_or(had_prefix) {
             schema.avro = Arc::new(schema.avro.with_length_prefix());
         }
         Ok(schema)
@@ -154,11 +130,9 @@ impl SchemaFetcher {
         id: u32,
     ) -> Result<Option<Diagnostic>, FetchError> {
         let is_missing = |error: Option<RegistryError>| match error {
-            Some(error) if error.kind == RegistryErrorKind::NotFound => Ok(true),
-            Some(error) if error.kind != RegistryErrorKind::Unusable => {
-                Err(FetchError::Registry(error))
-            }
-            _ => Ok(false),
+            Some(error) if error.is_gone() => Ok(error.kind == NotFound),
+            Some(error) => Err(error),
+            None => Ok(false),
         };
         let (registry, subject) = (self.registry()?, &name.subject);
         let (what, effect) = if is_missing(registry.by_id(id, subject).await.err())? {
@@ -215,11 +189,11 @@ impl SchemaFetcher {
         let mut sql = postgres::connect(&self.postgres).await?;
         loop {
             let recorded = notes::key_schema(&sql.client, slot, subject).await?;
-            let schema = self.fetch_key(name, recorded).await?;
+            let schema = self.fetch_after(name, recorded).await?;
             let used = KeySchema {
                 version: schema.version,
                 id: schema.id,
-                omits_length: omits_length(&schema),
+                omits_length: schema.avro.omits_length,
             };
             if recorded == Some(used) {
                 return Ok(schema);
@@ -247,10 +221,14 @@ impl SchemaFetcher {
         }
     }
 
-    /// Returns the schema with which the slot has published the keys of a subject.
-    pub(crate) async fn recorded(&self, subject: &str) -> Result<Option<KeySchema>> {
+    /// Returns the schema with which the slot has published the keys of a subject. That of a payload
+    /// is not recorded.
+    pub(crate) async fn recorded(&self, name: &SchemaName) -> Result<Option<KeySchema>> {
+        if !name.is_key {
+            return Ok(None);
+        }
         let sql = postgres::connect(&self.postgres).await?;
-        notes::key_schema(&sql.client, &self.postgres.slot, subject).await
+        notes::key_schema(&sql.client, &self.postgres.slot, &name.subject).await
     }
 
     /// Fetches a version of a subject, or the latest one.
@@ -259,16 +237,7 @@ impl SchemaFetcher {
         subject: &str,
         version: Option<u32>,
     ) -> Result<SchemaVersion, FetchError> {
-        let found = self
-            .registry()?
-            .by_subject(subject, version)
-            .await
-            .map_err(FetchError::Registry)?;
-        Ok(SchemaVersion {
-            id: found.id,
-            version: found.version,
-            avro: found.schema,
-        })
+        Ok(self.registry()?.by_subject(subject, version).await?)
     }
 }
 
@@ -285,13 +254,9 @@ fn first_use(subject: &str, used: KeySchema) -> Diagnostic {
     .with_hint("in that case, set key_schema_version to that version")
 }
 
-fn omits_length(schema: &SchemaVersion) -> bool {
-    schema.avro.is_bytes() && !schema.avro.has_length_prefix()
-}
-
 /// Describes the effect of encoding keys with `new` after `old`, unless their bytes stay the same.
 pub(crate) fn key_change(subject: &str, old: KeySchema, new: &SchemaVersion) -> Option<Diagnostic> {
-    let change = match (old.omits_length, omits_length(new)) {
+    let change = match (old.omits_length, new.avro.omits_length) {
         _ if old.id != new.id => format!(
             "change from version {} (schema id {}) to version {} (schema id {})",
             old.version, old.id, new.version, new.id

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use outbox_tailer::core::schemas::SchemaVersion;
 use outbox_tailer::internal::RegistryErrorKind::{self, Denied, NotFound, Unavailable, Unusable};
 use outbox_tailer::internal::config::{Overrides, parse};
-use outbox_tailer::internal::{RegisteredSchema, RegistryClient, RegistryError};
+use outbox_tailer::internal::{RegistryClient, RegistryError};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
 use crate::support::registry::{Registry, RegistryFault};
@@ -36,7 +37,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.enable_all().build().unwrap().block_on(future)
 }
 
-fn latest(client: &RegistryClient, subject: &str) -> Result<RegisteredSchema, RegistryError> {
+fn latest(client: &RegistryClient, subject: &str) -> Result<SchemaVersion, RegistryError> {
     block_on(client.by_subject(subject, None))
 }
 
@@ -93,11 +94,11 @@ fn schemas_are_fetched_by_version_or_id_with_their_references() {
     let json = br#"{"left": {"base": {"int": 1}}, "right": {"base": {"int": 2}}}"#;
     let mut encoded = Vec::new();
     found
-        .schema
+        .avro
         .encode_json(found.id, json, &mut encoded)
         .unwrap();
     assert_eq!(encoded, [0, 0, 0, 0, second as u8, 2, 4]);
-    assert_eq!(block_on(client.by_id(second, "")).unwrap(), found.schema);
+    assert_eq!(block_on(client.by_id(second, "")).unwrap(), found.avro);
     assert_eq!(
         block_on(client.by_subject(subject, Some(1))).unwrap().id,
         first
@@ -166,7 +167,7 @@ fn references_and_ids_belong_to_the_context_of_their_schema() {
         ("plain", "line", "int"),
     ] {
         let id = refer(subject, "Order", "Line", line);
-        let schema = latest(&client, subject).unwrap().schema;
+        let schema = latest(&client, subject).unwrap().avro;
         let json = format!(r#"{{"line": {{"money": {{"{member}": 1}}}}}}"#);
         let encoded = schema.encode_json(id, json.as_bytes(), &mut Vec::new());
         assert_eq!(encoded, Ok(0), "{subject}");

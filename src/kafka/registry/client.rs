@@ -13,7 +13,9 @@ use super::avro::{MAX_SCHEMA_BYTES, compile};
 use super::error::RegistryErrorKind::{Denied, NotFound, Unavailable, Unusable};
 use super::{error::Result, http::HttpClient};
 use crate::config::RegistryConfig;
-use crate::core::{Diagnostic, avro::AvroSchema, quote, subject::context_of};
+use crate::core::{
+    Diagnostic, avro::AvroSchema, quote, schemas::SchemaVersion, subject::context_of,
+};
 
 /// The maximum number of schemas that one schema refers to, directly or not.
 const MAX_REFERENCES: usize = 200;
@@ -24,14 +26,6 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'.')
     .remove(b'_')
     .remove(b'~');
-
-/// One version of a subject.
-#[derive(Debug, Clone)]
-pub struct RegisteredSchema {
-    pub id: u32,
-    pub version: u32,
-    pub schema: Arc<AvroSchema>,
-}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -99,11 +93,7 @@ impl RegistryClient {
     }
 
     /// Fetches a version of a subject, even if it is soft-deleted, or the latest version for `None`.
-    pub async fn by_subject(
-        &self,
-        subject: &str,
-        version: Option<u32>,
-    ) -> Result<RegisteredSchema> {
+    pub async fn by_subject(&self, subject: &str, version: Option<u32>) -> Result<SchemaVersion> {
         let wanted = SchemaReference {
             subject: subject.to_owned(),
             version: version.map_or(-1, i64::from),
@@ -121,10 +111,10 @@ impl RegistryClient {
             let (Some(id), Some(version)) = (response.id, response.version) else {
                 return Err(Unavailable.because("the response lacks the id or the version"));
             };
-            Ok(RegisteredSchema {
+            Ok(SchemaVersion {
                 id,
                 version,
-                schema: self.compile(response).await?,
+                avro: self.compile(response).await?,
             })
         };
         fetch

@@ -34,6 +34,14 @@ impl RegistryErrorKind {
 }
 
 impl RegistryError {
+    /// Returns whether the registry has answered that it has no such Avro schema.
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(
+            self.kind,
+            RegistryErrorKind::NotFound | RegistryErrorKind::Unusable
+        )
+    }
+
     /// Makes `message` the primary message, and the previous message its detail.
     pub(crate) fn within(self, message: String) -> Self {
         let diagnostic = Diagnostic::new(message).with_detail(self.diagnostic.cause());
