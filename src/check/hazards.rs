@@ -107,7 +107,9 @@ pub(crate) async fn try_rows(
     if trials.is_empty() {
         return Vec::new();
     }
-    let (mut retention_ms, mut hazards) = (BTreeMap::new(), Hazards::default());
+    let mut retention_ms = BTreeMap::new();
+    // A trial counts only for the hazard for which its rows were selected.
+    let mut by_hazard = BTreeMap::<Hazard, Hazards>::new();
     let tried = Box::pin(async {
         let mut sql = postgres::connect(&config.postgres).await?;
         let limit = format!("SET statement_timeout = {}", TIME_LIMIT.as_millis());
@@ -123,6 +125,7 @@ pub(crate) async fn try_rows(
                 &mut retention_ms,
             )
             .await;
+            let hazards = by_hazard.entry(*hazard).or_default();
             result = result.and(tried.map(|found| drop(hazards.add(found))));
         }
         result
@@ -135,7 +138,7 @@ pub(crate) async fn try_rows(
             "the worker reports such problems when it publishes",
         )
     });
-    let found = Hazard::ALL.into_iter().filter_map(|hazard| {
+    let found = by_hazard.into_iter().filter_map(|(hazard, hazards)| {
         let summary = hazards.summary(hazard)?;
         Some(finding(
             hazard,
@@ -156,8 +159,8 @@ pub(super) async fn failure(
     }
 }
 
-/// Returns the occurrences of `hazard` in a sample of the rows that match `condition`. `retention_ms`
-/// caches the retention of the topics that Kafka has been asked about.
+/// Returns the hazards in a sample of the rows that match `condition`, in a trial for `hazard`.
+/// `retention_ms` caches the retention of the topics that Kafka has been asked about.
 async fn try_table(
     config: &Config,
     client: &mut Client,
@@ -226,6 +229,6 @@ async fn try_table(
     // If other rows have the member, its name is right.
     Ok(match hazard {
         Hazard::MissingPayload if has_payload => Hazards::default(),
-        _ => driver.hazards.only(hazard),
+        _ => driver.hazards,
     })
 }

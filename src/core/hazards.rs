@@ -88,12 +88,6 @@ impl Hazards {
         self.0.get(&hazard).map_or(0, |(count, _)| *count)
     }
 
-    #[must_use]
-    pub fn only(mut self, hazard: Hazard) -> Self {
-        self.0.retain(|other, _| *other == hazard);
-        self
-    }
-
     /// Returns what was added after `earlier` was cloned.
     #[must_use]
     pub fn since(&self, earlier: &Hazards) -> Self {
