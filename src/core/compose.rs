@@ -10,13 +10,19 @@ use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::convert::{self, Column, ConvertError, Converter, Format, Written};
 use crate::core::event::{ColumnLayout, Header, Outbox};
 use crate::core::outbox::OutboxEvent;
+use crate::core::plan::TablePlan;
 use crate::core::router::{Headers, Unpublishable};
 use crate::core::row::RowFormat;
 
 type Converted<T> = Result<T, ConvertError>;
 
-/// The key, value and headers of a record.
-type Composed<'a> = (Option<&'a [u8]>, Option<&'a [u8]>, Headers<'a>);
+/// The key, value and headers of a record, and the reason why its payload was not expanded.
+type Composed<'a> = (
+    Option<&'a [u8]>,
+    Option<&'a [u8]>,
+    Headers<'a>,
+    Option<UnexpandedReason>,
+);
 
 /// A key, a value, or the name or value of a header.
 enum Part<'a> {
@@ -28,13 +34,12 @@ enum Part<'a> {
 /// Converts an event's `fields` into `buffer`. Fails at the first part that cannot be converted.
 #[inline(never)]
 pub(super) fn compose<'a>(
-    outbox: &'a Outbox,
-    layout: &ColumnLayout,
+    plan: &'a TablePlan,
     format: &RowFormat,
     fields: &OutboxEvent<'a>,
     buffer: &'a mut Vec<u8>,
-    unexpanded: &mut Option<UnexpandedReason>,
 ) -> Result<Composed<'a>, Unpublishable> {
+    let (outbox, layout) = (plan.outbox(), &plan.layout);
     buffer.clear();
     let mut composer = Composer {
         outbox,
@@ -42,7 +47,7 @@ pub(super) fn compose<'a>(
         fields,
         buffer,
         headers: Vec::new(),
-        unexpanded,
+        unexpanded: None,
     };
     let failed = |name: &'a str| {
         move |source| Unpublishable::Header {
@@ -71,7 +76,12 @@ pub(super) fn compose<'a>(
     };
     let text = |part| str::from_utf8(bytes(part)?).ok();
     let headers = headers.map(|(name, value)| (text(name).unwrap_or_default(), bytes(value)));
-    Ok((bytes(key), bytes(value), headers.collect()))
+    Ok((
+        bytes(key),
+        bytes(value),
+        headers.collect(),
+        composer.unexpanded,
+    ))
 }
 
 struct Composer<'e, 'a> {
@@ -81,7 +91,7 @@ struct Composer<'e, 'a> {
     buffer: &'a mut Vec<u8>,
     headers: Vec<(Part<'a>, Part<'a>)>,
     /// The reason why the last converted value, which is the payload, was not expanded.
-    unexpanded: &'e mut Option<UnexpandedReason>,
+    unexpanded: Option<UnexpandedReason>,
 }
 
 impl<'e, 'a> Composer<'e, 'a> {
@@ -100,7 +110,7 @@ impl<'e, 'a> Composer<'e, 'a> {
         let from = self.buffer.len();
         let mut converter = Converter::new(form, self.buffer);
         let written = write(&mut converter)?;
-        *self.unexpanded = converter.unexpanded;
+        self.unexpanded = converter.unexpanded;
         Ok(match written {
             Written::Null => Part::Borrowed(None),
             Written::AsIs => Part::Borrowed(value),

@@ -68,58 +68,51 @@ fn content<'a>(plan: &TablePlan, event: &Event<'a>) -> Option<&'a [u8]> {
     plan.outbox().prefix.as_ref().and(event.values().last()?)
 }
 
-/// The information about an event that goes into its dead letter.
-pub(super) struct Contents<'e, 'a> {
-    pub plan: &'a TablePlan,
-    pub event: &'e Event<'a>,
-    pub fields: OutboxEvent<'a>,
-    /// The topic that the event was meant for, if it is known.
-    pub intended_topic: Option<String>,
-    pub may_have_payload: bool,
+/// Builds dead letters, and keeps the parts of the last one that its event does not hold.
+#[derive(Default)]
+pub(super) struct DeadLetterBuilder {
+    event_id: String,
+    details: Vec<(&'static str, String)>,
+    payload: Vec<u8>,
 }
 
-impl<'a> Contents<'_, 'a> {
+impl DeadLetterBuilder {
     /// Builds the dead letter, omitting the payload if it does not fit, and updates `quarantined`.
     /// Returns the record and its size.
     #[cold]
-    pub(super) fn build(
-        self,
+    pub(super) fn build<'a>(
+        &'a mut self,
+        plan: &'a TablePlan,
+        event: &Event<'a>,
+        fields: OutboxEvent<'a>,
+        may_have_payload: bool,
         quarantined: &mut QuarantinedEvent,
         topic: &'a TopicMetadata,
-        buffers: &'a mut Buffers,
     ) -> Result<(Record<'a>, usize), Unpublishable> {
-        let Contents {
-            plan,
-            event,
-            fields,
-            ..
-        } = self;
         let why = quarantined.why.clone().unwrap_or_default();
-        buffers.event_id.clone_from(&quarantined.event_id);
-        buffers.details = vec![
+        self.event_id.clone_from(&quarantined.event_id);
+        self.details = vec![
             (REASON, why.clone()),
             (TABLE, plan.name()),
             (LSN, quarantined.place.to_string()),
         ];
-        buffers
-            .details
-            .extend(self.intended_topic.map(|topic| (TOPIC, topic)));
+        self.details
+            .extend(plan.topic_of(&fields).map(|topic| (TOPIC, topic)));
         // No table keeps the other members of a message, so its dead letter has the whole content.
         let content = content(plan, event);
         let mut payload = content.or(fields.payload).map(unmarked);
         if let (None, Some(text), BYTEA_OID) = (content, payload, event.format.payload.type_oid) {
-            buffers.payload.clear();
-            bytea(text, &mut buffers.payload);
-            payload = Some(&buffers.payload);
+            self.payload.clear();
+            bytea(text, &mut self.payload);
+            payload = Some(&self.payload);
         }
         let (id, key) = (
-            fields.id.map_or(buffers.event_id.as_bytes(), unmarked),
+            fields.id.map_or(self.event_id.as_bytes(), unmarked),
             fields.key.map(unmarked),
         );
         let mut details = vec![(plan.outbox().id_header.as_str(), Some(id))];
         details.extend(
-            buffers
-                .details
+            self.details
                 .iter()
                 .map(|(name, value)| (*name, Some(value.as_bytes()))),
         );
@@ -141,7 +134,7 @@ impl<'a> Contents<'_, 'a> {
         let columns = fields.headers[plan.layout.headers.clone()]
             .iter()
             .filter(|(name, _)| !name.is_empty());
-        if self.may_have_payload
+        if may_have_payload
             && let Ok(whole) = build(
                 payload,
                 columns
@@ -158,12 +151,4 @@ impl<'a> Contents<'_, 'a> {
             ),
         )))
     }
-}
-
-/// The parts of the last dead letter that its event does not hold.
-#[derive(Default)]
-pub(super) struct Buffers {
-    event_id: String,
-    details: Vec<(&'static str, String)>,
-    payload: Vec<u8>,
 }

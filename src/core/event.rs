@@ -251,33 +251,29 @@ pub(super) struct ColumnLayout {
     pub topic: Range<usize>,
     pub partition: Option<usize>,
     pub time: Option<usize>,
-    pub key_subject: Range<usize>,
-    pub payload_subject: Range<usize>,
-    pub payload_record: Range<usize>,
+    /// The columns that subjects and `payload_record` refer to, each under its own name.
+    pub subjects: Range<usize>,
 }
 
 impl ColumnLayout {
-    /// Returns the layout and its columns, each with its name in the record if it has one.
+    /// Returns the layout and its columns, each with its name in the record or in a template.
     pub(super) fn new(outbox: &Outbox) -> (Self, Vec<(String, ColumnName)>) {
-        let headers = outbox.headers.iter();
-        let mut all = Vec::from_iter(
-            headers.filter_map(|header| Some((header.name().to_owned(), header.column()?.clone()))),
-        );
-        let headers = 0..all.len();
-        all.extend_from_slice(&outbox.envelope);
-        let envelope = headers.end..all.len();
-        let mut add = |columns: Vec<ColumnName>| {
+        let mut all = Vec::new();
+        let mut add = |columns: Vec<(String, ColumnName)>| {
             let start = all.len();
-            all.extend(columns.into_iter().map(|column| (String::new(), column)));
+            all.extend(columns);
             start..all.len()
         };
-        let of_template = |template: Option<&SubjectTemplate>| {
-            template
-                .into_iter()
-                .flat_map(SubjectTemplate::columns)
-                .map(ColumnName::new)
-                .collect()
-        };
+        let of_header =
+            |header: &Header| Some((header.name().to_owned(), header.column()?.clone()));
+        let placeholder = |name: &str| (name.to_owned(), ColumnName::new(name));
+        let unnamed = |column: &ColumnName| vec![(String::new(), column.clone())];
+        let schemas = outbox.key_schema.iter().chain(&outbox.payload_schema);
+        let subjects = schemas
+            .map(|schema| &schema.subject)
+            .chain(&outbox.payload_record);
+        let headers = add(outbox.headers.iter().filter_map(of_header).collect());
+        let envelope = add(outbox.envelope.clone());
         let layout = ColumnLayout {
             optional: if outbox.leaves_out_missing {
                 envelope.end
@@ -286,22 +282,16 @@ impl ColumnLayout {
             },
             headers,
             envelope,
-            topic: add(outbox.topic.columns().map(ColumnName::new).collect()),
-            partition: outbox
-                .partition
-                .clone()
-                .map(|column| add(vec![column]).start),
+            topic: add(outbox.topic.columns().map(placeholder).collect()),
+            partition: (outbox.partition.as_ref()).map(|column| add(unnamed(column)).start),
             time: match &outbox.timestamp {
-                Time::Column(column, _) => Some(add(vec![column.clone()]).start),
+                Time::Column(column, _) => Some(add(unnamed(column)).start),
                 Time::Produce | Time::Commit => None,
             },
-            key_subject: add(of_template(
-                outbox.key_schema.as_ref().map(|schema| &schema.subject),
-            )),
-            payload_subject: add(of_template(
-                outbox.payload_schema.as_ref().map(|schema| &schema.subject),
-            )),
-            payload_record: add(of_template(outbox.payload_record.as_ref())),
+            subjects: add(subjects
+                .flat_map(SubjectTemplate::columns)
+                .map(placeholder)
+                .collect()),
         };
         (layout, all)
     }
@@ -330,7 +320,7 @@ impl Header {
 
 /// Decodes a value in an integer or JSON format back to its column text. Other formats are returned
 /// unchanged.
-pub(super) fn plain(format: Format, written: &[u8]) -> Cow<'_, [u8]> {
+fn plain(format: Format, written: &[u8]) -> Cow<'_, [u8]> {
     if format == Format::Integer && matches!(written.len(), 2 | 4 | 8) {
         return BigInt::from_signed_bytes_be(written)
             .to_string()

@@ -1,10 +1,8 @@
 //! Binds an outbox table's configuration to its topics and to the columns of a Relation message,
-//! and builds its records.
+//! and drafts its records.
 
 use std::collections::BTreeMap;
 
-use crate::core::compose::compose;
-use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::convert::{self, Column, Format};
 use crate::core::event::{ColumnLayout, Header, NullKey, OnPoison, Outbox, Time};
 use crate::core::member::BoundMembers;
@@ -14,6 +12,7 @@ use crate::core::outbox::{
 use crate::core::pgoutput::Relation;
 use crate::core::router::{Draft, TopicMetadata, Unpublishable, unix_ms};
 use crate::core::row::{Event, RowFormat};
+use crate::core::schemas::InputKind;
 use crate::core::topics::{TopicIndex, Topics};
 
 /// A table that the relay publishes.
@@ -159,13 +158,20 @@ impl TablePlan {
             || !shown.all(|column: Result<_, BindError>| {
                 column.is_ok_and(|column| column.type_oid != BYTEA_OID)
             });
+        let (key, payload) = (column(&outbox.key)?, column(&outbox.payload)?);
         Ok(RowFormat {
             table,
             relation,
             binding,
             id: column(&outbox.id)?,
-            key: column(&outbox.key)?,
-            payload: column(&outbox.payload)?,
+            key_kind: InputKind::of_type(key.type_oid),
+            value_kind: if outbox.envelope.is_empty() {
+                InputKind::of_type(payload.type_oid)
+            } else {
+                InputKind::Json
+            },
+            key,
+            payload,
             others: self
                 .mapping
                 .headers
@@ -189,18 +195,19 @@ impl TablePlan {
             .map(|(_, value)| *value)
     }
 
-    /// Builds the parts of an event's record from its `fields`.
-    ///
-    /// `buffer` receives the converted values. `unexpanded` is set if the payload stays a string
-    /// although its format is an expanded one.
+    /// Returns the topic that an event is meant for, if it has one.
+    pub(super) fn topic_of(&self, fields: &OutboxEvent<'_>) -> Option<String> {
+        let topic = self.outbox.topic.topic(self.topic_values(fields));
+        Some(topic.ok()?.into_owned())
+    }
+
+    /// Drafts an event's record with the text of its key and its payload, and without headers.
     #[inline(always)]
     pub(super) fn draft<'a>(
-        &'a self,
-        event: &Event<'a>,
-        fields: OutboxEvent<'a>,
+        &self,
+        event: &Event<'_>,
+        fields: &OutboxEvent<'a>,
         topic: &TopicMetadata,
-        buffer: &'a mut Vec<u8>,
-        unexpanded: &mut Option<UnexpandedReason>,
     ) -> Result<Draft<'a>, Unpublishable> {
         let Some(id) = fields.id else {
             return Err(Unpublishable::NullId);
@@ -208,35 +215,18 @@ impl TablePlan {
         if fields.key.is_none() && self.outbox.null_key == NullKey::Refuse {
             return Err(Unpublishable::NullKey);
         }
-        let timestamp_ms = self.timestamp_ms(event, &fields);
         // If the partition column is NULL or not configured, the key determines the partition.
         let partition = self.layout.partition.and_then(|at| fields.headers[at].1);
-        let partition = partition
-            .map(|value| parse_partition(value, topic))
-            .transpose()?;
-        let (key, value, headers) = if event.format.converts {
-            compose(
-                &self.outbox,
-                &self.layout,
-                event.format,
-                &fields,
-                buffer,
-                unexpanded,
-            )?
-        } else {
-            let mut headers = fields.headers;
-            headers.truncate(self.layout.headers.end);
-            headers.insert(0, (&self.outbox.id_header, Some(id)));
-            (fields.key, fields.payload, headers)
-        };
         Ok(Draft {
             id,
-            key,
-            value,
-            headers,
-            partition,
+            key: fields.key,
+            value: fields.payload,
+            headers: Vec::new(),
+            partition: partition
+                .map(|value| parse_partition(value, topic))
+                .transpose()?,
             partitioner: self.outbox.partitioner,
-            timestamp_ms,
+            timestamp_ms: self.timestamp_ms(event, fields),
         })
     }
 

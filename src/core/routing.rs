@@ -3,8 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::core::compose::compose;
 use crate::core::convert::unexpanded::UnexpandedReason;
-use crate::core::dead_letter;
+use crate::core::dead_letter::{self, DeadLetterBuilder};
 use crate::core::event::{OnPoison, Outbox};
 use crate::core::event_position::EventPosition;
 use crate::core::member::MemberValues;
@@ -91,7 +92,7 @@ pub struct RouterOptions {
 #[derive(Default)]
 pub(super) struct Scratch {
     record: RecordBuffers,
-    letter: dead_letter::Buffers,
+    letter: DeadLetterBuilder,
     members: MemberValues,
     /// The topic of the last event that halted the stream.
     pub(super) halted_topic: Option<String>,
@@ -99,14 +100,15 @@ pub(super) struct Scratch {
 
 impl Scratch {
     pub(super) fn unfit_schema(&self, place: EventPosition) -> Option<&UnfitSchema> {
-        self.record.avro.unfit_schema(place)
+        let (at, schema) = self.record.avro.unfit.as_ref()?;
+        (*at == place).then_some(schema)
     }
 }
 
 #[derive(Default)]
 struct RecordBuffers {
     topics: TopicCache,
-    draft: Vec<u8>,
+    converted: Vec<u8>,
     avro: AvroSerializer,
 }
 
@@ -182,12 +184,12 @@ impl Router {
 
     /// Returns the kind of input from which the Avro keys of these rows are encoded.
     pub fn key_kind(&self, format: &RowFormat) -> InputKind {
-        InputKind::of_type(format.key.type_oid)
+        format.key_kind
     }
 
     /// Returns the kind of input from which the Avro values of these rows are encoded.
     pub fn value_kind(&self, format: &RowFormat) -> InputKind {
-        serializer::value_kind(self.outbox(format.table), format)
+        format.value_kind
     }
 
     /// Returns the name that `payload_record` gives an event's Avro record, if it gives one.
@@ -224,17 +226,8 @@ impl Router {
     ) -> RoutingDecision<'a> {
         let plan = self.plan(event.table());
         let members = event.members(&mut scratch.members);
-        // Drafting a record consumes its fields, so the rare cases extract them again.
+        // Building a record consumes its fields, so the rare cases extract them again.
         let fields = || event.fields(&plan.mapping, members);
-        let intended_topic = || {
-            Some(
-                plan.outbox()
-                    .topic
-                    .topic(plan.topic_values(&fields()))
-                    .ok()?
-                    .into_owned(),
-            )
-        };
         let own = event.fields(&plan.mapping, members);
         let place = event.origin.place;
         let rejection = || {
@@ -266,7 +259,7 @@ impl Router {
                     Some(why.to_string())
                 }
                 Err(problem) => {
-                    scratch.halted_topic = intended_topic();
+                    scratch.halted_topic = plan.topic_of(&fields());
                     return self.without_record(event, problem);
                 }
             }
@@ -280,22 +273,17 @@ impl Router {
             .find(topic)
             .ok_or_else(|| self.unknown_topic(topic.clone()))
             .and_then(|topic| {
-                let contents = dead_letter::Contents {
+                let may_have_payload =
+                    rejection().is_none_or(|rejection| !rejection.dead_letter_rejected);
+                let letter = scratch.letter.build(
                     plan,
                     event,
-                    fields: fields(),
-                    intended_topic: intended_topic(),
-                    may_have_payload: rejection()
-                        .is_none_or(|rejection| !rejection.dead_letter_rejected),
-                };
-                Ok(Routed::new(
-                    contents.build(
-                        &mut quarantined,
-                        self.topics.get(topic),
-                        &mut scratch.letter,
-                    )?,
-                    topic,
-                ))
+                    fields(),
+                    may_have_payload,
+                    &mut quarantined,
+                    self.topics.get(topic),
+                )?;
+                Ok(Routed::new(letter, topic))
             });
         match letter {
             Ok(routed) if blocked.contains(&routed.partition()) => {
@@ -315,7 +303,7 @@ impl Router {
             .any(|(_, id)| quote::is_stored_as(&event.name(), id))
     }
 
-    /// Builds an event's own record: finds its topic, drafts it, encodes it, and places it.
+    /// Builds an event's own record: finds its topic, drafts it, converts it, encodes it, and places it.
     #[inline(always)]
     fn record<'a>(
         &'a self,
@@ -352,15 +340,22 @@ impl Router {
                 .map_err(|name| self.unknown_topic(name))?,
         };
         let (topic, mut unexpanded, mut ambiguous) = (self.topics.get(index), None, 0);
-        if outbox.uses_avro() {
-            buffers.avro.choose_schemas(plan, &fields, &topic.name);
+        let mut draft = plan.draft(event, &fields, topic)?;
+        let converts = event.format.converts;
+        if converts {
+            (draft.key, draft.value, draft.headers, unexpanded) =
+                compose(plan, event.format, &fields, &mut buffers.converted)?;
         }
-        let mut draft = plan.draft(event, fields, topic, &mut buffers.draft, &mut unexpanded)?;
         if outbox.uses_avro() {
-            (draft.key, draft.value, ambiguous) =
-                buffers
-                    .avro
-                    .encode(outbox, event, &self.schemas, draft.key, draft.value)?;
+            let plain = (draft.key, draft.value);
+            ((draft.key, draft.value), ambiguous) =
+                (buffers.avro).encode(plan, event, &fields, &topic.name, &self.schemas, plain)?;
+        }
+        // This comes last because it consumes the fields, which saves an allocation.
+        if !converts {
+            draft.headers = fields.headers;
+            draft.headers.truncate(plan.layout.headers.end);
+            draft.headers.insert(0, (&outbox.id_header, Some(draft.id)));
         }
         let lacks_payload =
             event.format.lacks_payload || members.is_some_and(|members| members.lacks_payload);

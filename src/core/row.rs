@@ -8,6 +8,7 @@ use crate::core::event_position::{EventPosition, Lsn, RowPosition};
 use crate::core::member::{BoundMembers, MemberValues};
 use crate::core::outbox::{Binding, Mapping, OutboxEvent};
 use crate::core::pgoutput::{Relation, Tuple, Value, texts};
+use crate::core::schemas::InputKind;
 
 /// The columns of an outbox table's rows, bound to its configuration by [`super::routing::Router::bind`].
 pub struct RowFormat {
@@ -21,6 +22,9 @@ pub struct RowFormat {
     pub(super) payload: Column,
     /// The types of the other configured columns. `None` is an optional column that the table lacks.
     pub(super) others: Vec<Option<Column>>,
+    /// The kinds of input from which an Avro key and an Avro value are encoded.
+    pub(super) key_kind: InputKind,
+    pub(super) value_kind: InputKind,
     /// Whether any part of the record differs from PostgreSQL's text output.
     pub(super) converts: bool,
     /// The members that follow the relation's columns in `binding`, or `None` if the table has

@@ -46,7 +46,7 @@ impl SubjectTemplate {
         String::from_utf8(subject).ok()
     }
 
-    /// Replaces `out` with the name for an event that has these values in [`SubjectTemplate::columns`].
+    /// Replaces `out` with the name for an event whose `columns` have these names and values.
     pub(super) fn write(
         &self,
         topic: &str,
@@ -59,7 +59,8 @@ impl SubjectTemplate {
                 out.extend(if at % 2 == 0 { part } else { topic }.as_bytes());
             }
         };
-        self.0.write(columns.iter().map(|(_, value)| *value), constant, out).map_err(|column| {
+        let value_of = |name| columns.iter().find(|(known, _)| *known == name)?.1;
+        self.0.write(self.columns().map(value_of), constant, out).map_err(|column| {
             Unpublishable::Refused(format!("column {column:?} is NULL, but the schema's subject or record is named after it"))
         })
     }

@@ -34,7 +34,7 @@ pub(crate) fn unfit_error(
     event: &UnpublishableEvent,
     UnfitSchema { name, id }: &UnfitSchema,
 ) -> Error {
-    let part = if name.is_key { "key" } else { "payload" };
+    let part = name.part();
     let then = if name.follows_latest() {
         "and a halted worker resumes by itself".to_owned()
     } else {
@@ -275,12 +275,12 @@ impl SchemaTask {
         self.report(&name, &schema, None);
         let is_new = replaced.is_none_or(|old| old.id != schema.id);
         if is_new {
-            let what = if name.is_key { "keys" } else { "payloads" };
             tracing::info!(
                 subject = name.subject,
                 version = schema.version,
                 schema_id = schema.id,
-                "encoding {what} with this schema"
+                "encoding {}s with this schema",
+                name.part()
             );
         }
         if is_new || requested_at.is_some() {
