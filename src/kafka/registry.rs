@@ -8,6 +8,5 @@ mod client;
 mod error;
 mod http;
 
-pub use crate::core::schemas::SchemaVersion as RegisteredSchema;
 pub use client::RegistryClient;
 pub use error::{RegistryError, RegistryErrorKind};
