@@ -75,7 +75,7 @@ pub fn span_context(properties: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)
 fn lines(text: &str) -> Vec<String> {
     let mut all: Vec<String> = Vec::new();
     let mut continues = false;
-    for line in text.split(['\n', '\r']) {
+    for line in text.lines().flat_map(|line| line.split('\r')) {
         let line = line.trim_start_matches(BLANK);
         if !continues && (line.is_empty() || line.starts_with(['#', '!'])) {
             continue;

@@ -541,7 +541,7 @@ fn an_object_is_spread_into_headers() {
 #[test]
 fn a_span_context_is_read_as_java_properties() {
     let mut headers = Vec::new();
-    let text = "#Tue Feb 04 07:30:00 UTC 2025\ntraceparent=00-8f3c-01\r\n\n! no\n tracestate : a\\=b\\u00e9,\\\n   c\\\\\nx\\ y\\:=1\nempty\n";
+    let text = "#Tue Feb 04 07:30:00 UTC 2025\ntraceparent=00-8f3c-01\r\n\n! no\n tracestate : a\\=b\\u00e9,\\\n   c\\\r\n d\\\\\nx\\ y\\:=1\nempty\n";
     span_context(text.as_bytes(), |name, value| {
         headers.push((
             name.to_owned(),
@@ -555,7 +555,7 @@ fn a_span_context_is_read_as_java_properties() {
         .collect();
     let expected = [
         ("traceparent", "00-8f3c-01"),
-        ("tracestate", "a=bé,c\\"),
+        ("tracestate", "a=bé,cd\\"),
         ("x y:", "1"),
         ("empty", ""),
     ];
