@@ -52,15 +52,18 @@ pub(crate) async fn open_transactions(
     Ok(rows.into_iter().map(open).collect())
 }
 
+/// Returns a transaction id above those of all open transactions. A snapshot's `xmax` is only above
+/// those that have ended.
+pub(crate) async fn xid_after_open_transactions(client: &Client) -> Result<String> {
+    let sql = "SELECT pg_current_xact_id()::text";
+    client.one("read the open transactions", sql, &[]).await
+}
+
 /// Waits for the transactions that are open now, because slot creation blocks until they end.
 /// Nothing has been created at this point, so a timeout leaves nothing to clean up.
 pub(crate) async fn wait_for_open_transactions(ctx: &Context<'_>) -> Result<()> {
     let (client, what) = (ctx.client(), "read the open transactions");
-    // Allocate a transaction id as the bound, because a snapshot's xmax is not above the newest
-    // open transaction.
-    let next: String = client
-        .one(what, "SELECT pg_current_xact_id()::text", &[])
-        .await?;
+    let next = xid_after_open_transactions(client).await?;
     let is_open = "SELECT pg_snapshot_xmin(pg_current_snapshot()) < $1::text::xid8";
     let mut waiting = slot_waiter(ctx);
     while client.one(what, is_open, &[&next]).await? {

@@ -33,7 +33,7 @@ use crate::postgres::Query;
 use crate::postgres::catalog::columns::check_columns;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, check_table_kinds};
 use crate::postgres::catalog::slot::database;
-use crate::setup::open_transactions::open_transactions;
+use crate::setup::open_transactions::{open_transactions, xid_after_open_transactions};
 use crate::setup::{init, options::InitOptions};
 use crate::setup::{kafka, position, preconditions, publication};
 use crate::signals::interruptible;
@@ -385,13 +385,7 @@ async fn barrier_lsn(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<Lsn> {
 /// Waits until all transactions that are open now have ended, and returns the end of the WAL.
 async fn wait_for_older_transactions(ctx: &Context<'_>) -> Result<Lsn> {
     let (client, what) = (ctx.client(), "check for open transactions");
-    let next: String = client
-        .one(
-            what,
-            "SELECT pg_snapshot_xmax(pg_current_snapshot())::text",
-            &[],
-        )
-        .await?;
+    let next = xid_after_open_transactions(client).await?;
     let began = Instant::now();
     let mut pause = pacer(ctx);
     loop {

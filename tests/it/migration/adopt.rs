@@ -15,7 +15,7 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::json;
 
-use crate::outbox::prune::calm;
+use crate::outbox::prune::{calm, eager};
 use crate::support::oracle::Message;
 use crate::support::registry::Registry;
 use crate::support::servers::{self, Postgres, free_port};
@@ -1063,6 +1063,35 @@ fn adopt_waits_for_transactions_that_are_older_than_its_publication() {
     env.insert(1, 5);
     assert_eq!(env.wait_delivered().0.len(), 5);
     worker.stop();
+}
+
+/// The writer's transaction id is the newest one, so it is not below the `xmax` of a snapshot.
+#[apply(test)]
+fn adopt_waits_for_a_transaction_that_began_while_its_publication_was_created() {
+    // On a shared server, a later transaction of another test would end meanwhile.
+    let server = Arc::new(Postgres::start(&[]));
+    let mut env = eager(TestEnv::on(server, servers::shared_kafka()));
+    let connector = with_connector(&mut env);
+    let stand_in = StandIn::start(&mut env);
+    env.sql(
+        "CREATE FUNCTION wait() RETURNS event_trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock(1); END';
+         CREATE EVENT TRIGGER wait ON ddl_command_end WHEN TAG IN ('CREATE PUBLICATION') EXECUTE FUNCTION wait();
+         SELECT pg_advisory_lock(1)",
+    );
+    let mut adopting = AdoptProcess::start(&env, &connector);
+    let waits = "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'advisory' AND datname = current_database()";
+    eventually("the publication is being created", || {
+        env.value::<bool>(waits).then_some(())
+    });
+    let mut writer = env.connect();
+    let begin = "BEGIN; SELECT pg_current_xact_id()";
+    writer.batch_execute(begin).unwrap();
+    env.sql("SELECT pg_advisory_unlock(1)");
+    adopting.wait_for_output("waiting for transactions that are older than publication");
+    writer.batch_execute("COMMIT").unwrap();
+    adopting.wait_for_output("connector shop now");
+    drop(stand_in);
+    adopting.assert_succeeds();
 }
 
 #[apply(test)]
