@@ -417,7 +417,8 @@ pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Res
     RolePrivileges::new(server, purpose, None)
         .check(true)
         .await?;
-    require_no_faults(server)
+    let hint = "or name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL";
+    require_no_faults(server).map_err(|e| e.with_hint(hint))
 }
 
 fn require_no_faults(server: &Server) -> Result<()> {

@@ -117,7 +117,7 @@ pub(super) async fn automatic_recovery(
         config, findings, ..
     } = server;
     let client = &server.sql.client;
-    let needed = "a worker that can recover a lost slot by itself (recover.automatic)";
+    let needed = "no obstacle to automatic recovery, which recover.automatic has turned on";
     let earlier_findings = findings.list().len();
     if let Some(refusal) = row.and_then(|row| row.refusal.as_ref())
         && refusal.is_declined()

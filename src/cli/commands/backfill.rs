@@ -544,7 +544,7 @@ impl Backfill<'_> {
         } else {
             let omitted = counts.omitted_lines();
             format!(
-                "published {} from the outbox with the header {HEADER}={id}; this covers every selected event committed before {}{}, and the worker streams later ones\n{omitted}{}",
+                "published {} from the outbox with the header {HEADER}={id}, the number of this run; no selected event committed before {} is left{}\n{omitted}{}",
                 counted(published, "event"),
                 boundary.as_deref().unwrap_or("the beginning"),
                 if omitted.is_empty() {

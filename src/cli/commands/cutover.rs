@@ -395,7 +395,7 @@ async fn boundary(
         ""
     };
     Ok(format!(
-        "the pollers have delivered every event{due} committed before {lsn}; {} stream-owned",
+        "the pollers have delivered every event{due} committed before {lsn}; {} left to the worker",
         counted_as(
             ours,
             "event committed since then is",

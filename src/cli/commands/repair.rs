@@ -42,7 +42,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     });
     if others > 0 {
         outln!(
-            "not republishing {} with another verdict; run `outbox-tailer verify` for details",
+            "not republishing {} with a verdict other than missing; run `outbox-tailer verify` for details",
             counted(others, "event")
         );
     }

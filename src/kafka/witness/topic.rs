@@ -16,7 +16,7 @@ pub(crate) async fn prepare(config: &Config) -> Result<Option<String>> {
         WitnessConfig::Kafka { topic } if !exists(&config.kafka, topic).await? => {
             let is_created = create(config, topic, CreateMode::Create).await?;
             wait_for_topic(&config.kafka, topic).await?;
-            Ok(is_created.then(|| format!("created witness topic {topic}")))
+            Ok(is_created.then(|| format!("created witness topic {topic}, which keeps a copy of the position outside the database")))
         }
         WitnessConfig::File(path) => check_writable(path, &config.postgres.slot).map(|()| None),
         _ => Ok(None),

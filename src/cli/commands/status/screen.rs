@@ -295,7 +295,7 @@ fn show_verification(status: &VerificationStatus, screen: &mut Screen) {
         let age = seconds((unix_seconds(SystemTime::now()) - until).max(0.0));
         screen.line(
             "verify",
-            format!("compared {compared} with Kafka, up to {age} ago"),
+            format!("the worker has compared {compared} with Kafka, and covered all that are older than {age}"),
         );
     } else {
         screen.line("verify", "no pass is complete yet");
