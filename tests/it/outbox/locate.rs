@@ -6,6 +6,7 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde_json::{Value, json};
 
+use crate::faults::refusals::small_limit;
 use crate::outbox::recover::delete_records;
 use crate::outbox::verify::produce;
 use crate::security::quoting::{insert, insert_too_large, text_outbox};
@@ -170,6 +171,31 @@ fn only_the_records_around_a_known_time_are_read() {
         &["locate", "--id", &messages[9].id(), "--at", "soon"],
         &["invalid time"],
     );
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_dead_letter_in_a_topic_that_fits_the_template_belongs_to_its_row() {
+    let mut env = small_limit("");
+    env.exempt(EVENTS, "the events are in another table");
+    let topic = env.topic.name.clone();
+    env.sql("CREATE TABLE texts (id bigint, aggregateid text, type text, payload text)");
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'texts'\npreset = 'debezium'\ntopic = '{{type}}'\n\
+         on_poison = 'dead_letter'\ndead_letter_topic = '{topic}.dead'\n"
+    )));
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(&format!(
+        "INSERT INTO texts VALUES (1, 'k', '{topic}', repeat('x', 200000))"
+    ));
+    let recorded =
+        "SELECT count(*) = 1 FROM outbox_tailer.set_aside JOIN outbox_tailer.position USING (slot)";
+    eventually("the dead letter is recorded", || {
+        env.value::<bool>(recorded).then_some(())
+    });
+    let story = locate(&env, &["--key", "k"], 0);
+    assert_eq!(outline(&story), json!([[null, "accounted_for", [0]]]));
     worker.stop();
 }
 

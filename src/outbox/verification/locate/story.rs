@@ -18,6 +18,7 @@ use crate::outbox::gaps::range_text;
 use crate::outbox::verification::summary::{Conclusion, ReadOffsets, Summary};
 use crate::outbox::verification::verdict::Verdict;
 use crate::output::Report;
+use crate::state::lost_topics::has_dead_letters;
 
 /// The number of holes that the text lists.
 const HOLES_SHOWN: usize = 20;
@@ -117,7 +118,10 @@ impl Story {
             // Other ids than UUIDs can repeat with the same key, so a copy must also have the same
             // content, unless it was built again from the row or no record can be built to compare it with.
             let may_differ = |event: &LocatedEvent| {
+                let table = std::slice::from_ref(&targets[event.table].table);
                 Uuid::try_parse(&found.id).is_ok()
+                    || (event.verdict == Some(Verdict::DeadLetter)
+                        && has_dead_letters(table, &place.topic))
                     || place.republished
                     || (event.records.is_empty()
                         && matches!(event.verdict, None | Some(Verdict::Unpublishable)))
