@@ -93,7 +93,7 @@ impl<'a> Draft<'a> {
 }
 
 impl Record<'_> {
-    #[inline]
+    #[inline(always)] // runs for every event
     fn count_batch_bytes(&self) -> usize {
         const BATCH_HEADER: usize = 61;
         let field = |bytes: Option<&[u8]>| {
@@ -113,7 +113,7 @@ impl Record<'_> {
     }
 
     /// Returns the total size of key, value and headers, which counts against the in-flight window.
-    #[inline]
+    #[inline(always)] // runs for every event
     pub fn payload_bytes(&self) -> usize {
         let headers = self
             .headers

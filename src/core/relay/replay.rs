@@ -211,7 +211,7 @@ impl ReplayState {
 
     /// Notes that the stream has sent everything before `lsn`. Fails if that should have included
     /// the last published event and did not.
-    #[inline]
+    #[inline(always)] // nearly every call returns at once
     pub(super) fn reach(&mut self, lsn: Lsn) -> Result<(), RelayError> {
         let Some(filter) = &self.filter else {
             return Ok(());
