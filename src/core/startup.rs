@@ -576,7 +576,7 @@ mod tests {
         startup.row(row(5, 100)).unwrap();
         startup.row(row(5, 120)).unwrap(); // the previous worker may advance it until the slot is acquired
         assert!(error_of(&mut startup, None).contains("deleted"));
-        assert!(error_of(&mut startup, row(6, 120)).contains("claimed"));
+        assert!(error_of(&mut startup, row(6, 120)).contains("changed the position row"));
         startup.stream_started(42);
         startup.row(row(5, 120)).unwrap();
         assert!(error_of(&mut startup, row(5, 130)).contains("another worker advanced"));
