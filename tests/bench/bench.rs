@@ -197,7 +197,7 @@ impl Run<'_> {
             let entries: Vec<Entry> = entries.chain([once(Tls, Debezium)]).collect();
             self.rounds("latency", load.name, &entries, |entry| {
                 let has_jit = entry.contender == Debezium && !plan.quick;
-                let warm_up_s = if has_jit { 15 } else { 2 };
+                let warm_up_s = if has_jit { 90 } else { 2 };
                 latency::latency(entry.contender, load, seconds, warm_up_s, site)
             });
         }
@@ -244,6 +244,9 @@ impl Run<'_> {
         }
         let mut stored = Stored::new(site);
         for (size, rows) in [("small", plan.events), ("large", plan.events * 10)] {
+            if size == "large" && !plan.wants("stored/tls/large") {
+                return;
+            }
             let grown = self.attempt(&format!("stored/tls/{size}/load"), || stored.grow(rows));
             if grown.failed.is_some() {
                 return self.add(&[grown]);
