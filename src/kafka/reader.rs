@@ -160,6 +160,17 @@ impl PartitionReader {
             .for_each(drop);
         self.0.context().broker_errors.cause(true)
     }
+
+    /// Describes a failed request. If it reached no broker, that is explained instead of quoting
+    /// librdkafka's code.
+    pub(crate) fn failure(&self, message: String, e: KafkaError) -> Error {
+        match e.rdkafka_error_code() {
+            Some(AllBrokersDown | BrokerTransportFailure | OperationTimedOut | Resolve) => {
+                self.cause().into_error(message)
+            }
+            _ => Error::transient(message).with_source(e),
+        }
+    }
 }
 
 /// Works like [`consumer`], but avoids a fenced broker, whose old end offsets would hide records.

@@ -132,7 +132,7 @@ impl TopicReader {
     ) -> Result<Offsets> {
         let mut offsets = Offsets::new();
         for batch in topics.chunks(BATCH_TOPICS) {
-            let failed = |e| failed(batch[0].0, e);
+            let failed = |e| self.failed(batch[0].0, e);
             let mut list = TopicPartitionList::new();
             for &(topic, partitions) in batch {
                 offsets.insert(topic.into(), vec![-1; partitions]);
@@ -180,7 +180,7 @@ impl TopicReader {
                 ControlFlow::Break(())
             }
         });
-        read.map_err(|e| failed(topic, e))?;
+        read.map_err(|e| self.failed(topic, e))?;
         result
     }
 
@@ -223,8 +223,8 @@ impl TopicReader {
     /// Returns the number of partitions of all topics that this user may describe.
     pub(crate) fn topics(&self) -> Result<BTreeMap<String, i32>> {
         let metadata = self.0.fetch_metadata(None, REQUEST_TIMEOUT);
-        let metadata = metadata
-            .map_err(|e| Error::transient("could not list the Kafka topics").with_source(e))?;
+        let metadata =
+            metadata.map_err(|e| self.0.failure("could not list the Kafka topics".into(), e))?;
         Ok(metadata
             .topics()
             .iter()
@@ -237,7 +237,7 @@ impl TopicReader {
         let metadata = self
             .0
             .fetch_metadata(Some(topic), REQUEST_TIMEOUT)
-            .map_err(|e| failed(topic, e))?;
+            .map_err(|e| self.failed(topic, e))?;
         let found = metadata.topics().iter().find(|found| found.name() == topic);
         match found.map(|found| (found.error().map(Into::into), found.partitions().len())) {
             Some((Some(RDKafkaErrorCode::UnknownTopicOrPartition), _)) => Ok(None),
@@ -274,7 +274,7 @@ impl TopicReader {
         starts: &BTreeMap<String, ReadStart>,
         mut take: impl FnMut(&BorrowedMessage<'_>),
     ) -> Result<BTreeMap<String, Coverage>> {
-        let failed = |e| failed(batch[0].0, e);
+        let failed = |e| self.failed(batch[0].0, e);
         let firsts = self.offsets(batch, |topic| match starts[topic] {
             ReadStart::Time(since) => Offset::Offset(
                 since
@@ -344,22 +344,22 @@ impl TopicReader {
         });
         Ok(coverage.collect())
     }
+
+    fn failed(&self, topic: &str, e: KafkaError) -> Error {
+        match e.rdkafka_error_code() {
+            Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::usage(format!(
+                "this Kafka user is not authorized to read topic {topic}"
+            ))
+            .because("the topic is read to find out which events were delivered")
+            .with_hint("grant the Read ACL on it"),
+            Some(RDKafkaErrorCode::OperationTimedOut) => unreadable(topic, "Kafka does not answer"),
+            _ => self.0.failure(format!("could not read topic {topic}"), e),
+        }
+    }
 }
 
 fn unreadable(topic: &str, why: &str) -> Error {
     Error::transient(format!("could not read topic {topic}: {why}"))
-}
-
-fn failed(topic: &str, e: KafkaError) -> Error {
-    match e.rdkafka_error_code() {
-        Some(RDKafkaErrorCode::TopicAuthorizationFailed) => Error::usage(format!(
-            "this Kafka user is not authorized to read topic {topic}"
-        ))
-        .because("the topic is read to find out which events were delivered")
-        .with_hint("grant the Read ACL on it"),
-        Some(RDKafkaErrorCode::OperationTimedOut) => unreadable(topic, "Kafka does not answer"),
-        _ => Error::transient(format!("could not read topic {topic}")).with_source(e),
-    }
 }
 
 /// Returns where and when a record was written. `has_column_timestamps`: its timestamp does not say when.

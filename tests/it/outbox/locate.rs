@@ -12,7 +12,7 @@ use crate::outbox::verify::produce;
 use crate::security::quoting::{insert, insert_too_large, text_outbox};
 use crate::support::eventually;
 use crate::support::oracle::Message;
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
@@ -281,4 +281,20 @@ fn another_tenants_event_with_the_same_id_and_key_is_no_duplicate() {
     let text = env.run_ok(&["locate", "--id", "1"]).stdout;
     assert!(text.contains("of a.events or another table"), "{text}");
     worker.stop();
+}
+
+#[apply(test)]
+fn commands_that_read_the_topic_explain_why_kafka_is_unreachable() {
+    let mut env = TestEnv::new();
+    env.init();
+    env.start_streaming().stop();
+    env.insert(1, 3);
+    env.brokers = format!("127.0.0.1:{}", free_port());
+    env.write_config();
+    for command in [&["locate", "--key", "1"][..], &["verify", "--wait", "0"]] {
+        let output = env.run(command);
+        assert_ne!(output.code, Some(0), "{output:#?}");
+        let advice = "start the brokers, or correct kafka.brokers";
+        assert!(output.stderr.contains(advice), "{output:#?}");
+    }
 }
