@@ -404,7 +404,7 @@ pub(crate) async fn require_replication(config: &Config) -> Result<()> {
         slot::free_senders(server, false).await?;
     }
     slot::failover_slots(server);
-    require_no_faults(server)?;
+    require_no_faults(server, "")?;
     ReplicationSession::connect(&config.postgres, &server.sql.endpoint)
         .await
         .map(drop)
@@ -417,13 +417,17 @@ pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Res
     RolePrivileges::new(server, purpose, None)
         .check(true)
         .await?;
-    let hint = "or name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL";
-    require_no_faults(server).map_err(|e| e.with_hint(hint))
+    let as_owner =
+        "name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL, or else: ";
+    require_no_faults(server, as_owner)
 }
 
-fn require_no_faults(server: &Server) -> Result<()> {
+/// `alternative` precedes the fix of each fault.
+fn require_no_faults(server: &Server, alternative: &str) -> Result<()> {
     let faults = server.findings.take().into_iter().filter(Finding::is_fault);
-    let faults = Vec::from_iter(faults.map(|fault| fault.found + "; to fix this: " + &fault.fix));
+    let faults = Vec::from_iter(
+        faults.map(|fault| fault.found + "; to fix this: " + alternative + &fault.fix),
+    );
     if faults.is_empty() {
         Ok(())
     } else {

@@ -189,7 +189,7 @@ impl fmt::Display for CountedDeletes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "PostgreSQL has counted {} in table {}, although prune has deleted none (rolled-back deletes count too, such as those with which cutover tests its trigger)",
+            "PostgreSQL has counted {} in table {}, none of them by prune (the count can include cutover's rolled-back test deletes)",
             counted(self.rows, "deleted row"),
             self.name
         )

@@ -259,7 +259,7 @@ impl Examination<'_> {
         let found = unexplained_deletes(self.transaction, &self.rows.oids()).await?;
         Ok(found.first().map(|deletes| {
             Diagnostic::new(deletes.to_string()).with_hint(format!(
-                "if that was a one-off, keep it from declining later recoveries with SELECT pg_stat_reset_single_table_counters({}), as a superuser", deletes.oid))
+                "for later automatic recoveries, a superuser can reset the count with `SELECT pg_stat_reset_single_table_counters({})`", deletes.oid))
         }))
     }
 
@@ -288,7 +288,7 @@ pub(super) fn declined(reason: Decline, evidence: Option<Diagnostic>) -> Error {
         Decline::Setup => "the setup has changed or is incomplete",
         Decline::Messages => "the logical decoding messages in the gap cannot be recovered",
         Decline::Limit => "the slot is lost too often",
-        Decline::DeletedRows => "something other than prune deletes outbox rows",
+        Decline::DeletedRows => "undelivered rows might have been deleted",
         Decline::ReusedIds => {
             "the database might have lost published events, and their ids can be issued again"
         }

@@ -135,7 +135,7 @@ impl fmt::Display for RecoveryReport {
             };
             writeln!(
                 f,
-                "missing: {}, key {}, sequence {numbers}: neither in the table nor in the topic; these events are lost, unless the application skips values of the order column",
+                "missing: {}, key {}, sequence {numbers}: neither in the table nor in the topic; these events are lost, unless the application leaves gaps when it numbers a key's events",
                 visible(table),
                 quote::value(key)
             )?;

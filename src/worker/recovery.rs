@@ -193,8 +193,9 @@ fn log(report: &RecoveryReport) {
         parked = report.parked + report.unpublishable,
         dead_letters = report.dead_letters,
         position = report.position,
-        "recovered automatically: published {} missing from Kafka, and created a new replication slot",
-        counted(report.published, "event")
+        "recovered automatically: published {} missing from Kafka, and created a new replication slot; {} already delivered",
+        counted(report.published, "event"),
+        counted_as(report.delivered, "other event was", "other events were")
     );
     if report.keys_out_of_order > 0 {
         tracing::error!(

@@ -123,7 +123,7 @@ impl Verdict {
             ),
             Verdict::Pollers => accounted_for(
                 "pollers",
-                "left to the pollers, and the topic has no identical record",
+                "left to the pollers; their records can differ from the worker's, so delivery cannot be checked",
             ),
         }
     }

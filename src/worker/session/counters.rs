@@ -250,7 +250,7 @@ impl Counters {
             dead_letters = some(quarantined.dead_letters),
             ignored_of_pollers = some(ignored.pollers),
             passed_over = some(ignored.passed_over),
-            "session ended"
+            "replication session ended; `repeated` counts the events that it published a second time"
         );
     }
 }

@@ -170,13 +170,14 @@ impl StatusReport<'_> {
                 "none (not needed while pollers deliver the outbox events)",
             );
         };
-        let activity = match server.slot().and_then(|slot| slot.active_pid) {
-            Some(pid) => format!("active (walsender PID {pid})"),
-            None => format!("inactive for {}", server.inactivity()),
+        let activity = match server.slot().map(|slot| slot.active_pid) {
+            Some(Some(pid)) => format!(", active (walsender PID {pid})"),
+            Some(None) => format!(", inactive for {}", server.inactivity()),
+            None => String::new(),
         };
         screen.line(
             "slot",
-            format!("{}, {wal_status}, {activity}", self.config.postgres.slot),
+            format!("{}, {wal_status}{activity}", self.config.postgres.slot),
         );
         if !sample.is_gone() {
             self.show_retained(server, screen);
@@ -209,7 +210,7 @@ impl StatusReport<'_> {
                 "recovery",
                 format!("recovered automatically {age} ago, publishing {events}"),
             );
-            screen.more(&last.cause);
+            screen.more(format!("the cause was: {}", last.cause));
         }
         if !server.dropped_tables.is_empty() {
             let names = tables::list(&server.dropped_tables);
@@ -295,7 +296,7 @@ fn show_verification(status: &VerificationStatus, screen: &mut Screen) {
         let age = seconds((unix_seconds(SystemTime::now()) - until).max(0.0));
         screen.line(
             "verify",
-            format!("the worker has compared {compared} with Kafka, and covered all that are older than {age}"),
+            format!("the worker has compared {compared} with Kafka; only those of the last {age} are still to be compared"),
         );
     } else {
         screen.line("verify", "no pass is complete yet");
