@@ -25,7 +25,8 @@ export RUSTC_BOOTSTRAP=1
 fuzz() { # target, directories and flags of libFuzzer...
     local name=$1 features=()
     shift
-    if [[ " ${worker[*]} " == *" $name "* ]]; then features=(--features "$(scripts/cargo-features.sh)"); fi
+    # No target logs in to Kafka, so none needs OIDC.
+    if [[ " ${worker[*]} " == *" $name "* ]]; then features=(--features "$(scripts/cargo-features.sh | sed 's/,oidc//')"); fi
     # The fuzzed code has no `unsafe`, and runs faster without a sanitizer.
     cargo fuzz run --fuzz-dir fuzz/.package --sanitizer none --target-dir target/fuzz "${features[@]}" "$name" "$@"
 }

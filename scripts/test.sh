@@ -141,6 +141,10 @@ long_share() {
             torture MESSAGES=1 AVRO=1 STREAMING=1 EXACTLY_ONCE=1 KILLS=20 PG=4 PROMOTIONS=2 REGISTRY=4 COPIED_SLOTS=2
     fi
     if is_mine 2; then suite "the benchmark still works" 2 cargo test --quiet --bench bench --features "$features"; fi
+    if is_mine 3; then
+        suite "the fuzz targets of the core still compile" 2 \
+            cargo check --quiet --locked --manifest-path fuzz/.package/Cargo.toml --target-dir target/fuzz
+    fi
 }
 
 features=$(scripts/cargo-features.sh),real-servers

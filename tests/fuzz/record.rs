@@ -154,7 +154,7 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
             );
             assert_eq!(
                 poison.event_id,
-                String::from_utf8_lossy(wanted.headers[0].1.expect("an id"))
+                outbox_tailer::core::pgoutput::texts::display(wanted.headers[0].1.expect("an id"))
             );
             None
         }
