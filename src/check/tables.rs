@@ -345,7 +345,7 @@ pub(super) async fn cutover_trigger(
             server.report(
                 Warning::Unfenceable.fault_if(expects_trigger || (has_column && is_cutover)),
                 format!("table {name}: {obstacle}"),
-                "an ownership column in which the trigger of `outbox-tailer cutover` can mark new rows as stream-owned",
+                "a timestamp column that the trigger of `outbox-tailer cutover` can set, to hide new rows from the pollers",
                 if shared.is_some() && !has_column {
                     "stop the pollers permanently, stop the worker, run `outbox-tailer cutover --for-good`, then restart the worker"
                 } else {

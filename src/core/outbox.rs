@@ -137,7 +137,7 @@ pub enum BindError {
     #[error("the table has no column {0}")]
     NoColumn(ColumnName),
     #[error(
-        "the ownership column {0:?}, which marks each row as poller-owned or stream-owned, does not exist"
+        "the ownership column {0:?}, which shows whether the pollers or the worker publish a row, does not exist"
     )]
     NoOwner(String),
     #[error("column {0:?} has type bytea, which cannot be published as text")]

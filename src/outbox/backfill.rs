@@ -38,10 +38,7 @@ const REASONS: [(&str, &str); 7] = [
     ),
     ("no_id_or_key", "the id or the key is NULL"),
     ("not_utf8", "the id cannot be converted to UTF-8"),
-    (
-        "pollers",
-        "poller-owned rows that the pollers have not published yet",
-    ),
+    ("pollers", "the pollers have yet to publish them"),
 ];
 
 /// Returns the reason why `backfill` omits a row with this standing.

@@ -259,7 +259,7 @@ impl Examination<'_> {
         let found = unexplained_deletes(self.transaction, &self.rows.oids()).await?;
         Ok(found.first().map(|deletes| {
             Diagnostic::new(deletes.to_string()).with_hint(format!(
-                "for later automatic recoveries, a superuser can reset the count with `SELECT pg_stat_reset_single_table_counters({})`", deletes.oid))
+                "once nothing but prune deletes rows, a superuser can allow later automatic recoveries with `SELECT pg_stat_reset_single_table_counters({})`", deletes.oid))
         }))
     }
 

@@ -60,7 +60,7 @@ async fn print_plan(ctx: &Context<'_>, args: &InitOptions) -> Result<()> {
     outln!("-- on a replication connection:");
     out_sql!("{};", new_slot::create_command(ctx, "<temporary>"));
     let rows = if args.ownership_column.is_some() {
-        "record that the pollers deliver until streaming starts"
+        "leave the existing rows to the pollers"
     } else if args
         .tables_with(Policy::Publish, &ctx.config.tables)
         .is_empty()
@@ -69,7 +69,7 @@ async fn print_plan(ctx: &Context<'_>, args: &InitOptions) -> Result<()> {
     } else {
         "publish the existing rows"
     };
-    outln!("-- in the temporary slot's snapshot: {rows}, and create the position row");
+    outln!("-- {rows}, and store the LSN at which the worker will start in outbox_tailer.position");
     out_sql!(
         "SELECT pg_copy_logical_replication_slot('<temporary>', {});",
         escape_literal(ctx.slot_name())

@@ -38,7 +38,7 @@ impl Halt<'_> {
             match polled {
                 Ok(last) if *self.seen.get_or_insert(last) != last => {
                     return tracing::info!(
-                        "an operator has run a command; checking whether the worker can resume"
+                        "an operator has run an outbox-tailer command; checking whether the worker can resume"
                     );
                 }
                 Ok(_) => {}

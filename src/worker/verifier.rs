@@ -120,7 +120,9 @@ fn log(report: &PassReport) {
             quote::text(&first.table),
             first.reason.as_deref().unwrap_or(&first.verdict),
         ),
-        None if compared > 0 => tracing::info!(compared, "verified the published events"),
+        None if compared > 0 => {
+            tracing::info!(compared, "verified that the published events are in Kafka")
+        }
         None => tracing::debug!("found no new events to verify"),
     }
 }

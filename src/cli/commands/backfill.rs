@@ -544,13 +544,14 @@ impl Backfill<'_> {
         } else {
             let omitted = counts.omitted_lines();
             format!(
-                "published {} from the outbox with the header {HEADER}={id}, the number of this run; no selected event committed before {} is left{}\n{omitted}{}",
+                "published {} from the outbox with the header {HEADER}={id}, the number of this run; that completes the selected events{}{}\n{omitted}{}",
                 counted(published, "event"),
-                boundary.as_deref().unwrap_or("the beginning"),
+                (boundary.as_ref())
+                    .map_or(String::new(), |lsn| format!(" committed before LSN {lsn}")),
                 if omitted.is_empty() {
                     ""
                 } else {
-                    " except for the omitted rows"
+                    ", except for the omitted rows"
                 },
                 expired::line(expired)
             )

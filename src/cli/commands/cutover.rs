@@ -270,7 +270,7 @@ async fn install_trigger(
     AuditAction::Cutover.record(client, slot, &detail).await?;
     client.script(what, "COMMIT").await?;
     outln!(
-        "created the cutover trigger, which marks every new row as stream-owned; rows committed before {lsn} remain poller-owned"
+        "created the cutover trigger, which hides new rows from the pollers so that only the worker publishes them; the pollers still publish the rows committed before LSN {lsn}"
     );
     Ok(())
 }
@@ -395,12 +395,8 @@ async fn boundary(
         ""
     };
     Ok(format!(
-        "the pollers have delivered every event{due} committed before {lsn}; {} left to the worker",
-        counted_as(
-            ours,
-            "event committed since then is",
-            "events committed since then are"
-        ),
+        "the pollers have delivered every event{due} committed before LSN {lsn}; the worker will publish the later ones ({} so far)",
+        counted(ours, "event"),
     ))
 }
 
@@ -413,7 +409,7 @@ async fn print_plan(ctx: &Context<'_>, tables: &[CutoverTable], drain: bool) -> 
     }
     out_sql!("BEGIN;\n{};", lock_command(&ctx.config.tables));
     out_sql!(
-        "{};\n-- record the cutover LSN, after which every new row is stream-owned\nCOMMIT;",
+        "{};\n-- record the current LSN: the pollers publish the rows committed before it, and the worker those after it\nCOMMIT;",
         triggers_sql(tables, TriggerMode::StreamOwned)
     );
     for hold in tables.iter().filter_map(CutoverTable::hold_delayed_sql) {

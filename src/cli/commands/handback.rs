@@ -425,14 +425,11 @@ async fn print_plan(
         "-- 1. hold back new events\nBEGIN;\n{lock};\n{};\nCOMMIT;\n\
          -- 2. wait for the worker to publish the remaining events and release replication slot {slot}\n\
          -- 3. release the held events to the pollers\nBEGIN;\n{lock};\n{};\nCOMMIT;\n\
-         -- 4. mark {} as delivered with the current time\n\
+         -- 4. mark the rows that the worker has published ({}) as delivered, with the current time\n\
          -- 5. remove the cutover trigger, the replication slot, the position row and, unless it is still needed, the publication",
         triggers_sql(tables, TriggerMode::Held),
         reset_to_pending_sql(tables, OwnerColumn::is_held),
-        counted(
-            ownership.stream_owned(ctx.client()).await?,
-            "stream-owned event"
-        )
+        counted(ownership.stream_owned(ctx.client()).await?, "event")
     );
     Ok(())
 }

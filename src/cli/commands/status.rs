@@ -511,22 +511,40 @@ impl<'a> StatusReport<'a> {
             row.updated_at.elapsed().unwrap_or_default() < intervals.idle_interval + STALLED_AFTER
                 && server.slot().and_then(|slot| slot.confirmed) >= Some(row.confirmed)
         });
-        Some(match (&self.progress, self.worker().map(|worker| worker.state)) {
-            _ if is_inactive && server.phase == Some(Draining) => {
-                "the cutover is waiting for the pollers to deliver the remaining poller-owned rows".to_owned()
-            }
-            _ if is_inactive => format!("no worker has been connected to the slot for {}", server.inactivity()),
-            (_, Some(state @ (WorkerState::Starting | WorkerState::Stopping))) => format!("the worker is {state}"),
-            (Ok(SlotProgress::Advancing), _) => return None,
-            _ if self.worker_is_frozen => "the worker accepts HTTP connections but does not respond".to_owned(),
-            (Ok(SlotProgress::Pending(age)), _) if *age >= intervals.position_interval + STALLED_AFTER => {
-                format!("a worker is connected to the slot but has left an event unconfirmed for {}", duration(*age))
-            }
-            (Err(e), _) if !was_confirmed_lately => {
-                format!("a worker is connected to the slot, but its progress could not be determined: {}", e.line())
-            }
-            _ => return None,
-        })
+        Some(
+            match (&self.progress, self.worker().map(|worker| worker.state)) {
+                _ if is_inactive && server.phase == Some(Draining) => {
+                    "the cutover is waiting for the pollers to deliver their remaining rows"
+                        .to_owned()
+                }
+                _ if is_inactive => format!(
+                    "no worker has been connected to the slot for {}",
+                    server.inactivity()
+                ),
+                (_, Some(state @ (WorkerState::Starting | WorkerState::Stopping))) => {
+                    format!("the worker is {state}")
+                }
+                (Ok(SlotProgress::Advancing), _) => return None,
+                _ if self.worker_is_frozen => {
+                    "the worker accepts HTTP connections but does not respond".to_owned()
+                }
+                (Ok(SlotProgress::Pending(age)), _)
+                    if *age >= intervals.position_interval + STALLED_AFTER =>
+                {
+                    format!(
+                        "a worker is connected to the slot but has left an event unconfirmed for {}",
+                        duration(*age)
+                    )
+                }
+                (Err(e), _) if !was_confirmed_lately => {
+                    format!(
+                        "a worker is connected to the slot, but its progress could not be determined: {}",
+                        e.line()
+                    )
+                }
+                _ => return None,
+            },
+        )
     }
 }
 

@@ -42,7 +42,7 @@ pub enum RelayError {
     )]
     Poison(Box<UnpublishableEvent>),
     #[error(
-        "event {} of {}, transaction at {at}, is not marked as stream-owned, although every row committed since the cutover LSN {fence} must be: the insert bypassed the cutover trigger",
+        "event {} of {}, transaction at {at}, is not hidden from the pollers, although every row committed since the cutover LSN {fence} must be: the insert bypassed the cutover trigger",
         quote::value(event_id),
         quote::text(table)
     )]

@@ -11,7 +11,7 @@ use strum::VariantArray as _;
 
 use super::names::{EventNames, NameRef};
 use super::sorter::SmallSorter;
-use super::verdict::Verdict;
+use super::verdict::{Verdict, label};
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote;
 use crate::error::Result;
@@ -229,7 +229,7 @@ impl fmt::Display for Summary {
         )?;
         for (&verdict, &count) in &self.counts {
             let (class, _, description) = verdict.describe();
-            writeln!(f, "{count} {}: {description}", class.replace('_', " "))?;
+            writeln!(f, "{count} {}: {description}", label(class))?;
             let mut unnamed = count;
             for event in self.events.iter().filter(|event| event.verdict == verdict) {
                 writeln!(f, "  {event}")?;

@@ -48,6 +48,14 @@ impl From<Standing> for Verdict {
     }
 }
 
+/// Returns how a class of verdicts is shown to people.
+pub(crate) fn label(class: &str) -> String {
+    match class {
+        "accounted_for" => "not published by the worker".to_owned(),
+        _ => class.replace('_', " "),
+    }
+}
+
 impl Verdict {
     /// Returns the verdict's class, the name of its reason, and a description for people.
     pub(crate) fn describe(self) -> (&'static str, Option<&'static str>, &'static str) {
@@ -69,7 +77,7 @@ impl Verdict {
             Verdict::Pending => (
                 "pending",
                 None,
-                "the worker has not confirmed the event yet",
+                "the worker has not confirmed the event yet; `outbox-tailer status` shows whether it is streaming",
             ),
             Verdict::DifferentValue => different("value", "the record has another value"),
             Verdict::DifferentHeaders => different("headers", "the record has other headers"),
@@ -123,7 +131,7 @@ impl Verdict {
             ),
             Verdict::Pollers => accounted_for(
                 "pollers",
-                "left to the pollers; their records can differ from the worker's, so delivery cannot be checked",
+                "left to the pollers; no record matches, but theirs can have another format; if consumers lack such an event, run `outbox-tailer backfill --id ID`",
             ),
         }
     }

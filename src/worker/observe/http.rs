@@ -47,7 +47,7 @@ pub(super) fn run(
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    tracing::info!(address, "metrics, health and status page");
+    tracing::info!(address, "serving the metrics, health and status page");
     let sampler = Arc::new(Sampler::new(config, status));
     let page = (
         [(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)],

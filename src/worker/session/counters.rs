@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::core::EventPosition;
 use crate::core::driver::{IgnoreReason, Report};
 use crate::core::hazards::Hazard;
-use crate::core::plural::counted_as;
+use crate::core::plural::{counted, counted_as};
 use crate::core::progress::{InFlight, Seq};
 use crate::core::quarantine::{Disposition, QuarantinedEvent};
 use crate::core::router::Record;
@@ -234,10 +234,16 @@ impl Counters {
         let ignored = state.relay.ignored();
         let quarantined = state.relay.quarantine().counts();
         let some = |count: u64| (count > 0).then_some(count);
+        let published = self.counts.published - self.before.published;
+        let repeated = self.counts.duplicates - self.before.duplicates;
+        let of_pollers = match ignored.pollers {
+            0 => String::new(),
+            rows => format!(", and left {} to the pollers", counted(rows, "row")),
+        };
         tracing::info!(
-            published = self.counts.published - self.before.published,
+            published,
             acknowledged = self.acknowledged_events(),
-            repeated = self.counts.duplicates - self.before.duplicates,
+            repeated,
             undelivered = state.progress().in_flight_events(),
             position = %state.flush.position(),
             ignored_updates = some(ignored.updates),
@@ -250,7 +256,8 @@ impl Counters {
             dead_letters = some(quarantined.dead_letters),
             ignored_of_pollers = some(ignored.pollers),
             passed_over = some(ignored.passed_over),
-            "replication session ended; `repeated` counts the events that it published a second time"
+            "replication session ended: it published {} ({repeated} for a second time){of_pollers}",
+            counted(published, "event")
         );
     }
 }

@@ -132,7 +132,12 @@ impl Health {
         match &pipeline.kafka.borrow_and_update().fault {
             None => {
                 self.reachable.restart();
-                tracing::info!(ready = !self.is_stuck, "Kafka is reachable again");
+                let waiting = if self.is_stuck {
+                    "; the worker is not ready until Kafka acknowledges the waiting events"
+                } else {
+                    ""
+                };
+                tracing::info!(ready = !self.is_stuck, "Kafka is reachable again{waiting}");
             }
             Some(fault) => tracing::warn!(ready = false, "{fault}"),
         }

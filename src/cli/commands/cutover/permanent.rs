@@ -42,7 +42,7 @@ pub(super) async fn make_permanent(ctx: &Context<'_>) -> Result<()> {
     }
     if ownership.cutover_lsn.is_none_or(|lsn| row.confirmed < lsn) {
         return Err(not_yet
-            .because("the worker has not streamed past the last poller-owned event")
+            .because("the worker has not yet read the WAL up to the cutover LSN")
             .with_hint("start the worker, and stop it once it has caught up"));
     }
     preflight::privileges(ctx, true).await?;

@@ -199,7 +199,7 @@ pub(super) async fn check_order(ctx: &Context<'_>, tables: &[CutoverTable]) -> R
         );
         if transaction.one(READ_TABLE, &sql, &[]).await? {
             return Err(Error::usage(format!("--drain would publish the events of table {name} out of order"))
-                .because("events that bypassed the cutover trigger are interleaved with stream-owned events of the same key")
+                .because("events that bypassed the cutover trigger alternate with events of the same key that the worker must publish")
                 .with_hint("run `outbox-tailer recover`, which publishes all of them in order")
                 .suggesting(Command::tailer("recover")));
         }

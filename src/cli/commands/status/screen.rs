@@ -196,10 +196,7 @@ impl StatusReport<'_> {
         }
         screen.line("position", position);
         let taken = match &row.instance {
-            Some(instance) => &format!(
-                "the last worker to acquire the slot was {instance}, epoch {}",
-                row.epoch
-            ),
+            Some(instance) => &format!("the last worker to acquire the slot was {instance}"),
             None => "no worker has acquired the slot yet",
         };
         screen.more(format!("updated {} ago; {taken}", age(row.updated_at)));
@@ -394,7 +391,7 @@ impl Screen {
         let text = text.to_string();
         let mut text = &*visible(&text);
         if text.len() > 60 && self.0.lines().take(1).any(|first| first.contains(text)) {
-            text = "see above";
+            text = "see the first line for the reason";
         }
         self.0 += &format!("{label:<10}{text}\n");
     }

@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::kafka::reader::CommittedOffsets;
 use crate::outbox::gaps::range_text;
 use crate::outbox::verification::summary::{Conclusion, ReadOffsets, Summary};
-use crate::outbox::verification::verdict::Verdict;
+use crate::outbox::verification::verdict::{Verdict, label};
 use crate::output::Report;
 use crate::state::lost_topics::has_dead_letters;
 
@@ -258,11 +258,7 @@ impl Story {
         }
         let committed = labeled_time(", committed at", event.committed_ms).unwrap_or_default();
         let (state, _, description) = state(event);
-        writeln!(
-            f,
-            "{committed}\n  {}: {description}",
-            state.replace('_', " ")
-        )?;
+        writeln!(f, "{committed}\n  {}: {description}", label(state))?;
         if event.has_row && event.verdict == Some(Verdict::Skipped) {
             let mut undo = quote::Command::tailer("backfill").option("--id", id);
             if !key.is_empty() {
@@ -362,7 +358,7 @@ impl fmt::Display for Story {
             let offsets: i64 = read.iter().map(|(_, range)| range.end - range.start).sum();
             write!(f, "searched topic {topic}: ")?;
             match read[..] {
-                [] => writeln!(f, "no records"),
+                [] => writeln!(f, "the range in which the event could be is empty"),
                 [(partition, range)] => writeln!(
                     f,
                     "offsets {} to {} of partition {partition}",

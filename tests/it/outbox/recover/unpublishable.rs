@@ -1,7 +1,6 @@
 //! `recover` treats an event that cannot be published as the worker does.
 
 use std::collections::HashSet;
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -274,7 +273,7 @@ fn check_rejected_batches(code: i16, records: i32, events: i64) {
     );
     let proxy = KafkaProxy::start(&env.brokers);
     env.brokers = proxy.brokers();
-    env.write_config();
+    env.configure(set().properties("'linger.ms' = 1000")); // large batches form on a busy machine too
     env.init();
     drop_slot(&mut env);
     env.insert(1, events);
@@ -283,7 +282,6 @@ fn check_rejected_batches(code: i16, records: i32, events: i64) {
         Some(batch) if batch.records > records => Action::Reject(code),
         _ => Action::Forward,
     });
-    proxy.set_round_trip(Duration::from_millis(10)); // lets batches grow
     let output = recovers(&env, &["--log", "info"]);
     assert!(
         output.stderr.contains("resending with a new producer"),
