@@ -117,7 +117,7 @@ pub(super) async fn automatic_recovery(
         config, findings, ..
     } = server;
     let client = &server.sql.client;
-    let needed = "a setup in which automatic recovery can run, because recover.automatic is on";
+    let needed = "a setup in which the worker can recover by itself; until then, an operator must repair a lost slot with `outbox-tailer recover`";
     let earlier_findings = findings.list().len();
     if let Some(refusal) = row.and_then(|row| row.refusal.as_ref())
         && refusal.is_declined()

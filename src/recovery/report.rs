@@ -59,16 +59,26 @@ impl Report for RecoveryReport {}
 
 impl fmt::Display for RecoveryReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let delivered = match self.delivered {
+            0 => String::new(),
+            count => format!(
+                "; {} already there",
+                counted_as(
+                    count,
+                    "other event in doubt was",
+                    "other events in doubt were"
+                )
+            ),
+        };
         write!(
             f,
-            "{} {} missing from Kafka; {} already there\n{}",
+            "{} {} missing from Kafka{delivered}\n{}",
             if self.dry_run {
                 "would publish"
             } else {
                 "published"
             },
             counted(self.published, "event"),
-            counted_as(self.delivered, "was", "were"),
             expired::line(self.expired_events)
         )?;
         let lines = [
