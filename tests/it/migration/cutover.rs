@@ -1737,7 +1737,7 @@ fn events_interleaved_with_those_that_bypassed_the_trigger_are_recovered_in_orde
     env.wait_slot_released();
     env.assert_usage_error(
         &["cutover", "--drain"],
-        &["are interleaved", "outbox-tailer recover"],
+        &["alternate with", "outbox-tailer recover"],
     );
     let recovered = env.run_ok(&["recover"]);
     assert!(
