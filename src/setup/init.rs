@@ -216,8 +216,8 @@ async fn start_over(
         .and_then(|slot| Some(slot.confirmed?.to_string()));
     let detail = json!({ "position": was, "slot_confirmed": confirmed });
     let record = AuditAction::StartOver.insert_sql(name, Some(&detail));
-    ctx.execute("write the audit record", &record).await?;
-    let forget = position::delete_sql(name);
+    // The audit record lets a halted worker resume, so it must not be visible before the slot is gone.
+    let forget = format!("{record};\n{}", position::delete_sql(name));
     // A slot that cannot be read is a usual reason to start over.
     if let Ok(count @ 1..) = undelivered(client, config, Step::Seal).await?.in_slot {
         outln!(

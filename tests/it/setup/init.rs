@@ -99,6 +99,33 @@ fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
     env.topic.wait_for_count(1);
 }
 
+/// The audit record would let a halted worker resume with the old slot.
+#[apply(test)]
+fn a_start_over_that_cannot_drop_the_slot_leaves_no_audit_record() {
+    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), shared_kafka());
+    env.init();
+    // `init` waits for this transaction after it has found the slot inactive.
+    let mut blocker = env.connect();
+    blocker
+        .batch_execute("BEGIN; SELECT pg_current_xact_id()")
+        .unwrap();
+    let arguments = ["init", "--start-over", "--from-now", "--wait", "100"];
+    let init = worker::spawn(&env.config, &arguments);
+    let is_waiting =
+        "SELECT count(*) > 0 FROM pg_stat_activity WHERE query LIKE 'SELECT pg_snapshot_xmin%'";
+    eventually("init waits", || env.value::<bool>(is_waiting).then_some(()));
+    let mut worker = env.start_streaming();
+    blocker.batch_execute("COMMIT").unwrap();
+
+    let output = worker::finish(init);
+    assert!(output.line().contains("could not drop"), "{output:?}");
+    let records = "SELECT count(*) FROM outbox_tailer.audit WHERE action = 'start-over'";
+    assert_eq!(env.value::<i64>(records), 0);
+    env.insert(1, 1);
+    env.wait_delivered();
+    worker.stop();
+}
+
 #[apply(test)]
 fn a_dry_run_prints_each_statement_and_changes_nothing() {
     let mut env = TestEnv::new();
