@@ -121,7 +121,7 @@ fn log(report: &PassReport) {
             first.reason.as_deref().unwrap_or(&first.verdict),
         ),
         None if compared > 0 => {
-            tracing::info!(compared, "verified that the published events are in Kafka")
+            tracing::info!(compared, "compared new events with Kafka and found no loss")
         }
         None => tracing::debug!("found no new events to verify"),
     }

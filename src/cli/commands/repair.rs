@@ -11,7 +11,8 @@ use crate::cli::args::{BackfillArgs, RepairArgs};
 use crate::config::Config;
 use crate::core::plural::counted;
 use crate::error::{Error, Refusal, Result};
-use crate::outbox::verification::{self, summary::ComparedEvent, verdict::Verdict};
+use crate::outbox::verification::verdict::{Verdict, label};
+use crate::outbox::verification::{self, summary::ComparedEvent};
 use crate::output::{outln, print};
 use crate::state::not_streamed;
 
@@ -72,7 +73,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         } else {
             ""
         };
-        outln!("{}: {event}{late}", event.verdict.class().replace('_', " "));
+        outln!("{}: {event}{late}", label(event.verdict.class()));
         events.entry(&event.table).or_default().push(event);
     }
     let identity =

@@ -335,6 +335,8 @@ fn unreserved_comes_before_lost() {
         "{first}"
     );
     assert!(json["slot"]["retained_bytes"].is_null(), "{json:#}");
+    let screen = env.run(&["status"]).stdout;
+    assert!(!screen.contains("would resume"), "{screen}");
     let output = env.run(&["peek"]);
     assert_eq!(
         (output.code, output.stdout.as_str()),

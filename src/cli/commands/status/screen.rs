@@ -186,7 +186,10 @@ impl StatusReport<'_> {
             return screen.line("position", "none");
         };
         let age = |time| duration(server.age(time));
-        let mut position = format!("{}, where a worker would resume", row.confirmed);
+        let mut position = row.confirmed.to_string();
+        if !sample.is_gone() {
+            position += ", where a worker would resume";
+        }
         // The row has no commit time after `init` or `recover`, whatever was published before.
         if let Some(at) = row.committed_at {
             position += &format!("; the last event before it was committed {} ago", age(at));
