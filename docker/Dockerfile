@@ -24,6 +24,8 @@ FROM gcr.io/distroless/cc-debian13:nonroot
 COPY --from=build /outbox-tailer /usr/local/bin/outbox-tailer
 # OpenSSL built from source does not know Debian's certificate path.
 ENV SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt
+# With an arena per thread, glibc retains more freed memory after each reconnection.
+ENV MALLOC_ARENA_MAX=1
 # The user must be numeric, so that Kubernetes can verify that it is not root.
 USER 65532:65532
 ENTRYPOINT ["/usr/local/bin/outbox-tailer"]

@@ -188,6 +188,14 @@ fn unit() -> Vec<(String, String)> {
         .collect()
 }
 
+/// The soak shows that memory stays flat only with this setting.
+#[test]
+fn the_unit_and_the_image_use_one_malloc_arena() {
+    let setting = "MALLOC_ARENA_MAX=1";
+    assert!(unit().contains(&("Environment".into(), setting.into())));
+    assert!(read("docker/Dockerfile").contains(&format!("\nENV {setting}\n")));
+}
+
 #[test]
 fn the_unit_runs_the_program_and_gives_it_time_to_stop() {
     let unit = unit();

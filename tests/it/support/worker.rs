@@ -142,6 +142,7 @@ pub fn program(config: &Path, arguments: &[&str]) -> Command {
     command
         .env_clear()
         .env("PATH", "/usr/bin:/bin")
+        .env("MALLOC_ARENA_MAX", "1") // as the systemd unit and the image do
         // With the file in the environment too, suggested commands do not repeat its temporary path.
         .env("OUTBOX_TAILER_CONFIG", config)
         .arg("--config")
