@@ -28,6 +28,8 @@ pub(crate) enum NoteKind {
     KeySchema,
     /// The number of streamed events with an expired timestamp: see [`crate::state::expired`].
     Expired,
+    /// The result of the worker's last attempt to prune.
+    Pruning,
 }
 
 impl NoteKind {
@@ -43,6 +45,7 @@ impl NoteKind {
             Self::Blocked => "the blocked event",
             Self::KeySchema => "the recorded schemas of the keys",
             Self::Expired => "the count of events with expired timestamps",
+            Self::Pruning => "the result of pruning",
         };
         format!("{verb} {subject}")
     }
