@@ -14,7 +14,7 @@ use crate::kafka::offsets::checks::{ComparedTopics, compare_all};
 use crate::kafka::offsets::{OffsetMark, UnstoredOffsets};
 use crate::postgres::Query;
 
-/// The stored offsets and recorded losses of the topics that the configured tables publish to.
+/// The stored offsets and recorded losses of a slot's topics.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TopicNotes {
     pub marks: BTreeMap<String, OffsetMark>,
@@ -23,8 +23,17 @@ pub(crate) struct TopicNotes {
 }
 
 impl TopicNotes {
-    /// Reads the notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
+    /// Reads the notes of a slot about the topics that the configured tables publish to.
     pub(crate) async fn read(client: &impl Query, config: &Config, slot: &str) -> Result<Self> {
+        let mut notes = Self::read_all(client, slot).await?;
+        let is_used = |topic: &str| config.entries().any(|table| publishes_to(table, topic));
+        notes.marks.retain(|topic, _| is_used(topic));
+        notes.lost.retain(|topic| is_used(topic));
+        Ok(notes)
+    }
+
+    /// Reads all notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
+    pub(crate) async fn read_all(client: &impl Query, slot: &str) -> Result<Self> {
         let marks = match NoteKind::Offset.read(client, slot).await {
             // insufficient_privilege
             Err(e) if e.sqlstate() == Some("42501") => {
@@ -33,18 +42,17 @@ impl TopicNotes {
             marks => marks?,
         };
         let lost = NoteKind::Lost.read(client, slot).await?;
-        let is_used = |topic: &String| config.entries().any(|table| publishes_to(table, topic));
         let marks = marks.into_iter().filter_map(|(topic, value)| {
             let (partition, end) = value.split_once('/')?;
             let mark = OffsetMark {
                 partition: partition.parse().ok()?,
                 end: end.parse().ok()?,
             };
-            is_used(&topic).then_some((topic, mark))
+            Some((topic, mark))
         });
         Ok(Self {
             marks: marks.collect(),
-            lost: lost.into_keys().filter(is_used).collect(),
+            lost: lost.into_keys().collect(),
         })
     }
 
