@@ -22,6 +22,8 @@ pub(crate) enum NoteKind {
     Offset,
     /// A topic that has lost records.
     Lost,
+    /// When a worker first used a `topic` setting.
+    Route,
     /// The event that blocks the stream: see [`BlockedEvent`].
     Blocked,
     /// The Avro schema of a subject's keys: see [`KeySchema`].
@@ -42,6 +44,7 @@ impl NoteKind {
         let subject = match self {
             Self::Offset => "the stored offsets of the topics",
             Self::Lost => "the list of topics that have lost events",
+            Self::Route => "the topic settings that workers have used",
             Self::Blocked => "the blocked event",
             Self::KeySchema => "the recorded schemas of the keys",
             Self::Expired => "the count of events with expired timestamps",
