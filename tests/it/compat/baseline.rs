@@ -1,5 +1,5 @@
-//! The interfaces and the stored state of release 81b2427. The tests use only the program, so they
-//! also run with that release's, which records the expected files.
+//! The interfaces and the stored state of releases 81b2427 and 5ee84c2c. The tests use only the
+//! program, so they also run with a release's, which records its expected files.
 
 mod inputs;
 
@@ -19,13 +19,69 @@ use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::verification::named;
 use crate::support::{Defer, eventually};
 
-fn file(name: &str) -> PathBuf {
-    PathBuf::from(ROOT).join("tests/compat/81b2427").join(name)
+struct Release {
+    /// Returns the path of a recorded file.
+    file: stored::Fixture,
+    /// The keys of `[kafka]` that earlier releases lack, and that change what is stored.
+    kafka: &'static str,
 }
 
-fn read(name: &str) -> String {
-    std::fs::read_to_string(file(name)).unwrap()
+impl Release {
+    fn read(&self, name: &str) -> String {
+        std::fs::read_to_string((self.file)(name)).unwrap()
+    }
 }
+
+/// Declares a module with the tests of one release.
+macro_rules! release {
+    ($module:ident, $folder:literal, $kafka:literal) => {
+        mod $module {
+            use super::*;
+
+            const RELEASE: Release = Release {
+                file: |name| PathBuf::from(ROOT).join($folder).join(name),
+                kafka: $kafka,
+            };
+
+            #[apply(test)]
+            fn the_worker_and_the_commands_continue_from_the_stored_state() {
+                continue_from_stored_state(&RELEASE);
+            }
+
+            #[apply(test)]
+            fn check_accepts_each_warning() {
+                accept_each_warning(&RELEASE);
+            }
+
+            #[apply(test)]
+            fn each_command_keeps_its_flags() {
+                inputs::compare_flags(&RELEASE);
+            }
+
+            #[apply(test)]
+            fn the_arguments_give_the_same_exit_codes() {
+                inputs::compare_exit_codes(&RELEASE);
+            }
+
+            #[apply(test)]
+            fn the_configurations_load_from_a_file_and_from_variables() {
+                inputs::load_configurations(&RELEASE);
+            }
+
+            #[apply(test)]
+            fn each_finding_name_is_still_in_the_source() {
+                inputs::find_finding_names(&RELEASE);
+            }
+        }
+    };
+}
+
+release!(release_81b2427, "tests/compat/81b2427", "");
+release!(
+    release_5ee84c2c,
+    "tests/compat/5ee84c2c",
+    "partitioner = 'crc32'"
+);
 
 /// Orders are parked, invoices halt the worker, and the topic of refunds loses its records.
 const TABLES: &str = "
@@ -59,7 +115,7 @@ fn create_refund_topic(env: &TestEnv) {
     Topic::create(&env.brokers, &refund_topic(env).name, 1, &[]);
 }
 
-fn environment(tables: &str) -> (TestEnv, Registry) {
+fn environment(release: &Release, tables: &str) -> (TestEnv, Registry) {
     let (mut env, registry) = (shop(tables), Registry::start());
     env.exempt(POSITIONS, "the test advances the slot");
     register(&registry, r#""long""#, "");
@@ -73,7 +129,7 @@ fn environment(tables: &str) -> (TestEnv, Registry) {
          [[outbox]]\ntable = 'public.refund_*'\ntopic = '{topic}.refunds'
          [[outbox]]\nprefix = 'orders'\n{avro}\non_poison = 'park_key'\n",
         registry.config()
-    )).kafka("delivery = 'exactly_once'\ntransactional_id_prefix = 'shop'"));
+    )).kafka(format!("delivery = 'exactly_once'\ntransactional_id_prefix = 'shop'\n{}", release.kafka)));
     (env, registry)
 }
 
@@ -111,8 +167,9 @@ fn cause_gap(env: &mut TestEnv, key: i64, id: &str) {
 }
 
 /// Writes the fixture. Each event's id says what happens to it.
-fn record() {
-    let (mut env, _registry) = environment(TABLES);
+fn record(release: &Release) {
+    let file = release.file;
+    let (mut env, _registry) = environment(release, TABLES);
     insert(&mut env, INVOICES, 10, "before-init", FITS);
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let mut worker = env.start_streaming();
@@ -178,12 +235,12 @@ fn ids(events: &[Value], key: &str) -> Vec<String> {
     ids
 }
 
-#[apply(test)]
-fn the_worker_and_the_commands_continue_from_the_state_that_81b2427_stored() {
+fn continue_from_stored_state(release: &Release) {
+    let file = release.file;
     if surface::is_recording() {
-        record();
+        record(release);
     }
-    let (mut env, registry) = environment("");
+    let (mut env, registry) = environment(release, "");
     let (refunds, witness) = (refund_topic(&env), stored::witness(&env));
     let _cleanup = Defer(|| [&refunds, &witness].into_iter().for_each(Topic::delete));
     enable_verification(&mut env);
@@ -327,8 +384,7 @@ fn the_worker_and_the_commands_continue_from_the_state_that_81b2427_stored() {
     expect_at_least(&file("metrics.txt"), &endpoints.metrics);
 }
 
-#[apply(test)]
-fn check_accepts_each_warning_of_81b2427() {
+fn accept_each_warning(release: &Release) {
     let env = TestEnv::on(
         servers::short_transaction_postgres(),
         servers::shared_kafka(),
@@ -342,7 +398,7 @@ fn check_accepts_each_warning_of_81b2427() {
             .1
             .replace(", ", "\n");
     }
-    let names = surface::recorded(&file("warnings.txt"), &listed);
+    let names = surface::recorded(&(release.file)("warnings.txt"), &listed);
     let names = names.trim().replace('\n', ",");
     let output = env.run_retrying_timeouts(&["check", "--json", "--accept", &names]);
     assert_eq!(output.code, Some(3), "{output:#?}"); // `not_set_up`

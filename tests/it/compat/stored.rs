@@ -137,7 +137,7 @@ pub const FILES: [&str; 3] = [DATABASE, ROWS, WITNESS];
 const POSITION_PREFIX: &str = "-- position ";
 
 /// Returns the path of one of a fixture's [`FILES`].
-type Fixture = fn(&str) -> PathBuf;
+pub type Fixture = fn(&str) -> PathBuf;
 
 fn save(env: &mut TestEnv, file: Fixture, name: &str, text: String) {
     let replace = |text: String, (written, value): (String, String)| {

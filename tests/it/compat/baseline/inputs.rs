@@ -1,8 +1,8 @@
-//! The names and values that users of release 81b2427 have in their scripts and configurations.
+//! The names and values that users of a release have in their scripts and configurations.
 
 use std::path::Path;
 
-use super::{file, read};
+use super::Release;
 use crate::compat::surface::{self, expect, expect_at_least};
 use crate::support::servers::{self, ROOT};
 use crate::support::worker::run_in;
@@ -13,19 +13,17 @@ fn absent_server(folder: &Path) -> String {
     format!("host={} user=tailer dbname=shop", folder.display())
 }
 
-#[apply(test)]
-fn each_command_keeps_the_flags_of_81b2427() {
+pub(super) fn compare_flags(release: &Release) {
     let mut flags = surface::flags(|arguments| run_in(&[], arguments).stdout);
     // A default of several words is a description, which may be reworded.
     flags.retain(|flag| {
         flag.split_once("[default: ")
             .is_none_or(|(_, default)| !default.contains(' '))
     });
-    expect_at_least(&file("flags.txt"), &flags);
+    expect_at_least(&(release.file)("flags.txt"), &flags);
 }
 
-#[apply(test)]
-fn the_arguments_of_81b2427_give_the_same_exit_codes() {
+pub(super) fn compare_exit_codes(release: &Release) {
     let url = absent_server(&servers::folder("compat"));
     let brokers = format!("127.0.0.1:{}", servers::free_port());
     let run = |line: &str| {
@@ -44,18 +42,18 @@ fn the_arguments_of_81b2427_give_the_same_exit_codes() {
         );
         format!("{} {line}", run_in(&environment, &arguments).code.unwrap())
     };
-    let codes = Vec::from_iter(read("arguments.txt").lines().map(run));
-    expect(&file("arguments.txt"), &codes);
+    let codes = Vec::from_iter(release.read("arguments.txt").lines().map(run));
+    expect(&(release.file)("arguments.txt"), &codes);
 }
 
-#[apply(test)]
-fn the_configurations_of_81b2427_load_from_a_file_and_from_variables() {
+pub(super) fn load_configurations(release: &Release) {
     let folder = servers::folder("compat");
     let url = absent_server(&folder);
     std::fs::write(folder.join("url"), &url).unwrap();
     std::fs::write(folder.join("secret"), "secret").unwrap();
     crate::security::tls::certify("tailer", None).write(&folder, "tls");
-    let all = read("configurations.toml")
+    let all = release
+        .read("configurations.toml")
         .replace("{url}", &url)
         .replace("{folder}", folder.to_str().unwrap())
         .replace("{address}", &format!("127.0.0.1:{}", servers::free_port()));
@@ -88,10 +86,9 @@ fn the_configurations_of_81b2427_load_from_a_file_and_from_variables() {
 
 /// No single setup provokes every fault and note, so this test reads the reference, which is generated
 /// from the table of findings.
-#[apply(test)]
-fn each_finding_name_of_81b2427_is_still_in_the_source() {
+pub(super) fn find_finding_names(release: &Release) {
     let reference = std::fs::read_to_string(format!("{ROOT}/docs/reference.md")).unwrap();
-    let names = read("findings.txt");
+    let names = release.read("findings.txt");
     let gone = Vec::from_iter(
         names
             .lines()
