@@ -43,15 +43,22 @@ pub(crate) async fn insert(
     confirmed: Lsn,
     epoch: i64,
 ) -> Result<()> {
+    let delete = SlotRows::Watermarks.delete_sql(&config.postgres.slot);
+    client.run("delete old watermarks", &delete, &[]).await?;
+    insert_keeping_watermarks(client, config, system, descriptor, confirmed, epoch).await
+}
+
+/// Works like [`insert`], for a caller that has deleted the watermarks of other servers.
+pub(crate) async fn insert_keeping_watermarks(
+    client: &impl Query,
+    config: &Config,
+    system: &System,
+    descriptor: &Descriptor,
+    confirmed: Lsn,
+    epoch: i64,
+) -> Result<()> {
     let (slot, publication) = (&config.postgres.slot, &config.postgres.publication);
     check_unshared(client, slot, &descriptor.prefixes).await?;
-    client
-        .run(
-            "delete old watermarks",
-            &SlotRows::Watermarks.delete_sql(slot),
-            &[],
-        )
-        .await?;
     let sql = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1 AND fence_lsn IS NOT NULL";
     client
         .run("update the cutover LSN", sql, &[slot, &confirmed])
