@@ -33,13 +33,13 @@ use crate::postgres::{catalog::slot::read_slot, replication::ReplicationSession}
 use crate::setup::trigger::FlagArgs;
 use crate::state::diagnosis::{self, NOT_SET_UP, StartProblem};
 use crate::state::ownership::{self, OwnershipPhase};
-use crate::state::position::{self, PositionRow};
+use crate::state::position::{self, PositionRow, destinations};
 use crate::state::snapshot::{SnapshotScope, StateSnapshot};
 use crate::state::tables::{Scope, expand_connecting, expand_for_check};
 use brokers::KafkaCheck;
 use finding::{Findings, error_text};
 use grants::RolePrivileges;
-use kinds::{Fault, Warning};
+use kinds::{Fault, Note, Warning};
 use server::{Server, connect_to_all, unreachable};
 
 /// The default age above which an open transaction is reported. It leaves room for batch jobs.
@@ -337,6 +337,15 @@ async fn try_postgres(
         if now.filtered {
             publication::row_filter_gaps(server, now).await?;
         }
+    }
+    if let Some(row) = row
+        && let Some(change) = destinations::unrecorded_change(client, config, row).await?
+    {
+        findings.explain(
+            Note::TopicChanged,
+            &change,
+            "the topic that `init` has recorded",
+        );
     }
     if config.recover.automatic && has_privileges && matches!(purpose, Purpose::Init | Purpose::Run)
     {

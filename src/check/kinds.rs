@@ -345,6 +345,8 @@ pub(crate) enum Note {
     StandbysNotAsked,
     /// Any certificate of a public CA is accepted for the server.
     TlsVerifyCa,
+    /// `topic` has changed, and `init` has not recorded that.
+    TopicChanged,
     /// The role cannot read the columns that determine the topic.
     TopicsUnchecked,
     /// The role cannot see how long some transactions have been open.

@@ -13,6 +13,7 @@ use crate::kafka::{self, topics::is_other_cluster, witness};
 use crate::outbox::topics::{too_many_topics, topics_of_rows};
 use crate::output::{note, outln};
 use crate::state::audit::{self, AuditAction};
+use crate::state::position::destinations::{Destinations, describe_route};
 use crate::state::{context::Context, lost_topics, position};
 
 /// Returns the dead-letter topics, and the other configured topics that `kafka.new_topics` has a
@@ -161,6 +162,37 @@ pub(crate) async fn report_missing_topics(ctx: &Context<'_>) -> Result<()> {
     Ok(())
 }
 
+/// Records the topic settings, unless they are the recorded ones. In a stream that `is_new`, no event
+/// has gone to an earlier topic.
+pub(super) async fn accept_topics(ctx: &Context<'_>, is_new: bool) -> Result<()> {
+    let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
+    let Some(row) = ctx.row().await? else {
+        return Ok(()); // a dry run has created none
+    };
+    let recorded = Destinations::read(client, slot).await?;
+    let (changed, accepted) = if is_new {
+        (Vec::new(), Destinations::initial(config))
+    } else {
+        let changed = recorded.changed(client, config, &row).await?;
+        let accepted = recorded.with_routes(client, config, &row, &changed).await?;
+        (changed, accepted)
+    };
+    let mut outcome = "recorded";
+    if ctx.dry_run {
+        outcome = "-- record";
+    } else if accepted != recorded {
+        match accepted.record(client, slot).await {
+            // insufficient_privilege: an `init` that changes nothing else also works with the worker's role.
+            Err(e) if e.sqlstate() == Some("42501") => outcome = "note: this role cannot record",
+            written => written?,
+        }
+    }
+    for table in changed {
+        outln!("{outcome} the change of topic: {}", describe_route(table));
+    }
+    Ok(())
+}
+
 /// Records the present cluster, partition counts and partitioner, for `--accept-kafka`.
 pub(crate) async fn accept(ctx: &Context<'_>) -> Result<()> {
     let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
@@ -191,12 +223,15 @@ pub(crate) async fn accept(ctx: &Context<'_>) -> Result<()> {
         .because("the running worker partitions keys by the recorded partition counts")
         .with_hint("stop the worker first"));
     }
-    let (recorded, earlier) = row
-        .map(|row| (row.kafka_cluster, row.partitioners))
-        .unwrap_or_default();
-    if recorded.is_some_and(|recorded| is_other_cluster(&recorded, &cluster)) {
+    if let Some(row) = &row
+        && is_other_cluster(row.kafka_cluster.as_deref().unwrap_or_default(), &cluster)
+    {
+        let recorded = Destinations::read(client, slot).await?;
+        let accepted = recorded.with_other_cluster(client, row).await?;
+        accepted.record(client, slot).await?;
         lost_topics::delete_offsets(client, slot).await?;
     }
+    let earlier = row.map(|row| row.partitioners).unwrap_or_default();
     position::accept_kafka(client, slot, &cluster, &partitions).await?;
     audit::record_partitioner(client, slot, &earlier, partitioner).await?;
     // A worker that has read the old counts and not started yet must read them again.

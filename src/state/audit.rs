@@ -33,6 +33,8 @@ pub(crate) enum AuditAction {
     AcceptKafka,
     /// The partitioner has changed, or a stream begins with another than the default.
     Partitioner,
+    /// `init` has accepted the topics, or another cluster: see [`crate::state::position::destinations`].
+    Destinations,
     AcceptLostTopic,
     /// `adopt` has recorded the cutover LSN for a Debezium connector's slot, which still belongs to
     /// the connector.
@@ -296,10 +298,16 @@ pub(crate) fn predates_takeover(slot: &str) -> String {
     )
 }
 
-/// Returns the time of the slot's first audit record in milliseconds since 1970, and whether an
-/// operator has ever accepted another Kafka cluster, other partition counts or another partitioner.
-pub(crate) async fn overview(client: &impl Query, slot: &str) -> Result<(Option<i64>, bool)> {
-    let sql = "SELECT floor(extract(epoch FROM min(at)) * 1000)::bigint, coalesce(bool_or(action = 'accept-kafka'), false)
+/// Returns the time of the slot's first audit record in milliseconds since 1970, its 32-bit transaction
+/// id, and whether an operator has ever accepted another Kafka cluster, other partition counts or
+/// another partitioner.
+pub(crate) async fn overview(
+    client: &impl Query,
+    slot: &str,
+) -> Result<(Option<i64>, Option<i64>, bool)> {
+    let sql = "SELECT floor(extract(epoch FROM min(at)) * 1000)::bigint,
+                      (SELECT xmin::text::bigint FROM outbox_tailer.audit WHERE slot = $1 ORDER BY id LIMIT 1),
+                      coalesce(bool_or(action = 'accept-kafka'), false)
                FROM outbox_tailer.audit WHERE slot = $1";
     client.one(READ, sql, &[&slot]).await
 }

@@ -94,7 +94,7 @@ impl DatabaseEvidence {
             "SELECT {} AS now_ms, {} AS server_started_ms, k.conrelid AS position_table, {} AS schema_xid,
                     coalesce({}, 0) AS update_xid, {} AS updated_ms, ({}) AS began_at, ({}) AS started_over_ms,
                     EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND at >= updated_at
-                              AND action NOT IN ('init', 'init-done', 'recover', 'recover-start', 'fork', 'prune', 'partitioner')) AS is_update_doubtful
+                              AND action NOT IN ('init', 'init-done', 'recover', 'recover-start', 'fork', 'prune', 'partitioner', 'destinations')) AS is_update_doubtful
              FROM pg_constraint k LEFT JOIN outbox_tailer.position ON slot = $1
              WHERE k.conrelid = 'outbox_tailer.position'::regclass AND k.contype = 'p'",
             milliseconds("now()"),

@@ -16,10 +16,13 @@ use crate::error::{Error, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition};
 use crate::postgres::{CouldNot, Query, encoding::storable_json};
 
+pub(crate) mod destinations;
 mod row;
 
 pub(crate) use crate::postgres::catalog::descriptor::describe;
-pub(crate) use row::{PositionRow, PositionView, read, read_to_migrate, read_view, require};
+pub(crate) use row::{
+    PositionRow, PositionView, WRITTEN_BY_SQL, read, read_to_migrate, read_view, require,
+};
 
 const READ: &str = "read the position row";
 const KAFKA: &str = "record the Kafka cluster id in the position row";
@@ -334,10 +337,6 @@ pub(crate) async fn flush_wal(client: &Client, slot: &str) -> Result<()> {
     let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR KEY SHARE";
     client.write("flush the WAL", lock, &[&slot]).await
 }
-
-/// An expression for the transaction that last wrote the position row, other than to record a refusal. After a failover it
-/// shows which outbox rows are older: see [`crate::state::forks`]. NULL if an earlier release recorded the refusal.
-pub(crate) const WRITTEN_BY_SQL: &str = "CASE WHEN position.refusal IS NULL THEN position.xmin::text ELSE position.refusal->>'row_xmin' END";
 
 /// Returns the SQL condition that the transaction of row `r` began before the position last moved.
 pub(crate) fn is_older_than_position(slot: &str) -> String {

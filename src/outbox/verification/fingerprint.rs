@@ -10,6 +10,7 @@ use bytemuck::{Pod, Zeroable};
 use polymur_hash::PolymurHash;
 use tokio_postgres::Client;
 
+use super::history::retyped::{Alterations, Spelling};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::outbox::records::{REPUBLISHED_HEADER, RecordHeader, RecordIdentity, is_event_header};
@@ -61,13 +62,18 @@ pub(super) struct RecordHasher {
     id_headers: Vec<String>,
     /// Whether the value is part of the identity, because some table's id header is not unique.
     is_identified_by_value: bool,
+    /// Whether the identity ignores the spelling of the key and the id, because their type might have
+    /// changed. The hash of the headers then covers the exact key.
+    ignores_spelling: bool,
 }
 
 impl RecordHasher {
     pub(super) async fn new(client: &Client, config: &Config) -> Result<Self> {
         let mut is_identified_by_value = false;
+        let mut is_identity_altered = false;
         for table in &config.tables {
             is_identified_by_value |= !table.has_ids(&read_columns(client, table).await?);
+            is_identity_altered |= Alterations::read(client, table).await?.identity.is_any();
         }
         if is_identified_by_value && config.uses_avro() {
             return Err(
@@ -76,12 +82,14 @@ impl RecordHasher {
                     .with_hint("set header_format = \"text\" in [[outbox]]"),
             );
         }
+        let has_avro_keys = config.tables.iter().any(|table| table.key_schema.is_some());
         let id_headers =
             BTreeSet::from_iter(config.tables.iter().map(|table| table.id_header.clone()));
         Ok(RecordHasher {
             function: random_function(),
             id_headers: Vec::from_iter(id_headers),
             is_identified_by_value,
+            ignores_spelling: is_identity_altered && !has_avro_keys,
         })
     }
 
@@ -114,7 +122,13 @@ impl RecordHasher {
         headers.for_each(drop);
         let value = self.hash_value(value);
         let tie_breaker = (self.is_identified_by_value || identity.id.is_none()).then_some(value);
-        let identity = self.hash((identity, tie_breaker));
+        let identity = if self.ignores_spelling {
+            key.hash(&mut headers_hash);
+            let spellings = [key, identity.id].map(|part| part.map(Spelling::of));
+            self.hash((topic, spellings, tie_breaker))
+        } else {
+            self.hash((identity, tie_breaker))
+        };
         (
             Fingerprint {
                 identity,
@@ -199,6 +213,7 @@ mod tests {
             function: random_function(),
             id_headers: Vec::new(),
             is_identified_by_value: false,
+            ignores_spelling: false,
         };
         let mut hashes = HashSet::new();
         for len in [1, 79, 80, 159, 160, 254, 255, 500] {

@@ -1,5 +1,7 @@
 //! Reads from the worker's tables which rows should be in Kafka by now, where, and how old they can be.
 
+pub(super) mod retyped;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use crate::outbox::topic::TopicReader;
 use crate::output::note;
 use crate::postgres::Query;
 use crate::postgres::catalog::row_filters::RowFilters;
+use crate::state::position::destinations::{Destinations, EarlierDestinations};
 use crate::state::watermark::{self, Watermark};
 use crate::state::{audit, position};
 
@@ -28,6 +31,7 @@ pub(super) struct StreamHistory {
     /// The partitioners that can have placed records, with any partition count. It is empty if keys
     /// have never moved.
     pub earlier_partitioners: Vec<Partitioner>,
+    pub earlier_destinations: EarlierDestinations,
     /// The partition counts that the worker's partitioner uses, or would use.
     partition_counts: BTreeMap<String, i32>,
     next_xid: i64,
@@ -35,6 +39,8 @@ pub(super) struct StreamHistory {
     pub confirmed_before: i64,
     /// When the stream was first set up, in milliseconds since 1970.
     set_up_ms: Option<i64>,
+    /// The transaction that first set the stream up, or 0.
+    pub set_up_xid: i64,
     /// The `xmax` of each watermark with its time, in ascending order. A transaction with that id or
     /// a greater one committed after that time.
     watermarks: Vec<(i64, i64)>,
@@ -79,8 +85,11 @@ impl StreamHistory {
                     Watermark::find(client, slot, row.confirmed, Duration::ZERO).await?;
                 watermark.map_or(0, |watermark| watermark.xid)
             };
-            let (set_up_ms, were_keys_moved) = audit::overview(client, slot).await?;
+            let (set_up_ms, set_up_xid, were_keys_moved) = audit::overview(client, slot).await?;
             history.set_up_ms = set_up_ms;
+            history.set_up_xid = set_up_xid.map_or(0, |xid| history.widen(xid));
+            let destinations = Destinations::read(client, slot).await?;
+            history.earlier_destinations = destinations.earlier(client, config, &row).await?;
             if were_keys_moved || row.check_partitioner(config).is_err() {
                 history.earlier_partitioners = row.partitioners;
             }

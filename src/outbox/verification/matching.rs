@@ -133,6 +133,8 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
     let if_absent = Verdict::from_stored(row.if_absent);
     let mut earlier = row.earlier_partitions(log.partitions.len());
     match (if_absent, other) {
+        (Verdict::Missing, None) if row.has(RowFlag::EarlierTopic) => Verdict::EarlierTopic,
+        (Verdict::Missing, None) if row.has(RowFlag::EarlierCluster) => Verdict::EarlierCluster,
         (Verdict::Missing, None) => {
             let excuse = |partition| {
                 Some(log.explain_absence(partition, row.earliest_ms))
@@ -160,6 +162,8 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
             } else if row.has(RowFlag::AvroValue) && record.schema_id == RecordEntry::UNKNOWN_SCHEMA
             {
                 Verdict::UnknownSchema
+            } else if is_explained_by_types(row, record) {
+                Verdict::TypeChanged
             } else if row.has(RowFlag::MaybeUpdated) {
                 Verdict::RowUpdated
             } else if record.fingerprint.value != row.fingerprint.value {
@@ -170,6 +174,13 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
         }
         _ => if_absent,
     }
+}
+
+/// Returns whether each part in which a record differs from its row can have had another type.
+fn is_explained_by_types(row: &RowEntry, record: &RecordEntry) -> bool {
+    let (built, found) = (row.fingerprint, record.fingerprint);
+    (built.value == found.value || row.has(RowFlag::ValueRetyped))
+        && (built.headers == found.headers || row.has(RowFlag::HeadersRetyped))
 }
 
 /// The result for one row so far. Entries sort by key, with the newest event first.

@@ -15,6 +15,7 @@ use uuid::Uuid;
 use super::avro_keys::{AvroKeyRows, KeyVersions};
 use super::fingerprint::{Fingerprint, RecordHasher};
 use super::history::StreamHistory;
+use super::history::retyped::Alterations;
 use super::names::{EventNames, NameRef, ScannedTable};
 use super::sorter::{SmallSorter, Sorter};
 use super::verdict::Verdict;
@@ -61,11 +62,11 @@ pub(super) struct RowEntry {
     pub partition: i32,
     /// The key's hash with each partitioner that can have placed it before keys moved, and zero for the others.
     pub earlier_hashes: [u32; Partitioner::ALL.len()],
+    /// A set of [`RowFlag`].
+    pub flags: u16,
     /// The [`Verdict`] if no record matches and the topic does not explain that.
     pub if_absent: u8,
-    /// A set of [`RowFlag`].
-    pub flags: u8,
-    _padding: [u8; 2],
+    _padding: [u8; 1],
 }
 
 pub(super) enum RowFlag {
@@ -80,11 +81,19 @@ pub(super) enum RowFlag {
     /// The key is encoded as Avro, and the record can have another version of its schema.
     SeveralKeySchemas,
     KeysMoved,
+    /// The event can have been published before an accepted change of topic.
+    EarlierTopic,
+    /// The event can have been published before an accepted change of cluster.
+    EarlierCluster,
+    /// A column of the value can have had another type when the event was published.
+    ValueRetyped,
+    /// The key, the id or a header can have had another type when the event was published.
+    HeadersRetyped,
 }
 
 impl RowFlag {
-    fn when(self, is_set: bool) -> u8 {
-        u8::from(is_set) << self as u8
+    fn when(self, is_set: bool) -> u16 {
+        u16::from(is_set) << self as u8
     }
 }
 
@@ -160,6 +169,9 @@ impl RowScan<'_> {
         let name = table.name();
         let (oid, altered_by, has_updates): (_, _, bool) =
             found.ok_or_else(|| Error::usage(format!("table {name} does not exist")))?;
+        let alterations = Alterations::read(client, table).await?;
+        let topic_before = history.earlier_destinations.topic_before(table);
+        let cluster_before = history.earlier_destinations.cluster_before;
         // Before `init`, no row is skipped or filtered out.
         let mut stored = match history.position {
             None => StoredTable::describe(client, table, oid).await?,
@@ -328,6 +340,12 @@ impl RowScan<'_> {
                     .add(hasher, &record, fingerprint.identity, name)?;
             }
             let earlier = &history.earlier_partitioners;
+            // A rewritten row can be of any age.
+            let precedes = |change: Option<i64>| {
+                change.is_some_and(|before| xid < before || alterations.is_rewrite(xid))
+            };
+            let is_retyped =
+                |columns| alterations.might_have_retyped(columns, xid, history.set_up_xid);
             scanned.rows.push(RowEntry {
                 fingerprint,
                 key: hasher.hash((oid, topic, key)),
@@ -350,7 +368,12 @@ impl RowScan<'_> {
                     | RowFlag::Selected.when(selection.is_some())
                     | RowFlag::AvroValue.when(payload.is_some())
                     | RowFlag::SeveralKeySchemas.when(has_avro_key && keys.has_several)
-                    | RowFlag::KeysMoved.when(!earlier.is_empty()),
+                    | RowFlag::KeysMoved.when(!earlier.is_empty())
+                    | RowFlag::EarlierTopic.when(precedes(topic_before))
+                    | RowFlag::EarlierCluster.when(precedes(cluster_before))
+                    | RowFlag::ValueRetyped.when(is_retyped(&alterations.value))
+                    | RowFlag::HeadersRetyped.when(is_retyped(&alterations.headers))
+                    | RowFlag::HeadersRetyped.when(is_retyped(&alterations.identity)),
                 _padding: [0; _],
             })?;
         }

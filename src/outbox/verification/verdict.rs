@@ -20,6 +20,9 @@ pub(crate) enum Verdict {
     UnknownOrder,
     OpenTransaction,
     PartitionCountChanged,
+    EarlierTopic,
+    EarlierCluster,
+    TypeChanged,
     Unpublishable,
     UnknownSchema,
     Disputed,
@@ -106,6 +109,18 @@ impl Verdict {
                 "partition_count_changed",
                 "the record is in the partition that its key had with fewer partitions or another partitioner",
             ),
+            Verdict::EarlierTopic => cannot_tell(
+                "earlier_topic",
+                "the event precedes a change of topic that `init` has recorded, and the earlier topic is not read",
+            ),
+            Verdict::EarlierCluster => cannot_tell(
+                "earlier_cluster",
+                "the event precedes a change of Kafka cluster that `init --accept-kafka` has recorded",
+            ),
+            Verdict::TypeChanged => cannot_tell(
+                "type_changed",
+                "the topic has a record with the event's key and id, whose text can differ because a column was altered since",
+            ),
             Verdict::Unpublishable => cannot_tell(
                 "unpublishable",
                 "this configuration cannot build a record from the row",
@@ -163,7 +178,16 @@ impl Verdict {
 
     /// Returns whether the event's delivery is wrong or unproven, for a reason that is not on record.
     pub(crate) fn needs_operator(self) -> bool {
-        self.is_discrepancy() || (self.class() == "cannot_tell" && !self.has_record())
+        let is_unproven = self.class() == "cannot_tell" && !self.has_record();
+        self.is_discrepancy() || (is_unproven && !self.precedes_change())
+    }
+
+    /// Returns whether an intended change since the event was published prevents the comparison.
+    pub(crate) fn precedes_change(self) -> bool {
+        matches!(
+            self,
+            Verdict::EarlierTopic | Verdict::EarlierCluster | Verdict::TypeChanged
+        )
     }
 
     /// Returns the names of the classes and reasons of the verdicts that need an operator.

@@ -14,6 +14,10 @@ use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{PARTITIONERS_SQL, SEAL_SQL};
 use crate::state::{refusal::LastRefusal, schema};
 
+/// An expression for the transaction that last wrote the position row, other than to record a refusal. After a failover it
+/// shows which outbox rows are older: see [`crate::state::forks`]. NULL if an earlier release recorded the refusal.
+pub(crate) const WRITTEN_BY_SQL: &str = "CASE WHEN position.refusal IS NULL THEN position.xmin::text ELSE position.refusal->>'row_xmin' END";
+
 /// A slot's row in `outbox_tailer.position`.
 #[derive(Debug, Clone)]
 pub(crate) struct PositionRow {
@@ -25,6 +29,8 @@ pub(crate) struct PositionRow {
     pub epoch: i64,
     /// The worker instance that acquired this epoch, or `None` if no worker has started yet.
     pub instance: Option<String>,
+    /// The value of [`WRITTEN_BY_SQL`].
+    pub written_by: Option<String>,
     pub kafka_cluster: Option<String>,
     pub partitions: BTreeMap<String, i32>,
     /// The partitioners that the stream has used. The last is the current one.
@@ -172,7 +178,8 @@ pub(crate) async fn read_to_migrate(
 
 async fn read_unchecked(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
     let sql = format!(
-        "SELECT *, {SEAL_SQL} AS seal, {PARTITIONERS_SQL} AS partitioners FROM outbox_tailer.position WHERE slot = $1"
+        "SELECT *, {SEAL_SQL} AS seal, {PARTITIONERS_SQL} AS partitioners, {WRITTEN_BY_SQL} AS written_by
+         FROM outbox_tailer.position WHERE slot = $1"
     );
     let Some(row): Option<Row> = client
         .optional("read the position row", &sql, &[&slot])
@@ -191,6 +198,7 @@ async fn read_unchecked(client: &impl Query, slot: &str) -> Result<Option<Positi
         confirmed: row.get("confirmed_lsn"),
         epoch: row.get("epoch"),
         instance: row.get("instance"),
+        written_by: row.get("written_by"),
         kafka_cluster: row.get("kafka_cluster"),
         partitions: parse(&row, "partitions")?,
         partitioners: parse(&row, "partitioners")?,

@@ -1,0 +1,329 @@
+//! The changes of topic and of Kafka cluster that `init` has accepted, and which rows precede them.
+//!
+//! An audit record has the `topic` setting of each `[[outbox]]` entry, called its route. A running
+//! worker keeps its old route after `init`, so a change takes effect only when a worker starts with
+//! the new one. That worker stores a note with the transaction that last moved the position: earlier
+//! workers have confirmed only rows of older transactions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+use tokio_postgres::types::Json;
+
+use super::row::PositionRow;
+use crate::config::{Config, TableConfig};
+use crate::core::{Diagnostic, Lsn, quote};
+use crate::error::Result;
+use crate::postgres::Query;
+use crate::state::audit::{AuditAction, READ, last_sql};
+use crate::state::{forks::full_xid, notes::NoteKind};
+
+/// The detail of a `destinations` audit record.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Destinations {
+    /// The accepted route, by entry.
+    routes: BTreeMap<String, String>,
+    /// The last change, by entry.
+    changes: BTreeMap<String, RouteChange>,
+    /// Rows of older transactions were published to another cluster.
+    cluster_since_xid: Option<i64>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct RouteChange {
+    /// The routes that were accepted before, as far as they are known.
+    earlier: BTreeSet<String>,
+    /// The next transaction id when the change was accepted.
+    xid: i64,
+    /// The worker session that had last acquired the position row by then.
+    instance: Option<String>,
+}
+
+/// The transaction ids below which confirmed rows were published elsewhere.
+#[derive(Debug, Default)]
+pub(crate) struct EarlierDestinations {
+    by_entry: BTreeMap<String, i64>,
+    pub cluster_before: Option<i64>,
+}
+
+impl EarlierDestinations {
+    pub(crate) fn topic_before(&self, table: &TableConfig) -> Option<i64> {
+        self.by_entry.get(&table.entry()).copied()
+    }
+}
+
+impl Destinations {
+    /// Reads the newest record of a slot. It is empty if only earlier releases have run `init`.
+    pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Self> {
+        let sql = last_sql(
+            "detail, xmin::text::bigint = (detail->>'xid')::bigint % 4294967296",
+            "action = 'destinations'",
+        );
+        let found: Option<(Json<Self>, bool)> = client.optional(READ, &sql, &[&slot]).await?;
+        Ok(match found {
+            Some((Json(recorded), true)) => recorded,
+            // The record was copied from another server, whose transaction ids mean nothing here.
+            Some((Json(Self { routes, .. }), false)) => Self {
+                routes,
+                ..Self::default()
+            },
+            None => Self::default(),
+        })
+    }
+
+    /// Returns the destinations of a stream that begins with this configuration.
+    pub(crate) fn initial(config: &Config) -> Self {
+        Self {
+            routes: BTreeMap::from_iter(config.entries().map(route_of)),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the entries whose route is not the accepted one.
+    pub(crate) async fn changed<'a>(
+        &self,
+        client: &impl Query,
+        config: &'a Config,
+        row: &PositionRow,
+    ) -> Result<Vec<&'a TableConfig>> {
+        if self.routes.is_empty() {
+            return changed_without_record(client, config, row).await;
+        }
+        let is_changed = |table: &&TableConfig| {
+            let accepted = self.routes.get(&table.entry());
+            accepted.is_some_and(|route| *route != table.topic.route())
+        };
+        Ok(config.entries().filter(is_changed).collect())
+    }
+
+    /// Returns the destinations with the configured routes, of which `changed` are new.
+    pub(crate) async fn with_routes(
+        &self,
+        client: &impl Query,
+        config: &Config,
+        row: &PositionRow,
+        changed: &[&TableConfig],
+    ) -> Result<Self> {
+        let routes = Self::initial(config).routes;
+        let mut changes = self.changes.clone();
+        changes.retain(|entry, _| routes.contains_key(entry));
+        let xid = widen_or_next(client, None).await?;
+        for table in changed {
+            let change = changes.entry(table.entry()).or_default();
+            change
+                .earlier
+                .extend(self.routes.get(&table.entry()).cloned());
+            change.xid = xid;
+            change.instance.clone_from(&row.instance);
+        }
+        Ok(Self {
+            routes,
+            changes,
+            cluster_since_xid: self.cluster_since_xid,
+        })
+    }
+
+    /// Returns the destinations after a change of cluster, during which no worker may run.
+    pub(crate) async fn with_other_cluster(
+        self,
+        client: &impl Query,
+        row: &PositionRow,
+    ) -> Result<Self> {
+        Ok(Self {
+            cluster_since_xid: Some(widen_or_next(client, row.written_by.as_deref()).await?),
+            ..self
+        })
+    }
+
+    /// Writes the audit record, and deletes the notes of other routes.
+    pub(crate) async fn record(&self, client: &impl Query, slot: &str) -> Result<()> {
+        let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail)
+                   VALUES ($1, $2, $3::jsonb || jsonb_build_object('xid', pg_current_xact_id()::text))";
+        let action = AuditAction::Destinations.name();
+        client
+            .write(
+                "write the audit record",
+                sql,
+                &[&slot, &action, &Json(self)],
+            )
+            .await?;
+        let notes = NoteKind::Route.read(client, slot).await?;
+        delete_notes_except(client, slot, &notes, &self.note_names()).await
+    }
+
+    fn note_names(&self) -> BTreeSet<String> {
+        let name = |(entry, route): (&String, &String)| note_name(entry, route);
+        self.routes.iter().map(name).collect()
+    }
+
+    /// Returns which rows were published elsewhere. A route that is not accepted explains nothing.
+    pub(crate) async fn earlier(
+        &self,
+        client: &impl Query,
+        config: &Config,
+        row: &PositionRow,
+    ) -> Result<EarlierDestinations> {
+        let mut earlier = EarlierDestinations {
+            cluster_before: self.cluster_since_xid,
+            ..EarlierDestinations::default()
+        };
+        if self.changes.is_empty() {
+            return Ok(earlier);
+        }
+        let notes = NoteKind::Route.read(client, &config.postgres.slot).await?;
+        for (entry, route) in config.entries().map(route_of) {
+            if let Some(change) = self.changes.get(&entry)
+                && self.routes.get(&entry) == Some(&route)
+            {
+                let noted = notes.get(&note_name(&entry, &route));
+                let before = match noted.and_then(|xid| xid.parse().ok()) {
+                    Some(xid) => xid,
+                    None if row.instance.is_some() && row.instance == change.instance => i64::MAX,
+                    // The new session might be that of a release which stores no note.
+                    None => change.xid,
+                };
+                earlier.by_entry.insert(entry, before);
+            }
+        }
+        Ok(earlier)
+    }
+}
+
+/// Infers the changed entries from the topics whose partition counts workers have recorded.
+async fn changed_without_record<'a>(
+    client: &impl Query,
+    config: &'a Config,
+    row: &PositionRow,
+) -> Result<Vec<&'a TableConfig>> {
+    let named = config.topics();
+    let is_abandoned = |topic: &String| {
+        !named.contains(topic)
+            && !config
+                .entries()
+                .any(|table| table.topic.may_route_to(topic))
+    };
+    if !row.partitions.keys().any(is_abandoned) {
+        return Ok(Vec::new());
+    }
+    let is_new = |table: &&TableConfig| {
+        let mut used = row.partitions.keys();
+        !used.any(|topic| table.topic.may_route_to(topic))
+    };
+    let new = Vec::from_iter(config.entries().filter(is_new));
+    let sql = last_sql("true", "action IN ('remove-table', 'remove-prefix')");
+    let removal: Option<bool> = client
+        .optional(READ, &sql, &[&config.postgres.slot])
+        .await?;
+    if new.is_empty() && removal.is_none() {
+        // A worker has used the new topic already, so the change can be that of any entry.
+        return Ok(config.entries().collect());
+    }
+    Ok(new)
+}
+
+/// Describes the changes of `topic` that `init` has not recorded, for `check` and `status`.
+pub(crate) async fn unrecorded_change(
+    client: &impl Query,
+    config: &Config,
+    row: &PositionRow,
+) -> Result<Option<Diagnostic>> {
+    let recorded = Destinations::read(client, &config.postgres.slot).await?;
+    let changed = recorded.changed(client, config, row).await?;
+    if changed.is_empty() {
+        return Ok(None);
+    }
+    let changes = Vec::from_iter(changed.into_iter().map(describe_route)).join(", ");
+    let note = Diagnostic::new(format!("init has not recorded a change of topic: {changes}"))
+        .with_detail("events that went to an earlier topic count as missing")
+        .with_hint("run `outbox-tailer init` if the change is intended; otherwise correct `topic` in [[outbox]]");
+    Ok(Some(note))
+}
+
+/// Names an entry and its topic.
+pub(crate) fn describe_route(table: &TableConfig) -> String {
+    let (entry, topic) = (table.entry(), table.topic.to_string());
+    format!("{} goes to {}", quote::text(&entry), quote::text(&topic))
+}
+
+/// Notes that a worker which holds the slot starts at `from` with the configured routes. `row` is the
+/// position row as the previous worker has left it.
+pub(crate) async fn note_start(
+    client: &impl Query,
+    config: &Config,
+    row: &PositionRow,
+    from: Lsn,
+) -> Result<()> {
+    match write_notes(client, config, row, from).await {
+        // insufficient_privilege: streaming needs no access to the watermarks.
+        Err(e) if e.sqlstate() == Some("42501") => Ok(()),
+        written => written,
+    }
+}
+
+async fn write_notes(
+    client: &impl Query,
+    config: &Config,
+    row: &PositionRow,
+    from: Lsn,
+) -> Result<()> {
+    let slot = &config.postgres.slot;
+    let recorded = Destinations::read(client, slot).await?;
+    let mut begun = BTreeSet::new();
+    for (entry, route) in config.entries().map(route_of) {
+        begun.insert(note_name(&entry, &route));
+        // A route that was never accepted also ends the time of the earlier ones.
+        if let Some((change, accepted)) = recorded
+            .changes
+            .get(&entry)
+            .zip(recorded.routes.get(&entry))
+            && !change.earlier.is_empty()
+            && !change.earlier.contains(&route)
+        {
+            begun.insert(note_name(&entry, accepted));
+        }
+    }
+    let notes = NoteKind::Route.read(client, slot).await?;
+    let new = Vec::from_iter(begun.iter().filter(|name| !notes.contains_key(*name)));
+    if !new.is_empty() {
+        // With exactly-once delivery, the previous worker can have published beyond the position row.
+        let written_by = row.written_by.as_deref().filter(|_| from <= row.confirmed);
+        let xid = widen_or_next(client, written_by).await?;
+        let new = Vec::from_iter(new.into_iter().map(|name| (name, xid)));
+        NoteKind::Route.write(client, slot, new).await?;
+    }
+    begun.extend(recorded.note_names());
+    delete_notes_except(client, slot, &notes, &begun).await
+}
+
+async fn delete_notes_except(
+    client: &impl Query,
+    slot: &str,
+    notes: &BTreeMap<String, String>,
+    kept: &BTreeSet<String>,
+) -> Result<()> {
+    let others = notes.keys().filter(|name| !kept.contains(*name));
+    let others = Vec::from_iter(others.map(String::as_str));
+    NoteKind::Route.delete(client, slot, &others).await
+}
+
+fn route_of(table: &TableConfig) -> (String, String) {
+    (table.entry(), table.topic.route())
+}
+
+/// Returns a hash, because a note must fit into an index entry, and its name cannot contain a slash.
+fn note_name(entry: &str, route: &str) -> String {
+    let hash = Sha256::digest(format!("{entry}\0{route}"));
+    String::from_iter(hash[..16].iter().map(|byte| format!("{byte:02x}")))
+}
+
+/// Widens a 32-bit transaction id. Without one, returns an id above those of all ended transactions.
+async fn widen_or_next(client: &impl Query, xid: Option<&str>) -> Result<i64> {
+    let sql = format!(
+        "SELECT coalesce({}, pg_snapshot_xmax(pg_current_snapshot())::text::bigint)",
+        full_xid("$1::text")
+    );
+    client.one("take a snapshot", &sql, &[&xid]).await
+}
