@@ -119,7 +119,7 @@ pub(crate) enum Destructive<'a> {
     StartOver,
     /// `drop` for this slot, suggested by another command.
     DropSlot(&'a str),
-    /// The option of `drop`, for this slot.
+    /// The option of `drop` and `handback`, for this slot.
     GiveUpUndelivered(&'a str),
     AbandonMessages,
     /// The options of `recover` that skip these events.

@@ -11,6 +11,7 @@ pub(crate) mod forks;
 pub(crate) mod lost_topics;
 pub(crate) mod not_streamed;
 pub(crate) mod notes;
+pub(crate) mod owed;
 pub(crate) mod ownership;
 pub(crate) mod parked;
 pub(crate) mod position;

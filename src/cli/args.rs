@@ -331,6 +331,9 @@ pub struct HandbackArgs {
     /// Print the planned steps without changing anything
     #[arg(long)]
     pub dry_run: bool,
+    /// Hand back even if Kafka lacks events that the pollers will not deliver; give the slot's name to confirm
+    #[arg(long, hide_short_help = true, value_name = "SLOT")]
+    pub give_up_undelivered: Option<String>,
     /// Seconds to wait for a worker and for locks; there is no limit once new events are being held
     /// back for the pollers
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
@@ -522,7 +525,7 @@ pub struct HandoverArgs {
 #[derive(Debug, Args)]
 pub struct DropArgs {
     /// Keep the replication slot, so that Debezium can resume from it
-    #[arg(long, conflicts_with = "give_up_undelivered")]
+    #[arg(long)]
     pub keep_slot: bool,
     /// Drop the slot even if it has unpublished events; give the slot's name to confirm
     #[arg(long, hide_short_help = true, value_name = "SLOT")]

@@ -1,7 +1,9 @@
 //! Errors that several commands report in the same words.
 
 use crate::core::quote::Command;
+use crate::core::{Diagnostic, plural::counted};
 use crate::error::Error;
+use crate::state::owed::Owed;
 
 /// Returns the error for a command that needs an inactive slot.
 pub(crate) fn slot_in_use(slot: &str, pid: impl std::fmt::Display) -> Error {
@@ -14,4 +16,17 @@ pub(crate) fn handback_unfinished() -> Error {
     Error::usage("the handback of the outbox to the pollers has not finished")
         .with_hint("run `outbox-tailer handback` to finish it first, which also drops the replication slot")
         .suggesting(Command::tailer("handback"))
+}
+
+/// Says that a command would delete the kept values of dead letters.
+pub(crate) fn kept_dead_letters(owed: &Owed) -> Diagnostic {
+    let letters = counted(owed.kept_dead_letters, "dead letter");
+    Diagnostic::new(format!("the kept value of {letters} would be deleted"))
+        .with_detail(
+            "it did not fit into the dead-letter topic, so the database might have the only copy",
+        )
+        .with_hint(
+            "list the dead letters with `outbox-tailer parked`, and save the events that you need",
+        )
+        .suggesting(Command::tailer("parked"))
 }

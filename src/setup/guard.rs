@@ -20,6 +20,7 @@ use crate::postgres::{self, Query};
 use crate::setup::locks::lock_out_writers;
 use crate::setup::open_transactions::wait_for_emitters;
 use crate::state::acknowledged::SlotState;
+use crate::state::owed::Owed;
 use crate::state::position::{self, PositionRow};
 use crate::state::schema::SlotRows;
 use crate::state::{diagnosis, quarantine, tables, verification};
@@ -27,20 +28,23 @@ use crate::state::{diagnosis, quarantine, tables, verification};
 /// A destructive step, which determines the events that must have been delivered.
 #[derive(Clone, Copy)]
 pub(crate) enum Step<'a> {
-    /// Drops the slot and deletes the parked events.
+    /// Drops the slot and forgets what it owes.
     Drop,
-    /// Advances the slot. The parked events stay.
+    /// Advances the slot. What it owes stays recorded.
     Seal,
-    /// Deletes the parked events. The slot is gone, or another publisher delivers its events.
+    /// Forgets what the slot owes. The slot is gone, or another publisher delivers its events.
     Forget,
-    /// Stops streaming the table or prefix that has this id, and that the configuration and `source`
+    /// Stops streaming the table or prefix that has this id and name, and that the configuration and `source`
     /// are restricted to. With `abandon`, its events in the slot are counted but allowed.
     Remove {
         id: u32,
+        name: &'a str,
+        /// The configuration without this source.
+        remaining: &'a Config,
         source: &'a Descriptor,
         abandon: bool,
     },
-    /// Drops the slot, whose events an operator has abandoned with an explicit option.
+    /// Ends the stream, whose events an operator has abandoned with an explicit option.
     GiveUp,
 }
 
@@ -48,7 +52,22 @@ pub(crate) enum Step<'a> {
 pub(crate) struct Undelivered {
     /// The number of events in the slot, or why it is unknown.
     pub in_slot: Result<u64>,
-    pub parked: i64,
+    pub owed: Owed,
+}
+
+impl Undelivered {
+    /// Returns whether the step would lose only events that an operator has abandoned.
+    pub(crate) fn allows(&self, step: Step<'_>) -> bool {
+        let is_drained = matches!(self.in_slot, Ok(0));
+        match step {
+            Step::Drop | Step::Forget => is_drained && self.owed.stored_copies() == 0,
+            Step::Seal => is_drained,
+            Step::Remove { abandon, .. } => {
+                (is_drained || abandon && self.in_slot.is_ok()) && self.owed.parked_events == 0
+            }
+            Step::GiveUp => true,
+        }
+    }
 }
 
 /// Counts the events that `step` would lose, and locks the position row if `client` is in a
@@ -62,16 +81,32 @@ pub(crate) async fn undelivered(
     let in_slot = count_in_slot(config, step).await;
     // A worker moves events from the slot to the parked ones, so these are counted last. It can
     // park none while the row is locked.
-    let source = match step {
-        Step::Seal | Step::GiveUp => return Ok(Undelivered { in_slot, parked: 0 }),
-        Step::Drop | Step::Forget => None,
-        Step::Remove { id, .. } => Some(id),
-    };
-    if position::confirmed(client, slot).await?.is_some() {
+    if !matches!(step, Step::Seal | Step::GiveUp)
+        && position::confirmed(client, slot).await?.is_some()
+    {
         position::lock_descriptor(client, slot).await?;
     }
-    let parked = quarantine::count_waiting(client, slot, source).await?;
-    Ok(Undelivered { in_slot, parked })
+    let owed = match step {
+        Step::Remove {
+            id,
+            name,
+            remaining,
+            ..
+        } => Owed::of_removed(client, remaining, id, name).await?,
+        _ => Owed::read(client, config).await?,
+    };
+    Ok(Undelivered { in_slot, owed })
+}
+
+/// Returns whether `--give-up-undelivered` was given. Fails if it names another slot.
+pub(crate) fn gives_up(config: &Config, named: Option<&str>) -> Result<bool> {
+    let slot = &config.postgres.slot;
+    match named {
+        Some(named) if named != slot => Err(Error::usage(format!(
+            "--give-up-undelivered {named} does not match the configured replication slot {slot}"
+        ))),
+        _ => Ok(named.is_some()),
+    }
 }
 
 async fn count_in_slot(config: &Config, step: Step<'_>) -> Result<u64> {
@@ -129,6 +164,8 @@ pub(crate) struct Cleared<'a> {
     slot: &'a str,
     /// The number of events in the slot that [`Step::Remove`] abandons.
     pub(super) abandoned: u64,
+    /// What the slot, or the source that is removed, still owes.
+    pub owed: Owed,
 }
 
 impl<'a> Cleared<'a> {
@@ -157,17 +194,16 @@ impl<'a> Cleared<'a> {
         client
             .script(what, "SET LOCAL lock_timeout TO DEFAULT")
             .await?;
-        match undelivered(client, config, step).await? {
-            Undelivered {
-                in_slot: Ok(abandoned),
-                parked: 0,
-            } if abandoned == 0 || abandon => Ok(Ok(Cleared {
-                client,
-                slot: &config.postgres.slot,
-                abandoned,
-            })),
-            left => client.script(what, "ROLLBACK").await.map(|()| Err(left)),
+        let left = undelivered(client, config, step).await?;
+        if !left.allows(step) {
+            return client.script(what, "ROLLBACK").await.map(|()| Err(left));
         }
+        Ok(Ok(Cleared {
+            client,
+            slot: &config.postgres.slot,
+            abandoned: left.in_slot?,
+            owed: left.owed,
+        }))
     }
 
     /// Drops the slot, and returns whether it existed. A rollback does not undo this.

@@ -11,7 +11,7 @@ use crate::output::{out_sql, outln};
 use crate::postgres::catalog::{
     columns::check_columns, descriptor::check_table_kinds, row_filters,
 };
-use crate::setup::guard::{Cleared, Step, undelivered};
+use crate::setup::guard::{Cleared, Step, Undelivered, undelivered};
 use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::options::{InitOptions, SetupOutcome};
 use crate::setup::publication::publication_may_be_newer;
@@ -214,16 +214,21 @@ async fn start_over(
     let confirmed = slot
         .as_ref()
         .and_then(|slot| Some(slot.confirmed?.to_string()));
-    let detail = json!({ "position": was, "slot_confirmed": confirmed });
+    // A slot that cannot be read is a usual reason to start over.
+    let Undelivered { in_slot, owed } = undelivered(client, config, Step::Seal).await?;
+    let in_slot = in_slot.ok();
+    let detail = json!({ "position": was, "slot_confirmed": confirmed, "undelivered": in_slot, "owed": owed });
     let record = AuditAction::StartOver.insert_sql(name, Some(&detail));
     // The audit record lets a halted worker resume, so it must not be visible before the slot is gone.
     let forget = format!("{record};\n{}", position::delete_sql(name));
-    // A slot that cannot be read is a usual reason to start over.
-    if let Ok(count @ 1..) = undelivered(client, config, Step::Seal).await?.in_slot {
+    if let Some(count @ 1..) = in_slot {
         outln!(
             "the replication slot has {} to discard",
             counted(count, "event")
         );
+    }
+    if !owed.is_empty() {
+        outln!("the new replication slot takes over what the old one still owes: {owed}");
     }
     if ctx.dry_run {
         if slot.is_some() {

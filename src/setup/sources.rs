@@ -197,14 +197,16 @@ pub(super) async fn remove(
     let is_prefix = matches!(source, Source::Prefix(_));
     let step = Step::Remove {
         id,
+        name: &source.name(),
+        remaining: ctx.config,
         source: &only,
         abandon: is_prefix && args.abandon_messages,
     };
     let cleared = match Cleared::check(client, &config, step, ctx.wait).await? {
         Ok(cleared) => cleared,
-        Err(left) if left.parked > 0 => {
+        Err(left) if left.owed.parked_events > 0 => {
             return Err(cannot
-                .because(counted_as(left.parked, "event is parked", "events are parked"))
+                .because(counted_as(left.owed.parked_events, "event is parked", "events are parked"))
                 .with_hint("restore its [[outbox]] section, and retry or give them up with `outbox-tailer parked`"));
         }
         Err(left) => {
@@ -226,18 +228,21 @@ pub(super) async fn remove(
             });
         }
     };
-    let abandoned = cleared.abandoned;
+    let (abandoned, owed) = (cleared.abandoned, &cleared.owed);
     let mut rest = position::lock_descriptor(client, slot).await?;
     let (action, detail) = match source {
         Source::Table(name) => {
             rest = rest.without(|other| other == name);
-            (AuditAction::RemoveTable, json!({ "table": name }))
+            (
+                AuditAction::RemoveTable,
+                json!({ "table": name, "owed": owed }),
+            )
         }
         Source::Prefix(prefix) => {
             rest.prefixes.remove(prefix);
             (
                 AuditAction::RemovePrefix,
-                json!({ "prefix": prefix, "abandoned_messages": abandoned }),
+                json!({ "prefix": prefix, "abandoned_messages": abandoned, "owed": owed }),
             )
         }
     };
@@ -251,6 +256,9 @@ pub(super) async fn remove(
             "removed {} from publication {publication}",
             qualified(&config.tables[0])
         );
+    }
+    if !owed.is_empty() {
+        outln!("gave up what the replication slot still owed for {what}: {owed}");
     }
     if abandoned > 0 {
         outln!(

@@ -23,8 +23,11 @@ pub(crate) const HINT: &str = "run `outbox-tailer backfill --not-streamed` to pu
 /// Counting stops here, so that `status` answers in time.
 const COUNT_MAX: i64 = 1_000_000;
 
+/// Column `event_key` has this much of a key.
+pub(super) const KEY_CHARACTERS: usize = 100;
+
 /// The number of a slot's events in `outbox_tailer.not_streamed`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct NotStreamedCount {
     pub events: u64,
     /// Whether the role may read the table.
@@ -110,7 +113,7 @@ fn values(event: &EventSql) -> [String; 3] {
     let is_random = event.has_random_id();
     [
         format!("({}::text COLLATE \"default\")", event.id),
-        format!("CASE WHEN {is_random} THEN '' ELSE {prefix} || left({key}, 100) END"),
+        format!("CASE WHEN {is_random} THEN '' ELSE {prefix} || left({key}, {KEY_CHARACTERS}) END"),
         format!("hashtextextended({}, 0)", event.content()),
     ]
 }
@@ -204,6 +207,17 @@ impl Entries {
         format!(
             "SELECT jsonb_build_array(n.event_id, {key}, {content}) {}",
             self.of_row
+        )
+    }
+
+    /// Returns a query for the id, the key and the age of all entries. The key begins with `=`, or is
+    /// empty if it is unknown.
+    pub(super) fn identities(&self) -> String {
+        let (key, prefix) = (self.key, key_prefix(&self.event));
+        format!(
+            "SELECT n.event_id, CASE WHEN starts_with({key}, {prefix}) THEN substr({key}, length({prefix})) ELSE '' END, age(n.xmin)
+             FROM outbox_tailer.not_streamed n WHERE {}",
+            self.of_table
         )
     }
 

@@ -94,21 +94,6 @@ pub(crate) async fn count_parked(client: &impl Query, slot: &str) -> Result<i64>
     Ok(select(client, sql, &[&slot]).await?.pop().unwrap_or(0))
 }
 
-/// Returns the number of parked events that no operator has given up, of one table or prefix or of
-/// all.
-pub(crate) async fn count_waiting(
-    client: &impl Query,
-    slot: &str,
-    source: Option<u32>,
-) -> Result<i64> {
-    let sql = "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'
-               AND wanted IS DISTINCT FROM 'give_up' AND coalesce(table_oid::oid = $2, true)";
-    Ok(select(client, sql, &[&slot, &source])
-        .await?
-        .pop()
-        .unwrap_or(0))
-}
-
 /// Returns the OIDs of the tables that have parked events.
 pub(crate) async fn parked_tables(client: &impl Query, slot: &str) -> Result<Vec<u32>> {
     let sql = "SELECT DISTINCT table_oid::oid FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'parked'";

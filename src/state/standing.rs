@@ -2,7 +2,10 @@
 //!
 //! The worker's tables name an event by its id, and usually by its key. Ids repeat, so such an entry
 //! covers a row only if the row existed when the entry was written. An UPDATE makes a row look
-//! newer than it is, so a newer row that an entry names is in doubt.
+//! newer than it is, so a newer row that an entry names is in doubt. So are the older rows of a
+//! table whose ids or keys no longer are what the entries say: see [`strays`].
+
+mod strays;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +40,7 @@ pub(crate) enum Standing {
     Polled,
     /// The stream owes it, and nothing proves that Kafka has it.
     Unproven,
-    /// It is either acknowledged, or the event that an older entry names.
+    /// It is either acknowledged, or the event that an older or a stray entry names.
     Disputed,
     Acknowledged,
 }
@@ -64,6 +67,10 @@ pub(crate) struct Standings {
     pub not_streamed: Option<Entries>,
     /// The skipped and quarantined events, by id.
     withheld: BTreeMap<String, Vec<Withheld>>,
+    /// Those of them that have no complete dead letter.
+    unpublished: Vec<strays::NamedEvent>,
+    /// The `xmin` of the newest row that a stray entry might have named.
+    newest_in_doubt: Option<String>,
 }
 
 #[derive(serde::Serialize)]
@@ -102,6 +109,7 @@ impl Standings {
         })
     }
 
+    /// Reads all facts. If the slots have entries for the table, this scans it for stray ones.
     pub(crate) async fn read(
         client: &impl Query,
         slots: &[&str],
@@ -110,6 +118,14 @@ impl Standings {
     ) -> Result<Self> {
         let mut standings = Self::without_state(client, table, oid).await?;
         standings.read_state(client, slots, table).await?;
+        standings.newest_in_doubt = strays::newest_in_doubt(
+            client,
+            table,
+            &standings.event,
+            &standings.unpublished,
+            standings.not_streamed.as_ref(),
+        )
+        .await?;
         Ok(standings)
     }
 
@@ -185,7 +201,12 @@ impl Standings {
                 (is_parked || !self.event.is_id_unique) && !is_random_id(id.as_bytes());
             let key = key
                 .and_then(|key| String::from_utf8(key).ok())
-                .filter(|key| can_repeat && !key.contains('\0'));
+                .filter(|key| !key.contains('\0'));
+            if standing <= Standing::PartialDeadLetter.sql() {
+                let key = key.clone().filter(|key| !is_record_key || is_plain(key));
+                self.unpublished.push((id.clone(), key, xid.clone()));
+            }
+            let key = key.filter(|_| can_repeat);
             if let Some(key) = &key
                 && is_record_key
                 && !is_plain(key)
@@ -264,7 +285,19 @@ impl Standings {
                 key = event.key
             ));
         }
+        if self.newest_in_doubt.is_some() {
+            let (is_in_doubt, disputed) = (self.is_in_doubt(), Standing::Disputed.sql());
+            parts.push(format!("CASE WHEN {is_in_doubt} THEN {disputed} END"));
+        }
         format!("least({})", parts.join(", "))
+    }
+
+    /// Returns the SQL condition that a stray entry might have named row `r`.
+    pub(crate) fn is_in_doubt(&self) -> String {
+        match &self.newest_in_doubt {
+            Some(xid) => format!("age(r.xmin) >= age('{xid}'::xid)"),
+            None => "false".to_owned(),
+        }
     }
 
     /// Returns the SQL condition, never NULL, that `is_wanted` accepts the standing of row `r`.

@@ -15,11 +15,12 @@ use crate::core::quote::Command;
 use crate::error::{Destructive, Error, Refusal, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::catalog::slot::database;
-use crate::setup::errors::{handback_unfinished, slot_in_use};
+use crate::setup::errors::{handback_unfinished, kept_dead_letters, slot_in_use};
 use crate::setup::guard::{self, Cleared, Step, Undelivered};
 use crate::setup::publication::{check_slot_return, unneeded_publication};
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
+use crate::state::owed::Owed;
 use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::position;
 
@@ -70,29 +71,12 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     } else {
         Step::Drop
     };
-    if let Some(named) = &args.give_up_undelivered
-        && named != name
-    {
-        return Err(Error::usage(format!(
-            "--give-up-undelivered {named} does not match the configured replication slot {name}"
-        )));
-    }
+    let gives_up = guard::gives_up(config, args.give_up_undelivered.as_deref())?;
     let left = guard::undelivered(client, config, step).await?;
-    let mut detail = json!({
-        "position": row.map(|row| row.confirmed.to_string()),
-        "undelivered": left.in_slot.as_ref().ok(),
-        "doubt": left.in_slot.as_ref().err().map(Error::line),
-        "reason": args.reason,
-    });
-    if args.give_up_undelivered.is_some() {
+    if gives_up {
         step = Step::GiveUp;
-    } else if !matches!(
-        left,
-        Undelivered {
-            in_slot: Ok(0),
-            parked: 0
-        }
-    ) {
+    }
+    if !left.allows(step) {
         return Err(refusal(name, left));
     }
     let publication = unneeded_publication(client, config, &now).await?;
@@ -107,9 +91,11 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
             )));
         }
         to_debezium = check_slot_return(client, name, &now).await?;
-        detail = json!({ "slot_kept_at": confirmed.to_string(), "reason": args.reason });
     }
     if args.dry_run {
+        for loss in losses(&left.in_slot, &left.owed) {
+            outln!("-- give up {loss}");
+        }
         let forget = guard::teardown_sql(client, name, publication).await?;
         if has_slot && !args.keep_slot {
             out_sql!("SELECT pg_drop_replication_slot({});", escape_literal(name));
@@ -122,16 +108,30 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     let auditor = ctx.connect().await?;
     let cleared = Cleared::check(client, config, step, ctx.wait).await?;
     let cleared = cleared.map_err(|left| refusal(name, left))?;
-    if has_slot {
+    let owed = &cleared.owed;
+    if !begun {
+        let mut detail = match args.keep_slot {
+            true => json!({ "slot_kept_at": confirmed.to_string() }),
+            false => json!({
+                "position": row.map(|row| row.confirmed.to_string()),
+                "undelivered": left.in_slot.as_ref().ok().map(|events| events + owed.stored_copies()),
+                "doubt": left.in_slot.as_ref().err().map(Error::line),
+            }),
+        };
+        detail["reason"] = json!(args.reason);
+        detail["owed"] = json!(owed);
         AuditAction::Drop
             .record(&auditor.client, name, &detail)
             .await?;
-        if !args.keep_slot && cleared.drop_slot().await? {
-            outln!("dropped replication slot {name}");
-        }
+    }
+    if has_slot && !args.keep_slot && cleared.drop_slot().await? {
+        outln!("dropped replication slot {name}");
     }
     cleared.forget(publication).await?;
     cleared.commit("delete the position row", "").await?;
+    for loss in losses(&left.in_slot, owed) {
+        outln!("gave up {loss}");
+    }
     match publication {
         _ if args.keep_slot => outln!(
             "deleted the position row; kept replication slot {name}, whose confirmed_flush_lsn is {confirmed}"
@@ -152,16 +152,30 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     Ok(())
 }
 
+/// Names and counts what is lost or forgotten together with the slot.
+fn losses(in_slot: &Result<u64>, owed: &Owed) -> impl Iterator<Item = String> {
+    let in_slot = match in_slot {
+        Ok(0) => None,
+        Ok(events) => Some(counted(events, "event") + " in the replication slot"),
+        Err(_) => Some("an unknown number of events in the replication slot".to_owned()),
+    };
+    let owed = (!owed.is_empty()).then(|| format!("what the replication slot still owed: {owed}"));
+    in_slot.into_iter().chain(owed)
+}
+
 fn refusal(slot: &str, left: Undelivered) -> Error {
     let error = match left.in_slot {
-        _ if left.parked > 0 => {
-            let events = counted_as(left.parked, "event is", "events are");
+        _ if left.owed.parked_events > 0 => {
+            let events = counted_as(left.owed.parked_events, "event is", "events are");
             Error::refusal(
                 Refusal::Poison,
                 format!("{events} parked and would never be published"),
             )
             .with_hint("publish parked events with `outbox-tailer parked --retry`")
             .suggesting(Command::tailer("parked --retry"))
+        }
+        _ if left.owed.kept_dead_letters > 0 => {
+            Error::refusal(Refusal::Poison, kept_dead_letters(&left.owed))
         }
         Ok(count) => Error::refusal(
             Refusal::Gap,

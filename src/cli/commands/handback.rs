@@ -3,16 +3,16 @@
 //! 1. The cutover trigger marks new rows as held, so that neither the worker nor the pollers
 //!    deliver them.
 //! 2. The worker publishes every event that was committed before the first held row.
-//! 3. Unless an event is parked or not streamed, the worker releases the slot, and one
+//! 3. Unless the slot still owes events that would be lost, the worker releases it, and one
 //!    transaction turns all held rows into pending ones.
 //! 4. Streamed rows get an ordinary delivery timestamp. The trigger, slot, publication and position
 //!    row are removed, so that the server does not retain WAL for an unused slot.
 //!
 //! Each step checks the current state first, so an interrupted handback can be rerun.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -26,7 +26,8 @@ use crate::error::{Destructive, Error, Result};
 use crate::outbox::{catch_up::nudge, reading::READ_TABLE};
 use crate::output::{Waiter, note, out_sql, outln};
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
-use crate::setup::guard::{self, Cleared, Step, Undelivered};
+use crate::setup::errors::kept_dead_letters;
+use crate::setup::guard::{self, Cleared, Step};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, alter_tables, execute_with_retry, lock_command};
 use crate::setup::publication::unneeded_publication;
 use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
@@ -34,6 +35,8 @@ use crate::signals::interruptible;
 use crate::state::acknowledged::Heap;
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
+use crate::state::lost_topics::{self, TopicNotes};
+use crate::state::owed::Owed;
 use crate::state::ownership::{
     self, OwnerColumn, Ownership, OwnershipPhase::Draining, OwnershipPhase::Returned,
     OwnershipPhase::Returning, OwnershipPhase::Streaming, change_phase_sql,
@@ -45,12 +48,15 @@ use crate::state::standing::{Standing, Standings};
 /// only periodically, and only after enough WAL was written.
 const NUDGE_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long to wait for the topics' offsets. Without them, only the recorded losses count.
+const KAFKA_LIMIT: Duration = Duration::from_secs(5);
 
 /// Switches delivery from the worker back to the pollers, and prints each step.
 ///
 /// Returns a usage error if the outbox was not taken over from pollers. The command can safely be
 /// rerun after any error.
 pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()> {
+    let gives_up = guard::gives_up(config, args.give_up_undelivered.as_deref())?;
     let ctx = &Context::open(config, &[Lock::Setup], args.dry_run, args.wait).await?;
     let (client, slot) = (ctx.client(), ctx.slot_name());
     ctx.disable_statement_timeout().await?;
@@ -112,7 +118,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
             .suggesting(Command::tailer("cutover")));
     }
     let mut holds_events = false;
-    match interruptible(run_steps(ctx, tables, ownership, &mut holds_events)).await {
+    match interruptible(run_steps(ctx, tables, ownership, gives_up, &mut holds_events)).await {
         Err(e) if holds_events => Err(Error::new(e.kind, e.diagnostic())
             .with_hint("new events are held back until the handback finishes, so run `outbox-tailer handback` again")),
         result => result,
@@ -151,6 +157,7 @@ async fn run_steps(
     ctx: &Context<'_>,
     tables: &[CutoverTable],
     mut ownership: Ownership,
+    gives_up: bool,
     holds_events: &mut bool,
 ) -> Result<()> {
     let (client, config, slot) = (ctx.client(), ctx.config, ctx.slot_name());
@@ -174,11 +181,14 @@ async fn run_steps(
     }
     if ownership.phase == Streaming {
         // Fail before any event is held back.
-        let left = guard::undelivered(client, config, Step::Forget).await?;
-        if left.parked > 0 {
-            return Err(parked_error(left));
+        if !gives_up {
+            let mut owed = Owed::read(client, config).await?;
+            owed.lost_topics.extend(find_lost_topics(ctx).await?);
+            if owed.stored_copies() > 0 {
+                return Err(stored_copies_error(slot, &owed));
+            }
+            check_rows(ctx, tables, &owed).await?;
         }
-        check_not_streamed(ctx, tables).await?;
         wait_for_worker(ctx).await?;
         let hold = [
             triggers_sql(tables, TriggerMode::Held),
@@ -196,11 +206,16 @@ async fn run_steps(
 
     // Make the worker release the slot, unless a stream-owned event is undelivered. Until this
     // commits, the worker can park an event and `accept-gap` can leave one out.
-    let cleared = Cleared::check(client, config, Step::Forget, ctx.wait)
+    let lost_topics = find_lost_topics(ctx).await?;
+    let step = if gives_up { Step::GiveUp } else { Step::Forget };
+    let mut cleared = Cleared::check(client, config, step, ctx.wait)
         .await?
-        .map_err(parked_error)?;
+        .map_err(|left| stored_copies_error(slot, &left.owed))?;
+    cleared.owed.lost_topics.extend(lost_topics);
     let (mode, undelivered): (_, fn(&OwnerColumn) -> String) = if ownership.cutover_lsn.is_some() {
-        check_not_streamed(ctx, tables).await?;
+        if !gives_up {
+            check_rows(ctx, tables, &cleared.owed).await?;
+        }
         (TriggerMode::KeepDelivered, OwnerColumn::is_held)
     } else {
         // The stream-owned rows of a cancelled cutover all return to the pollers.
@@ -258,6 +273,32 @@ async fn run_steps(
     })
 }
 
+/// Returns the topics that have lost events, even if the worker has not noticed yet.
+async fn find_lost_topics(ctx: &Context<'_>) -> Result<BTreeSet<String>> {
+    let notes = TopicNotes::read(ctx.client(), ctx.config, ctx.slot_name()).await?;
+    Ok(notes.compare(ctx.config, KAFKA_LIMIT).await.lost)
+}
+
+/// Fails if the handback would mark rows as delivered whose events Kafka does not have.
+async fn check_rows(ctx: &Context<'_>, tables: &[CutoverTable], owed: &Owed) -> Result<()> {
+    let error = if let Some(topic) = owed.lost_topics.first() {
+        Error::usage(lost_topics::describe(&ctx.config.tables, topic))
+            .because("a handback would mark those rows as delivered")
+    } else if let missing @ 1.. = owed.missing_events() {
+        let events = counted_as(missing, "event is", "events are");
+        Error::usage(format!("{events} missing from Kafka, and the pollers would treat their rows as delivered"))
+            .with_hint("first run `outbox-tailer repair`, and wait until `outbox-tailer unverified` no longer lists them")
+            .suggesting(Command::tailer("repair"))
+    } else {
+        return check_not_streamed(ctx, tables).await;
+    };
+    Err(or_give_up(error, ctx.slot_name()))
+}
+
+fn or_give_up(error: Error, slot: &str) -> Error {
+    error.or_give_up("to hand back anyway", Destructive::GiveUpUndelivered(slot))
+}
+
 /// Fails if stream-owned rows are listed in `outbox_tailer.not_streamed`, as after `accept-gap`. The
 /// handback would mark them as delivered although they were never published.
 async fn check_not_streamed(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
@@ -280,18 +321,20 @@ async fn check_not_streamed(ctx: &Context<'_>, tables: &[CutoverTable]) -> Resul
             | Standing::Acknowledged => false,
         });
         let which = format!(
-            "{} AND EXISTS (SELECT {}) AND {is_owed}",
+            "{} AND (EXISTS (SELECT {}) OR {}) AND {is_owed}",
             table.column.is_stream_owned(),
-            entries.of_row
+            entries.of_row,
+            standings.is_in_doubt()
         );
         if let rows @ 1.. = table.count(client, &which).await? {
             let rows = counted(rows, "unpublished event");
-            return Err(Error::usage(format!("table {} has {rows} that the pollers would treat as delivered", table.config.name()))
-                .with_hint(format!(
-                    "run `outbox-tailer backfill --not-streamed` first; to abandon an event that it cannot publish, run: DELETE FROM outbox_tailer.not_streamed WHERE slot = {} AND event_id = '...'",
-                    escape_literal(slot)
-                ))
-                .suggesting(Command::tailer("backfill --not-streamed")));
+            let error = Error::usage(format!(
+                "table {} has {rows} that the pollers would treat as delivered",
+                table.config.name()
+            ))
+            .with_hint("run `outbox-tailer backfill --not-streamed` first")
+            .suggesting(Command::tailer("backfill --not-streamed"));
+            return Err(or_give_up(error, slot));
         }
     }
     Ok(())
@@ -379,10 +422,14 @@ async fn clean_up(ctx: &Context<'_>, tables: &[CutoverTable], cleared: &Cleared<
     .await?;
     let publication =
         unneeded_publication(ctx.client(), ctx.config, &ctx.describe().await?).await?;
+    let owed = &cleared.owed;
     AuditAction::Handback
-        .record(ctx.client(), ctx.slot_name(), &json!({}))
+        .record(ctx.client(), ctx.slot_name(), &json!({ "owed": owed }))
         .await?;
     cleared.forget(publication.as_deref()).await?;
+    if !owed.is_empty() {
+        outln!("gave up what the replication slot still owed: {owed}");
+    }
     let dropped = publication.map(|name| format!(", and dropped publication {name}"));
     outln!(
         "removed the cutover trigger and the position row{}",
@@ -391,10 +438,13 @@ async fn clean_up(ctx: &Context<'_>, tables: &[CutoverTable], cleared: &Cleared<
     Ok(())
 }
 
-/// Returns the error for parked events. The pollers would deliver later events of their keys, but
-/// never the parked ones.
-fn parked_error(left: Undelivered) -> Error {
-    let parked = counted_as(left.parked, "event is", "events are");
+/// Returns the error for parked events or kept dead letters. The pollers would deliver later events
+/// of their keys, but never these.
+fn stored_copies_error(slot: &str, owed: &Owed) -> Error {
+    if owed.parked_events == 0 {
+        return or_give_up(Error::usage(kept_dead_letters(owed)), slot);
+    }
+    let parked = counted_as(owed.parked_events, "event is", "events are");
     Error::usage(format!(
         "{parked} parked and would never be delivered after a handback"
     ))
@@ -420,6 +470,10 @@ async fn print_plan(
     let (slot, lock) = (ctx.slot_name(), lock_command(&ctx.config.tables));
     if ownership.phase == Streaming && ctx.active_pid().await?.is_none() {
         outln!("-- no worker is streaming from replication slot {slot}; start one first");
+    }
+    let owed = Owed::read(ctx.client(), ctx.config).await?;
+    if !owed.is_empty() {
+        outln!("-- replication slot {slot} still owes {owed}");
     }
     out_sql!(
         "-- 1. hold back new events\nBEGIN;\n{lock};\n{};\nCOMMIT;\n\

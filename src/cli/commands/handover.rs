@@ -48,6 +48,7 @@ use crate::signals::interruptible;
 use crate::state::acknowledged::{DeliveryProof, Heap, SlotState};
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
+use crate::state::owed::Owed;
 use crate::state::ownership::{Ownership, OwnershipPhase};
 use crate::state::position::{self, PositionRow};
 use crate::state::standing::Standings;
@@ -125,10 +126,11 @@ async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
         wait_until_published(client, slot, end, ctx.wait).await?;
         write_seal(client, config, None).await?;
     }
+    let owed = owed_line(&Owed::read(ctx.client(), config).await?);
     match complete_seal(ctx, reader, &now).await {
         Ok(SealOutcome::Sealed(end)) => Ok(format!(
             "sealed replication slot {slot} at {end}: every event is published, and no worker will stream from it\n\
-             next, stop the server and upgrade it, or move its data; then run `outbox-tailer handover --accept` against the new server\n"
+             {owed}next, stop the server and upgrade it, or move its data; then run `outbox-tailer handover --accept` against the new server\n"
         )),
         Ok(SealOutcome::LateEvents(events)) => Err(Error::usage(format!("could not seal replication slot {slot}"))
             .because(format!(
@@ -139,6 +141,14 @@ async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
         Err(e) => Err(Error::new(e.kind, e.diagnostic()).with_hint(
             "streaming has stopped on this server, so run `outbox-tailer handover --seal` again to complete the seal, or `outbox-tailer handover --accept` to resume streaming here",
         )),
+    }
+}
+
+/// Returns the line that names what the slot still owes. It moves to the new server with the tables.
+fn owed_line(owed: &Owed) -> String {
+    match owed.is_empty() {
+        true => String::new(),
+        false => format!("what the replication slot still owes stays recorded: {owed}\n"),
     }
 }
 
@@ -386,12 +396,14 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
     if let Some(cluster) = &row.kafka_cluster {
         position::record_kafka(&transaction, name, cluster, &row.partitions).await?;
     }
-    let detail = json!({ "position": confirmed.to_string() });
+    let owed = Owed::read(&transaction, config).await?;
+    let detail = json!({ "position": confirmed.to_string(), "owed": owed });
     AuditAction::Handover
         .record(&transaction, name, &detail)
         .await?;
     transaction.commit().await.could_not(what)?;
     Ok(Some(format!(
-        "replication slot {name} holds every event written since `handover --seal` stopped the stream; the worker resumes at {confirmed}\n"
+        "replication slot {name} holds every event written since `handover --seal` stopped the stream; the worker resumes at {confirmed}\n{}",
+        owed_line(&owed)
     )))
 }

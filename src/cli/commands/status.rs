@@ -310,8 +310,8 @@ impl<'a> StatusReport<'a> {
             if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
                 append(Waiting, unstreamed.to_string());
             }
-            if server.parked > 0 {
-                let parked = counted_as(server.parked, "event is", "events are");
+            if let parked @ 1.. = server.parked_events() {
+                let parked = counted_as(parked, "event is", "events are");
                 append(
                     Incomplete,
                     parked + " parked, run `outbox-tailer parked` for details",

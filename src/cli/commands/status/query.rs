@@ -17,12 +17,12 @@ use crate::postgres::{
 };
 use crate::state::diagnosis::StartProblem;
 use crate::state::lost_topics::TopicNotes;
+use crate::state::owed::Owed;
 use crate::state::ownership::OwnershipPhase;
 use crate::state::recovery::{self, PastRecovery};
 use crate::state::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
 use crate::state::verification::{self, VerificationStatus};
-use crate::state::{not_streamed, quarantine};
 use crate::worker::observe::slot::{self, IDLE_BYTES, SampledSlot, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 
@@ -39,10 +39,8 @@ pub(super) struct PostgresStatus {
     pub headroom: Option<u64>,
     /// The time and redo LSN of the last checkpoint.
     pub checkpoint: Option<(SystemTime, Lsn)>,
-    /// The number of parked events.
-    pub parked: i64,
-    /// The number of events in `outbox_tailer.not_streamed`, or `None` if counting failed.
-    pub not_streamed: Option<not_streamed::NotStreamedCount>,
+    /// `None` if reading it failed.
+    pub owed: Option<Owed>,
     /// The tables that match a pattern and that `init` has not added.
     pub unstreamed_tables: Vec<String>,
     /// The dropped tables that the worker has not forgotten yet.
@@ -68,6 +66,10 @@ pub(super) struct PostgresStatus {
 impl PostgresStatus {
     pub(super) fn slot(&self) -> Option<&SampledSlot> {
         self.sample.slot.as_ref()
+    }
+
+    pub(super) fn parked_events(&self) -> u64 {
+        self.owed.as_ref().map_or(0, |owed| owed.parked_events)
     }
 
     /// Returns how long before the sample `time` was.
@@ -251,8 +253,7 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
             .ok(),
         is_recovering: config.recover.automatic && recovery::is_locked(client, name).await?,
         last_recovery: recovery::last_automatic(client, name).await.unwrap_or(None),
-        parked: quarantine::count_parked(client, name).await.unwrap_or(0),
-        not_streamed: not_streamed::count(client, name).await.ok(),
+        owed: Owed::read(client, config).await.ok(),
         unstreamed_tables: config.matches.unstreamed_names(),
         dropped_tables: config.matches.dropped_names(),
         verification: verification::read(client, name)
@@ -420,8 +421,7 @@ pub(super) mod tests {
             headroom: sample.headroom_bytes(None),
             sample,
             checkpoint,
-            parked: 0,
-            not_streamed: None,
+            owed: None,
             unstreamed_tables: Vec::new(),
             dropped_tables: Vec::new(),
             partition_counts: BTreeMap::new(),

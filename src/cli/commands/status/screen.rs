@@ -15,7 +15,9 @@ use crate::check::worker::{Quantiles, WorkerStatus};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind};
 use crate::output::{bytes, seconds, visible};
-use crate::state::{lost_topics, not_streamed, tables, verification::VerificationStatus};
+use crate::state::{
+    lost_topics, not_streamed, owed::Owed, tables, verification::VerificationStatus,
+};
 use crate::worker::observe::unix_seconds;
 
 /// A topic's current partition count, and the count that the partitioner uses.
@@ -63,7 +65,8 @@ impl Serialize for StatusReport<'_> {
         if let Value::Object(worker) = &mut worker {
             worker.retain(|name, _| name != "history" && name != "last_events"); // only the status page needs these
         }
-        let not_streamed = server.and_then(|server| server.not_streamed);
+        let owed = self.owed();
+        let not_streamed = owed.as_ref().map(|owed| owed.not_streamed);
         json!({
             "status": (if level == Incomplete { Fine } else { level }).to_string(),
             "summary": summary,
@@ -72,7 +75,8 @@ impl Serialize for StatusReport<'_> {
             "refusal": refusal,
             "recovering": server.map(|server| server.is_recovering),
             "last_automatic_recovery": server.map(|server| &server.last_recovery),
-            "parked_events": server.map(|server| server.parked),
+            "owed": owed,
+            "parked_events": server.map(PostgresStatus::parked_events),
             "not_streamed_events": not_streamed.map(|count| count.events),
             "not_streamed_is_exact": not_streamed.map(|count| count.is_exact),
             "unstreamed_tables": server.map(|server| &server.unstreamed_tables),
@@ -145,6 +149,14 @@ impl Display for StatusReport<'_> {
 }
 
 impl StatusReport<'_> {
+    /// Returns what the slot still owes, with the lost topics that no worker has recorded yet.
+    fn owed(&self) -> Option<Owed> {
+        Some(Owed {
+            lost_topics: self.lost_topics.clone(),
+            ..self.server()?.owed.clone()?
+        })
+    }
+
     fn topics(&self) -> Result<BTreeMap<&String, Partitions>, &Error> {
         let topics = self.kafka.as_ref()?.topics.iter().map(|(name, topic)| {
             let partitions = topic.partitions;
@@ -216,11 +228,12 @@ impl StatusReport<'_> {
                 names + "; the worker forgets a table when none of its events is pending or parked",
             );
         }
-        if let Some(count) = server.not_streamed
-            && count.events > 0
-        {
-            screen.line("left out", count);
-            screen.more(not_streamed::HINT);
+        if let Some(owed) = self.owed().filter(|owed| !owed.is_empty()) {
+            screen.line("owed", &owed);
+            if owed.not_streamed.events > 0 {
+                screen.line("left out", owed.not_streamed);
+                screen.more(not_streamed::HINT);
+            }
         }
     }
 
