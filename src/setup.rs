@@ -18,5 +18,6 @@ pub(crate) mod position;
 pub(crate) mod preconditions;
 pub(crate) mod publication;
 mod sources;
+mod split;
 pub(crate) mod trigger;
 pub(crate) mod verification;

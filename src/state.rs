@@ -20,6 +20,7 @@ pub(crate) mod recovery;
 pub(crate) mod refusal;
 pub(crate) mod schema;
 pub(crate) mod snapshot;
+pub(crate) mod split;
 pub(crate) mod standing;
 pub(crate) mod tables;
 pub(crate) mod unverified;

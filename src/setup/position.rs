@@ -10,8 +10,8 @@ use crate::kafka::witness;
 use crate::outbox::slot_changes;
 use crate::output::outln;
 use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
-use crate::setup::publication::describe_suitable;
-use crate::state::{audit::AuditAction, context::Context, ownership, position};
+use crate::setup::{publication::describe_suitable, split};
+use crate::state::{audit::AuditAction, context::Context, owed::Owed, ownership, position};
 
 /// Inserts the position row, and writes the witness record before the caller commits.
 pub(crate) async fn create_position_row(
@@ -42,7 +42,8 @@ pub(crate) async fn create_position_row(
 }
 
 /// Adopts an existing slot: creates a position row at its confirmed_flush_lsn, and records the
-/// outbox rows that it will not stream.
+/// outbox rows that it will not stream. If it was split off another slot, it takes over what that
+/// one owes instead.
 pub(crate) async fn adopt(ctx: &mut Context<'_>, slot: &Slot, epoch: i64) -> Result<()> {
     let (config, name) = (ctx.config, ctx.slot_name());
     let confirmed = slot.confirmed.ok_or_else(|| {
@@ -57,6 +58,7 @@ pub(crate) async fn adopt(ctx: &mut Context<'_>, slot: &Slot, epoch: i64) -> Res
         outln!("-- create the position row for replication slot {name} at {confirmed}");
         return Ok(());
     }
+    let origin = split::find_origin(ctx).await?;
     let mut reader = ctx.connect().await?;
     let what = "write the position row";
     let transaction = ctx.sql.client.transaction().await.could_not(what)?;
@@ -72,7 +74,7 @@ pub(crate) async fn adopt(ctx: &mut Context<'_>, slot: &Slot, epoch: i64) -> Res
     )
     .await?;
     ownership::delete_returned(&transaction, name).await?;
-    let others = slot_changes::record_not_streamed(
+    let mut others = slot_changes::record_not_streamed(
         &transaction,
         &mut reader.client,
         config,
@@ -81,7 +83,16 @@ pub(crate) async fn adopt(ctx: &mut Context<'_>, slot: &Slot, epoch: i64) -> Res
         None,
     )
     .await?;
-    let detail = json!({ "confirmed_lsn": confirmed.to_string(), "rows_not_streamed": others });
+    let mut detail = json!({ "confirmed_lsn": confirmed.to_string() });
+    let mut owed = Owed::default();
+    if let Some(origin) = &origin {
+        let delivered = split::carry_over(&transaction, &mut reader.client, config, &now, origin);
+        others = others.saturating_sub(Box::pin(delivered).await?);
+        owed = Owed::read(&transaction, config).await?;
+        detail["split_from"] = json!(origin.slot);
+        detail["owed"] = json!(owed);
+    }
+    detail["rows_not_streamed"] = json!(others);
     AuditAction::AdoptSlot
         .record(&transaction, name, &detail)
         .await?;
@@ -90,6 +101,12 @@ pub(crate) async fn adopt(ctx: &mut Context<'_>, slot: &Slot, epoch: i64) -> Res
         "adopted replication slot {name} at {confirmed}, publication {}",
         ctx.publication()
     );
+    if let Some(origin) = origin {
+        outln!("it continues a part of replication slot {}", origin.slot);
+    }
+    if !owed.is_empty() {
+        outln!("it has taken over {owed}");
+    }
     if others > 0 {
         outln!(
             "the replication slot will not stream {} already in the outbox; the ids are recorded in outbox_tailer.not_streamed",

@@ -94,6 +94,10 @@ pub(crate) fn announcement(rows: u64) -> String {
 /// The condition that the table has the columns of `R__not_streamed_keys.sql`.
 const HAS_KEYS: &str = "EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_tailer.not_streamed') AND attname = 'content')";
 
+pub(super) async fn has_keys(client: &impl Query) -> Result<bool> {
+    client.one(READ, &format!("SELECT {HAS_KEYS}"), &[]).await
+}
+
 /// Returns whether the table lacks the columns that identify an event, and this role can add them.
 pub(crate) async fn needs_keys(client: &impl Query) -> Result<bool> {
     let sql = format!(
@@ -128,7 +132,7 @@ pub(crate) fn entry(event: &EventSql) -> String {
 /// Records events as not streamed, and returns how many entries were new. `events` is a query whose
 /// columns include those of [`entry`].
 pub(crate) async fn record(client: &impl Query, slot: &str, events: &str) -> Result<u64> {
-    let columns = match client.one(READ, &format!("SELECT {HAS_KEYS}"), &[]).await? {
+    let columns = match has_keys(client).await? {
         true => "table_oid, event_id, event_key, content",
         false => "table_oid, event_id",
     };

@@ -11,6 +11,7 @@ pub mod large_transactions;
 pub mod logical_messages;
 pub mod normal_operation;
 pub mod not_streamed;
+pub mod owed;
 pub mod parked;
 pub mod partitioners;
 pub mod patterns;

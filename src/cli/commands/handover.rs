@@ -33,7 +33,7 @@ use crate::kafka::witness;
 use crate::outbox::{
     catch_up::wait_until_published, reading::disable_timeouts, rows::StoredTable, slot_changes,
 };
-use crate::output::{note, print};
+use crate::output::{note, outln, print};
 use crate::postgres::catalog::{
     columns::check_columns, descriptor::Descriptor, row_filters::RowFilters, slot::database,
 };
@@ -77,6 +77,7 @@ pub(crate) async fn handover(config: &Config, args: &HandoverArgs) -> Result<()>
         if args.seal {
             seal(ctx, row).await.map(Some)
         } else {
+            report_owed(ctx).await?;
             resume_with_slot(ctx, row).await
         }
     });
@@ -126,11 +127,11 @@ async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
         wait_until_published(client, slot, end, ctx.wait).await?;
         write_seal(client, config, None).await?;
     }
-    let owed = owed_line(&Owed::read(ctx.client(), config).await?);
+    report_owed(ctx).await?;
     match complete_seal(ctx, reader, &now).await {
         Ok(SealOutcome::Sealed(end)) => Ok(format!(
             "sealed replication slot {slot} at {end}: every event is published, and no worker will stream from it\n\
-             {owed}next, stop the server and upgrade it, or move its data; then run `outbox-tailer handover --accept` against the new server\n"
+             next, stop the server and upgrade it, or move its data; then run `outbox-tailer handover --accept` against the new server\n"
         )),
         Ok(SealOutcome::LateEvents(events)) => Err(Error::usage(format!("could not seal replication slot {slot}"))
             .because(format!(
@@ -144,12 +145,13 @@ async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
     }
 }
 
-/// Returns the line that names what the slot still owes. It moves to the new server with the tables.
-fn owed_line(owed: &Owed) -> String {
-    match owed.is_empty() {
-        true => String::new(),
-        false => format!("what the replication slot still owes stays recorded: {owed}\n"),
+/// Names what the slot still owes. It moves to the new server with the tables.
+async fn report_owed(ctx: &Context<'_>) -> Result<()> {
+    let owed = Owed::read(ctx.client(), ctx.config).await?;
+    if !owed.is_empty() {
+        outln!("what the replication slot still owes stays recorded: {owed}");
     }
+    Ok(())
 }
 
 enum SealOutcome {
@@ -403,7 +405,6 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
         .await?;
     transaction.commit().await.could_not(what)?;
     Ok(Some(format!(
-        "replication slot {name} holds every event written since `handover --seal` stopped the stream; the worker resumes at {confirmed}\n{}",
-        owed_line(&owed)
+        "replication slot {name} holds every event written since `handover --seal` stopped the stream; the worker resumes at {confirmed}\n"
     )))
 }

@@ -3,12 +3,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use super::owed::{record_missing, wait_until_owed};
+use super::quarantine::configure_on_poison;
+use crate::faults::refusals::insert_large;
 use crate::faults::servers_fail::wait_for_more_events;
-use crate::outbox::prune::{calm, stored, watermark_passed};
+use crate::outbox::continuous_verification::next_pass;
+use crate::outbox::prune::{EAGER, calm, stored, watermark_passed};
 use crate::support::eventually;
 use crate::support::servers::ROOT;
 use crate::support::settings::set;
-use crate::support::test_env::{Load, TestEnv};
+use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
 
 /// The slot and configuration file of one of the two workers.
@@ -80,16 +84,10 @@ fn prune(share: &Share) {
     share.run(&["prune", "--retention", "0s", "--pause-ms", "0"]);
 }
 
-#[apply(test)]
-fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
-    let mut env = calm();
-    env.use_separate_publication();
-    env.init();
-    let mut alone = env.start_streaming();
-    let load = Load::start(&env, 3, Duration::from_millis(4));
-    wait_for_more_events(&env, 100);
-    let [publications, wait, copy, record] = &statements(&env)[..] else {
-        panic!("the manual has four")
+/// Follows the manual until the copies are adopted.
+fn split(env: &mut TestEnv, mut alone: Worker) -> [Share; 2] {
+    let [publications, wait, copy] = &statements(env)[..] else {
+        panic!("the manual has three")
     };
     eventually("the outbox can be locked", || {
         let done = env.client.batch_execute(publications);
@@ -101,12 +99,87 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     eventually("the slot is released", || {
         env.client.batch_execute(copy).ok()
     });
-    let shares = [0, 1].map(|number| Share::new(&env, number));
+    let shares = [0, 1].map(|number| Share::new(env, number));
     for share in &shares {
-        share.run(&["init", "--adopt-slot", &share.slot]);
+        let adopted = share.run(&["init", "--adopt-slot", &share.slot]);
+        let origin = format!("a part of replication slot {}\n", env.slot);
+        assert!(adopted.stdout.contains(&origin), "{adopted:#?}");
     }
+    shares
+}
+
+#[apply(test)]
+fn the_new_slots_take_over_what_the_old_one_owes() {
+    let mut env = calm();
+    env.use_separate_publication();
+    env.exempt(EVENTS, "events are left out");
+    env.exempt(POSITIONS, "the slot is replaced");
+    env.topic.set("max.message.bytes", "100000");
+    configure_on_poison(&mut env, "park_key");
+    env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '1s'")));
+    insert(&mut env);
+    env.run_ok(&["init", "--from-now", "--wait", "100"]);
+    let mut left = stored(&mut env);
+    let alone = env.start_streaming();
+    let skipped = insert_large(&mut env);
+    wait_until_owed(&env, "parked_events", 1);
+    env.run_ok(&["parked", "--give-up", &skipped]);
+    env.sql("UPDATE outbox_event SET revision = 99 WHERE order_id = 2");
+    let deleted = insert_large(&mut env);
+    env.insert(2, 1);
+    env.insert(1, 3);
+    wait_until_owed(&env, "parked_events", 2);
+    env.sql(&format!(
+        "DELETE FROM outbox_event WHERE event_id = '{deleted}'"
+    ));
+    left.extend(env.texts::<Vec<_>>("SELECT event_id::text FROM outbox_event WHERE order_id = 2"));
+    next_pass(&mut env);
+    left.insert(record_missing(&mut env, 1));
+
+    let shares = split(&mut env, alone);
+    let owed = shares
+        .each_ref()
+        .map(|share| worker::run(&share.config, &["status", "--json"]).json()["owed"].take());
+    let sum = |part| -> u64 {
+        let counts = owed.iter().filter_map(|owed| owed.pointer(part)?.as_u64());
+        counts.sum()
+    };
+    let parts = [
+        "/parked_events",
+        "/skipped_events",
+        "/not_streamed_events",
+        "/unverified_events/missing",
+    ];
+    assert_eq!(parts.map(sum), [2, 1, 40, 1], "{owed:#?}");
+    let dropped = env.run_ok(&["drop", "--give-up-undelivered", &env.slot]);
+    assert!(!dropped.stdout.contains("parked"), "{dropped:#?}");
+
+    let workers = shares.each_ref().map(Share::streaming);
+    env.slot.clone_from(&shares[0].slot);
+    eventually("only the delivered rows are pruned", || {
+        watermark_passed(&mut env);
+        prune(&shares[0]);
+        (stored(&mut env) == left).then_some(())
+    });
+    env.topic.set("max.message.bytes", "1000000");
+    let owner = &shares[env.value::<i32>("SELECT hashint8(2) & 1") as usize];
+    eventually("the parked events are published", || {
+        (worker::run(&owner.config, &["parked", "--retry", "2"]).code == Some(0)).then_some(())
+    });
+    env.topic.wait_for([&deleted]);
+    workers.into_iter().for_each(|mut worker| worker.stop());
+}
+
+#[apply(test)]
+fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
+    let mut env = calm();
+    env.use_separate_publication();
+    env.init();
+    let alone = env.start_streaming();
+    let load = Load::start(&env, 3, Duration::from_millis(4));
+    wait_for_more_events(&env, 100);
+    let shares = split(&mut env, alone);
     let [mut first, mut second] = shares.each_ref().map(Share::streaming);
-    env.sql(record);
     let one = env.slot.clone();
     let dropped = env.run(&["drop", "--give-up-undelivered", &one]);
     assert_eq!(
