@@ -34,6 +34,7 @@ use crate::kafka::{self, Producer};
 use crate::output::Throttle;
 use crate::postgres;
 use crate::state::lost_topics::TopicNotes;
+use crate::state::position::destinations::note_start;
 use crate::state::tables::{self, Scope};
 use steps::Steps;
 
@@ -68,10 +69,10 @@ pub(super) async fn start(
     let row = in_time(steps.read_row()).await?;
     let ownership = in_time(steps.check_allowed(row.as_ref())).await?;
     let mut replication = in_time(steps.identify_server()).await?;
-    let row = in_time(steps.check_start(Step::Publication, row, Some(&mut replication))).await?;
-    let accepted = in_time(steps.check_publication(&row)).await?;
+    let found = in_time(steps.check_start(Step::Publication, row, Some(&mut replication))).await?;
+    let accepted = in_time(steps.check_publication(&found)).await?;
     let (destination, mut relay, encoding) =
-        in_time(steps.connect_kafka(&row, &accepted, ownership.as_ref())).await?;
+        in_time(steps.connect_kafka(&found, &accepted, ownership.as_ref())).await?;
     // With `exactly_once`, only the second read, after fencing, has to be exact.
     in_time(steps.read_witness(!config.kafka.exactly_once)).await?;
     let row = in_time(steps.read_row()).await?;
@@ -100,6 +101,7 @@ pub(super) async fn start(
         &carry.startup.observed_server().system,
     );
     let (position, timeline) = (start.from, system.timeline);
+    in_time(note_start(&sql.client, config, &found, position)).await?;
     relay.driver.router.schemas = carry.schemas.lock().clone();
     if let Some(passing) = &start.passing {
         tracing::info!(
