@@ -66,6 +66,12 @@ pub struct Config {
 }
 
 impl Config {
+    /// Returns whether the worker verifies events only because it prunes their rows.
+    pub(crate) fn verifies_implicitly(&self) -> bool {
+        let has_tables = !self.tables.is_empty() || !self.patterns.is_empty();
+        self.prune.retention.is_some() && self.prune.verify && self.verify.is_none() && has_tables
+    }
+
     /// Returns the settings of each `[[outbox]]` entry once, however many tables it matches.
     pub(crate) fn entries(&self) -> impl Iterator<Item = &TableConfig> {
         let named = self.tables.iter().filter(|table| table.pattern.is_none());

@@ -15,6 +15,7 @@ pub(crate) mod owed;
 pub(crate) mod ownership;
 pub(crate) mod parked;
 pub(crate) mod position;
+pub(crate) mod pruning;
 pub(crate) mod quarantine;
 pub(crate) mod recovery;
 pub(crate) mod refusal;

@@ -17,7 +17,7 @@ use crate::postgres::{CouldNot, Query, catalog::descriptor::table_parameters, qu
 use crate::setup::options::InitOptions;
 use crate::state::ownership::{self, Ownership, OwnershipPhase};
 use crate::state::{context::Context, schema};
-use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies};
+use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies, VerifiesImplicitly};
 use Purpose::{Backfill, Cutover, Init, Prune, Recover, Run, Skip, Verify};
 
 /// A command with its own set of required privileges. `status` and `peek` need those of `run`.
@@ -54,6 +54,8 @@ enum Condition {
     Always,
     Prunes,
     Verifies,
+    /// The worker runs without the privilege too, so `init` grants it but no command requires it.
+    VerifiesImplicitly,
     Recovers,
     /// The worker prunes, verifies or recovers.
     ReadsRows,
@@ -93,8 +95,10 @@ const PRIVILEGES: &[(&str, &str, &[Purpose], Condition)] = &[
     ("unverified",     "SELECT",                 &[Prune], Verifies),
     ("unverified",     "SELECT, DELETE",         &[Skip, Init, Cutover], Verifies),
     ("unverified",     READ_WRITE,               &[Run], Verifies),
+    ("unverified",     READ_WRITE,               &[Run], VerifiesImplicitly),
     ("verification",   "UPDATE",                 &[Skip], Verifies),
     ("verification",   "INSERT, UPDATE",         &[Run], Verifies),
+    ("verification",   "INSERT, UPDATE",         &[Run], VerifiesImplicitly),
     ("verification",   "INSERT, DELETE",         &[Init, Cutover], Verifies),
     ("watermark",      "SELECT",                 &[Prune, Verify], Always),
     ("watermark",      "SELECT, DELETE",         &[Init, Recover], Always),
@@ -204,6 +208,8 @@ SELECT format('SELECT (%I) ON %s', name, oid::regclass) FROM wanted WHERE NOT ha
 pub(super) struct RolePrivileges<'a> {
     server: &'a Server,
     purpose: Purpose,
+    /// Whether to include the privileges that are useful, but not required.
+    is_granting: bool,
     /// The role as a quoted identifier.
     role: String,
     /// The role as the SQL expression that replaces `$ROLE`.
@@ -220,6 +226,7 @@ impl<'a> RolePrivileges<'a> {
         RolePrivileges {
             server,
             purpose,
+            is_granting: false,
             role: role.map_or(server.role.clone(), quoted_identifier),
             role_sql: role.map_or("current_user".to_owned(), |role| {
                 escape_literal(role) + "::name"
@@ -241,6 +248,7 @@ impl<'a> RolePrivileges<'a> {
                     Always => true,
                     Prunes => prunes,
                     Verifies => verifies,
+                    VerifiesImplicitly => self.is_granting && config.verifies_implicitly(),
                     Recovers => config.recover.automatic,
                     ReadsRows => prunes || verifies || config.recover.automatic,
                 };
@@ -267,8 +275,8 @@ impl<'a> RolePrivileges<'a> {
         }
         let own = self.fragments(OWN, &[&names, &on_own]).await?;
 
-        // Pruning accesses each partition directly.
-        let on_partitions = on_outbox.contains(&"DELETE");
+        // Pruning is faster if it accesses each partition directly.
+        let on_partitions = self.is_granting && on_outbox.contains(&"DELETE");
         let updates_ownership = self.purpose == Recover;
         let params: Params = &[
             &self.schemas,
@@ -508,7 +516,10 @@ pub(crate) async fn grant_to_worker(
     let server = Server::connect(ctx.config).await?;
     let client = &server.sql.client;
     let role = quoted_identifier(name);
-    let worker = RolePrivileges::new(&server, Run, Some(name));
+    let worker = RolePrivileges {
+        is_granting: true,
+        ..RolePrivileges::new(&server, Run, Some(name))
+    };
 
     let mut granted = worker.lacked_by_worker().await?;
     let mut denied = Vec::new();

@@ -14,9 +14,8 @@ use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
 use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::outbox::{gaps::unexplained_deletes, reused_ids::numbered_tables};
 use crate::postgres::catalog::descriptor::Descriptor;
-use crate::state::{
-    not_streamed, position::PositionRow, quarantine, recovery::RecoveryFacts, verification,
-};
+use crate::state::verification::{self, VerificationMode};
+use crate::state::{not_streamed, position::PositionRow, quarantine, recovery::RecoveryFacts};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -68,7 +67,21 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
             &missing.diagnostic(),
             "the tables in which continuous verification stores its result",
         );
-    } else if let Some(row) = verification::read(client, slot).await? {
+        return Ok(());
+    }
+    let row = verification::read(client, slot).await?;
+    let status = row.map(|row| row.status);
+    if let Some(problem) = status.as_ref().and_then(|status| status.problem()) {
+        findings.explain(
+            Warning::UnverifiedEvents,
+            &problem,
+            "a record in Kafka for each event, or an operator's decision",
+        );
+    }
+    if let Some(status) = status
+        .as_ref()
+        .filter(|status| status.mode == VerificationMode::Explicit)
+    {
         if config.verify.is_none() && purpose == Purpose::Run {
             findings.add(
                 Warning::VerificationStopped,
@@ -77,14 +90,7 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
                 "set verify.interval again, or run `outbox-tailer init` to turn verification off",
             );
         }
-        if let Some(problem) = row.status.problem() {
-            findings.explain(
-                Warning::UnverifiedEvents,
-                &problem,
-                "a record in Kafka for each event, or an operator's decision",
-            );
-        }
-        if let Some(failure) = row.status.failure {
+        if let Some(failure) = &status.failure {
             findings.add(
                 Warning::VerificationDelayed,
                 format!("the current verification pass is not complete: {failure}"),
@@ -95,11 +101,27 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
     } else if config.verify.is_none()
         && (config.prune.retention.is_some() || purpose == Purpose::Prune)
     {
+        let is_for_worker = purpose == Purpose::Run && config.verifies_implicitly();
+        let (why, fix) = match status.and_then(|status| status.failure) {
+            _ if !config.prune.verify => {
+                ("prune.verify is false".to_owned(), "remove that setting")
+            }
+            _ if !is_for_worker => return Ok(()),
+            _ if !verification::may_store(client).await? => (
+                format!("role {role} cannot record the results of verification"),
+                "run `outbox-tailer init --worker-role ROLE` as the owner",
+            ),
+            Some(failure) => (
+                failure,
+                "remove the cause; the worker then continues by itself",
+            ),
+            None => return Ok(()),
+        };
         findings.add(
             Note::VerificationOff,
-            "prune deletes rows that Kafka has acknowledged, without checking that their records are in the topic",
-            "continuous verification, for which the worker needs SELECT on the outbox tables and the Read ACL on the topics",
-            "set interval = \"10min\" in [verify], run `outbox-tailer init`, and then `outbox-tailer check --for run` for the grants",
+            format!("prune deletes rows that Kafka has acknowledged, without checking that their records are in the topic: {why}"),
+            "implicit verification, for which the worker needs the tables that init creates, and the Read ACL on the topics",
+            fix,
         );
     }
     Ok(())

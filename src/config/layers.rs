@@ -56,6 +56,7 @@ set_aside_max_bytes = 1_073_741_824
 listen = "127.0.0.1:9464"
 
 [prune]
+verify = true
 
 [recover]
 automatic = false
@@ -86,7 +87,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
         "window_events window_bytes streaming streaming_buffer_bytes position_interval_ms idle_interval_ms shutdown_timeout_ms reconnect_max_ms exit_on_refusal watermark_interval_ms set_aside_max_events set_aside_max_bytes",
     ),
     ("observe", "listen", "wal_budget_bytes"),
-    ("prune", "retention", ""),
+    ("prune", "retention", "verify"),
     ("recover", "", "automatic max_per_day"),
     ("verify", "interval", "rate"),
     (

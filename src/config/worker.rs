@@ -160,6 +160,8 @@ pub struct PruneConfig {
     /// The age after which published events are deleted. With `None`, the worker deletes nothing.
     #[serde(default, deserialize_with = "retention")]
     pub retention: Option<Duration>,
+    /// Whether rows are compared with Kafka before they are deleted, even without `verify.interval`.
+    pub verify: bool,
 }
 
 fn retention<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {

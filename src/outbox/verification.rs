@@ -11,9 +11,11 @@
 //! files, so memory does not grow with the number of events.
 //!
 //! [`verify`] compares a selection with its whole topics, [`pass`] the rows that are new since the
-//! last pass, and [`locate`] one event or one key.
+//! last pass, [`before_pruning`] those that the command `prune` would delete, and [`locate`] one
+//! event or one key.
 
 mod avro_keys;
+pub(crate) mod before_pruning;
 mod fingerprint;
 mod history;
 pub(crate) mod locate;
@@ -43,10 +45,13 @@ use crate::postgres::{self, CouldNot};
 use avro_keys::AvroKeyMatcher;
 use fingerprint::RecordHasher;
 use history::StreamHistory;
-use records::{RecordReader, RecordScope};
+use records::{RecordReader, RecordScope, TopicLog};
 use rows::{RowCondition, RowScan};
 use summary::Summary;
 use verdict::Verdict;
+
+/// How long a pass or `prune` waits for an open Kafka transaction.
+const TRANSACTION_WAIT: Duration = Duration::from_secs(15);
 
 /// Which rows and which records one comparison covers.
 #[derive(Default)]
@@ -172,6 +177,7 @@ async fn compare(config: &Config, scope: Scope<'_>) -> Result<Summary> {
             .iter()
             .map(|log| (log.name.clone(), log.offsets()))
             .collect(),
+        is_read_from_origin: logs.iter().all(TopicLog::is_read_from_origin),
         lsn: history.wal_end.clone(),
         position: history.position.map(|lsn| lsn.to_string()),
         scan_time: scanned.scan_time,

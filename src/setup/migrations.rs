@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::output::{outln, print_lines};
 use crate::postgres::{CouldNot, Query};
 use crate::state::schema::{self, QUARANTINE_VERSION, VERIFICATION_VERSION};
-use crate::state::{context::Context, not_streamed};
+use crate::state::{context::Context, not_streamed, verification};
 
 /// An ordered set of migration files that share one history table.
 struct Migrations {
@@ -54,12 +54,16 @@ const WORKER: Migrations = Migrations {
             version: VERIFICATION_VERSION,
             name: "verification",
             checksum: 6_396_698_457_338_886_086,
-            sql: include_str!("../../migrations/worker/V4__verification.sql"),
+            sql: VERIFICATION,
         },
     ],
 };
 
-/// A migration without a version, which no release requires or rejects.
+const VERIFICATION: &str = include_str!("../../migrations/worker/V4__verification.sql");
+
+// Migrations without a version, which no release requires or rejects.
+const IMPLICIT_VERIFICATION: &str =
+    include_str!("../../migrations/worker/R__implicit_verification.sql");
 const NOT_STREAMED_KEYS: &str = include_str!("../../migrations/worker/R__not_streamed_keys.sql");
 
 /// The migration that creates the sample tables.
@@ -85,6 +89,7 @@ pub(crate) async fn migrate(ctx: &mut Context<'_>, is_cutover: bool) -> Result<(
                     .files_to(version)
                     .for_each(|file| print_lines(file.sql));
                 print_lines(NOT_STREAMED_KEYS);
+                print_lines(&implicit_verification_sql(version >= VERIFICATION_VERSION));
             }
             return Ok(());
         }
@@ -101,7 +106,24 @@ pub(crate) async fn migrate(ctx: &mut Context<'_>, is_cutover: bool) -> Result<(
         )
         .await?;
     }
+    if let Some(owner) = verification::owner_to_prepare_as(ctx.client()).await? {
+        // The tables belong to the owner of the others, even if a superuser adds them.
+        let has_tables = schema::is_current(ctx.client(), VERIFICATION_VERSION).await?;
+        let sql = implicit_verification_sql(has_tables);
+        let what = "create the tables for implicit verification";
+        ctx.execute(what, &format!("SET ROLE {owner};\n{sql}RESET ROLE"))
+            .await?;
+    }
     Ok(())
+}
+
+/// Returns the statements that prepare implicit verification. They create the tables of version 4
+/// without recording that version, which releases before it would refuse.
+fn implicit_verification_sql(has_tables: bool) -> String {
+    let is_wanted =
+        |line: &&str| !has_tables && !line.starts_with("--") && !line.contains("schema_version");
+    let tables = VERIFICATION.split_inclusive('\n').filter(is_wanted);
+    tables.chain([IMPLICIT_VERIFICATION]).collect()
 }
 
 pub(crate) async fn create_sample(ctx: &mut Context<'_>) -> Result<()> {

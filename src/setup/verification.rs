@@ -3,13 +3,15 @@
 use serde_json::json;
 
 use crate::error::{Error, Result};
-use crate::output::outln;
-use crate::state::schema::SlotRows;
-use crate::state::{audit::AuditAction, context::Context, schema, verification};
+use crate::outbox::verification::pass::start_implicit;
+use crate::output::{note, outln};
+use crate::state::verification::{self, VerificationMode, VerificationRow};
+use crate::state::{audit::AuditAction, context::Context, schema};
 
 /// Fails if turning verification off would let `prune` delete rows that could not be verified.
 pub(crate) async fn validate(ctx: &Context<'_>) -> Result<()> {
-    match read(ctx).await?.and_then(|row| row.status.problem()) {
+    let explicit = read_explicit(ctx).await?;
+    match explicit.and_then(|row| row.status.problem()) {
         Some(problem) if ctx.config.verify.is_none() => Err(Error::usage(
             "cannot turn continuous verification off",
         )
@@ -25,8 +27,13 @@ pub(crate) async fn validate(ctx: &Context<'_>) -> Result<()> {
 }
 
 pub(crate) async fn set_up(ctx: &Context<'_>) -> Result<()> {
+    set_up_explicit(ctx).await?;
+    set_up_implicit(ctx).await
+}
+
+async fn set_up_explicit(ctx: &Context<'_>) -> Result<()> {
     let slot = ctx.slot_name();
-    let (statements, done) = match (ctx.config.verify, read(ctx).await?) {
+    let (statements, done) = match (ctx.config.verify, read_explicit(ctx).await?) {
         (Some(_), None) => (
             verification::insert_sql(slot),
             "on; prune now deletes only verified rows",
@@ -35,7 +42,7 @@ pub(crate) async fn set_up(ctx: &Context<'_>) -> Result<()> {
             let detail = json!({ "compared_events": row.status.compared_events });
             let audit = AuditAction::StopVerifying.insert_sql(slot, Some(&detail));
             (
-                format!("{};\n{audit}", SlotRows::Verification.delete_sql(slot)),
+                format!("{};\n{audit}", verification::delete_sql(slot)),
                 "off, because the configuration has no verify.interval",
             )
         }
@@ -49,9 +56,29 @@ pub(crate) async fn set_up(ctx: &Context<'_>) -> Result<()> {
     Ok(())
 }
 
-async fn read(ctx: &Context<'_>) -> Result<Option<verification::VerificationRow>> {
+/// Starts implicit verification, so that it covers the rows that are written before a worker runs.
+/// Otherwise the worker starts it.
+pub(crate) async fn set_up_implicit(ctx: &Context<'_>) -> Result<()> {
+    let (config, client) = (ctx.config, ctx.client());
+    if ctx.dry_run || !config.verifies_implicitly() || !verification::may_store(client).await? {
+        return Ok(());
+    }
+    let stored = verification::read(client, ctx.slot_name()).await?;
+    if stored.is_none_or(|row| row.cursor.system_identifier.is_empty())
+        && let Err(e) = start_implicit(config, client).await
+    {
+        note(&format!(
+            "verification will start with the worker, because it cannot start now: {}",
+            e.line()
+        ));
+    }
+    Ok(())
+}
+
+async fn read_explicit(ctx: &Context<'_>) -> Result<Option<VerificationRow>> {
     if !schema::exists(ctx.client()).await? {
         return Ok(None);
     }
-    verification::read(ctx.client(), ctx.slot_name()).await
+    let row = verification::read(ctx.client(), ctx.slot_name()).await?;
+    Ok(row.filter(|row| row.status.mode == VerificationMode::Explicit))
 }

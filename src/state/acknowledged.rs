@@ -8,7 +8,7 @@
 //! - **Its transaction ended before a watermark that the slot has confirmed** (see
 //!   [`crate::state::watermark`]).
 //!
-//! With continuous verification, `prune` also requires that a pass has found the row's record.
+//! `prune` applies further rules, and compares the rows with Kafka.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,17 +17,12 @@ use tokio_postgres::Client;
 use super::diagnosis::StartProblem;
 use super::position::{self, PositionRow};
 use super::snapshot::{SnapshotScope, StateSnapshot};
-use super::standing::{Standing, Standings};
-use super::unverified;
-use super::verification::{self, VerificationCursor, VerifiedTable};
 use super::watermark::Watermark;
 use crate::config::TableConfig;
 use crate::core::Lsn;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
-use crate::postgres::catalog::{
-    delayed, descriptor::Descriptor, members::MemberSql, row_filters::RowFilters,
-};
+use crate::postgres::catalog::{delayed, descriptor::Descriptor, members::MemberSql};
 
 /// A replication slot and its position row, which have passed the start check.
 #[derive(Debug, Clone)]
@@ -39,21 +34,19 @@ pub(crate) struct SlotState {
 }
 
 impl SlotState {
-    /// Reads the configured slot and every other slot that streams one of its tables. Fails if
-    /// [`Self::find`] fails for any.
-    pub(crate) async fn all(client: &Client, slot: &str) -> Result<Vec<Self>> {
-        let mut all = vec![Self::find(client, slot).await?];
+    /// Returns the name and the position row of every other slot that streams one of this slot's tables.
+    pub(crate) async fn others(&self, client: &Client) -> Result<Vec<(String, PositionRow)>> {
+        let mut others = Vec::new();
         let sql = "SELECT slot FROM outbox_tailer.position WHERE slot <> $1 ORDER BY slot";
         for name in client
-            .rows::<String>("read the position rows", sql, &[&slot])
+            .rows::<String>("read the position rows", sql, &[&self.slot])
             .await?
         {
             let row = position::read(client, &name).await?;
-            if row.is_some_and(|row| row.descriptor.shares_table(&all[0].row.descriptor)) {
-                all.push(Self::find(client, &name).await?);
-            }
+            let row = row.filter(|row| row.descriptor.shares_table(&self.row.descriptor));
+            others.extend(row.map(|row| (name, row)));
         }
-        Ok(all)
+        Ok(others)
     }
 
     /// Reads one slot. Fails if it is missing, is invalidated, has a gap, or its worker has halted
@@ -166,21 +159,6 @@ impl Heap {
 pub(crate) struct DeliveryProof {
     pub watermark: Watermark,
     slots: Vec<SlotState>,
-    /// The row filters of all the slots' publications. A row that matches none of them was never
-    /// published.
-    pub filters: RowFilters,
-    /// Whether the rows in `outbox_tailer.unverified` are unproven.
-    excludes_unverified: bool,
-}
-
-/// How continuous verification restricts a proof.
-pub(crate) struct VerifiedRows {
-    /// The tables that every slot has verified.
-    pub tables: Vec<VerifiedTable>,
-    /// Whether the proof would cover newer rows without verification.
-    pub is_behind: bool,
-    /// The slots that have events which need an operator.
-    pub slots_with_problems: Vec<String>,
 }
 
 impl DeliveryProof {
@@ -201,62 +179,9 @@ impl DeliveryProof {
         else {
             return Ok(None);
         };
-        let publications = Vec::from_iter(slots.iter().map(|state| &*state.row.publication));
         Ok(Some(Self {
             watermark,
             slots: slots.to_vec(),
-            filters: RowFilters::read(client, &publications).await?,
-            excludes_unverified: false,
-        }))
-    }
-
-    /// Restricts the proof to the rows that every slot has verified, if any of them verifies or
-    /// `is_configured`. The database decides, so that a command with another configuration file
-    /// cannot delete unverified rows.
-    pub(crate) async fn require_verification(
-        &mut self,
-        client: &Client,
-        is_configured: bool,
-    ) -> Result<Option<VerifiedRows>> {
-        let mut is_required = is_configured;
-        let mut slots_with_problems = Vec::new();
-        let mut cursors = Vec::new();
-        for SlotState { slot, row, .. } in &self.slots {
-            let mut cursor = VerificationCursor::default();
-            if let Some(found) = verification::read(client, slot).await? {
-                is_required = true;
-                if found.status.problem().is_some() {
-                    slots_with_problems.push(slot.clone());
-                }
-                if found.cursor.system_identifier == row.system_identifier {
-                    cursor = found.cursor;
-                }
-            }
-            cursors.push(cursor);
-        }
-        if !is_required {
-            return Ok(None);
-        }
-        let mut tables = cursors[0].tables.clone();
-        for (cursor, state) in cursors.iter().zip(&self.slots) {
-            tables.retain(|table| {
-                cursor.tables.contains(table) || state.row.descriptor.by_oid(table.oid).is_none()
-            });
-        }
-        // A slot without a pass has no verified tables.
-        cursors.retain(|cursor| !cursor.tables.is_empty());
-        let verified_before = cursors
-            .iter()
-            .map(|cursor| cursor.verified_before)
-            .min()
-            .unwrap_or(0);
-        let is_behind = verified_before < self.watermark.xid;
-        self.watermark.xid = self.watermark.xid.min(verified_before);
-        self.excludes_unverified = true;
-        Ok(Some(VerifiedRows {
-            tables,
-            is_behind,
-            slots_with_problems,
         }))
     }
 
@@ -273,41 +198,5 @@ impl DeliveryProof {
                 .slots
                 .iter()
                 .all(|state| heap.is_traced(&state.row, now))
-    }
-
-    /// Returns an SQL condition, never NULL, that row `r` of a table is in Kafka. It is valid only
-    /// for the heaps that [`Self::covers`] accepts.
-    pub(crate) async fn proven(
-        &self,
-        client: &Client,
-        table: &TableConfig,
-        oid: u32,
-    ) -> Result<String> {
-        let slots = Vec::from_iter(self.slots.iter().map(|state| &*state.slot));
-        let standings = Standings::read(client, &slots, table, oid).await?;
-        if let Some(entries) = &standings.not_streamed {
-            entries.check_ids(client, &table.name()).await?;
-        }
-        let is_delivered = standings.any("true", |standing| match standing {
-            Standing::Acknowledged | Standing::Polled | Standing::DeadLetter => true,
-            Standing::Parked
-            | Standing::Skipped
-            | Standing::PartialDeadLetter
-            | Standing::Pollers
-            | Standing::NotStreamed
-            | Standing::Bypassed
-            | Standing::Unproven
-            | Standing::Disputed => false,
-        });
-        let id = &standings.event.id;
-        let is_unverified = match self.excludes_unverified {
-            true => unverified::is_listed(&slots, oid, id),
-            false => "false".to_owned(),
-        };
-        Ok(format!(
-            "({} AND {} AND {id} IS NOT NULL AND {is_delivered} AND NOT {is_unverified})",
-            self.watermark.covers("r"),
-            self.filters.condition(oid),
-        ))
     }
 }

@@ -118,7 +118,7 @@ pub(crate) enum SlotRows {
     Notes,
     /// The quarantined events, including staged ones.
     Quarantine,
-    /// Without these rows, continuous verification is off.
+    /// The state of explicit and of implicit verification.
     Verification,
     /// The cutover state.
     Ownership,
@@ -130,6 +130,7 @@ impl SlotRows {
         let [slot, prefix, published, sending] = ["", "/", "/published", "/sending"]
             .map(|suffix| escape_literal(&format!("{slot}{suffix}")));
         let of_slot = format!("slot = {slot}");
+        let with_suffixes = format!("split_part(slot, '/', 1) = {slot}");
         let delete =
             |table, condition: &str| format!("DELETE FROM outbox_tailer.{table} WHERE {condition}");
         match self {
@@ -137,9 +138,11 @@ impl SlotRows {
             Self::Published => delete("not_streamed", &format!("slot IN ({published}, {sending})")),
             Self::Watermarks => delete("watermark", &of_slot),
             Self::Notes => delete("watermark", &format!("starts_with(slot, {prefix})")),
-            Self::Quarantine => delete("set_aside", &format!("split_part(slot, '/', 1) = {slot}")),
+            Self::Quarantine => delete("set_aside", &with_suffixes),
             Self::Verification => {
-                delete("unverified", &of_slot) + ";\n" + &delete("verification", &of_slot)
+                delete("unverified", &with_suffixes)
+                    + ";\n"
+                    + &delete("verification", &with_suffixes)
             }
             Self::Ownership => delete("ownership", &of_slot),
         }

@@ -3,17 +3,30 @@
 //!
 //! An event that is parked or was not streamed is listed too, so that it is verified once it has
 //! been published. It needs no operator meanwhile.
+//!
+//! The argument `slot` is a [`VerificationMode::name`](super::verification::VerificationMode::name).
+
+use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Row;
 
+use super::quarantine;
+use crate::config::{TableConfig, qualified};
 use crate::error::Result;
+use crate::postgres::catalog::event::EventSql;
 use crate::postgres::{CouldNot, FromRow, Query, SqlResult, apply, from_row};
 
 const ACCESS: &str = "access outbox_tailer.unverified";
 
+/// The number of events that one statement should store or delete.
+pub(crate) const BATCH: usize = 5_000;
+
 /// The entries that need an operator.
 const IS_PROBLEM: &str = "u.verdict IN ('missing', 'different', 'out_of_order', 'cannot_tell')";
+
+/// The verdict of a row whose record an implicit pass has neither found nor shown to be missing.
+pub(crate) const NOT_FOUND: &str = "not_found";
 
 #[apply(from_row)]
 #[derive(Debug, Clone, serde::Serialize)]
@@ -44,9 +57,14 @@ impl Recheck {
         }
     }
 
-    pub(crate) async fn has_any(self, client: &impl Query, slot: &str) -> Result<bool> {
+    /// Returns when the oldest of these entries was listed, or `None` if there is none.
+    pub(crate) async fn oldest(
+        self,
+        client: &impl Query,
+        slot: &str,
+    ) -> Result<Option<SystemTime>> {
         let sql = format!(
-            "SELECT EXISTS (SELECT FROM outbox_tailer.unverified u WHERE u.slot = $1 AND {})",
+            "SELECT min(found_at) FROM outbox_tailer.unverified u WHERE u.slot = $1 AND {}",
             self.condition()
         );
         client.one(ACCESS, &sql, &[&slot]).await
@@ -66,32 +84,92 @@ impl Recheck {
 }
 
 /// Returns the SQL expression for the `id_hash` or `key_hash` of a column.
-fn hash(column: &str) -> String {
+pub(crate) fn hash(column: &str) -> String {
     format!("hashtextextended(format('%s', {column}) COLLATE \"default\", 0)")
 }
 
-/// Returns an SQL condition that a row is listed. The arguments are SQL expressions. The key is
-/// ignored, which errs on the side of keeping a row.
-pub(crate) fn is_listed(slots: &[&str], table: u32, id: &str) -> String {
-    format!(
-        "EXISTS (SELECT FROM outbox_tailer.unverified u
-                 WHERE u.slot IN ({}) AND u.table_oid = {table}::oid AND u.id_hash = {})",
-        Vec::from_iter(slots.iter().map(|slot| escape_literal(slot))).join(", "),
-        hash(id)
-    )
+/// A kind of entries.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Listed {
+    /// Those that need an operator.
+    Problem,
+    /// Those, and the ones that a later pass will compare.
+    Unsettled,
+    Any,
+}
+
+impl Listed {
+    /// Returns an SQL condition that a row has such an entry. `id` is an SQL expression. The key is
+    /// ignored, which errs on the side of keeping a row.
+    pub(crate) fn rows(self, slot: &str, table: u32, id: &str) -> String {
+        let condition = match self {
+            Listed::Problem => IS_PROBLEM,
+            Listed::Unsettled => &format!("u.verdict <> '{NOT_FOUND}'"),
+            Listed::Any => "true",
+        };
+        format!(
+            "EXISTS (SELECT FROM outbox_tailer.unverified u
+                     WHERE u.slot = {} AND u.table_oid = {table}::oid AND u.id_hash = {} AND {condition})",
+            escape_literal(slot),
+            hash(id)
+        )
+    }
+}
+
+/// Returns whether an event of the table needs an operator, but no row has its id and key. Its row
+/// might still exist, under another id column or with another type.
+pub(crate) async fn has_orphan(
+    client: &impl Query,
+    slot: &str,
+    table: &TableConfig,
+    event: &EventSql,
+) -> Result<bool> {
+    let sql = format!(
+        "SELECT count(*) > 0 FROM outbox_tailer.unverified u WHERE u.slot = $1 AND {IS_PROBLEM} AND u.table_oid = {}::oid
+           AND NOT EXISTS (SELECT FROM {} r WHERE u.id_hash = {} AND u.key_hash = {})",
+        event.table,
+        qualified(table),
+        hash(&event.id),
+        hash(&event.key)
+    );
+    client.one(ACCESS, &sql, &[&slot]).await
+}
+
+/// Deletes the [`NOT_FOUND`] entries whose rows are gone.
+pub(crate) async fn delete_stale(
+    client: &impl Query,
+    slot: &str,
+    table: &TableConfig,
+    oid: u32,
+) -> Result<()> {
+    let entries = format!(
+        "FROM outbox_tailer.unverified u WHERE u.slot = $1 AND u.table_oid = {oid}::oid AND u.verdict = '{NOT_FOUND}'"
+    );
+    let has_any = format!("SELECT EXISTS (SELECT {entries})");
+    if !client.one::<bool>(ACCESS, &has_any, &[&slot]).await? {
+        return Ok(());
+    }
+    let event = EventSql::read(client, table, oid).await?;
+    let sql = format!(
+        "DELETE {entries} AND NOT EXISTS (SELECT FROM {} r WHERE u.id_hash = {})",
+        qualified(table),
+        hash(&event.id)
+    );
+    client.write(ACCESS, &sql, &[&slot]).await
 }
 
 /// Marks the events that are no longer parked or recorded as not streamed.
 pub(crate) async fn mark_due(client: &impl Query, slot: &str) -> Result<()> {
-    for (reason, table, condition) in [
-        ("parked", "set_aside", "t.way = 'parked'"),
-        ("not_streamed", "not_streamed", "true"),
-    ] {
+    let mut sources = vec![("not_streamed", "not_streamed", "true")];
+    if quarantine::table_exists(client).await? {
+        sources.push(("parked", "set_aside", "t.way = 'parked'"));
+    }
+    for (reason, table, condition) in sources {
         let sql = format!(
             "UPDATE outbox_tailer.unverified u SET verdict = 'due'
              WHERE u.slot = $1 AND u.verdict = 'accounted_for' AND u.reason = '{reason}' AND NOT EXISTS (
                SELECT FROM outbox_tailer.{table} t
-               WHERE t.slot = u.slot AND t.table_oid = u.table_oid AND t.event_id = u.event_id AND {condition})"
+               WHERE t.slot = split_part($1, '/', 1) AND t.table_oid = u.table_oid AND t.event_id = u.event_id AND {condition})"
         );
         client.run(ACCESS, &sql, &[&slot]).await?;
     }
@@ -113,18 +191,22 @@ fn identities(events: &[UnverifiedEvent]) -> (Vec<u32>, Vec<&str>, Vec<&str>) {
     )
 }
 
-/// Lists the events, or replaces their verdicts.
+/// Lists the events, or replaces their verdicts. A search that was inconclusive does not overrule `missing`.
 pub(crate) async fn store(
     client: &impl Query,
     slot: &str,
     events: &[UnverifiedEvent],
 ) -> Result<()> {
+    if events.is_empty() {
+        return Ok(());
+    }
     // Several rows can have the same id and key, but one statement must not update an entry twice.
     let sql = "INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict, reason)
                SELECT DISTINCT ON (e.table_oid, e.id, e.key) $1::text, e.*
                FROM unnest($2::oid[], $3::text[], $4::text[], $5::text[], $6::text[]) e (table_oid, id, key, verdict, reason)
                ORDER BY e.table_oid, e.id, e.key, e.verdict DESC
-               ON CONFLICT (slot, table_oid, id_hash, key_hash) DO UPDATE SET verdict = excluded.verdict, reason = excluded.reason";
+               ON CONFLICT (slot, table_oid, id_hash, key_hash) DO UPDATE SET verdict = excluded.verdict, reason = excluded.reason
+                 WHERE unverified.verdict <> 'missing' OR excluded.verdict <> 'not_found'";
     let (tables, ids, keys) = identities(events);
     let verdicts = Vec::from_iter(events.iter().map(|event| &*event.verdict));
     let reasons = Vec::from_iter(events.iter().map(|event| event.reason.as_deref()));

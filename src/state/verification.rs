@@ -1,4 +1,7 @@
-//! Table `outbox_tailer.verification`: how far continuous verification has come, and its result.
+//! Table `outbox_tailer.verification`: how far verification has come, and its result.
+//!
+//! Implicit verification has its rows under the name `<slot>/implicit`, in this table and in
+//! `outbox_tailer.unverified`. Earlier releases do not read those.
 
 use std::{collections::BTreeMap, time::SystemTime};
 
@@ -9,21 +12,79 @@ use tokio_postgres::types::Json;
 use super::schema;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, plural::counted_as};
-use crate::error::Result;
-use crate::postgres::{Query, catalog::columns::read_columns};
+use crate::error::{Error, Result};
+use crate::postgres::Query;
+use crate::postgres::catalog::{columns::read_columns, event::has_updates};
 
 const WRITE: &str = "write to outbox_tailer.verification";
 
-/// A table that passes have covered. With another id column it counts as another table, because
-/// the ids in `outbox_tailer.unverified` no longer identify its rows.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// Why a slot's events are verified.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum VerificationMode {
+    /// `verify.interval` is set, and `prune` deletes only verified rows.
+    #[default]
+    Explicit,
+    /// Rows are pruned, and `prune` keeps those that are missing from Kafka.
+    Implicit,
+}
+
+impl VerificationMode {
+    /// Returns the value of the column `slot` for this mode's rows.
+    pub(crate) fn name(self, slot: &str) -> String {
+        match self {
+            Self::Explicit => slot.to_owned(),
+            Self::Implicit => format!("{slot}/implicit"),
+        }
+    }
+}
+
+/// A table that passes have covered.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct VerifiedTable {
     pub oid: u32,
     id_column: Option<String>,
+    /// Whether a pass has ever seen the server count an UPDATE. A crash resets that counter.
+    #[serde(default)]
+    pub has_updates: bool,
+    /// Whether rows were rewritten or copied into the table before the last pass. Their transaction
+    /// can be one that only the next pass covers.
+    #[serde(default)]
+    pub was_rewritten: bool,
+    /// The table itself, or its leaf partitions.
+    #[serde(default)]
+    pub heaps: Vec<VerifiedHeap>,
+}
+
+/// A relation that stores rows of a [`VerifiedTable`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct VerifiedHeap {
+    pub oid: u32,
+    /// The `xmin` of a partition's row in `pg_inherits`, which changes when it is attached again.
+    attached_by: Option<String>,
+    /// The `relfilenode`, which changes when the relation is rewritten.
+    file: u32,
+    /// Passes have compared the rows from this transaction id on.
+    pub since: i64,
 }
 
 impl VerifiedTable {
+    /// Reads the table's present state, in which no row has been compared.
     pub(crate) async fn of(client: &impl Query, table: &TableConfig, oid: u32) -> Result<Self> {
+        let what = "read the partitions of the outbox table";
+        let sql = "WITH RECURSIVE tree (oid, attached_by) AS (
+                     SELECT $1::oid, NULL::text
+                     UNION ALL SELECT i.inhrelid, i.xmin::text FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid AND NOT i.inhdetachpending)
+                   SELECT oid, attached_by, relfilenode FROM tree JOIN pg_class USING (oid) WHERE relkind = 'r' ORDER BY oid";
+        let heaps = client.rows(what, sql, &[&oid]).await?;
+        let heap = |(oid, attached_by, file)| VerifiedHeap {
+            oid,
+            attached_by,
+            file,
+            since: i64::MAX,
+        };
+        let sql = format!("SELECT {}", has_updates("$1::oid"));
+        let has_updates = client.one(what, &sql, &[&oid]).await?;
         let columns = read_columns(client, table).await?;
         let exists = |name: &&String| columns.iter().any(|column| column.name == **name);
         let id_column = match table.member(&table.id) {
@@ -34,7 +95,38 @@ impl VerifiedTable {
                 names.find(exists).map(path)
             }
         };
-        Ok(VerifiedTable { oid, id_column })
+        Ok(VerifiedTable {
+            oid,
+            id_column,
+            has_updates,
+            was_rewritten: false,
+            heaps: heaps.into_iter().map(heap).collect(),
+        })
+    }
+
+    /// Takes over what passes have recorded of this table. The heaps that they have not seen count
+    /// as compared from transaction `since` on.
+    pub(crate) fn inherit(&mut self, recorded: Option<&Self>, since: i64) {
+        self.has_updates |= recorded.is_some_and(|table| table.has_updates);
+        for heap in &mut self.heaps {
+            let known = recorded.and_then(|table| table.heap(heap.oid));
+            let known = known.filter(|known| known.attached_by == heap.attached_by);
+            heap.since = known.map_or(since, |known| known.since);
+        }
+    }
+
+    /// Returns whether a rewrite might have given the rows new transaction ids since `recorded`.
+    pub(crate) fn is_rewritten_since(&self, recorded: &Self) -> bool {
+        let is_rewritten = |heap: &VerifiedHeap| {
+            let known = recorded.heap(heap.oid);
+            known.is_some_and(|known| known.file != heap.file)
+        };
+        self.heaps.iter().any(is_rewritten)
+    }
+
+    pub(crate) fn heap(&self, oid: u32) -> Option<&VerifiedHeap> {
+        let at = self.heaps.binary_search_by_key(&oid, |heap| heap.oid);
+        self.heaps.get(at.ok()?)
     }
 }
 
@@ -50,10 +142,20 @@ pub(crate) struct VerificationCursor {
     pub offsets: BTreeMap<String, Vec<i64>>,
 }
 
+impl VerificationCursor {
+    /// Returns what passes have recorded of a table. With another id column it counts as another
+    /// table, because the ids in `outbox_tailer.unverified` no longer identify its rows.
+    pub(crate) fn table(&self, now: &VerifiedTable) -> Option<&VerifiedTable> {
+        let mut tables = self.tables.iter();
+        tables.find(|table| table.oid == now.oid && table.id_column == now.id_column)
+    }
+}
+
 /// The result so far, as `status` and `/status.json` show it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct VerificationStatus {
+    pub mode: VerificationMode,
     /// The Unix time before which all committed events have been compared. `None` before the first pass.
     pub verified_until: Option<f64>,
     pub compared_events: u64,
@@ -90,6 +192,8 @@ impl VerificationStatus {
 /// A slot's row in `outbox_tailer.verification`.
 #[derive(Debug, Clone)]
 pub(crate) struct VerificationRow {
+    /// The value of the column `slot`: see [`VerificationMode::name`].
+    pub name: String,
     pub cursor: VerificationCursor,
     pub status: VerificationStatus,
     /// When the last complete pass ended, by the server's clock.
@@ -105,50 +209,119 @@ pub(crate) struct FinishedPass {
     pub had_events: bool,
 }
 
-/// Fails with a configuration error if `[verify]` needs the table and that is missing.
+/// Fails with a configuration error if `[verify]` needs a newer schema.
 pub(crate) async fn check(client: &impl Query, config: &Config) -> Result<()> {
-    if config.verify.is_some() {
-        schema::require_table(client, "verification", "verify.interval").await?;
+    let version = schema::VERIFICATION_VERSION;
+    if config.verify.is_some() && !schema::is_current(client, version).await? {
+        return Err(schema::needs_init(format!(
+            "verify.interval requires table outbox_tailer.verification and schema version {version}"
+        )));
     }
     Ok(())
 }
 
-/// Returns `None` if continuous verification is off for the slot.
+/// Returns whether `init` has prepared the tables for implicit verification. Any role may ask.
+pub(crate) async fn supports_implicit(client: &impl Query) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+               WHERE nspname = 'outbox_tailer'
+                 AND CASE relname WHEN 'unverified' THEN has_any_column_privilege('public', c.oid, 'SELECT') END)";
+    client.one("read the system catalogs", sql, &[]).await
+}
+
+/// Returns the quoted name of the role that owns the worker's tables, if they are not prepared for
+/// implicit verification yet and this session can do that as their owner.
+pub(crate) async fn owner_to_prepare_as(client: &impl Query) -> Result<Option<String>> {
+    if supports_implicit(client).await? {
+        return Ok(None);
+    }
+    let sql = "SELECT relowner::regrole::text FROM (
+                 SELECT relowner, relnamespace FROM pg_class
+                 WHERE relnamespace = to_regnamespace('outbox_tailer') AND relname IN ('unverified', 'position')
+                 ORDER BY relname DESC LIMIT 1) c
+               WHERE pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relowner, relnamespace, 'CREATE')";
+    client.optional("read the system catalogs", sql, &[]).await
+}
+
+/// Returns whether the role may store the results of implicit verification.
+pub(crate) async fn may_store(client: &impl Query) -> Result<bool> {
+    let sql = "SELECT bool_and(has_table_privilege('outbox_tailer.' || name, privilege))
+               FROM (VALUES ('verification', '{INSERT,UPDATE}'::text[]), ('unverified', '{SELECT,INSERT,UPDATE,DELETE}')) t (name, privileges),
+                    unnest(privileges) privilege";
+    Ok(supports_implicit(client).await?
+        && client.one("read the role's privileges", sql, &[]).await?)
+}
+
+/// Returns the error for a role that may not store the results of implicit verification.
+pub(crate) fn not_prepared() -> Error {
+    Error::usage("this role cannot record the results of verification")
+        .because("outbox_tailer.verification and outbox_tailer.unverified are not set up for it")
+        .with_hint(
+            "run `outbox-tailer init --worker-role ROLE` as the owner, with prune.retention set",
+        )
+}
+
+/// Returns the state of explicit verification, or else that of implicit verification, if there is any.
 pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<VerificationRow>> {
     if !schema::has_table(client, "verification").await? {
         return Ok(None);
     }
     // The fields of the cursor and of the status are named like their columns.
-    let sql = "SELECT to_jsonb(v), to_jsonb(v), extract(epoch FROM started_at)::float8, finished_at
-               FROM outbox_tailer.verification v WHERE slot = $1";
+    let sql = "SELECT to_jsonb(v), to_jsonb(v) || jsonb_build_object('mode', CASE slot WHEN $1 THEN 'explicit' ELSE 'implicit' END),
+                      extract(epoch FROM started_at)::float8, finished_at
+               FROM outbox_tailer.verification v WHERE slot IN ($1, $2) ORDER BY slot = $2 LIMIT 1";
+    let implicit = VerificationMode::Implicit.name(slot);
     let found = client
-        .optional("read outbox_tailer.verification", sql, &[&slot])
+        .optional("read outbox_tailer.verification", sql, &[&slot, &implicit])
         .await?;
-    Ok(found.map(
-        |(Json(cursor), Json(status), verified_until, finished_at)| VerificationRow {
-            cursor,
-            status: VerificationStatus {
-                verified_until,
-                ..status
-            },
-            finished_at,
-        },
-    ))
+    let Some((Json(cursor), Json(status), verified_until, finished_at)) = found else {
+        return Ok(None);
+    };
+    let status = VerificationStatus {
+        verified_until,
+        ..status
+    };
+    Ok(Some(VerificationRow {
+        name: status.mode.name(slot),
+        cursor,
+        status,
+        finished_at,
+    }))
 }
 
-/// Returns the statement that turns continuous verification on for a slot.
-pub(crate) fn insert_sql(slot: &str) -> String {
+/// Returns the statement that turns verification on. `name` is a [`VerificationMode::name`], as in
+/// the functions below.
+pub(crate) fn insert_sql(name: &str) -> String {
     format!(
         "INSERT INTO outbox_tailer.verification (slot) VALUES ({}) ON CONFLICT DO NOTHING",
-        escape_literal(slot)
+        escape_literal(name)
     )
+}
+
+pub(crate) async fn insert(client: &impl Query, name: &str) -> Result<()> {
+    client.script(WRITE, &insert_sql(name)).await
+}
+
+/// Returns the statements that turn verification off, and forget the unverified events.
+pub(crate) fn delete_sql(name: &str) -> String {
+    let name = escape_literal(name);
+    format!(
+        "DELETE FROM outbox_tailer.unverified WHERE slot = {name};\nDELETE FROM outbox_tailer.verification WHERE slot = {name}"
+    )
+}
+
+/// Forgets the results of implicit verification, once an explicit pass has compared all rows again.
+pub(crate) async fn reset_implicit(client: &impl Query, slot: &str) -> Result<()> {
+    let sql = "WITH forgotten AS (DELETE FROM outbox_tailer.unverified WHERE slot = $1)
+               UPDATE outbox_tailer.verification SET system_identifier = '', unverified_events = '{}' WHERE slot = $1";
+    let name = VerificationMode::Implicit.name(slot);
+    client.write(WRITE, sql, &[&name]).await
 }
 
 /// Advances the cursor. The pass's unverified rows must be stored first, because `prune` may then
 /// delete all others.
 pub(crate) async fn finish_pass(
     client: &impl Query,
-    slot: &str,
+    name: &str,
     pass: &FinishedPass,
 ) -> Result<()> {
     let sql = "UPDATE outbox_tailer.verification
@@ -164,7 +337,7 @@ pub(crate) async fn finish_pass(
             WRITE,
             sql,
             &[
-                &slot,
+                &name,
                 &cursor.system_identifier,
                 &timeline,
                 &Json(&cursor.tables),
@@ -179,7 +352,7 @@ pub(crate) async fn finish_pass(
 }
 
 /// Records why the current pass has failed or is waiting.
-pub(crate) async fn record_failure(client: &impl Query, slot: &str, failure: &str) -> Result<()> {
+pub(crate) async fn record_failure(client: &impl Query, name: &str, failure: &str) -> Result<()> {
     let sql = "UPDATE outbox_tailer.verification SET failure = $2 WHERE slot = $1 AND failure IS DISTINCT FROM $2";
-    client.write(WRITE, sql, &[&slot, &failure]).await
+    client.write(WRITE, sql, &[&name, &failure]).await
 }

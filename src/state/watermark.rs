@@ -72,20 +72,8 @@ impl Watermark {
 
     /// Returns an SQL condition that the transaction which wrote a row had ended before the
     /// watermark. `row` is the table's alias.
-    ///
-    /// `xmin` has only 32 bits, so the condition compares ages in transactions. A visible row is
-    /// older than the end of the statement's snapshot, so the newest older xid with these low bits
-    /// is either correct or, for a row frozen long ago, too recent, which is safe.
-    ///
-    /// In the snapshot of a new slot, `xmax` can be below `xmin` if transactions committed while
-    /// the slot waited for older ones. A row updated meanwhile is newer than both and appears to be
-    /// nearly 2^32 transactions old, so the highest 2^24 ages count as recent.
     pub(crate) fn covers(&self, row: &str) -> String {
-        let next = "(SELECT greatest(pg_snapshot_xmin(s)::text::bigint, pg_snapshot_xmax(s)::text::bigint) FROM pg_current_snapshot() s)";
-        format!(
-            "({next} - 1 - {row}.xmin::text::bigint + 4294967296) % 4294967296 BETWEEN {next} - {} AND 4278190079",
-            self.xid
-        )
+        is_older(row, self.xid)
     }
 
     /// Returns the latest known time at which only transactions covered by this watermark had
@@ -99,6 +87,23 @@ impl Watermark {
                    WHERE slot = $1 AND pg_snapshot_xmax(snapshot)::text::bigint <= $2";
         client.one(READ, sql, &[&slot, &self.xid]).await
     }
+}
+
+/// Returns an SQL condition that the transaction which wrote a row has an id below `xid`. `row` is
+/// the table's alias.
+///
+/// `xmin` has only 32 bits, so the condition compares ages in transactions. A visible row is
+/// older than the end of the statement's snapshot, so the newest older xid with these low bits
+/// is either correct or, for a row frozen long ago, too recent, which is safe.
+///
+/// In the snapshot of a new slot, `xmax` can be below `xmin` if transactions committed while
+/// the slot waited for older ones. A row updated meanwhile is newer than both and appears to be
+/// nearly 2^32 transactions old, so the highest 2^24 ages count as recent.
+pub(crate) fn is_older(row: &str, xid: i64) -> String {
+    let next = "(SELECT greatest(pg_snapshot_xmin(s)::text::bigint, pg_snapshot_xmax(s)::text::bigint) FROM pg_current_snapshot() s)";
+    format!(
+        "({next} - 1 - {row}.xmin::text::bigint + 4294967296) % 4294967296 BETWEEN {next} - {xid} AND 4278190079"
+    )
 }
 
 /// Returns the `xmax` of each watermark with its time in milliseconds since 1970, in ascending order.

@@ -17,7 +17,7 @@ use super::task::{back_off, spawn};
 use super::{observe, verifier};
 use crate::config::{Config, WitnessConfig};
 use crate::error::{ErrorKind, Refusal, Result};
-use crate::outbox::prune;
+use crate::outbox::prune::background::keep_pruning;
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::signals;
@@ -35,8 +35,8 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
     observe::start(config, &status)?;
     verifier::start(config, &status)?;
     let _heartbeat = spawn(heartbeat(status.clone()));
-    let _pruning = (config.prune.retention)
-        .map(|retention| spawn(prune::keep_pruning(config.clone(), retention)));
+    let _pruning =
+        (config.prune.retention).map(|retention| spawn(keep_pruning(config.clone(), retention)));
     let mut carry = CarryOver::new(config, status.clone());
     // Once startup has succeeded, configuration errors are retried, because no operator is likely
     // to be watching.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::observe::status::SharedStatus;
-use crate::config::{Config, VerifyConfig};
+use crate::config::Config;
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Result};
@@ -24,12 +24,19 @@ const PERIOD_PER_SCAN: u32 = 20;
 const PERIOD_MAX: Duration = Duration::from_secs(1800);
 /// The verifier's scheduling priority, as for `nice`.
 const NICENESS: i32 = 10;
+/// The interval of implicit verification is half the retention period, within these limits.
+const IMPLICIT_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const IMPLICIT_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
-/// Starts the verifier if `[verify]` is configured. It has a thread of its own, because hashing and
-/// sorting would delay the stream.
+/// Starts the verifier if the worker verifies, explicitly or because it prunes. It has a thread of
+/// its own, because hashing and sorting would delay the stream.
 pub(crate) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
-    let Some(settings) = config.verify else {
-        return Ok(());
+    let interval = match (config.verify, config.prune.retention) {
+        (Some(verify), _) => verify.interval,
+        (None, Some(retention)) if config.verifies_implicitly() => {
+            (retention / 2).clamp(IMPLICIT_INTERVAL_MIN, IMPLICIT_INTERVAL_MAX)
+        }
+        _ => return Ok(()),
     };
     let failed = |e| Error::bug("could not start the verification thread").with_source(e);
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -41,16 +48,19 @@ pub(crate) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
     let verify = move || {
         // On Linux this affects only the calling thread and those that it starts (setpriority(2)).
         let _ = rustix::process::nice(NICENESS);
-        runtime.block_on(keep_verifying(&config, settings, &status));
+        runtime.block_on(keep_verifying(&config, interval, &status));
     };
     let thread = std::thread::Builder::new().name("verifier".to_owned());
     thread.spawn(verify).map(drop).map_err(failed)
 }
 
-async fn keep_verifying(config: &Config, settings: VerifyConfig, status: &SharedStatus) {
+async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStatus) {
     let mut failures = Throttle::default();
     let mut session = 0;
     let mut due = Instant::now();
+    let mut is_first = true;
+    // When the next pass may start early, because that many events have been acknowledged.
+    let mut early = None;
     loop {
         sleep(TICK).await;
         let snapshot = status.snapshot();
@@ -59,22 +69,34 @@ async fn keep_verifying(config: &Config, settings: VerifyConfig, status: &Shared
         }
         if snapshot.sessions != session {
             session = snapshot.sessions;
+            if is_first && config.verify.is_none() {
+                early = Some((Instant::now(), pass::SLICE_ROWS / 2));
+            }
             due = Instant::now()
-                + time_to_next_pass(config, settings.interval)
+                + time_to_next_pass(config, interval)
                     .await
                     .unwrap_or_default();
         }
-        if Instant::now() < due {
+        let acknowledged = snapshot.counts.acknowledged;
+        let is_early =
+            early.is_some_and(|(at, events)| Instant::now() >= at && acknowledged >= events);
+        if Instant::now() < due && !is_early {
             continue;
         }
         let began = Instant::now();
-        let mut pause = settings.interval.min(RETRY_AFTER);
-        let run = async |config: &Config| pass::run(config, settings.rate).await;
+        let mut pause = interval.min(RETRY_AFTER);
+        early = None;
+        let run = async |config: &Config| pass::run(config, is_first).await;
         match tables::with_expanded(config, Scope::Streamed, run).await {
             Ok(report) => {
                 log(&report);
                 failures.reset();
-                pause = pause_after(settings.interval, began.elapsed(), report.scan_time);
+                is_first = false;
+                pause = pause_after(interval, began.elapsed(), report.scan_time);
+                // An implicit pass keeps up with a fast stream by staying small.
+                let rest = pause_after(Duration::ZERO, began.elapsed(), report.scan_time);
+                early = (config.verify.is_none())
+                    .then_some((Instant::now() + rest, acknowledged + pass::SLICE_ROWS / 2));
             }
             Err(e) if e.kind != ErrorKind::Standby && failures.allows(&e.line()) => {
                 tracing::warn!("could not verify the published events: {}", e.line());

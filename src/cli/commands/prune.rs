@@ -10,9 +10,12 @@ use crate::cli::args::PruneArgs;
 use crate::config::Config;
 use crate::error::Result;
 use crate::outbox::prune::limits::PruneLimits;
-use crate::outbox::prune::{RETENTION, connect, pass};
-use crate::output::Report;
+use crate::outbox::prune::pass::{KafkaCheck, connect, pass};
+use crate::output::{Report, note};
 use crate::state::audit::AuditAction;
+
+/// The retention period if neither `--retention` nor `prune.retention` is set.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Deletes the eligible rows and prints a report.
 ///
@@ -34,12 +37,29 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
     if !args.dry_run {
         require_privileges(config, Purpose::Prune).await?;
     }
-    let report = pass(config, &mut client.client, &limits, None).await?;
-    if !args.dry_run && (report.rows > 0 || !report.partitions.is_empty()) {
-        let detail = json!({ "before": report.before, "rows": report.rows, "partitions": report.partitions });
+    let mut report = pass(
+        config,
+        &mut client.client,
+        &limits,
+        KafkaCheck::Compare,
+        None,
+    )
+    .await?;
+    let has_pruned = report.rows > 0 || !report.partitions.is_empty();
+    if !args.dry_run && (has_pruned || report.missing > 0) {
+        let detail = json!({
+            "before": report.before, "rows": report.rows, "partitions": report.partitions,
+            "missing": report.missing, "without_record": report.without_record, "unchecked": report.unchecked,
+        });
         AuditAction::Prune
             .record(&client.client, &config.postgres.slot, &detail)
             .await?;
+    }
+    if let Some(failure) = report.failure.take() {
+        if has_pruned {
+            report.to_string().lines().for_each(note);
+        }
+        return Err(failure);
     }
     report.emit(args.json).map(drop)
 }

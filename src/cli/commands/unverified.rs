@@ -13,8 +13,9 @@ use crate::outbox::selection::Selection;
 use crate::output::{outln, print};
 use crate::postgres::{self, CouldNot};
 use crate::state::audit::AuditAction;
+use crate::state::position;
 use crate::state::unverified::{UnverifiedEvent, UnverifiedFilter, recount};
-use crate::state::{position, verification};
+use crate::state::verification::{self, VerificationRow};
 
 /// The number of released events that the audit record names.
 const AUDITED_EVENTS: u32 = 1000;
@@ -31,12 +32,12 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         };
         tables.push(row.table_oid(&selection.restrict(config)?.tables[0].name())?);
     }
-    if verification::read(client, slot).await?.is_none() {
+    let Some(VerificationRow { name, .. }) = &verification::read(client, slot).await? else {
         return Err(Error::usage(format!(
             "continuous verification is off for replication slot {slot}"
         ))
         .with_hint("run `outbox-tailer verify` to compare the outbox with the topics once"));
-    }
+    };
     let filter = UnverifiedFilter {
         tables: &tables,
         ids: &args.id,
@@ -47,12 +48,12 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         let transaction = client.transaction().await.could_not(what)?;
         disable_timeouts(&transaction).await?;
         let (count, mut events) = filter
-            .select(&transaction, slot, AUDITED_EVENTS, true)
+            .select(&transaction, name, AUDITED_EVENTS, true)
             .await?;
         if count == 0 {
             return Err(Error::usage("there are no such unverified events"));
         }
-        recount(&transaction, slot).await?;
+        recount(&transaction, name).await?;
         let detail = json!({
             "reason": args.reason, "count": count, "events": events,
             "selection": { "table": args.table, "id": args.id, "verdict": args.verdict },
@@ -69,7 +70,7 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         );
         return Ok(());
     }
-    let (count, events) = filter.select(client, slot, args.limit, false).await?;
+    let (count, events) = filter.select(client, name, args.limit, false).await?;
     if args.json {
         return print(&format!(
             "{}\n",

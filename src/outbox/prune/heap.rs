@@ -6,15 +6,18 @@
 
 use std::collections::BTreeMap;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{Client, Transaction};
+use tokio_postgres::{Client, Row, Transaction};
 
 use super::limits::{PruneLimits, PruneReport, page_ranges};
+use super::rules::{TableRules, keep_reason};
+use crate::config::qualified;
 use crate::core::plural::counted;
 use crate::error::Result;
 use crate::postgres::{CouldNot, Query, SqlResult, apply, from_row};
 use crate::state::acknowledged::Heap;
+use crate::state::pruning::KeepReason;
 
 /// The lock timeout for dropping a partition. It is short because writers queue behind the lock
 /// request on the parent table.
@@ -46,16 +49,17 @@ const UNDROPPABLE: &[SqlState] = &[
     SqlState::FOREIGN_KEY_VIOLATION,
 ];
 
-/// `proven` is the condition for the rows that may be deleted.
 pub(super) async fn prune(
     client: &mut Client,
-    proven: &str,
+    rules: &TableRules<'_>,
     heap: &Heap,
     limits: &PruneLimits,
     report: &mut PruneReport,
 ) -> Result<()> {
     let name = &heap.name;
-    if heap.is_partition() && is_expired(client, heap, limits).await? {
+    let (old_events, reason) = (rules.old_events(), rules.reason());
+    let proven = &format!("({old_events} AND {reason} IS NULL)");
+    if rules.blocks.is_empty() && heap.is_partition() && is_expired(client, heap, limits).await? {
         let references = References::to(client, heap).await?;
         for tries in 1.. {
             match drop_partition(client, proven, heap, &references, limits).await {
@@ -85,14 +89,16 @@ pub(super) async fn prune(
         return Ok(());
     }
     let mut pruner = RowPruner {
+        source: RowSource::of(client, rules, heap).await?,
         client,
+        old_events: &old_events,
+        reason: &reason,
         proven,
         heap,
         references,
         limits,
         size: limits.batch_rows as usize,
         kept: BTreeMap::new(),
-        delayed: 0,
         left: Vec::new(),
     };
     let mut pages = page_ranges(heap);
@@ -105,7 +111,9 @@ pub(super) async fn prune(
             pages.next()
         }
     {
+        let began = Instant::now();
         let rows = pruner.scan(&range, is_backward).await?;
+        report.scan_time += began.elapsed();
         let limit = limits.rows_max - report.rows;
         report.rows += if limits.dry_run {
             limit.min(rows.len() as u64)
@@ -116,19 +124,17 @@ pub(super) async fn prune(
     for text in pruner.references.hidden().filter(|_| limits.dry_run) {
         report.leave(name, format!("any events {text}; this role cannot read that table, so the dry run counts them as deletable"));
     }
-    let delayed = (
-        "marked as delayed, and possibly not sent",
-        pruner.delayed,
-        "event",
-    );
-    let kept = pruner
-        .kept
-        .iter()
-        .map(|(why, &rows)| (why.as_str(), rows, "delivered event"));
-    for (why, rows, noun) in [delayed].into_iter().chain(kept) {
-        if rows > 0 {
-            report.leave(name, format!("{}: {why}", counted(rows, noun)));
-            report.kept.insert(format!("{name}: {why}"));
+    for ((reason, why), rows) in pruner.kept.into_iter().filter(|(_, rows)| *rows > 0) {
+        report.count_kept(reason, rows);
+        let (noun, is_logged) = match reason {
+            _ if !rules.blocks.is_empty() => continue,
+            KeepReason::Referenced | KeepReason::Rejected => ("delivered event", true),
+            KeepReason::Delayed | KeepReason::Partition | KeepReason::RowFilter => ("event", true),
+            _ => ("event", false),
+        };
+        report.leave(name, format!("{}: {why}", counted(rows, noun)));
+        if is_logged {
+            report.warnings.insert(format!("{name}: {why}"));
         }
     }
     pruner.left.iter().for_each(|why| report.leave(name, why));
@@ -169,7 +175,7 @@ async fn drop_partition(
         heap.is_delayed,
         references.referencing_key_sql(),
     );
-    let droppable = |row: tokio_postgres::Row| {
+    let droppable = |row: Row| {
         let (rows, are_proven): (i64, bool) = (row.get(0), row.get(1));
         Some(rows as u64).filter(|&rows| are_proven && rows <= limits.rows_max)
     };
@@ -185,7 +191,7 @@ async fn drop_partition(
     );
     transaction.batch_execute(&timeouts).await?;
     // The SHARE lock blocks writers until the transaction ends.
-    if !lock(&transaction, heap, "SHARE").await? {
+    if !lock(&transaction, name, heap, "SHARE").await? {
         return Ok(None);
     }
     let Some(rows) = droppable(transaction.query_one(&scan, &[]).await?) else {
@@ -220,18 +226,54 @@ enum DeleteOutcome {
     Stopped(&'static str),
 }
 
+/// How statements reach the rows of a heap.
+struct RowSource {
+    relation: String,
+    /// The FROM clause, with the alias `r`, and the start of a WHERE clause.
+    from_where: String,
+}
+
+impl RowSource {
+    /// A partition does not inherit the privileges on its table. Without its own, its rows are
+    /// reached through the table, and its constraint lets the planner exclude the other partitions.
+    async fn of(client: &Client, rules: &TableRules<'_>, heap: &Heap) -> Result<Self> {
+        let sql = "SELECT coalesce(pg_get_partition_constraintdef(oid), 'true') FROM pg_class
+                   WHERE oid = $1 AND relispartition AND NOT (has_schema_privilege(relnamespace, 'USAGE')
+                     AND has_table_privilege(oid, 'SELECT') AND has_table_privilege(oid, 'DELETE'))";
+        let constraint: Option<String> = client
+            .optional("read the role's privileges", sql, &[&heap.oid])
+            .await?;
+        let (table, Heap { name, oid, .. }) = (qualified(rules.table), heap);
+        Ok(match constraint {
+            Some(constraint) => RowSource {
+                from_where: format!(
+                    "FROM {table} r WHERE r.tableoid = {oid}::oid AND {constraint}"
+                ),
+                relation: table,
+            },
+            None => RowSource {
+                from_where: format!("FROM ONLY {name} r WHERE true"),
+                relation: name.clone(),
+            },
+        })
+    }
+}
+
 struct RowPruner<'a> {
     client: &'a mut Client,
+    source: RowSource,
+    /// The SQL of [`TableRules::old_events`] and [`TableRules::reason`].
+    old_events: &'a str,
+    reason: &'a str,
+    /// The condition for the rows that those allow to be deleted.
     proven: &'a str,
     heap: &'a Heap,
     references: References,
     limits: &'a PruneLimits,
     /// The current batch size, in rows.
     size: usize,
-    /// The number of rows kept, by reason.
-    kept: BTreeMap<String, u64>,
-    /// The number of rows kept because they are meant for later.
-    delayed: u64,
+    /// The number of rows kept, by reason and its description.
+    kept: BTreeMap<(KeepReason, String), u64>,
     /// The reasons why some rows were not attempted.
     left: Vec<&'static str>,
 }
@@ -241,24 +283,36 @@ impl RowPruner<'_> {
     /// readable foreign key references. A delayed row is always kept, because the ownership column
     /// does not prove that a poller has sent it.
     async fn scan(&mut self, pages: &str, is_backward: bool) -> Result<Vec<String>> {
-        let RowPruner { heap, proven, .. } = *self;
-        let name = &heap.name;
+        let RowPruner {
+            heap,
+            old_events,
+            reason,
+            ..
+        } = *self;
         let order = if is_backward { "DESC" } else { "ASC" };
+        // OFFSET keeps the planner from evaluating the subquery's expressions once for each use.
         let sql = format!(
-            "SELECT keeping, count(*), array_agg(place::text ORDER BY place {order}) FILTER (WHERE keeping IS NULL), is_delayed
-             FROM (SELECT r.ctid AS place, {} AS keeping, {} AS is_delayed FROM ONLY {name} r WHERE {pages} AND {proven}) rows
-             GROUP BY keeping, is_delayed",
+            "SELECT reason, referenced_by, is_delayed, count(*),
+                    array_agg(place::text ORDER BY place {order}) FILTER (WHERE reason IS NULL AND referenced_by IS NULL) AS places
+             FROM (SELECT r.ctid AS place, {reason} AS reason, {} AS referenced_by, {} AS is_delayed
+                   {} AND {pages} AND {old_events} OFFSET 0) rows
+             GROUP BY reason, referenced_by, is_delayed",
             self.references.referencing_key_sql(),
             heap.is_delayed,
+            self.source.from_where,
         );
-        let groups: Vec<(Option<i32>, i64, Option<_>, bool)> =
-            self.client.rows(&format!("scan {name}"), &sql, &[]).await?;
+        let what = format!("scan {}", heap.name);
         let mut rows = Vec::new();
-        for (keeping, count, places, is_delayed) in groups {
-            match keeping {
-                _ if is_delayed => self.delayed += count as u64,
-                Some(at) => self.keep(self.references.0[at as usize].text.clone(), count as u64),
-                None => rows = places.unwrap_or_default(),
+        for group in self.client.rows::<Row>(&what, &sql, &[]).await? {
+            let count = i64::unsigned_abs(group.get("count"));
+            let delayed = bool::then_some(group.get("is_delayed"), KeepReason::Delayed);
+            if let Some(reason) = delayed.or(keep_reason(&group, "reason")) {
+                self.keep(reason, reason.describe().into(), count);
+            } else if let Some(at) = group.get::<_, Option<i32>>("referenced_by") {
+                let why = self.references.0[at as usize].text.clone();
+                self.keep(KeepReason::Referenced, why, count);
+            } else {
+                rows = group.get("places");
             }
         }
         // Start at a random row, so that the same undeletable rows do not block every pass.
@@ -278,7 +332,8 @@ impl RowPruner<'_> {
         // Each row is checked again, because `VACUUM FULL` can move other rows to these ctids, and a
         // row might have been referenced since the scan.
         let from = format!(
-            "FROM ONLY {name} r WHERE r.ctid = ANY ($1::text[]::tid[]) AND {} AND NOT {} AND {} IS NULL",
+            "{} AND r.ctid = ANY ($1::text[]::tid[]) AND {} AND NOT {} AND {} IS NULL",
+            self.source.from_where,
             self.proven,
             self.heap.is_delayed,
             self.references.referencing_key_sql()
@@ -307,7 +362,8 @@ impl RowPruner<'_> {
                             .client
                             .one(&format!("count the rows of {name}"), &sql, &[&batch])
                             .await?;
-                        self.keep("a trigger or rule suppresses the DELETE".into(), kept);
+                        let why = "a trigger or rule suppresses the DELETE".into();
+                        self.keep(KeepReason::Rejected, why, kept);
                     }
                     (rest, rejections) = (next, 0);
                     all += deleted;
@@ -316,7 +372,7 @@ impl RowPruner<'_> {
                 }
                 DeleteOutcome::Rejected(_) if size > 1 => self.size = size / 2,
                 DeleteOutcome::Rejected(why) => {
-                    self.keep(why, 1);
+                    self.keep(KeepReason::Rejected, why, 1);
                     (rest, rejections) = (next, rejections + 1);
                 }
                 DeleteOutcome::Stopped(why) => {
@@ -332,7 +388,14 @@ impl RowPruner<'_> {
 
     async fn delete(&mut self, from: &str, rows: &[String]) -> SqlResult<DeleteOutcome> {
         let transaction = self.client.transaction().await?;
-        if !lock(&transaction, self.heap, "ROW EXCLUSIVE").await? {
+        if !lock(
+            &transaction,
+            &self.source.relation,
+            self.heap,
+            "ROW EXCLUSIVE",
+        )
+        .await?
+        {
             return Ok(DeleteOutcome::Stopped(CHANGED));
         }
         let before = self.references.changes(&transaction).await?;
@@ -352,8 +415,8 @@ impl RowPruner<'_> {
         Ok(DeleteOutcome::Deleted(deleted))
     }
 
-    fn keep(&mut self, why: String, rows: u64) {
-        *self.kept.entry(why).or_default() += rows;
+    fn keep(&mut self, reason: KeepReason, why: String, rows: u64) {
+        *self.kept.entry((reason, why)).or_default() += rows;
     }
 }
 
@@ -391,11 +454,16 @@ fn outcome_of(e: tokio_postgres::Error) -> SqlResult<DeleteOutcome> {
     }
 }
 
-/// Locks a table or partition by name. Returns `false` if the name now refers to another relation,
-/// or the relation was attached or detached.
-async fn lock(transaction: &Transaction<'_>, heap: &Heap, mode: &str) -> SqlResult<bool> {
+/// Locks a relation by name. Returns `false` if the heap's name now refers to another relation, or
+/// the heap was attached or detached.
+async fn lock(
+    transaction: &Transaction<'_>,
+    relation: &str,
+    heap: &Heap,
+    mode: &str,
+) -> SqlResult<bool> {
     transaction
-        .batch_execute(&format!("LOCK TABLE ONLY {} IN {mode} MODE", heap.name))
+        .batch_execute(&format!("LOCK TABLE ONLY {relation} IN {mode} MODE"))
         .await?;
     let same = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1 AND oid = to_regclass($2) AND relispartition = $3)";
     Ok(transaction

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::core::plural::counted;
-use crate::output::{ProgressMeter, Report, seconds};
+use crate::core::plural::{counted, counted_as};
+use crate::error::Error;
+use crate::output::{ProgressMeter, Report, note, seconds};
 use crate::state::acknowledged::Heap;
 use crate::state::expired;
+use crate::state::pruning::{KeepReason, KeptRows};
 
 /// The number of heap pages scanned per statement (8 MiB).
 const PAGES: u32 = 1024;
@@ -39,16 +41,30 @@ pub(crate) struct PruneReport {
     pub partitions: Vec<String>,
     /// The number of events that were ever published with a timestamp past their topic's retention.
     pub expired_events: u64,
+    /// The number of old rows that are kept, by reason.
+    pub kept: KeptRows,
+    /// The number of acknowledged events that the command has found to be missing from Kafka.
+    pub missing: u64,
+    /// The number of deleted rows whose records retention or compaction might have removed.
+    pub without_record: u64,
+    /// Why rows may have been deleted that nothing has compared with Kafka.
+    pub unchecked: Option<String>,
     /// The reasons why rows or partitions were not pruned.
     pub left: Vec<String>,
     /// The reasons why delivered rows are kept, without row counts, so that the worker can log each
     /// reason once.
     #[serde(skip)]
-    pub kept: BTreeSet<String>,
+    pub warnings: BTreeSet<String>,
     /// Rows were kept for a reason that can end before the next watermark: a topic has lost events,
     /// or the rows are not verified.
     #[serde(skip)]
     pub is_provisional: bool,
+    /// The first error that kept a table or partition from being pruned.
+    #[serde(skip)]
+    pub failure: Option<Error>,
+    /// How long the search for deletable rows took.
+    #[serde(skip)]
+    pub scan_time: Duration,
 }
 
 impl PruneReport {
@@ -57,9 +73,36 @@ impl PruneReport {
     }
 
     /// Works like [`PruneReport::leave`], for a reason that the worker logs.
-    pub(super) fn keep(&mut self, table: &str, why: impl fmt::Display) {
+    pub(super) fn warn(&mut self, table: &str, why: impl fmt::Display) {
         self.leave(table, why);
-        self.kept.extend(self.left.last().cloned());
+        self.warnings.extend(self.left.last().cloned());
+    }
+
+    pub(super) fn count_kept(&mut self, reason: KeepReason, rows: u64) {
+        *self.kept.entry(reason.name().to_owned()).or_default() += rows;
+        self.is_provisional |= matches!(
+            reason,
+            KeepReason::OtherSlot | KeepReason::Unverified | KeepReason::AwaitingVerification
+        );
+    }
+
+    pub(super) fn fail(&mut self, error: Error) {
+        self.failure.get_or_insert(error);
+    }
+
+    pub(super) fn go_unchecked(&mut self, why: &str) {
+        note(&format!(
+            "warning: pruning without comparing the rows with Kafka: {why}"
+        ));
+        self.unchecked = Some(why.to_owned());
+    }
+
+    /// Corrects the number of rows without a record by those that were not deleted.
+    pub(super) fn finish(&mut self) {
+        let in_doubt = [KeepReason::Partition, KeepReason::RowFilter]
+            .map(|reason| self.kept.get(reason.name()).copied().unwrap_or(0));
+        let deletable = self.without_record.saturating_sub(in_doubt.iter().sum());
+        self.without_record = deletable.min(self.rows);
     }
 }
 
@@ -90,6 +133,13 @@ impl fmt::Display for PruneReport {
                 "{dropped} {}: {}",
                 counted(count, "partition"),
                 self.partitions.join(", ")
+            )?;
+        }
+        if self.without_record > 0 {
+            writeln!(
+                f,
+                "{} no record in Kafka, where retention or compaction might have removed it",
+                counted_as(self.without_record, "of them has", "of them have")
             )?;
         }
         if self.rows > 0 {

@@ -1,64 +1,64 @@
-//! One pass of continuous verification, which compares the rows that are new since the last one.
+//! One pass of verification, which compares the rows that are new since the last one.
 //!
 //! Rows have no commit LSN, so they are selected by transaction id. A pass reads the topics' end
 //! offsets, and then the `xmax` of a snapshot. Once all older transactions have ended, it compares
 //! their rows. A transaction with a greater id commits after that snapshot, so the next pass finds
 //! its records after those offsets.
 //!
-//! An UPDATE gives a row a new transaction id, and a recreated topic has new offsets. Before a pass
-//! reports an event, it therefore searches the whole topic.
-//!
 //! Each pass scans every outbox table sequentially, because rows have no commit LSN and `xmin`
 //! cannot be indexed. Order is checked only among the events of one pass.
+//!
+//! The first explicit pass compares all rows. Implicit verification [starts](start_implicit) at the
+//! present instead, and starts again rather than exceed its limits.
+
+mod comparison;
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 
-use super::records::{RecordScope, RecordSpan};
-use super::rows::RowCondition;
-use super::summary::{ComparedEvent, Summary};
-use super::verdict::Verdict;
-use super::{Scope, compare};
-use crate::config::Config;
+use super::records::RecordSpan;
+use crate::config::{Config, qualified};
 use crate::core::Lsn;
 use crate::error::{Error, ErrorKind, Result};
-use crate::outbox::catch_up::wait_until_published;
+use crate::outbox::reading::READ_TABLE;
 use crate::outbox::rows::StoredTable;
-use crate::outbox::topic::TopicReader;
+use crate::outbox::topic::{Offsets, TopicReader};
+use crate::postgres::catalog::row_filters::{RowFilters, STATISTICS_DELAY};
 use crate::postgres::{self, Query};
-use crate::state::unverified::{self, Recheck, UnverifiedEvent};
-use crate::state::verification::{self, FinishedPass, VerificationCursor, VerifiedTable};
-use crate::state::{position, watermark};
+use crate::state::acknowledged::Heap;
+use crate::state::position::{self, PositionRow};
+use crate::state::verification::{
+    self, FinishedPass, VerificationCursor, VerificationMode, VerifiedTable,
+};
+use crate::state::{pruning, unverified, watermark};
+pub(crate) use comparison::PassReport;
+use comparison::{Pass, PassTable};
 
-/// How long to wait for an idle worker to advance its position, in addition to `worker.idle_interval_ms`.
-const WORKER_WAIT: Duration = Duration::from_secs(60);
-/// How long to wait for an open Kafka transaction before the pass fails and says why.
-const TRANSACTION_WAIT: Duration = Duration::from_secs(15);
+/// The time after which an implicit comparison is abandoned.
+const IMPLICIT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The number of rows that an implicit pass compares at once, which bounds its temporary files.
+pub(crate) const SLICE_ROWS: u64 = 250_000;
+/// An implicit pass with more rows or more new records than this is left out.
+const ROWS_MAX: u64 = 16 * SLICE_ROWS;
+const RECORDS_MAX: u64 = 10_000_000;
+/// An implicit pass reads at least this many records per second, and all new ones within `READ_SECONDS`.
+const RATE_MIN: u64 = 10_000;
+const READ_SECONDS: u64 = 5;
 /// After this long, `status` shows what a pass is waiting for.
 const REPORT_WAIT_AFTER: Duration = Duration::from_secs(60);
 /// An idle worker's position stays less than this behind the end of the WAL.
 const IDLE_BYTES: u64 = 64 << 10;
 /// `age()` cannot order transaction ids that are 2^31 or more apart.
 const XID_RANGE_MAX: i64 = 1 << 30;
-/// The number of events that one statement stores.
-const BATCH: usize = 5_000;
-
-/// The result of a pass.
-#[derive(Default)]
-pub(crate) struct PassReport {
-    pub compared_events: u64,
-    /// The number of events that this pass could not verify, and the first of them.
-    pub unverified_events: u64,
-    pub first_unverified: Option<UnverifiedEvent>,
-    /// How long the pass has kept PostgreSQL scanning the outbox tables.
-    pub scan_time: Duration,
-}
 
 /// Runs a pass and stores its result. Fails with [`ErrorKind::Standby`] if another process runs one.
-pub(crate) async fn run(config: &Config, rate: u32) -> Result<PassReport> {
+///
+/// The first pass of a process searches further for the unverified events, because a wrong
+/// configuration might have kept earlier passes from finding them.
+pub(crate) async fn run(config: &Config, is_first: bool) -> Result<PassReport> {
     let sql = postgres::connect(&config.postgres).await?;
     let client = &sql.client;
     let slot = &config.postgres.slot;
@@ -77,103 +77,274 @@ pub(crate) async fn run(config: &Config, rate: u32) -> Result<PassReport> {
             "another worker is running a verification pass",
         ));
     }
-    client.script(what, &verification::insert_sql(slot)).await?;
-    let passed = run_locked(config, client, slot, rate).await;
+    let mode = match config.verify {
+        Some(_) => VerificationMode::Explicit,
+        None if verification::may_store(client).await? => VerificationMode::Implicit,
+        None => return Err(verification::not_prepared()),
+    };
+    let name = mode.name(slot);
+    verification::insert(client, &name).await?;
+    let pass = run_locked(config, client, mode, is_first);
+    let passed = match mode {
+        VerificationMode::Explicit => pass.await,
+        VerificationMode::Implicit => within_implicit_limit(pass).await,
+    };
     if let Err(e) = &passed {
         // The caller logs the error. It cannot be stored if it is that PostgreSQL is down.
-        let _ = verification::record_failure(client, slot, &e.line()).await;
+        let _ = verification::record_failure(client, &name, &e.line()).await;
     }
     passed
 }
 
-async fn run_locked(config: &Config, client: &Client, slot: &str, rate: u32) -> Result<PassReport> {
+/// Abandons a comparison that takes too long.
+pub(crate) async fn within_implicit_limit<T>(
+    comparison: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let late = |_| Error::transient("the comparison with Kafka took more than an hour");
+    timeout(IMPLICIT_TIMEOUT, comparison).await.map_err(late)?
+}
+
+/// The end offsets of the topics, and a snapshot that was taken after them.
+struct PassStart {
+    offsets: Offsets,
+    /// No transaction with this id or a greater one had ended yet.
+    xmax: i64,
+    at: SystemTime,
+}
+
+impl PassStart {
+    async fn read(config: &Config, client: &Client, row: &PositionRow) -> Result<Self> {
+        let topics = BTreeSet::from_iter(row.partitions.keys().cloned().chain(config.topics()));
+        // A topic that is left out is read from its start, and its error then fails the pass.
+        let offsets = TopicReader::run(&config.kafka, move |reader| {
+            reader.end_offsets(&topics, |_, _| Ok(()))
+        })
+        .await?;
+        let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, now()";
+        let (xmax, at) = client.one("take a snapshot", sql, &[]).await?;
+        Ok(PassStart { offsets, xmax, at })
+    }
+
+    /// Returns the number of offsets that the topics have gained since `earlier`.
+    fn records_since(&self, earlier: &Offsets) -> u64 {
+        let sum = |offsets: &Vec<i64>| offsets.iter().sum::<i64>();
+        let gained = |(topic, ends)| (sum(ends) - earlier.get(topic).map_or(0, sum)).max(0);
+        self.offsets.iter().map(gained).sum::<i64>().unsigned_abs()
+    }
+
+    fn finish(self, row: PositionRow, tables: Vec<VerifiedTable>) -> FinishedPass {
+        FinishedPass {
+            cursor: VerificationCursor {
+                system_identifier: row.system_identifier,
+                timeline: row.timeline,
+                tables,
+                verified_before: self.xmax,
+                offsets: self.offsets,
+            },
+            started_at: self.at,
+            compared_events: 0,
+            had_events: false,
+        }
+    }
+}
+
+/// Lets implicit verification cover the rows that are written from now on, and no earlier ones.
+pub(crate) async fn start_implicit(config: &Config, client: &Client) -> Result<()> {
+    let slot = &config.postgres.slot;
+    let row = position::require(client, slot).await?;
+    let stored = verification::read(client, slot).await?;
+    let mut tables = Vec::new();
+    for table in &config.tables {
+        if let Some(recorded) = row.descriptor.table(&table.name()) {
+            tables.push(VerifiedTable::of(client, table, recorded.oid).await?);
+        }
+    }
+    let start = PassStart::read(config, client, &row).await?;
+    for table in &mut tables {
+        let recorded = stored.as_ref().and_then(|row| row.cursor.table(table));
+        table.has_updates |= recorded.is_some_and(|table| table.has_updates);
+        table.inherit(None, start.xmax);
+    }
+    let name = VerificationMode::Implicit.name(slot);
+    verification::insert(client, &name).await?;
+    verification::finish_pass(client, &name, &start.finish(row, tables)).await
+}
+
+async fn run_locked(
+    config: &Config,
+    client: &Client,
+    mode: VerificationMode,
+    is_first: bool,
+) -> Result<PassReport> {
+    let slot = &config.postgres.slot;
     let gone = || Error::transient(format!("replication slot {slot} is no longer set up"));
     let stored = verification::read(client, slot).await?.ok_or_else(gone)?;
+    if stored.status.mode != mode {
+        return Err(Error::usage(
+            "continuous verification is on in the database, but this configuration has no verify.interval",
+        ));
+    }
+    let name = &stored.name;
     let row = position::read(client, slot).await?.ok_or_else(gone)?;
     let last_event_at = position::read_view(client, slot, |at| at)
         .await
         .and_then(|view| view.committed_at);
-    let mut tables = Vec::new();
-    for table in &config.tables {
-        let name = table.name();
-        let oid = row.table_oid(&name)?;
-        tables.push(VerifiedTable::of(client, table, oid).await?);
-    }
-    let topics = BTreeSet::from_iter(row.partitions.into_keys().chain(config.topics()));
-    // A topic that is left out is read from its start, and its error then fails the pass.
-    let offsets = TopicReader::run(&config.kafka, move |reader| {
-        reader.end_offsets(&topics, |_, _| Ok(()))
-    })
-    .await?;
-    // No transaction with this id or a greater one has ended yet.
-    let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, now()";
-    let (xmax, started_at): (i64, _) = client.one("take a snapshot", sql, &[]).await?;
+    let start = PassStart::read(config, client, &row).await?;
+    let counted_at = tokio::time::Instant::now() + STATISTICS_DELAY;
 
     let mut previous = stored.cursor;
-    let age = xmax - previous.verified_before;
+    let age = start.xmax - previous.verified_before;
     if previous.system_identifier != row.system_identifier || !(0..XID_RANGE_MAX).contains(&age) {
+        if mode == VerificationMode::Implicit {
+            start_implicit(config, client).await?;
+            return Ok(PassReport::default());
+        }
         previous = VerificationCursor::default();
     }
-    let is_known = |table: &VerifiedTable| previous.tables.contains(table);
+    let committed_before = wait_for_stream(client, slot, name, start.xmax).await?;
+    // A partition that is not among these is created by a transaction of a later pass.
+    let tables = read_tables(config, client, &row, &previous, mode).await?;
+    // `age()` counts back from one transaction id, which is fixed for the whole transaction.
+    let [newest, oldest] = [start.xmax, previous.verified_before]
+        .map(|xid| format!("(SELECT age('{}'::xid))", xid as u32));
+    let new_rows = format!("age(r.xmin) > {newest} AND age(r.xmin) <= {oldest}");
+
+    let (rate, slices) = match config.verify {
+        Some(verify) => (verify.rate, 1),
+        None => {
+            let rows = count_rows(config, client, &new_rows).await?;
+            let records = start.records_since(&previous.offsets);
+            if rows > ROWS_MAX || (rows > 0 && records > RECORDS_MAX) {
+                start_implicit(config, client).await?;
+                return Err(Error::transient(format!(
+                    "{rows} new rows and {records} new records are too many for one pass, so those rows are not compared"
+                )));
+            }
+            let rate = RATE_MIN.max(records / READ_SECONDS);
+            (
+                rate.try_into().unwrap_or(u32::MAX),
+                rows.div_ceil(SLICE_ROWS),
+            )
+        }
+    };
     let mut pass = Pass {
         config,
         client,
-        slot,
+        mode,
+        name,
         rate,
-        committed_before: wait_for_stream(client, slot, xmax).await?,
+        committed_before,
+        counted_at,
         tables: &tables,
-        new_records: if tables.iter().all(is_known) {
-            RecordSpan::From(previous.offsets)
-        } else {
-            RecordSpan::Whole
+        new_records: match tables.iter().any(|table| table.compares_all_rows) {
+            true => RecordSpan::Whole,
+            false => RecordSpan::From(previous.offsets),
         },
         report: PassReport::default(),
     };
-    pass.recheck().await?;
-    // `age()` counts back from one transaction id, which is fixed for the whole transaction.
-    let [newest, oldest] =
-        [xmax, previous.verified_before].map(|xid| format!("(SELECT age('{}'::xid))", xid as u32));
-    let new_rows = |stored: &StoredTable| {
-        if tables
-            .iter()
-            .any(|table| table.oid == stored.oid && is_known(table))
-        {
-            format!("age(r.xmin) > {newest} AND age(r.xmin) <= {oldest}")
-        } else {
-            // The age of a row that was frozen long ago can be negative.
-            format!("age(r.xmin) NOT BETWEEN 0 AND {newest}")
-        }
-    };
-    pass.verify(&new_rows).await?;
+    pass.recheck(is_first).await?;
+    for slice in 0..slices {
+        let rows = |stored: &StoredTable| {
+            let is_this = |table: &&PassTable| table.verified.oid == stored.oid;
+            match tables.iter().find(is_this) {
+                // The age of a row that was frozen long ago can be negative.
+                Some(table) if table.compares_all_rows => {
+                    format!("age(r.xmin) NOT BETWEEN 0 AND {newest}")
+                }
+                _ if slices == 1 => new_rows.clone(),
+                _ => format!(
+                    "{new_rows} AND abs({} % {slices}) = {slice}",
+                    unverified::hash(&stored.id)
+                ),
+            }
+        };
+        pass.verify(&rows, true).await?;
+    }
 
     let report = pass.report;
+    for (table, PassTable { verified, .. }) in config.tables.iter().zip(&tables) {
+        unverified::delete_stale(client, name, table, verified.oid).await?;
+    }
+    unverified::recount(client, name).await?;
+    let tables = Vec::from_iter(tables.into_iter().map(|table| table.verified));
     let finished = FinishedPass {
-        cursor: VerificationCursor {
-            system_identifier: row.system_identifier,
-            timeline: row.timeline,
-            tables,
-            verified_before: xmax,
-            offsets,
-        },
-        started_at,
         compared_events: report.compared_events,
         // The last event might be a logical decoding message, which never had a row.
         had_events: last_event_at > stored.finished_at && config.prefixes.is_empty(),
+        ..start.finish(row, tables)
     };
-    unverified::recount(client, slot).await?;
-    verification::finish_pass(client, slot, &finished).await?;
+    verification::finish_pass(client, name, &finished).await?;
+    match mode {
+        VerificationMode::Explicit => verification::reset_implicit(client, slot).await?,
+        VerificationMode::Implicit => {
+            pruning::add_without_record(client, slot, report.without_record).await?
+        }
+    }
     Ok(report)
+}
+
+/// Reads the configured tables, and determines what has happened to them since the `previous` pass.
+async fn read_tables(
+    config: &Config,
+    client: &Client,
+    row: &PositionRow,
+    previous: &VerificationCursor,
+    mode: VerificationMode,
+) -> Result<Vec<PassTable>> {
+    let now = position::describe(client, config).await?;
+    let filters = RowFilters::of(client, config).await?;
+    let mut tables = Vec::new();
+    for table in &config.tables {
+        let oid = row.table_oid(&table.name())?;
+        let mut verified = VerifiedTable::of(client, table, oid).await?;
+        let recorded = previous.table(&verified);
+        let compares_all_rows = mode == VerificationMode::Explicit && recorded.is_none();
+        let since = match compares_all_rows {
+            true => 0,
+            false => previous.verified_before,
+        };
+        verified.inherit(recorded, since);
+        let mut untraced = Heap::of(client, table, &now).await?;
+        untraced.retain(|heap| !heap.is_traced(row, &now));
+        // A table or partition that arrives with rows can have been copied from another one.
+        verified.was_rewritten = recorded.is_none_or(|recorded| {
+            let is_new = |heap: &Heap| recorded.heap(heap.oid).is_none();
+            verified.is_rewritten_since(recorded) || untraced.iter().any(is_new)
+        });
+        tables.push(PassTable {
+            compares_all_rows,
+            needs_records: !untraced.is_empty()
+                || filters.has_other_columns(client, table, oid).await?,
+            has_original_xids: !verified.has_updates
+                && !verified.was_rewritten
+                && !recorded.is_some_and(|recorded| recorded.was_rewritten),
+            verified,
+        });
+    }
+    Ok(tables)
+}
+
+async fn count_rows(config: &Config, client: &Client, condition: &str) -> Result<u64> {
+    let mut rows = 0;
+    for table in &config.tables {
+        let sql = format!(
+            "SELECT count(*) FROM {} r WHERE {condition}",
+            qualified(table)
+        );
+        rows += client.one::<u64>(READ_TABLE, &sql, &[]).await?;
+    }
+    Ok(rows)
 }
 
 /// Waits until the transactions before `xmax` have ended, and the worker has published their events
 /// or is idle just before their end. Returns an LSN before which they committed.
 ///
 /// There is no timeout, because a new attempt would only have later transactions to wait for.
-async fn wait_for_stream(client: &Client, slot: &str, xmax: i64) -> Result<Lsn> {
+async fn wait_for_stream(client: &Client, slot: &str, name: &str, xmax: i64) -> Result<Lsn> {
     let began = Instant::now();
     let pause = async |waiting_for: String| {
         if began.elapsed() >= REPORT_WAIT_AFTER {
-            verification::record_failure(client, slot, &waiting_for).await?;
+            verification::record_failure(client, name, &waiting_for).await?;
         }
         sleep((began.elapsed() / 4).clamp(Duration::from_millis(50), Duration::from_secs(5))).await;
         Ok::<_, Error>(())
@@ -194,137 +365,5 @@ async fn wait_for_stream(client: &Client, slot: &str, xmax: i64) -> Result<Lsn> 
             return Ok(wal_end);
         }
         pause(format!("waiting for the worker to reach LSN {wal_end}")).await?;
-    }
-}
-
-struct Pass<'a> {
-    config: &'a Config,
-    client: &'a Client,
-    slot: &'a str,
-    rate: u32,
-    committed_before: Lsn,
-    tables: &'a [VerifiedTable],
-    /// The records that the previous pass has not covered.
-    new_records: RecordSpan,
-    report: PassReport,
-}
-
-impl Pass<'_> {
-    /// Compares the events again that earlier passes could not verify.
-    async fn recheck(&mut self) -> Result<()> {
-        let Pass { client, slot, .. } = *self;
-        let listed = |recheck: Recheck| {
-            move |table: &StoredTable| recheck.rows(slot, table.oid, &table.id, &table.key)
-        };
-        if Recheck::Repairable.has_any(client, slot).await? {
-            let found = self
-                .compare(
-                    &listed(Recheck::Repairable),
-                    self.new_records.clone(),
-                    Verdict::has_record,
-                )
-                .await?;
-            let mut found = found.into_kept()?;
-            while let Some(events) = self.next_batch(&mut found)? {
-                unverified::delete(client, slot, &events).await?;
-            }
-        }
-        unverified::mark_due(client, slot).await?;
-        if Recheck::Due.has_any(client, slot).await? {
-            self.verify(&listed(Recheck::Due)).await?;
-            unverified::delete_due(client, slot).await?;
-        }
-        Ok(())
-    }
-
-    /// Compares rows until each has a final verdict, and stores those that `prune` must keep.
-    async fn verify(&mut self, rows: RowCondition<'_>) -> Result<()> {
-        let must_keep = |verdict: Verdict| {
-            verdict.needs_operator() || matches!(verdict, Verdict::Parked | Verdict::NotStreamed)
-        };
-        let mut span = self.new_records.clone();
-        let mut has_waited = false;
-        let mut kept = loop {
-            let summary = self.compare(rows, span.clone(), must_keep).await?;
-            let unverified = summary.count(Verdict::needs_operator);
-            if summary.has(Verdict::OpenTransaction) {
-                return Err(Error::transient(
-                    "an open Kafka transaction hides the end of a topic",
-                ));
-            } else if summary.has(Verdict::NotSetUp)
-                || (summary.has(Verdict::Pending) && has_waited)
-            {
-                return Err(Error::transient("the position row changed during the pass"));
-            } else if summary.has(Verdict::Pending) {
-                let wait = WORKER_WAIT + self.config.worker.idle_interval;
-                wait_until_published(self.client, self.slot, self.committed_before, wait).await?;
-                has_waited = true;
-            } else if unverified > 0 && !matches!(span, RecordSpan::Whole) {
-                span = RecordSpan::Whole;
-            } else {
-                self.report.compared_events += summary.count(|_| true);
-                self.report.unverified_events += unverified;
-                break summary.into_kept()?;
-            }
-        };
-        while let Some(events) = self.next_batch(&mut kept)? {
-            unverified::store(self.client, self.slot, &events).await?;
-            if self.report.first_unverified.is_none() {
-                self.report.first_unverified = events
-                    .into_iter()
-                    .find(|event| event.verdict != Verdict::Parked.class());
-            }
-        }
-        Ok(())
-    }
-
-    async fn compare(
-        &mut self,
-        rows: RowCondition<'_>,
-        span: RecordSpan,
-        keep: fn(Verdict) -> bool,
-    ) -> Result<Summary> {
-        let scope = Scope {
-            condition: Some(rows),
-            committed_before: Some(self.committed_before),
-            records: RecordScope {
-                span,
-                rate: Some(self.rate),
-                ..RecordScope::default()
-            },
-            wait: TRANSACTION_WAIT,
-            keep: Some(keep),
-            ..Scope::default()
-        };
-        let summary = compare(self.config, scope).await?;
-        self.report.scan_time += summary.scan_time;
-        Ok(summary)
-    }
-
-    fn next_batch(
-        &self,
-        kept: impl Iterator<Item = Result<ComparedEvent>>,
-    ) -> Result<Option<Vec<UnverifiedEvent>>> {
-        let mut events = Vec::new();
-        for event in kept.take(BATCH) {
-            let ComparedEvent {
-                table,
-                table_index,
-                id,
-                key,
-                verdict,
-                ..
-            } = event?;
-            let (class, reason, _) = verdict.describe();
-            events.push(UnverifiedEvent {
-                table_oid: self.tables[table_index].oid,
-                table,
-                id,
-                key: key.unwrap_or_default(),
-                verdict: class.into(),
-                reason: reason.map(Into::into),
-            });
-        }
-        Ok((!events.is_empty()).then_some(events))
     }
 }

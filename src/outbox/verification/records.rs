@@ -31,6 +31,10 @@ const HEADER_OVERHEAD: usize = 10;
 /// The number of records between two checks of the rate.
 const PAUSE_EVERY: u64 = 256;
 
+/// Looking back adds this many times the new records of a partition, and at least `LOOK_BACK_MIN`.
+const LOOK_BACK_FACTOR: i64 = 2;
+const LOOK_BACK_MIN: i64 = 1_000;
+
 /// The allowance for a broker whose clock is ahead of the database's or of this host's.
 const CLOCK_MARGIN_MS: i64 = 60_000;
 
@@ -41,6 +45,8 @@ type RecordObserver = Box<dyn FnMut(&BorrowedMessage<'_>) -> Result<()> + Send>;
 #[derive(Default)]
 pub(super) struct RecordScope {
     pub span: RecordSpan,
+    /// Whether to read some records before [`RecordSpan::From`] too, in proportion to those after it.
+    pub looks_back: bool,
     /// Whether to read only the partitions to which the rows are routed.
     pub is_limited_to_expected_partitions: bool,
     /// Topics to read even if no row is routed to them, each with its partition, or `None` for all.
@@ -55,8 +61,11 @@ pub(super) struct RecordScope {
 pub(super) enum RecordSpan {
     #[default]
     Whole,
-    /// From these offsets to the end. Other topics and partitions are read from their start.
+    /// From these offsets, before which no row is expected to have its record, to the end. Other
+    /// topics and partitions are read from their start.
     From(Offsets),
+    /// From the start to the first record with this timestamp or a later one.
+    Until(i64),
     /// The records between two timestamps, in milliseconds since 1970, and `further` more.
     Between {
         since_ms: i64,
@@ -125,11 +134,10 @@ impl RecordReader {
         if !self.wait.is_zero() {
             wait_until_stable(kafka, high.clone(), self.wait).await?;
         }
-        // These settings explain absences, which a partial read does not establish.
-        let explained = if let RecordSpan::Whole = self.scope.span {
-            &topics[..]
-        } else {
-            &[]
+        // These settings explain absences, which a search between two timestamps does not establish.
+        let explained = match self.scope.span {
+            RecordSpan::Between { .. } => &[],
+            _ => &topics[..],
         };
         let settings = retention(kafka, explained).await?;
         TopicReader::run(kafka, move |reader| {
@@ -235,7 +243,18 @@ impl RecordScope {
                     .zip(offsets.get(topic).into_iter().flatten())
                 {
                     // An offset beyond the end belongs to a topic that was recreated or truncated since.
-                    log.from = if from <= log.end { from } else { 0 };
+                    log.expected_from = if from <= log.end { from } else { 0 };
+                    log.from = log.expected_from;
+                    if self.looks_back {
+                        let further = LOOK_BACK_MIN.max(LOOK_BACK_FACTOR * (log.end - log.from));
+                        log.from = (log.from - further).max(0);
+                    }
+                }
+            }
+            RecordSpan::Until(ms) => {
+                let lasts = reader.topic_offsets(topic, ends.len(), Offset::Offset(ms.max(0)))?;
+                for (log, last) in logs.iter_mut().zip(lasts).filter(|(_, last)| *last >= 0) {
+                    log.end = log.end.min(last);
                 }
             }
             RecordSpan::Between {
@@ -288,6 +307,8 @@ pub(super) struct PartitionLog {
     start: i64,
     /// The offset at which the read started, or 0 if it started at the beginning.
     from: i64,
+    /// The offset before which no row is expected to have its record.
+    expected_from: i64,
     /// The offset at which the read ended, which is at most the last stable offset.
     end: i64,
     /// The number of offsets after `end`, at the end of the read.
@@ -295,6 +316,8 @@ pub(super) struct PartitionLog {
     pub has_open_transaction: bool,
     /// The number of committed records that were read.
     records: i64,
+    /// The number of those before `expected_from`.
+    earlier_records: i64,
     /// An upper bound for the size of the records read, as the broker stores them.
     bytes: i64,
     largest_record_bytes: i64,
@@ -317,6 +340,7 @@ impl PartitionLog {
         self.bytes += bytes as i64;
         self.largest_record_bytes = self.largest_record_bytes.max(bytes as i64);
         self.records += 1;
+        self.earlier_records += i64::from(message.offset() < self.expected_from);
         RecordEntry {
             fingerprint,
             offset: message.offset(),
@@ -337,6 +361,13 @@ impl TopicLog {
             .collect()
     }
 
+    /// Returns whether every record that the topic ever had was read.
+    pub(super) fn is_read_from_origin(&self) -> bool {
+        self.partitions.iter().all(|log| {
+            log.start == 0 && log.from == 0 && (log.records == log.end || !self.may_compact())
+        })
+    }
+
     pub(super) fn partition(&self, partition: i32) -> PartitionLog {
         self.partitions
             .get(partition as usize)
@@ -352,9 +383,13 @@ impl TopicLog {
 
     /// Transaction markers and aborted records also take offsets, so a gap is no proof.
     fn might_be_compacted(&self, log: PartitionLog) -> bool {
+        let offsets = log.end - log.from.max(log.expected_from);
+        self.may_compact() && log.records - log.earlier_records < offsets
+    }
+
+    fn may_compact(&self) -> bool {
         self.retention
             .is_none_or(|retention| retention.is_compacted)
-            && log.records < log.end - log.from
     }
 
     /// Returns the verdict for a confirmed event without a record, whose timestamp would be
@@ -378,7 +413,7 @@ impl TopicLog {
         });
         if log.has_open_transaction {
             Verdict::OpenTransaction
-        } else if log.start > 0 && might_have_expired {
+        } else if log.start > log.expected_from && might_have_expired {
             Verdict::Retention
         } else if self.might_be_compacted(log) {
             Verdict::Compaction

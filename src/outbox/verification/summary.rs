@@ -17,6 +17,7 @@ use crate::core::quote;
 use crate::error::Result;
 use crate::outbox::selection::{SelectedValue, Selection};
 use crate::output::Report;
+use crate::state::unverified::UnverifiedEvent;
 
 /// The offsets that were read in each partition, by topic.
 pub(super) type ReadOffsets = BTreeMap<String, Vec<Range<i64>>>;
@@ -54,6 +55,19 @@ impl ComparedEvent {
             record,
             has_newer,
         })
+    }
+
+    /// Returns the event's entry for `outbox_tailer.unverified`.
+    pub(crate) fn into_entry(self, table_oid: u32) -> UnverifiedEvent {
+        let (class, reason, _) = self.verdict.describe();
+        UnverifiedEvent {
+            table_oid,
+            table: self.table,
+            id: self.id,
+            key: self.key.unwrap_or_default(),
+            verdict: class.into(),
+            reason: reason.map(Into::into),
+        }
     }
 }
 
@@ -97,6 +111,8 @@ pub(crate) struct Summary {
     pub duplicates: u64,
     pub tables: Vec<String>,
     pub topics: ReadOffsets,
+    /// Whether every record that the topics ever had was read.
+    pub is_read_from_origin: bool,
     pub lsn: String,
     pub position: Option<String>,
     /// How long the queries for the rows took.
@@ -138,7 +154,7 @@ impl Summary {
     }
 
     /// Returns the kept events in the order in which their rows were read. They need not fit in memory.
-    pub(super) fn into_kept(self) -> Result<impl Iterator<Item = Result<ComparedEvent>>> {
+    pub(crate) fn into_kept(self) -> Result<impl Iterator<Item = Result<ComparedEvent>>> {
         let mut kept = self.kept.into_sorted()?;
         Ok(
             std::iter::from_fn(move || kept.pop().transpose()).map(move |entry| {
@@ -220,9 +236,18 @@ impl fmt::Display for Summary {
             0 => String::new(),
             count => counted_as(count, "discrepancy", "discrepancies") + " and ",
         };
+        let without_record = match self.count(|verdict| !verdict.has_record()) {
+            count @ 1.. if conclusion == Conclusion::Verified => {
+                format!(
+                    "; {} no matching record",
+                    counted_as(count, "event has", "events have")
+                )
+            }
+            _ => String::new(),
+        };
         writeln!(
             f,
-            "{conclusion}: compared {} with {} and found {discrepancies}{}",
+            "{conclusion}: compared {} with {} and found {discrepancies}{}{without_record}",
             counted(self.count(|_| true), "event"),
             counted(self.topics.len(), "topic"),
             counted(self.duplicates, "duplicate record"),

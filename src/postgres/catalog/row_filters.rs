@@ -54,37 +54,45 @@ impl RowFilters {
             .map_or_else(|| "true".to_owned(), |filter| format!("({filter})"))
     }
 
-    /// Returns whether rows of a table were updated while a row filter has another column than the
-    /// key. It relies on the server's statistics, which a crash or a failover resets.
-    ///
-    /// The updates of interest are counted by `counted_at`, so a negative answer waits until then.
-    pub(crate) async fn might_match_by_update(
+    /// Returns whether a row filter of the table has another column than the key, so that an UPDATE
+    /// can make a row match it that was never published.
+    pub(crate) async fn has_other_columns(
         &self,
         client: &impl Query,
         table: &TableConfig,
         oid: u32,
-        counted_at: Instant,
     ) -> Result<bool> {
         if !self.0.contains_key(&oid) {
             return Ok(false);
         }
         let key = table.member(&table.key).and_then(|key| key.column.as_ref());
-        let sql = format!(
-            "SELECT {}, EXISTS (
-               SELECT FROM pg_publication_rel p, regexp_matches(p.prqual::text, ':varattno ([0-9]+)', 'g') used, pg_attribute a
-               WHERE p.prrelid = $1 AND a.attrelid = $1 AND a.attnum = used[1]::integer AND a.attname::text <> ALL ($2))",
-            has_updates("$1::oid")
-        );
+        let sql = "SELECT EXISTS (
+                     SELECT FROM pg_publication_rel p, regexp_matches(p.prqual::text, ':varattno ([0-9]+)', 'g') used, pg_attribute a
+                     WHERE p.prrelid = $1 AND a.attrelid = $1 AND a.attnum = used[1]::integer AND a.attname::text <> ALL ($2))";
         let key = &key.unwrap_or(&table.key).0;
-        loop {
-            let is_final = Instant::now() >= counted_at;
-            let (has_updates, has_other_column): (bool, bool) =
-                client.one(READ, &sql, &[&oid, key]).await?;
-            if has_updates || !has_other_column || is_final {
-                return Ok(has_updates && has_other_column);
-            }
-            sleep_until(counted_at).await;
+        client.one(READ, sql, &[&oid, key]).await
+    }
+}
+
+/// Returns whether rows of a table were updated. It relies on the server's statistics, which a crash
+/// or a failover resets.
+///
+/// The updates of interest are counted by `counted_at`, so a negative answer waits until then.
+pub(crate) async fn was_updated(
+    client: &impl Query,
+    oid: u32,
+    counted_at: Instant,
+) -> Result<bool> {
+    let sql = format!("SELECT {}", has_updates("$1::oid"));
+    loop {
+        let is_final = Instant::now() >= counted_at;
+        let has_updates = client
+            .one("read the statistics of the outbox table", &sql, &[&oid])
+            .await?;
+        if has_updates || is_final {
+            return Ok(has_updates);
         }
+        sleep_until(counted_at).await;
     }
 }
 

@@ -17,6 +17,7 @@ use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::fallback::FallbackReason;
 use crate::core::hazards::Hazard;
 use crate::error::Refusal;
+use crate::state::pruning::KeepReason;
 use Value::{Counter, Gauge};
 
 /// Returns the response body for `/metrics`.
@@ -41,6 +42,7 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
     let decoding = sample.map(|sample| sample.decoding).unwrap_or_default();
     let safe_wal_bytes = sample.and_then(|sample| Some(sample.slot.as_ref()?.safe_wal_bytes?.max(0).unsigned_abs()));
     let verified = sampled.verification.as_ref();
+    let pruning = sampled.pruning.as_ref();
     // A missing value is NaN if there is no sample, and otherwise means that there is no limit.
     let limit = |value: Option<f64>| Gauge(value.unwrap_or(sample.map_or(f64::NAN, |_| f64::INFINITY)));
     let by_entry = |count: fn(&EntryCounts) -> u64| counters("outbox", status.entries.iter().map(|entry| (&*entry.name, count(entry))));
@@ -160,6 +162,16 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "Events that the verification passes of all workers have compared with Kafka."),
         ("verification_interval_seconds", known(sampled.verification_interval_seconds),
             "The configured pause between two verification passes."),
+        ("prune_kept_rows", gauges("reason", KeepReason::VARIANTS.iter().map(|reason| {
+            (reason.name(), known(pruning.map(|pruning| *pruning.kept.get(reason.name()).unwrap_or(&0))))
+        })),
+            "Rows older than prune.retention that the last attempt to prune has kept, by reason."),
+        ("prune_failing", known(pruning.map(|pruning| pruning.failure.is_some().into())),
+            "1 if the last attempt to prune has failed for a table or partition."),
+        ("prune_unchecked", known(pruning.map(|pruning| pruning.is_unchecked.into())),
+            "1 if rows are pruned without comparing them with Kafka, because implicit verification does not work."),
+        ("prune_events_without_record", known(pruning.map(|pruning| pruning.without_record)),
+            "Events that may be pruned although retention or compaction removed records before a pass could find theirs."),
 
         ("schema_wait_seconds", Gauge(window.schema_wait.as_secs_f64()),
             "Time for which the next event has been waiting for its Avro schema."),

@@ -19,6 +19,7 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::postgres::{self, Query, SqlSession};
 use crate::state::not_streamed;
+use crate::state::pruning::PruningStatus;
 use crate::state::tables::{self, Scope};
 use crate::state::verification::{self, VerificationStatus};
 
@@ -70,6 +71,8 @@ pub(super) struct SamplerState {
     /// The stored result of continuous verification.
     pub verification: Option<VerificationStatus>,
     pub verification_interval_seconds: Option<u64>,
+    /// The stored result of pruning, if the worker prunes.
+    pub pruning: Option<PruningStatus>,
 }
 
 impl SamplerState {
@@ -267,12 +270,17 @@ impl Sampler {
                         expanded.map(|config| config.matches.unstreamed.len() as u64);
                     next_match = began + (began.elapsed() * REMATCH_FACTOR).min(RECHECK_MAX);
                 }
-                if let Some(verify) = config.verify
-                    && let Some(row) = answer(verification::read(client, slot)).await
-                {
+                if let Some(row) = answer(verification::read(client, slot)).await {
                     let mut state = self.state.lock();
-                    state.verification = Some(row.map(|row| row.status).unwrap_or_default());
-                    state.verification_interval_seconds = Some(verify.interval.as_secs());
+                    let before_first_pass = config.verify.map(|_| VerificationStatus::default());
+                    state.verification = row.map(|row| row.status).or(before_first_pass);
+                    state.verification_interval_seconds =
+                        config.verify.map(|verify| verify.interval.as_secs());
+                }
+                if config.prune.retention.is_some()
+                    && let Some(pruning) = answer(PruningStatus::read(client, slot)).await
+                {
+                    self.state.lock().pruning = Some(pruning.unwrap_or_default());
                 }
             }
             sleep(INTERVAL).await;

@@ -1,0 +1,141 @@
+//! Prunes in the background of the worker, and records the result for `status` and the metrics.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::limits::{PruneLimits, PruneReport};
+use super::pass::{KafkaCheck, connect, pass};
+use crate::config::Config;
+use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::output::Throttle;
+use crate::postgres;
+use crate::state::pruning::PruningStatus;
+use crate::state::tables::{self, Scope};
+
+/// Tables whose rows must be checked again are scanned at most this part of the time.
+const PAUSE_PER_SCAN: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(1800);
+
+/// Returns how long rows wait for implicit verification, while that makes no progress.
+fn patience(retention: Duration) -> Duration {
+    retention.clamp(Duration::from_secs(30), Duration::from_secs(3600))
+}
+
+/// Prunes each time a newer watermark passes the retention period. Errors are logged and retried, so
+/// it never returns.
+pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<()> {
+    let limits = PruneLimits {
+        retention,
+        rows_max: u64::MAX,
+        batch_rows: 1_000,
+        pause: Duration::from_millis(100),
+        dry_run: false,
+    };
+    let interval = (retention / 20).clamp(Duration::from_secs(1), Duration::from_secs(60));
+    let mut pause = interval;
+    let mut done = None;
+    let mut log = PruneLog::default();
+    // For each slot whose passes are behind: how far they have come, and since when.
+    let mut stalled = BTreeMap::<String, (i64, Instant)>::new();
+    loop {
+        sleep(std::mem::replace(&mut pause, interval)).await;
+        let mut waits_for = |slot: &str, verified_before| {
+            let now = (verified_before, Instant::now());
+            let known = stalled.entry(slot.to_owned()).or_insert(now);
+            if known.0 != verified_before {
+                *known = now;
+            }
+            known.1.elapsed() < patience(retention)
+        };
+        let passed = async {
+            let mut sql = connect(&config).await?;
+            let config = tables::expand(&sql.client, &config, Scope::Streamed).await?;
+            let check = KafkaCheck::Wait(&mut waits_for);
+            pass(&config, &mut sql.client, &limits, check, done).await
+        };
+        match passed.await {
+            Ok(report) if report.before.is_none() => log.replace_failure(&config, None).await,
+            Ok(report) => {
+                let is_done = !report.is_provisional && report.failure.is_none();
+                done = is_done.then_some(report.xid);
+                pause = interval.max(PAUSE_MAX.min(report.scan_time * PAUSE_PER_SCAN));
+                log.record(&config, report).await;
+            }
+            Err(e) if e.kind == ErrorKind::Standby => {}
+            // The worker repairs the gap, or reports why it does not.
+            Err(e) if config.recover.automatic && e.kind == ErrorKind::Refusal(Refusal::Gap) => {}
+            Err(e) => {
+                done = None;
+                log.replace_failure(&config, Some(&e)).await;
+            }
+        }
+    }
+}
+
+/// Logs and stores what has changed since the previous attempt.
+#[derive(Default)]
+struct PruneLog {
+    /// `None` until a result is stored.
+    stored: Option<PruningStatus>,
+    kept: BTreeSet<String>,
+    failures: Throttle,
+}
+
+impl PruneLog {
+    async fn record(&mut self, config: &Config, report: PruneReport) {
+        if report.rows > 0 || !report.partitions.is_empty() {
+            tracing::info!(rows = report.rows, partitions = ?report.partitions, expired_events = report.expired_events, "pruned delivered events from the outbox");
+        }
+        for text in report.warnings.difference(&self.kept) {
+            tracing::warn!("could not prune some delivered events: {text}");
+        }
+        self.kept = report.warnings;
+        let was_unchecked = self.stored.as_ref().is_some_and(|was| was.is_unchecked);
+        if let Some(why) = report.unchecked.as_ref().filter(|_| !was_unchecked) {
+            tracing::warn!("pruning without comparing the rows with Kafka: {why}");
+        }
+        let status = PruningStatus {
+            kept: report.kept,
+            failure: self.log_failure(report.failure.as_ref()),
+            is_unchecked: report.unchecked.is_some(),
+            ..PruningStatus::default()
+        };
+        self.store(config, status).await;
+    }
+
+    /// Records an attempt that has not scanned the tables.
+    async fn replace_failure(&mut self, config: &Config, error: Option<&Error>) {
+        let status = PruningStatus {
+            failure: self.log_failure(error),
+            ..self.stored.clone().unwrap_or_default()
+        };
+        self.store(config, status).await;
+    }
+
+    fn log_failure(&mut self, error: Option<&Error>) -> Option<String> {
+        let Some(line) = error.map(Error::line) else {
+            self.failures.reset();
+            return None;
+        };
+        if self.failures.allows(&line) {
+            tracing::warn!("could not prune the outbox: {line}");
+        }
+        Some(line)
+    }
+
+    async fn store(&mut self, config: &Config, status: PruningStatus) {
+        if self.stored.as_ref() == Some(&status) {
+            return;
+        }
+        let stored = async {
+            let sql = postgres::connect(&config.postgres).await?;
+            status.store(&sql.client, &config.postgres.slot).await
+        };
+        // The worker reports an unreachable server and a missing privilege, and the next attempt tries again.
+        if stored.await.is_ok() {
+            self.stored = Some(status);
+        }
+    }
+}

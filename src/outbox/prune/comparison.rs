@@ -1,0 +1,147 @@
+//! Lets the command `prune` look in Kafka for the rows that no pass has covered, and records the missing ones.
+
+use std::collections::BTreeSet;
+
+use tokio_postgres::{Client, Transaction};
+
+use super::limits::{PruneLimits, PruneReport};
+use super::rules::{AbsentIds, TableRules};
+use crate::config::Config;
+use crate::core::Lsn;
+use crate::core::plural::counted_as;
+use crate::error::Result;
+use crate::outbox::rows::StoredTable;
+use crate::outbox::verification::before_pruning::compare_old_rows;
+use crate::outbox::verification::pass::within_implicit_limit;
+use crate::outbox::verification::summary::Summary;
+use crate::outbox::verification::verdict::Verdict;
+use crate::output::note;
+use crate::postgres::CouldNot;
+use crate::state::pruning::KeepReason;
+use crate::state::unverified::{self, BATCH, Recheck, UnverifiedEvent};
+use crate::state::verification::{self, VerificationMode};
+
+/// The number of ids that a table's rules can hold. Beyond it, they keep more rows.
+const IDS_MAX: usize = 100_000;
+
+/// Compares the rows, and adds the result to the rules of their tables. If that is not possible,
+/// says so and leaves the rules as they are.
+pub(super) async fn compare(
+    config: &Config,
+    client: &mut Client,
+    tables: &mut [TableRules<'_>],
+    committed_before: Lsn,
+    limits: &PruneLimits,
+    report: &mut PruneReport,
+) -> Result<()> {
+    let name = VerificationMode::Implicit.name(&config.postgres.slot);
+    let may_store = !limits.dry_run && verification::may_store(client).await?;
+    let has_listed = may_store && Recheck::Repairable.oldest(client, &name).await?.is_some();
+    let mut config = config.clone();
+    config.tables = tables.iter().map(|rules| rules.table.clone()).collect();
+    let rows = |stored: &StoredTable| {
+        let rules = tables.iter().find(|rules| rules.oid == stored.oid);
+        let rules = rules.filter(|rules| rules.blocks.is_empty());
+        let uncompared = rules.map_or("false".into(), TableRules::uncompared);
+        format!("{uncompared} AND NOT {}", stored.is_delayed)
+    };
+    let is_final = match has_listed || tables.iter().any(TableRules::needs_records) {
+        true => Verdict::has_record,
+        false => |verdict| !must_keep(verdict),
+    };
+    let keep = match has_listed {
+        true => |_| true,
+        false => |verdict: Verdict| !verdict.has_record(),
+    };
+    let age = limits.retention;
+    let compared = compare_old_rows(&config, &rows, committed_before, age, is_final, keep);
+    let summary = match within_implicit_limit(compared).await {
+        Ok(summary) => summary,
+        Err(e) => {
+            report.go_unchecked(&e.line());
+            return Ok(());
+        }
+    };
+    report.without_record =
+        summary.count(|verdict| matches!(verdict, Verdict::Retention | Verdict::Compaction));
+    report.missing = summary.count(|verdict| verdict == Verdict::Missing);
+    if report.missing > 0 {
+        note(&format!(
+            "warning: {} missing from Kafka, so their rows are kept; run `outbox-tailer repair` to publish them",
+            counted_as(
+                report.missing,
+                "acknowledged event is",
+                "acknowledged events are"
+            )
+        ));
+        if !may_store && !limits.dry_run {
+            note(&format!("warning: {}", verification::not_prepared().line()));
+        }
+    }
+    let what = "record the missing events";
+    let transaction = client.transaction().await.could_not(what)?;
+    let list = (may_store && (has_listed || report.missing > 0)).then_some(&*name);
+    apply(summary, tables, &transaction, list).await?;
+    transaction.commit().await.could_not(what)
+}
+
+/// Returns whether a row is kept even if the worker's records show that it is delivered.
+fn must_keep(verdict: Verdict) -> bool {
+    matches!(
+        verdict,
+        Verdict::Missing | Verdict::OpenTransaction | Verdict::Pending
+    )
+}
+
+/// Adds the events without a record to the rules. In `list`, it records the missing ones and
+/// deletes those that were found.
+async fn apply(
+    summary: Summary,
+    tables: &mut [TableRules<'_>],
+    transaction: &Transaction<'_>,
+    list: Option<&str>,
+) -> Result<()> {
+    let mut absent = Vec::from_iter(tables.iter().map(|rules| AbsentIds {
+        missing: BTreeSet::new(),
+        others: rules.needs_records().then(BTreeSet::new),
+    }));
+    let mut events = summary.into_kept()?.peekable();
+    while events.peek().is_some() {
+        let (mut missing, mut found) = (Vec::<UnverifiedEvent>::new(), Vec::new());
+        for event in events.by_ref().take(BATCH) {
+            let event = event?;
+            let (ids, oid) = (
+                &mut absent[event.table_index],
+                tables[event.table_index].oid,
+            );
+            if must_keep(event.verdict) && ids.missing.len() <= IDS_MAX {
+                ids.missing.insert(event.id.clone());
+            } else if let Some(others) = ids.others.as_mut().filter(|_| !event.verdict.has_record())
+            {
+                others.insert(event.id.clone());
+                ids.others.take_if(|others| others.len() > IDS_MAX);
+            }
+            match event.verdict {
+                Verdict::Missing => missing.push(event.into_entry(oid)),
+                verdict if verdict.has_record() => found.push(event.into_entry(oid)),
+                _ => {}
+            }
+        }
+        if let Some(list) = list {
+            unverified::delete(transaction, list, &found).await?;
+            unverified::store(transaction, list, &missing).await?;
+        }
+    }
+    if let Some(list) = list {
+        verification::insert(transaction, list).await?;
+        unverified::recount(transaction, list).await?;
+    }
+    for (rules, absent) in tables.iter_mut().zip(absent) {
+        if absent.missing.len() > IDS_MAX {
+            let why = format!("all events, because more than {IDS_MAX} are missing from Kafka");
+            rules.blocks.push((KeepReason::Unverified, why));
+        }
+        rules.absent = Some(absent);
+    }
+    Ok(())
+}

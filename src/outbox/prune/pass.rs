@@ -1,0 +1,301 @@
+//! One attempt to prune every outbox table. What stops one table or partition does not stop the others.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_postgres::Client;
+use tokio_postgres::error::SqlState;
+
+use super::limits::{PruneLimits, PruneReport};
+use super::rules::{RuleContext, Stream, TableRules};
+use super::{comparison, heap};
+use crate::config::{Config, TableConfig};
+use crate::error::{Error, ErrorKind, Result};
+use crate::kafka::offsets::checks::ComparedTopics;
+use crate::output::{Waiter, note};
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
+use crate::postgres::{self, Query};
+use crate::state::acknowledged::{DeliveryProof, SlotState};
+use crate::state::lost_topics::{self, TopicNotes, publishes_to};
+use crate::state::pruning::KeepReason;
+use crate::state::{diagnosis, expired, position, verification};
+
+/// The lock timeout for deletes. Rows that another session has locked are left for the next pass.
+const ROW_LOCK_TIMEOUT: &str = "2s";
+/// The timeout for verifying with Kafka that the topics still have their events.
+const KAFKA_LIMIT: Duration = Duration::from_secs(20);
+
+/// What happens to the rows that implicit verification has not compared with Kafka.
+pub(crate) enum KafkaCheck<'a> {
+    /// The command compares them itself.
+    Compare,
+    /// The worker keeps them as long as this function says so. Its arguments are a slot whose passes
+    /// are behind, and the transaction id up to which they have come.
+    Wait(&'a mut (dyn FnMut(&str, i64) -> bool + Send)),
+}
+
+/// Opens a connection with no statement timeout, for scans of large tables, and a short lock
+/// timeout.
+pub(crate) async fn connect(config: &Config) -> Result<postgres::SqlSession> {
+    let sql = postgres::connect(&config.postgres).await?;
+    let set = format!("SET statement_timeout = 0; SET lock_timeout = '{ROW_LOCK_TIMEOUT}'");
+    sql.client
+        .script("set statement_timeout and lock_timeout", &set)
+        .await?;
+    Ok(sql)
+}
+
+/// Prunes every outbox table once. Does nothing if the newest eligible watermark has the
+/// transaction id `done`.
+pub(crate) async fn pass(
+    config: &Config,
+    client: &mut Client,
+    limits: &PruneLimits,
+    mut check: KafkaCheck<'_>,
+    done: Option<i64>,
+) -> Result<PruneReport> {
+    let mut report = PruneReport {
+        dry_run: limits.dry_run,
+        retention: limits.retention,
+        ..PruneReport::default()
+    };
+    if !limits.dry_run {
+        // Wait briefly for the lock, because a process that has just exited can still hold it.
+        let lock = "SELECT pg_advisory_lock(hashtextextended('outbox-tailer prune', 0))";
+        match client
+            .run("acquire the advisory lock for pruning", lock, &[])
+            .await
+        {
+            Err(e) if e.sqlstate() == Some(SqlState::LOCK_NOT_AVAILABLE.code()) => {
+                return Err(Error::new(
+                    ErrorKind::Standby,
+                    "another prune or a backfill is running in this database",
+                ));
+            }
+            locked => locked?,
+        };
+    }
+    let own = SlotState::find(client, &config.postgres.slot).await?;
+    report.expired_events = expired::total(client, &own.slot).await?;
+    let proof = DeliveryProof::new(client, std::slice::from_ref(&own), limits.retention).await?;
+    let watermark = proof.map(|proof| proof.watermark);
+    let counted_at = Instant::now() + STATISTICS_DELAY.saturating_sub(limits.retention);
+    let mut slots = Slots::read(client, own, &mut report).await?;
+    let Some(watermark) = watermark.filter(|watermark| done != Some(watermark.xid)) else {
+        return report.failure.take().map_or(Ok(report), Err);
+    };
+    report.before = Some(watermark.taken_at.clone());
+    report.xid = watermark.xid;
+    let now = position::describe(client, config).await?;
+    let own = &slots.streams[0].state;
+    if let Some(problem) = diagnosis::publication(config, &own.row, &now).pop() {
+        return Err(problem.error());
+    }
+    if let KafkaCheck::Wait(waits_for) = &mut check
+        && config.verifies_implicitly()
+    {
+        slots.await_passes(client, waits_for, &mut report).await?;
+    }
+    let has_kafka = slots.find_lost_topics(config, client).await?;
+
+    // Concurrent changes cannot invalidate the rules: any row added to these tables later is newer
+    // than the watermark.
+    let context = RuleContext {
+        config,
+        now: &now,
+        watermark: &watermark,
+        retention: limits.retention,
+        counted_at,
+    };
+    let mut tables = Vec::new();
+    for table in &config.tables {
+        match slots.rules(client, &context, table).await {
+            Ok(rules) => tables.extend(rules),
+            Err(e) => report.fail(e),
+        }
+    }
+    let is_strict = config.verify.is_some() || slots.streams[0].is_explicit();
+    if matches!(check, KafkaCheck::Compare) && config.prune.verify && !is_strict {
+        if has_kafka {
+            comparison::compare(
+                config,
+                client,
+                &mut tables,
+                watermark.lsn,
+                limits,
+                &mut report,
+            )
+            .await?;
+        } else {
+            report.go_unchecked("Kafka did not answer");
+        }
+    }
+    for rules in &tables {
+        for (_, why) in &rules.blocks {
+            report.warn(&rules.table.name(), why);
+            report.is_provisional = true;
+        }
+        for heap in &rules.heaps {
+            if report.rows < limits.rows_max
+                && let Err(e) = heap::prune(client, rules, heap, limits, &mut report).await
+            {
+                report.fail(e);
+            }
+        }
+    }
+    report.finish();
+    Ok(report)
+}
+
+/// The slots that stream the configured tables.
+struct Slots {
+    /// The usable ones, starting with the configured slot.
+    streams: Vec<Stream>,
+    /// The name and the tables of each slot that is missing, has a gap or has halted.
+    unusable: Vec<(String, Descriptor)>,
+    /// The topics that have lost events, for each of `streams`.
+    lost: Vec<BTreeSet<String>>,
+}
+
+impl Slots {
+    async fn read(client: &Client, own: SlotState, report: &mut PruneReport) -> Result<Self> {
+        let others = own.others(client).await?;
+        let mut states = vec![own];
+        let mut unusable = Vec::new();
+        for (name, row) in others {
+            report.expired_events += expired::total(client, &name).await?;
+            match SlotState::find(client, &name).await {
+                Ok(state) => states.push(state),
+                Err(e) => {
+                    report.fail(e);
+                    unusable.push((name, row.descriptor));
+                }
+            }
+        }
+        let mut streams = Vec::new();
+        for state in states {
+            streams.push(Stream {
+                verification: verification::read(client, &state.slot).await?,
+                state,
+                is_awaited: false,
+            });
+        }
+        Ok(Slots {
+            streams,
+            unusable,
+            lost: Vec::new(),
+        })
+    }
+
+    /// Decides for each slot whether rows wait for its implicit passes.
+    async fn await_passes(
+        &mut self,
+        client: &Client,
+        waits_for: &mut (dyn FnMut(&str, i64) -> bool + Send),
+        report: &mut PruneReport,
+    ) -> Result<()> {
+        if !verification::may_store(client).await? {
+            report.unchecked = Some(verification::not_prepared().line());
+            return Ok(());
+        }
+        for (index, stream) in self.streams.iter_mut().enumerate() {
+            let (slot, verified_before) = (&stream.state.slot, stream.verified_before());
+            // Another slot's worker might not verify at all.
+            if index > 0 && verified_before == 0 {
+                continue;
+            }
+            stream.is_awaited = verified_before >= report.xid || waits_for(slot, verified_before);
+            if !stream.is_awaited {
+                let failure = stream.verification.as_ref();
+                let failure = failure.and_then(|row| row.status.failure.as_deref());
+                report.unchecked = Some(format!(
+                    "the verification of replication slot {slot} makes no progress: {}",
+                    failure.unwrap_or("no pass has finished")
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds the topics that have lost events, and returns whether Kafka has answered for any of the others.
+    ///
+    /// Kafka is asked because no worker may have run since the loss. If it does not answer, the recorded losses decide.
+    async fn find_lost_topics(&mut self, config: &Config, client: &Client) -> Result<bool> {
+        let mut has_kafka = true;
+        let mut waiting = Waiter::new(KAFKA_LIMIT);
+        let own = &self.streams[0].state;
+        for Stream { state, .. } in &self.streams {
+            let mut notes = match state.slot == own.slot {
+                true => TopicNotes::read(client, config, &state.slot).await?,
+                false => TopicNotes::read_all(client, &state.slot).await?,
+            };
+            if state.row.kafka_cluster != own.row.kafka_cluster {
+                notes.marks.clear(); // this configuration names other brokers
+            }
+            let ComparedTopics { lost, unknown } = loop {
+                let compared = notes.clone().compare(config, KAFKA_LIMIT).await;
+                // A topic that was just recreated has no leader yet.
+                if compared.unknown.is_empty() || waiting.has_timed_out() {
+                    break compared;
+                }
+                waiting.note_once("", || {
+                    "waiting for Kafka to return the topics' offsets".into()
+                });
+                sleep(Duration::from_millis(500)).await;
+            };
+            if let Some(topic) = unknown.first() {
+                note(&format!(
+                    "could not verify with Kafka that topic {topic} still has its events; no loss is recorded, so its rows are pruned"
+                ));
+                has_kafka &= state.slot != own.slot || unknown.len() < notes.marks.len();
+            }
+            self.lost.push(lost);
+        }
+        Ok(has_kafka)
+    }
+
+    /// Returns the rules for one table, which only the slots that stream it can restrict.
+    async fn rules<'a>(
+        &self,
+        client: &Client,
+        context: &RuleContext<'_>,
+        table: &'a TableConfig,
+    ) -> Result<Option<TableRules<'a>>> {
+        let oid = context
+            .now
+            .table(&table.name())
+            .map_or(0, |table| table.oid);
+        let has_table = |tables: &Descriptor| tables.by_oid(oid).is_some();
+        let mut streams = vec![&self.streams[0]];
+        let mut blocks = Vec::new();
+        for topic in self.lost[0]
+            .iter()
+            .filter(|topic| publishes_to(table, topic))
+        {
+            let why = lost_topics::describe(std::slice::from_ref(table), topic);
+            blocks.push((KeepReason::LostTopic, why.to_string()));
+        }
+        for (stream, lost) in self.streams.iter().zip(&self.lost).skip(1) {
+            if has_table(&stream.state.row.descriptor) {
+                streams.push(stream);
+                // Only the other slot's configuration knows which of its tables publish to the topic.
+                blocks.extend(lost.iter().map(|topic| (KeepReason::LostTopic, format!(
+                    "topic {topic} has lost events of replication slot {}, which streams this table too; run `outbox-tailer status` with its configuration",
+                    stream.state.slot
+                ))));
+            }
+        }
+        for (slot, _) in self.unusable.iter().filter(|(_, tables)| has_table(tables)) {
+            let why =
+                format!("replication slot {slot} streams this table too, and cannot continue");
+            blocks.push((KeepReason::OtherSlot, why));
+        }
+        let mut rules = TableRules::read(client, context, table, &streams).await?;
+        if let Some(rules) = &mut rules {
+            rules.blocks.splice(..0, blocks);
+        }
+        Ok(rules)
+    }
+}

@@ -1,0 +1,327 @@
+//! Decides, as SQL, which rows of one table may be deleted, and why each other old row is kept.
+//!
+//! Two lines of defence apply for every slot that streams the table. The worker's records must show
+//! that the slot has delivered the row ([`crate::state::acknowledged`]), and verification must not
+//! have found it missing. A record in Kafka also settles whether the stream included the row, which
+//! partitions and row filters can put in doubt.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use postgres_protocol::escape::escape_literal;
+use strum::VariantArray as _;
+use tokio::time::Instant;
+use tokio_postgres::{Client, Row};
+
+use crate::config::{Config, TableConfig};
+use crate::error::Result;
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::event::output;
+use crate::postgres::catalog::row_filters::{RowFilters, was_updated};
+use crate::state::acknowledged::{DeliveryProof, Heap, SlotState};
+use crate::state::pruning::KeepReason;
+use crate::state::standing::{Standing, Standings};
+use crate::state::unverified::{self, Listed};
+use crate::state::verification::{VerificationMode, VerificationRow, VerifiedTable};
+use crate::state::watermark::{Watermark, is_older};
+
+/// A slot that streams some of the tables.
+pub(super) struct Stream {
+    pub state: SlotState,
+    pub verification: Option<VerificationRow>,
+    /// Whether rows wait for its next implicit pass.
+    pub is_awaited: bool,
+}
+
+impl Stream {
+    pub(super) fn is_explicit(&self) -> bool {
+        let row = self.verification.as_ref();
+        row.is_some_and(|row| row.status.mode == VerificationMode::Explicit)
+    }
+
+    /// Returns the transaction id up to which passes have come on this server, or 0.
+    pub(super) fn verified_before(&self) -> i64 {
+        let cursor = self.verification.as_ref().map(|row| &row.cursor);
+        cursor
+            .filter(|cursor| cursor.system_identifier == self.state.row.system_identifier)
+            .map_or(0, |cursor| cursor.verified_before)
+    }
+
+    fn verified(&self, table: &VerifiedTable) -> Option<&VerifiedTable> {
+        let row = self.verification.as_ref()?;
+        row.cursor
+            .table(table)
+            .filter(|_| self.verified_before() > 0)
+    }
+}
+
+/// What the rules of all tables have in common.
+pub(super) struct RuleContext<'a> {
+    pub config: &'a Config,
+    pub now: &'a Descriptor,
+    /// The newest watermark that is old enough, and that the configured slot has confirmed.
+    pub watermark: &'a Watermark,
+    pub retention: Duration,
+    /// When the server's statistics include every UPDATE before the watermark.
+    pub counted_at: Instant,
+}
+
+/// The ids of the rows for which the command `prune` has found no record.
+#[derive(Default)]
+pub(super) struct AbsentIds {
+    /// The rows that must be kept in any case.
+    pub missing: BTreeSet<String>,
+    /// The others, if the table has rows in doubt. `None` if they are too many.
+    pub others: Option<BTreeSet<String>>,
+}
+
+/// SQL conditions on row `r`, for one slot.
+struct SlotRules {
+    /// The [`VerificationMode::name`] under which the slot lists rows.
+    list: Option<String>,
+    is_awaited: bool,
+    /// That the stream has included the row, as far as its partition shows.
+    is_traced: String,
+    /// That the row is older than the last pass.
+    is_passed: String,
+    /// That a pass has compared the row.
+    is_compared: String,
+}
+
+pub(super) struct TableRules<'a> {
+    pub table: &'a TableConfig,
+    pub oid: u32,
+    pub heaps: Vec<Heap>,
+    /// Why none of its rows may be deleted.
+    pub blocks: Vec<(KeepReason, String)>,
+    /// The result of the command's own comparison, which covers [`Self::uncompared`].
+    pub absent: Option<AbsentIds>,
+    is_old: String,
+    filter: String,
+    /// That every slot has confirmed the row.
+    is_confirmed: String,
+    standings: Standings,
+    /// Whether an UPDATE can have made a row match a row filter that it did not match when it was inserted.
+    might_match_by_update: bool,
+    /// The configured slot is the first.
+    slots: Vec<SlotRules>,
+}
+
+impl<'a> TableRules<'a> {
+    /// `streams` are the slots that stream the table, starting with the configured one. Returns
+    /// `None` for a partitioned table without partitions.
+    pub(super) async fn read(
+        client: &Client,
+        context: &RuleContext<'_>,
+        table: &'a TableConfig,
+        streams: &[&Stream],
+    ) -> Result<Option<Self>> {
+        let heaps = Heap::of(client, table, context.now).await?;
+        let Some(&Heap { root: oid, .. }) = heaps.first() else {
+            return Ok(None);
+        };
+        let states = Vec::from_iter(streams.iter().map(|stream| stream.state.clone()));
+        let names = Vec::from_iter(states.iter().map(|state| &*state.slot));
+        let publications = Vec::from_iter(states.iter().map(|state| &*state.row.publication));
+        let proof = DeliveryProof::new(client, &states, context.retention).await?;
+        let filters = RowFilters::read(client, &publications).await?;
+        let standings = Standings::read(client, &names, table, oid).await?;
+        if let Some(entries) = &standings.not_streamed {
+            entries.check_ids(client, &table.name()).await?;
+        }
+        let present = VerifiedTable::of(client, table, oid).await?;
+        // The database decides, so that a command with another file cannot delete unverified rows.
+        let is_strict = context.config.verify.is_some() || streams.iter().any(|s| s.is_explicit());
+        // `now` has only the row filters of the configured slot's publication.
+        let root = context.now.by_oid(oid);
+        let is_carried = root.is_some_and(|root| states[0].row.carries(root));
+
+        let mut blocks = Vec::new();
+        let mut slots = Vec::new();
+        let mut had_updates = false;
+        for stream in streams {
+            let verified = stream.verified(&present);
+            had_updates |= verified.is_some_and(|table| table.has_updates);
+            if is_strict && (verified.is_none() || !stream.is_explicit()) {
+                let why = "no verification pass has covered it yet; each slot that streams it needs a worker with verify.interval";
+                blocks.push((KeepReason::AwaitingVerification, why.to_owned()));
+            }
+            let row = stream.verification.as_ref();
+            // After a change of the ids, an explicit pass compares all rows again.
+            if let Some(row) = row.filter(|row| !is_strict && row.status.problem().is_some())
+                && unverified::has_orphan(client, &row.name, table, &standings.event).await?
+            {
+                let why = "all events, because no row has the id and the key of an event that is missing from Kafka; `outbox-tailer unverified` lists it, and releases it once it is resolved";
+                blocks.push((KeepReason::Unverified, why.to_owned()));
+            }
+            let is_traced =
+                |heap: &&Heap| is_carried && heap.is_traced(&stream.state.row, context.now);
+            let traced = Vec::from_iter(heaps.iter().filter(is_traced).map(|heap| heap.oid));
+            let mut covered = present.clone();
+            covered.inherit(verified, i64::MAX);
+            let is_passed = is_older("r", stream.verified_before());
+            slots.push(SlotRules {
+                list: row.map(|row| row.name.clone()),
+                is_awaited: is_strict || stream.is_awaited,
+                is_traced: is_in_heaps(&traced, &heaps),
+                is_compared: format!("({is_passed} AND {})", is_since(&covered, &heaps)),
+                is_passed,
+            });
+        }
+        blocks.dedup();
+        let might_match_by_update = !is_strict
+            && filters.has_other_columns(client, table, oid).await?
+            && (had_updates || was_updated(client, oid, context.counted_at).await?);
+        Ok(Some(TableRules {
+            table,
+            oid,
+            heaps,
+            blocks,
+            absent: None,
+            is_old: context.watermark.covers("r"),
+            filter: filters.condition(oid),
+            is_confirmed: proof.map_or("false".into(), |proof| proof.watermark.covers("r")),
+            standings,
+            might_match_by_update,
+            slots,
+        }))
+    }
+
+    /// Returns whether some rows can be deleted only if their record is found.
+    pub(super) fn needs_records(&self) -> bool {
+        self.might_match_by_update || self.slots[0].is_traced != "true"
+    }
+
+    /// Returns the condition for the rows that the command compares: those that it might delete and
+    /// that no pass has settled, and those that were missing.
+    pub(super) fn uncompared(&self) -> String {
+        let own = &self.slots[0];
+        format!(
+            "({} OR ({} AND {} AND (NOT {} OR {}) AND {}))",
+            self.is_listed(own, Listed::Problem),
+            self.is_old,
+            self.is_confirmed,
+            own.is_compared,
+            self.is_listed(own, Listed::Any),
+            self.standings
+                .any("true", |standing| standing == Standing::Acknowledged),
+        )
+    }
+
+    /// Returns the condition for the events that are older than the retention period.
+    pub(super) fn old_events(&self) -> String {
+        format!("({} AND {})", self.is_old, self.filter)
+    }
+
+    /// Returns an expression for the reason to keep one of the [`Self::old_events`], which is NULL if
+    /// it may be deleted. [`keep_reason`] reads it.
+    pub(super) fn reason(&self) -> String {
+        if let Some((reason, _)) = self.blocks.first() {
+            return reason_sql(*reason);
+        }
+        let when = |condition: &str, reason| {
+            format!("CASE WHEN {condition} THEN {} END", reason_sql(reason))
+        };
+        let id = &self.standings.event.id;
+        let by_standing = Standing::VARIANTS.iter().filter_map(|&standing| {
+            let reason = reason_sql(undelivered(standing)?);
+            Some(format!(" WHEN {} THEN {reason}", standing as i32))
+        });
+        let mut reasons = vec![
+            when(&format!("{id} IS NULL"), KeepReason::Undelivered),
+            format!(
+                "CASE {}{} END",
+                self.standings.sql("true"),
+                String::from_iter(by_standing)
+            ),
+            when(&format!("NOT {}", self.is_confirmed), KeepReason::OtherSlot),
+        ];
+        let is_streamed = self.standings.any("true", |s| s != Standing::Polled);
+        for (index, slot) in self.slots.iter().enumerate() {
+            let is_listed = |listed| self.is_listed(slot, listed);
+            reasons.push(when(&is_listed(Listed::Problem), KeepReason::Unverified));
+            if slot.is_awaited {
+                let is_due = format!("NOT {} OR {}", slot.is_passed, is_listed(Listed::Unsettled));
+                reasons.push(when(&is_due, KeepReason::AwaitingVerification));
+            }
+            let mut is_found = format!("{} AND NOT {}", slot.is_compared, is_listed(Listed::Any));
+            if let Some(absent) = self.absent.as_ref().filter(|_| index == 0) {
+                reasons.push(when(&has_id(id, &absent.missing), KeepReason::Unverified));
+                if let Some(others) = &absent.others {
+                    is_found += &format!(" OR NOT {}", has_id(id, others));
+                }
+            }
+            let is_in_doubt = format!("NOT ({is_streamed} AND ({is_found}))");
+            if slot.is_traced != "true" {
+                let condition = format!("NOT {} AND {is_in_doubt}", slot.is_traced);
+                reasons.push(when(&condition, KeepReason::Partition));
+            }
+            if self.might_match_by_update {
+                reasons.push(when(&is_in_doubt, KeepReason::RowFilter));
+            }
+        }
+        format!("coalesce({})", reasons.join(", "))
+    }
+
+    fn is_listed(&self, slot: &SlotRules, listed: Listed) -> String {
+        let rows = |list: &String| listed.rows(list, self.oid, &self.standings.event.id);
+        slot.list.as_ref().map_or("false".into(), rows)
+    }
+}
+
+/// Returns the reason to keep a row with this standing, or `None` if it is delivered.
+fn undelivered(standing: Standing) -> Option<KeepReason> {
+    match standing {
+        Standing::Acknowledged | Standing::Polled | Standing::DeadLetter => None,
+        Standing::Parked => Some(KeepReason::Parked),
+        Standing::Skipped | Standing::PartialDeadLetter => Some(KeepReason::Skipped),
+        Standing::NotStreamed => Some(KeepReason::NotStreamed),
+        Standing::Disputed => Some(KeepReason::RepeatedId),
+        Standing::Pollers | Standing::Bypassed | Standing::Unproven => {
+            Some(KeepReason::Undelivered)
+        }
+    }
+}
+
+fn reason_sql(reason: KeepReason) -> String {
+    format!("{}::integer", reason as i32)
+}
+
+/// Reads the value of [`TableRules::reason`].
+pub(super) fn keep_reason(row: &Row, column: &str) -> Option<KeepReason> {
+    let index: Option<i32> = row.get(column);
+    index.map(|index| KeepReason::VARIANTS[index as usize])
+}
+
+/// Returns the condition that the row is in one of some of the table's heaps.
+fn is_in_heaps(some: &[u32], all: &[Heap]) -> String {
+    let oids = Vec::from_iter(some.iter().map(u32::to_string)).join(",");
+    let is_in = |heap: &Heap| some.contains(&heap.oid);
+    match all.iter().all(is_in) {
+        true => "true".to_owned(),
+        false => format!("r.tableoid = ANY ('{{{oids}}}'::oid[])"),
+    }
+}
+
+/// Returns the condition that the row is not older than the first pass that saw its heap.
+fn is_since(table: &VerifiedTable, all: &[Heap]) -> String {
+    let mut by_start = BTreeMap::<i64, Vec<u32>>::new();
+    for heap in table.heaps.iter().filter(|heap| heap.since != i64::MAX) {
+        by_start.entry(heap.since).or_default().push(heap.oid);
+    }
+    let conditions = by_start.iter().map(|(&since, oids)| {
+        let (is_in, is_older) = (is_in_heaps(oids, all), is_older("r", since));
+        format!(" OR ({is_in} AND NOT {is_older})")
+    });
+    format!("(false{})", String::from_iter(conditions))
+}
+
+fn has_id(id: &str, ids: &BTreeSet<String>) -> String {
+    if ids.is_empty() {
+        return "false".to_owned();
+    }
+    // Unlike an array, a jsonb object is searched by bisection.
+    let object = BTreeMap::from_iter(ids.iter().map(|id| (id, ())));
+    let object = escape_literal(&serde_json::json!(object).to_string());
+    format!("({object}::jsonb ? {})", output(id))
+}
