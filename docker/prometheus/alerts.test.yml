@@ -370,3 +370,19 @@ tests:
             exp_annotations:
               summary: Continuous verification has fallen behind, so newer rows are not pruned
               runbook: docs/operations.md#outboxtailerverificationlate
+
+  - name: pruning that fails is reported after an hour, and rows that it keeps are not
+    interval: 1m
+    input_series:
+      - { series: 'outbox_tailer_prune_failing{job="a", instance="x"}', values: "1+0x120" }
+      - { series: 'outbox_tailer_prune_failing{job="b", instance="x"}', values: "0+0x120" }
+      - { series: 'outbox_tailer_prune_kept_rows{job="b", instance="x", reason="referenced"}', values: "9+9x120" }
+    alert_rule_test:
+      - { alertname: OutboxTailerPruneFailing, eval_time: 50m }
+      - alertname: OutboxTailerPruneFailing
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: a }
+            exp_annotations:
+              summary: Pruning fails, so an outbox table grows
+              runbook: docs/operations.md#outboxtailerprunefailing

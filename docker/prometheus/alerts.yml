@@ -185,6 +185,14 @@ groups:
           summary: Continuous verification has fallen behind, so newer rows are not pruned
           runbook: docs/operations.md#outboxtailerverificationlate
 
+      - alert: OutboxTailerPruneFailing
+        expr: max by (job) (outbox_tailer_prune_failing > 0)
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Pruning fails, so an outbox table grows
+          runbook: docs/operations.md#outboxtailerprunefailing
+
       - alert: OutboxTailerSlotUnseen
         expr: time() - max by (job) (outbox_tailer_slot_sampled_timestamp_seconds) > 300
         for: 2m

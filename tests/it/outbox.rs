@@ -3,6 +3,7 @@
 pub mod backfill;
 pub mod continuous_verification;
 pub mod gaps;
+pub mod implicit_verification;
 pub mod locate;
 pub mod open_transactions;
 pub mod peek;

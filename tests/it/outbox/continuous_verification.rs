@@ -12,7 +12,7 @@ use crate::outbox::prune::{EAGER, calm, prune, stored, watermark_passed};
 use crate::outbox::recover::delete_records;
 use crate::outbox::verify::produce;
 use crate::support::eventually;
-use crate::support::oracle::Message;
+use crate::support::oracle::{Message, Topic};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
@@ -40,7 +40,7 @@ pub fn next_pass(env: &mut TestEnv) -> Value {
     env.status()["verification"].take()
 }
 
-fn finding(env: &TestEnv, purpose: &str, name: &str) -> Option<Value> {
+pub fn finding(env: &TestEnv, purpose: &str, name: &str) -> Option<Value> {
     let output = env.run_retrying_timeouts(&["check", "--json", "--for", purpose]);
     let report = output.json();
     let mut findings = ["findings", "notes"]
@@ -49,7 +49,7 @@ fn finding(env: &TestEnv, purpose: &str, name: &str) -> Option<Value> {
     findings.find(|finding| finding["name"] == name).cloned()
 }
 
-fn unverified_ids(env: &TestEnv) -> Vec<String> {
+pub fn unverified_ids(env: &TestEnv) -> Vec<String> {
     let list = env.run_ok(&["unverified", "--json"]).json();
     let events = list["events"].as_array().unwrap().iter();
     let mut ids = Vec::from_iter(events.map(|event| event["id"].as_str().unwrap().to_owned()));
@@ -63,8 +63,6 @@ fn prune_keeps_a_missing_event_until_it_is_repaired_or_released() {
     env.exempt(EVENTS, "the test edits the topic");
     env.exempt(POSITIONS, "the test edits the topic");
     env.init();
-    let note = finding(&env, "prune", "verification_off").unwrap();
-    assert_eq!(note["severity"], "note");
     let mut worker = env.start_streaming();
     env.insert(1, 3);
     env.insert(2, 2);
@@ -231,6 +229,30 @@ fn an_updated_row_is_found_among_the_old_records() {
             .then_some(())
     });
     worker.stop();
+}
+
+#[apply(test)]
+fn an_event_that_was_sought_in_the_wrong_topic_clears_once_it_is_found() {
+    let mut env = calm();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 2);
+    watermark_passed(&mut env);
+    worker.stop();
+    configure(&mut env, EVERY_SECOND);
+    env.run_ok(&["init"]);
+    let wrong = Topic::create(&env.kafka.brokers(), &format!("{}_wrong", env.slot), 1, &[]);
+    let outbox = format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\n",
+        wrong.name
+    );
+    for (outbox, expected) in [(&*outbox, json!({ "missing": 2 })), ("", json!({}))] {
+        env.configure(set().outbox(outbox));
+        let mut worker = env.start_streaming();
+        next_pass(&mut env);
+        assert_eq!(next_pass(&mut env)["unverified_events"], expected);
+        worker.stop();
+    }
 }
 
 #[apply(test)]

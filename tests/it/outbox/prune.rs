@@ -403,7 +403,7 @@ pub fn partitioned() -> TestEnv {
 }
 
 #[apply(test)]
-fn a_partition_that_was_attached_with_rows_is_left_alone() {
+fn the_rows_with_which_a_partition_was_attached_are_kept() {
     let mut env = partitioned();
     let mut worker = delivered(&mut env, 5);
     env.sql("CREATE TABLE old (LIKE outbox_event INCLUDING ALL)");
@@ -413,20 +413,15 @@ fn a_partition_that_was_attached_with_rows_is_left_alone() {
     env.sql("CREATE TABLE early PARTITION OF outbox_event FOR VALUES FROM ('2018-01-01') TO ('2019-01-01')");
     watermark_passed(&mut env);
     worker.wait_for_log("new partitions");
-    insert_past(&mut env, 0, "2019-07-01"); // streamed, but indistinguishable from the attached row
+    insert_past(&mut env, 0, "2019-07-01"); // streamed into the attached partition
     insert_past(&mut env, 5, "2018-07-01");
     env.wait_delivered();
     watermark_passed(&mut env);
-    let output = prune(&env, &[]);
-    assert!(
-        output
-            .stdout
-            .contains("public.old: cannot determine which rows were delivered"),
-        "{}",
-        output.stdout
-    );
-    assert_eq!(env.value::<i64>("SELECT count(*) FROM old"), 6);
-    assert_eq!(stored(&mut env).len(), 6);
+    // The streamed rows are found in Kafka, and the attached one is not.
+    let report = prune(&env, &["--json"]).json();
+    assert_eq!(report["missing"], 1, "{report:#}");
+    assert_eq!(env.value::<i64>("SELECT count(*) FROM old"), 1);
+    assert_eq!(stored(&mut env).len(), 1);
     worker.stop();
 }
 

@@ -1,0 +1,358 @@
+//! Wherever rows are pruned, they are compared with Kafka first, even without `[verify]`.
+
+use serde_json::{Value, json};
+
+use crate::monitoring::metrics::wait_for_metric;
+use crate::monitoring::status::assert_incomplete;
+use crate::outbox::continuous_verification::{finding, next_pass, unverified_ids};
+use crate::outbox::prune::{EAGER, calm, partitioned, prune, stored, watermark_passed};
+use crate::outbox::recover::delete_records;
+use crate::support::eventually;
+use crate::support::oracle::Topic;
+use crate::support::settings::set;
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+
+/// More records in each partition than a pass looks back.
+const LONG_TOPIC: i64 = 9_000;
+
+fn unjudged(mut env: TestEnv) -> TestEnv {
+    env.exempt(EVENTS, "the test makes the stream miss events");
+    env.exempt(POSITIONS, "the test advances the position");
+    env
+}
+
+fn prune_in_worker(env: &mut TestEnv) {
+    env.configure(set().worker(format!("{EAGER}\n[prune]\nretention = '1s'")));
+}
+
+/// Creates a role without privileges, and lets `init` grant it those of a worker.
+fn init_worker_role(env: &mut TestEnv) -> String {
+    let role = format!("worker_{}", env.database);
+    env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION"));
+    env.init_with(&["--worker-role", &role]);
+    role
+}
+
+/// Writes an event that the stream misses without any sign of a gap, and returns its id.
+fn miss_event(env: &mut TestEnv) -> String {
+    env.wait_slot_released();
+    let id = env.value(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         VALUES (-1, 1, 'Missed', '1') RETURNING event_id::text",
+    );
+    env.sql(&format!(
+        "UPDATE outbox_tailer.position
+         SET confirmed_lsn = (pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())).end_lsn",
+        env.slot
+    ));
+    id
+}
+
+/// Waits until the worker has pruned all but `rows` rows of those that exist now.
+fn wait_pruned_to(env: &mut TestEnv, rows: i64) {
+    eventually("the worker has pruned", || {
+        env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
+        let left: i64 = env.value("SELECT count(*) FROM outbox_event");
+        assert!(left >= rows, "the worker has deleted too many rows");
+        (left == rows).then_some(())
+    });
+}
+
+fn prune_report(env: &TestEnv, arguments: &[&str]) -> Value {
+    prune(env, &[&["--json"], arguments].concat()).json()
+}
+
+#[apply(test)]
+fn the_worker_keeps_a_missed_event_on_a_trimmed_topic_until_it_is_repaired() {
+    let mut env = unjudged(calm());
+    prune_in_worker(&mut env);
+    let role = init_worker_role(&mut env);
+    let owner = env.settings.url.clone();
+    env.log_in_as(&role);
+    let mut worker = env.start_streaming();
+    env.insert_many(1, 60);
+    wait_pruned_to(&mut env, 0);
+    next_pass(&mut env);
+    worker.stop();
+    delete_records(&env, 0);
+    env.topic.set("retention.ms", "59000");
+
+    let missed = miss_event(&mut env);
+    env.insert(2, 5);
+    let mut worker = env.start_streaming();
+    let kept = "prune_kept_rows{reason=\"unverified\"}";
+    wait_pruned_to(&mut env, 1);
+    let metrics = wait_for_metric(&mut worker, kept, |rows| rows == 1.0);
+    assert_eq!(metrics["unverified_events{verdict=\"missing\"}"], 1.0);
+    assert_eq!(metrics["prune_failing"], 0.0);
+    assert_incomplete(&env, "1 event could not be verified");
+    assert_eq!(env.status()["pruning"]["kept"]["unverified"], 1);
+    assert_eq!(unverified_ids(&env), [&*missed]);
+
+    env.settings.url = owner;
+    env.write_config();
+    env.run_ok(&["backfill", "--id", &missed]);
+    wait_pruned_to(&mut env, 0);
+    assert!(unverified_ids(&env).is_empty());
+    worker.stop();
+}
+
+#[apply(test)]
+fn the_command_compares_the_rows_that_no_pass_has_covered() {
+    let mut env = unjudged(calm());
+    env.init();
+    let missed = miss_event(&mut env);
+    env.insert(1, 5);
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    worker.stop();
+    let recorded = "SELECT count(*) FROM outbox_tailer.unverified";
+
+    let dry = prune_report(&env, &["--dry-run"]);
+    assert_eq!((&dry["rows"], &dry["missing"]), (&json!(5), &json!(1)));
+    assert_eq!(env.value::<i64>(recorded), 0);
+
+    // A role that has only the privileges of earlier releases cannot record the event, but keeps it.
+    let owner = env.settings.url.clone();
+    let role = env.log_in_as_tailer();
+    let pruner = env.settings.url.clone();
+    env.sql(&format!(
+        "GRANT SELECT, DELETE ON outbox_event TO {role}; GRANT SELECT ON outbox_tailer.not_streamed TO {role};
+         GRANT INSERT ON outbox_tailer.audit TO {role}"
+    ));
+    let output = prune(&env, &[]);
+    assert!(output.stderr.contains("missing from Kafka"), "{output:#?}");
+    assert_eq!(Vec::from_iter(stored(&mut env)), [&*missed]);
+
+    env.configure(set().url(&owner));
+    assert_eq!(prune_report(&env, &[])["kept"], json!({ "unverified": 1 }));
+    assert_eq!(unverified_ids(&env), [&*missed]);
+
+    // The record keeps the row when nothing is compared, and when the id no longer matches.
+    let unchecked = format!("{EAGER}\n[prune]\nverify = false");
+    env.configure(set().url(pruner).worker(unchecked));
+    prune(&env, &[]);
+    let topic = &env.topic.name;
+    let other_id =
+        format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nid = 'revision'\n");
+    env.configure(set().outbox(other_id));
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env).len(), 1);
+
+    env.configure(set().url(owner).worker(EAGER).outbox(""));
+    env.run_ok(&["repair"]);
+    assert_eq!(prune_report(&env, &[])["rows"], 1);
+    assert_eq!(env.value::<i64>(recorded), 0);
+}
+
+#[apply(test)]
+fn rows_whose_records_might_have_expired_are_deleted_and_counted() {
+    let mut env = unjudged(calm());
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    watermark_passed(&mut env);
+    worker.stop();
+    delete_records(&env, 0);
+    env.topic.set("retention.ms", "1000");
+    eventually("the new retention applies", || {
+        (prune_report(&env, &["--dry-run"])["without_record"] == 5).then_some(())
+    });
+    let output = prune(&env, &[]);
+    assert!(
+        output.stdout.contains("5 of them have no record"),
+        "{output:#?}"
+    );
+    assert!(stored(&mut env).is_empty());
+}
+
+#[apply(test)]
+fn updates_and_rewrites_of_rows_with_old_records_raise_no_alarm() {
+    let mut env = unjudged(calm());
+    // The worker verifies every second, but a foreign key keeps it from deleting the rows.
+    prune_in_worker(&mut env);
+    env.init();
+    env.insert_many(1, LONG_TOPIC);
+    env.sql(
+        "CREATE TABLE holder (event_id uuid PRIMARY KEY REFERENCES outbox_event);
+         INSERT INTO holder SELECT event_id FROM outbox_event",
+    );
+    let mut worker = env.start_streaming();
+    env.topic.wait_for_count(LONG_TOPIC as usize);
+    for change in [
+        "ALTER TABLE outbox_event ADD noise float8 DEFAULT random()",
+        "UPDATE outbox_event SET noise = 0",
+        // A crash resets the statistics.
+        "UPDATE outbox_event SET noise = 1; SELECT pg_stat_reset()",
+    ] {
+        next_pass(&mut env);
+        next_pass(&mut env);
+        env.sql(change);
+        assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
+    }
+    env.sql("DROP TABLE holder");
+    wait_pruned_to(&mut env, 0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_worker_that_cannot_verify_prunes_and_says_so() {
+    let mut env = unjudged(calm());
+    prune_in_worker(&mut env);
+    let role = init_worker_role(&mut env);
+    // This is the schema of an installation that was upgraded without `init`.
+    env.sql("DROP TABLE outbox_tailer.verification, outbox_tailer.unverified");
+    env.log_in_as(&role);
+    let note = finding(&env, "run", "verification_off").unwrap();
+    assert_eq!(note["severity"], "note");
+    assert!(finding(&env, "run", "privileges").is_none());
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    wait_pruned_to(&mut env, 0);
+    worker.wait_for_log("pruning without comparing the rows with Kafka");
+    wait_for_metric(&mut worker, "prune_unchecked", |is_set| is_set == 1.0);
+    eventually("status says so", || {
+        let status = env.run(&["status"]).stdout;
+        (status.starts_with("FINE") && status.contains("without comparing")).then_some(())
+    });
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn the_worker_prunes_when_its_passes_keep_failing() {
+    let mut env = unjudged(calm());
+    prune_in_worker(&mut env);
+    env.init();
+    env.sql("ALTER TABLE outbox_tailer.verification ADD CHECK (compared_events = 0)");
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    wait_pruned_to(&mut env, 0);
+    worker.wait_for_log("makes no progress");
+    worker.stop();
+}
+
+#[apply(test)]
+fn the_worker_prunes_partitions_that_it_has_no_privileges_on_and_has_not_seen_empty() {
+    let mut env = unjudged(partitioned());
+    prune_in_worker(&mut env);
+    let role = init_worker_role(&mut env);
+    env.log_in_as(&role);
+    let insert = |table, year| {
+        format!(
+            "INSERT INTO {table} (order_id, revision, event_type, payload, at)
+             SELECT {year}, n, 'T', '1', '{year}-06-01' FROM generate_series(1, 3) n"
+        )
+    };
+    env.sql("CREATE TABLE unseen PARTITION OF outbox_event FOR VALUES FROM ('2019-01-01') TO ('2020-01-01')");
+    env.sql(&insert("outbox_event", 2019));
+    // These rows are never streamed.
+    env.sql("CREATE TABLE attached (LIKE outbox_event INCLUDING ALL)");
+    env.sql(&insert("attached", 2018));
+    let mut worker = env.start_streaming();
+    next_pass(&mut env);
+    env.sql("ALTER TABLE outbox_event ATTACH PARTITION attached FOR VALUES FROM ('2018-01-01') TO ('2019-01-01')");
+    env.insert(1, 3);
+    wait_pruned_to(&mut env, 3);
+    let kept = "prune_kept_rows{reason=\"partition\"}";
+    wait_for_metric(&mut worker, kept, |rows| rows == 3.0);
+    assert_eq!(env.value::<i64>("SELECT count(*) FROM attached"), 3);
+
+    // A partition that fails is reported, and does not stop the others.
+    env.sql(
+        "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE insufficient_privilege; END $$;
+         CREATE TRIGGER fail BEFORE DELETE ON past FOR EACH ROW EXECUTE FUNCTION fail()",
+    );
+    env.sql(&(insert("outbox_event", 2020) + ";" + &insert("outbox_event", 2022)));
+    wait_pruned_to(&mut env, 6);
+    wait_for_metric(&mut worker, "prune_failing", |is_set| is_set == 1.0);
+    assert!(env.run(&["status"]).stdout.contains("public.past"));
+    env.sql("DROP TRIGGER fail ON past");
+    wait_pruned_to(&mut env, 3);
+    wait_for_metric(&mut worker, "prune_failing", |is_set| is_set == 0.0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn with_a_row_filter_only_updated_rows_that_have_a_record_are_pruned() {
+    let mut env = unjudged(calm());
+    let (publication, topic) = (env.publication.clone(), env.topic.name.clone());
+    env.sql(&format!(
+        "ALTER TABLE outbox_event ADD is_ready boolean NOT NULL DEFAULT true, ADD completed_at timestamptz;
+         CREATE PUBLICATION {publication} FOR TABLE outbox_event WHERE (is_ready) WITH (publish = 'insert')"
+    ));
+    env.configure(set().postgres("row_filter = true").outbox(format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nother_rows = true\n"
+    )));
+    prune_in_worker(&mut env);
+    env.init();
+    env.insert(1, 5);
+    env.sql("UPDATE outbox_event SET completed_at = now()");
+    let draft: String = env.value(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload, is_ready)
+         VALUES (2, 1, 'T', '1', false) RETURNING event_id::text",
+    );
+    env.sql("UPDATE outbox_event SET is_ready = true WHERE NOT is_ready");
+    let mut worker = env.start_streaming();
+    wait_pruned_to(&mut env, 1);
+    worker.stop();
+
+    // Neither the statistics nor the passes' records are needed to keep the row.
+    env.sql(
+        "SELECT pg_stat_reset(); TRUNCATE outbox_tailer.verification, outbox_tailer.unverified",
+    );
+    prune(&env, &[]);
+    assert_eq!(Vec::from_iter(stored(&mut env)), [draft]);
+}
+
+#[apply(test)]
+fn another_slot_keeps_only_the_rows_of_the_table_that_it_shares() {
+    let mut env = unjudged(calm());
+    env.sql("CREATE TABLE own (LIKE outbox_event INCLUDING ALL)");
+    let other = format!("{}_other", env.slot);
+    let other_topic = Topic::create(&env.kafka.brokers(), &other, 1, &[]);
+    let entry = |table, topic: &str| format!("[[outbox]]\ntable = '{table}'\ntopic = '{topic}'\n");
+    let both = entry("outbox_event", &env.topic.name) + &entry("own", &env.topic.name);
+    let shared = entry("outbox_event", &other);
+    let as_other = ["--slot", &other, "--publication", &other];
+    env.configure(set().outbox(&both));
+    env.init();
+    env.configure(set().outbox(&shared));
+    env.run_ok(&[&["init", "--wait", "100"], &as_other[..]].concat());
+    let mut other_worker = env.start_with(&as_other);
+    other_worker.wait_until_streaming();
+    env.configure(set().outbox(&both));
+    let mut worker = env.start_streaming();
+    let write = |env: &mut TestEnv, key| {
+        env.insert(key, 3);
+        env.sql(&format!(
+            "INSERT INTO own (order_id, revision, event_type, payload) VALUES (-{key}, 1, 'T', '1')"
+        ));
+        watermark_passed(env);
+    };
+    write(&mut env, 1);
+    let is_confirmed = format!(
+        "SELECT confirmed_flush_lsn >= '{}' FROM pg_replication_slots WHERE slot_name = '{other}'",
+        env.value::<String>("SELECT pg_current_wal_flush_lsn()::text")
+    );
+    eventually("the other slot has delivered the rows", || {
+        env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
+        env.value::<bool>(&is_confirmed).then_some(())
+    });
+    other_worker.stop();
+    other_topic.delete();
+    eventually("the topic is gone", || {
+        (!other_topic.exists()).then_some(())
+    });
+    let report = prune_report(&env, &[]);
+    assert_eq!(report["kept"], json!({ "lost_topic": 3 }), "{report:#}");
+    assert_eq!(report["rows"], 1);
+
+    // A slot that is lost is still a refusal.
+    write(&mut env, 2);
+    env.sql(&format!("SELECT pg_drop_replication_slot('{other}')"));
+    assert_eq!(env.run(&["prune", "--retention", "0s"]).code, Some(3));
+    assert_eq!(env.value::<i64>("SELECT count(*) FROM own"), 0);
+    assert_eq!(stored(&mut env).len(), 6);
+    worker.stop();
+}
