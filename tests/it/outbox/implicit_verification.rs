@@ -140,7 +140,9 @@ fn the_command_compares_the_rows_that_no_pass_has_covered() {
     assert_eq!(stored(&mut env).len(), 1);
 
     env.configure(set().url(owner).worker(EAGER).outbox(""));
+    let mut worker = env.start_streaming();
     env.run_ok(&["repair"]);
+    worker.stop();
     assert_eq!(prune_report(&env, &[])["rows"], 1);
     assert_eq!(env.value::<i64>(recorded), 0);
 }

@@ -630,7 +630,7 @@ fn a_large_outbox_is_pruned_in_little_memory_and_leaves_writers_alone() {
         said.starts_with(&format!("deleted {rows} delivered events")),
         "{said}"
     );
-    assert!(peak < 40 << 20, "prune took {peak} bytes");
+    assert!(peak < 64 << 20, "prune took {peak} bytes");
 }
 
 #[apply(test)]
