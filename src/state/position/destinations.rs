@@ -47,11 +47,18 @@ struct RouteChange {
 pub(crate) struct EarlierDestinations {
     by_entry: BTreeMap<String, i64>,
     pub cluster_before: Option<i64>,
+    /// The next transaction id when a worker first used the accepted route, by entry.
+    switched_at: BTreeMap<String, i64>,
 }
 
 impl EarlierDestinations {
     pub(crate) fn topic_before(&self, table: &TableConfig) -> Option<i64> {
         self.by_entry.get(&table.entry()).copied()
+    }
+
+    /// Returns the transaction id from which the worker's passes have read the table's new topic.
+    pub(crate) fn switched_at(&self, table: &TableConfig) -> Option<i64> {
+        self.switched_at.get(&table.entry()).copied()
     }
 }
 
@@ -179,8 +186,11 @@ impl Destinations {
                 && self.routes.get(&entry) == Some(&route)
             {
                 let noted = notes.get(&note_name(&entry, &route));
-                let before = match noted.and_then(|xid| xid.parse().ok()) {
-                    Some(xid) => xid,
+                let before = match noted.and_then(|note| parse_note(note)) {
+                    Some((before, switched_at)) => {
+                        earlier.switched_at.insert(entry.clone(), switched_at);
+                        before
+                    }
                     None if row.instance.is_some() && row.instance == change.instance => i64::MAX,
                     // The new session might be that of a release which stores no note.
                     None => change.xid,
@@ -290,8 +300,9 @@ async fn write_notes(
     if !new.is_empty() {
         // With exactly-once delivery, the previous worker can have published beyond the position row.
         let written_by = row.written_by.as_deref().filter(|_| from <= row.confirmed);
-        let xid = widen_or_next(client, written_by).await?;
-        let new = Vec::from_iter(new.into_iter().map(|name| (name, xid)));
+        let before = widen_or_next(client, written_by).await?;
+        let value = format!("{before} {}", widen_or_next(client, None).await?);
+        let new = Vec::from_iter(new.into_iter().map(|name| (name, &value)));
         NoteKind::Route.write(client, slot, new).await?;
     }
     begun.extend(recorded.note_names());
@@ -307,6 +318,12 @@ async fn delete_notes_except(
     let others = notes.keys().filter(|name| !kept.contains(*name));
     let others = Vec::from_iter(others.map(String::as_str));
     NoteKind::Route.delete(client, slot, &others).await
+}
+
+/// Returns the transaction that had last moved the position when the note was stored, and the next one.
+fn parse_note(note: &str) -> Option<(i64, i64)> {
+    let (before, next) = note.split_once(' ')?;
+    before.parse().ok().zip(next.parse().ok())
 }
 
 fn route_of(table: &TableConfig) -> (String, String) {
