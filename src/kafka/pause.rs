@@ -2,7 +2,7 @@
 //!
 //! A broker thread builds a batch from whatever the queue holds when it wakes up, which may be half of what the caller
 //! is enqueuing. It takes nothing from a paused partition (librdkafka, `rd_kafka_toppar_producer_serve`). The `rdkafka`
-//! crate wraps `rd_kafka_pause_partitions` for consumers only, hence the crate's only `unsafe` code.
+//! crate wraps `rd_kafka_pause_partitions` for consumers only, hence the `unsafe` code.
 #![allow(unsafe_code)]
 
 use std::ffi::CString;

@@ -19,7 +19,7 @@ use super::publisher::{CommitMark, Publisher};
 use super::reading::{self, READ_TABLE, Scan};
 use super::rows::StoredTable;
 use super::topics::topics_of_matching_rows;
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::{offsets::checks::Destination, witness};
 use crate::output::ProgressMeter;
@@ -27,6 +27,7 @@ use crate::postgres::catalog::descriptor::{Descriptor, describe};
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, CouldNot, Query, SqlSession};
+use crate::state::lost_topics::{self, publishes_to};
 use crate::state::not_streamed::published_rows;
 use crate::state::snapshot::identify_by_sql;
 use crate::state::watermark::{self, Watermark};
@@ -87,6 +88,8 @@ pub(crate) async fn check(config: &Config, any_order: bool) -> Result<Vec<Error>
 /// [`ExistingRows::send`]. The caller must hold the lock that serializes setup commands.
 pub(crate) struct ExistingRows {
     config: Config,
+    /// The slot's tables and prefixes whose rows are not published here.
+    others: Vec<TableConfig>,
     any_order: bool,
     /// Records the progress, outside the transactions that read the rows.
     sql: SqlSession,
@@ -115,14 +118,22 @@ struct Output {
 }
 
 impl ExistingRows {
-    /// Describes the tables, and determines what is left of an interrupted run.
-    pub(crate) async fn open(config: Config, any_order: bool) -> Result<Self> {
+    /// Describes the tables, and determines what is left of an interrupted run. `config` is `whole`
+    /// with only the tables to publish.
+    pub(crate) async fn open(config: Config, whole: &Config, any_order: bool) -> Result<Self> {
+        let is_published =
+            |table: &TableConfig| config.tables.iter().any(|own| own.name() == table.name());
+        let others = whole
+            .outboxes()
+            .filter(|table| table.prefix.is_some() || !is_published(table));
+        let others = others.cloned().collect();
         let sql = postgres::connect(&config.postgres).await?;
         let descriptor = describe(&sql.client, &config).await?;
         let mut rows = ExistingRows {
             tables: describe_tables(&sql.client, &config, &descriptor).await?,
             destination: published_rows::destination(&sql.client, &config.postgres.slot).await?,
             config,
+            others,
             any_order,
             sql,
             descriptor,
@@ -136,10 +147,24 @@ impl ExistingRows {
         };
         rows.settle_unfinished_batch().await?;
         if !rows.destination.is_intact(&rows.config.kafka).await? {
-            published_rows::forget_all(&rows.sql.client, &rows.config.postgres.slot).await?;
-            rows.destination = Destination::default();
+            rows.start_over().await?;
         }
         Ok(rows)
+    }
+
+    /// Forgets which rows were published. Their loss then no longer counts, unless another table shares
+    /// the topic.
+    async fn start_over(&mut self) -> Result<()> {
+        let (client, slot) = (&self.sql.client, &self.config.postgres.slot);
+        let mut topics =
+            BTreeSet::from_iter(std::mem::take(&mut self.destination).offsets.into_keys());
+        if let Some(output) = &self.output {
+            topics.extend(output.publisher.lost_topics().iter().cloned());
+        }
+        let is_shared = |topic: &str| self.others.iter().any(|table| publishes_to(table, topic));
+        topics.retain(|topic| !is_shared(topic));
+        lost_topics::forget(client, slot, topics).await?;
+        published_rows::forget_all(client, slot).await
     }
 
     /// Returns the output, after connecting to Kafka if there is none yet.
@@ -342,14 +367,14 @@ impl ExistingRows {
         publisher.flush().await.map_err(with_poison_hint)?;
         let taken = (publisher.rows() - before) as usize;
         let offsets = publisher.offsets();
-        if let Some(topic) = offsets.lost.keys().next() {
-            published_rows::forget_all(&self.sql.client, slot).await?;
+        if let Some(topic) = publisher.lost_topics().first().cloned() {
+            self.start_over().await?;
             return Err(run_again(format!(
                 "topic {topic} was recreated or truncated while the existing rows were being published"
             )));
         }
         self.destination.cluster.clone_from(&output.cluster);
-        self.destination.offsets.extend(offsets.marks);
+        self.destination.offsets.extend(offsets);
         let what = "record the published rows";
         let transaction = self.sql.client.transaction().await.could_not(what)?;
         published_rows::record(

@@ -23,7 +23,7 @@ use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 use crate::core::window::WindowLimits;
 use crate::core::{Sources, UnpublishableEvent, quote};
 use crate::error::{Error, Refusal, Result};
-use crate::kafka::offsets::{OffsetMark, UnstoredOffsets};
+use crate::kafka::offsets::OffsetMark;
 use crate::kafka::transactions::{
     CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
 };
@@ -37,8 +37,10 @@ use crate::state::parked::ParkedCopy;
 use crate::state::position::{self, PositionRow};
 use crate::state::snapshot::identify_by_sql;
 
+mod offsets;
 mod resend;
 
+use offsets::OffsetKeeper;
 use resend::{QueuedRow, Resend};
 
 /// How long to wait for Kafka before printing a note about the delay.
@@ -112,6 +114,7 @@ pub(crate) struct Publisher {
     /// Topics that cannot be created, each with the reason.
     rejected_topics: Vec<(String, String)>,
     resend: Resend,
+    offsets: OffsetKeeper,
     /// Whether rows are only routed, to find unpublishable ones, and not sent.
     only_checks: bool,
     /// The partition count that the partitioner uses for each topic that [`Publisher::add_topics`] resolved.
@@ -179,6 +182,7 @@ impl Publisher {
             formats: BTreeMap::new(),
             rejected_topics: Vec::new(),
             resend: Resend::default(),
+            offsets: OffsetKeeper::default(),
             only_checks: false,
             partition_counts: BTreeMap::new(),
             reports: Vec::new(),
@@ -245,6 +249,7 @@ impl Publisher {
         if result.is_ok() || self.fenced.is_none() {
             result = result.and(self.wait(Goal::Drained, witness).await);
         }
+        self.offsets.store(&self.config, &self.producer).await;
         (self.acknowledged().saturating_sub(before) as usize, result)
     }
 
@@ -293,7 +298,7 @@ impl Publisher {
     /// nothing is published, or the broker aborts the transaction.
     pub(crate) async fn commit_if_due(&mut self) -> Result<()> {
         if self.driver.window.is_commit_due(self.began.elapsed()) {
-            self.flush().await
+            self.send_pending(true).await
         } else {
             Ok(())
         }
@@ -340,7 +345,7 @@ impl Publisher {
         let mut mark = None;
         if let Some(marker) = &mut self.marker {
             marker.mark.rows = self.rows - marker.rows_before;
-            marker.mark.offsets = self.producer.offsets().unstored().marks;
+            marker.mark.offsets = self.producer.offsets().highest();
             let value =
                 serde_json::to_vec(&marker.mark).expect("numbers and strings can be serialized");
             mark = Some(EncodedWitness {
@@ -358,6 +363,7 @@ impl Publisher {
         .await?;
         self.take_reports()?; // delivery reports explain a rejection better than the commit error
         if done? == CommitOutcome::NeedsNewEpoch {
+            self.offsets.end_client(&self.config, &self.producer).await;
             self.producer.replace_client()?;
             self.fenced = Some(false);
         }
@@ -380,6 +386,11 @@ impl Publisher {
         let quarantined = loop {
             self.wait(room, None).await?;
             self.fence().await?;
+            if !self.only_checks {
+                self.offsets
+                    .before_record(&self.config, &self.producer)
+                    .await;
+            }
             self.driver.clock_ms = now_ms();
             let (seq, record, quarantined) = match self.driver.submit(&event, self.began.elapsed())
             {
@@ -533,9 +544,10 @@ impl Publisher {
         Ok(())
     }
 
-    /// Waits until every event is acknowledged.
+    /// Waits until every event is acknowledged, and stores the offsets.
     pub(crate) async fn flush(&mut self) -> Result<()> {
         self.send_pending(true).await?;
+        self.offsets.store(&self.config, &self.producer).await;
         for report in self.driver.unexpanded.take_reports() {
             tracing::warn!("{report}");
         }
@@ -548,9 +560,19 @@ impl Publisher {
         Ok(())
     }
 
-    /// Returns the highest acknowledged offset of each topic, and the topics whose offsets went back.
-    pub(crate) fn offsets(&self) -> UnstoredOffsets {
-        self.producer.offsets().unstored()
+    /// Returns the highest acknowledged offset of each topic.
+    pub(crate) fn offsets(&self) -> BTreeMap<String, OffsetMark> {
+        self.producer.offsets().highest()
+    }
+
+    /// Returns the topics that have lost records between the first row and the last flush.
+    pub(crate) fn lost_topics(&self) -> &BTreeSet<String> {
+        &self.offsets.lost
+    }
+
+    /// Stores no offsets, because the topic is none of the stream's and may be deleted at any time.
+    pub(crate) fn store_no_offsets(&mut self) {
+        self.offsets.is_disabled = true;
     }
 
     /// Returns the number of rows that were sent or parked.

@@ -84,7 +84,7 @@ pub(super) async fn publisher(config: &Config, args: &InitOptions) -> Result<Opt
     if published.is_empty() {
         return Ok(None);
     }
-    let opened = ExistingRows::open(restricted(config, published), args.any_order);
+    let opened = ExistingRows::open(restricted(config, published), config, args.any_order);
     Box::pin(opened).await.map(Some)
 }
 

@@ -19,6 +19,8 @@ enum TopicLoss {
     /// The topic is missing or ends before its recorded offsets. A worker deletes those offsets
     /// when it records the loss.
     Unrecorded,
+    /// Only a stored last record shows the loss, so a worker's offsets cannot.
+    Refilled,
     /// A worker has recorded the loss. `keep_mark` is set if the stored offsets belong to the
     /// recreated topic.
     Recorded { keep_mark: bool },
@@ -80,7 +82,7 @@ async fn find_loss(ctx: &Context<'_>, topic: &str) -> Result<TopicLoss> {
     notes.marks.retain(|name, _| name == topic);
     let is_recorded = std::mem::take(&mut notes.lost).contains(topic);
     let has_mark = !notes.marks.is_empty();
-    let compared = notes.compare(ctx.config, KAFKA_LIMIT).await;
+    let compared = notes.compare_offsets(ctx.config, KAFKA_LIMIT).await;
     if compared.lost.contains(topic) {
         Ok(TopicLoss::Unrecorded)
     } else if is_recorded {
@@ -94,6 +96,8 @@ async fn find_loss(ctx: &Context<'_>, topic: &str) -> Result<TopicLoss> {
             "could not read the offsets of topic {topic}: no response from Kafka at {}",
             ctx.config.kafka.brokers
         )))
+    } else if (notes.compare(ctx.config, KAFKA_LIMIT).await.lost).contains(topic) {
+        Ok(TopicLoss::Refilled)
     } else {
         Err(Error::usage(format!(
             "cannot apply --accept-lost-topic: topic {} is not known to have lost events",

@@ -3,22 +3,35 @@
 //! A watermark proves that Kafka acknowledged a row, not that Kafka still has it. So `prune` deletes nothing from the tables of
 //! a lost topic until an operator accepts the loss.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+mod journal;
+mod marks;
 
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use self::journal::JournalEntry;
 use super::notes::NoteKind;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, event::OnPoison};
 use crate::error::{Destructive, Result};
-use crate::kafka::offsets::checks::{ComparedTopics, compare_all};
-use crate::kafka::offsets::{OffsetMark, UnstoredOffsets};
+use crate::kafka::existing_topics;
+use crate::kafka::offsets::checks::compare_all;
+use crate::kafka::offsets::last_records::{self, LastRecords};
+use crate::kafka::offsets::{ComparedTopics, PartitionOffsets, UnstoredOffsets, raise};
+use crate::kafka::topics::is_other_cluster;
 use crate::postgres::Query;
+
+/// The time limit of each step of [`check_last_records`] that asks Kafka.
+const CHECK_LIMIT: Duration = Duration::from_secs(30);
 
 /// The stored offsets and recorded losses of a slot's topics.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TopicNotes {
-    pub marks: BTreeMap<String, OffsetMark>,
-    /// The losses that a worker has recorded and no operator has accepted.
+    /// The end offset that each partition is known to have reached.
+    pub marks: PartitionOffsets,
+    /// They count only for the topics in `marks`.
+    last_records: LastRecords,
+    /// The losses that are recorded and that no operator has accepted.
     pub lost: BTreeSet<String>,
 }
 
@@ -34,40 +47,121 @@ impl TopicNotes {
 
     /// Reads all notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
     pub(crate) async fn read_all(client: &impl Query, slot: &str) -> Result<Self> {
-        let marks = match NoteKind::Offset.read(client, slot).await {
-            // insufficient_privilege
-            Err(e) if e.sqlstate() == Some("42501") => {
-                return Ok(Self::default());
-            }
-            marks => marks?,
+        let Some((mut marks, last_records)) = if_allowed(marks::read(client, slot).await)? else {
+            return Ok(Self::default());
         };
-        let lost = NoteKind::Lost.read(client, slot).await?;
-        let marks = marks.into_iter().filter_map(|(topic, value)| {
-            let (partition, end) = value.split_once('/')?;
-            let mark = OffsetMark {
-                partition: partition.parse().ok()?,
-                end: end.parse().ok()?,
-            };
-            Some((topic, mark))
-        });
+        let (journaled, mut lost) =
+            if_allowed(journal::read(client, slot).await)?.unwrap_or_default();
+        lost.extend(NoteKind::Lost.read(client, slot).await?.into_keys());
+        // Recording a loss cannot delete the journal's offsets.
+        for (topic, ends) in journaled.iter().filter(|(topic, _)| !lost.contains(*topic)) {
+            for (&partition, &end) in ends {
+                raise(&mut marks, topic, partition, end);
+            }
+        }
         Ok(Self {
-            marks: marks.collect(),
-            lost: lost.into_keys().collect(),
+            marks,
+            last_records,
+            lost,
         })
     }
 
-    /// Returns the recorded losses, and those that Kafka shows now although no worker has recorded them yet.
-    pub(crate) async fn compare(mut self, config: &Config, limit: Duration) -> ComparedTopics {
-        self.marks.retain(|topic, _| !self.lost.contains(topic));
-        let unknown = self.marks.keys().cloned().collect();
-        let compared = compare_all(&config.kafka, self.marks, limit).await;
+    /// Returns the recorded losses, and those that Kafka shows now although they are not recorded
+    /// yet. A last record that cannot be read, as without the Read ACL, does not count.
+    pub(crate) async fn compare(self, config: &Config, limit: Duration) -> ComparedTopics {
+        let began = Instant::now();
+        let mut compared = self.compare_offsets(config, limit).await;
+        let left = limit.saturating_sub(began.elapsed());
+        let records = last_records::compare(&config.kafka, self.to_read(&compared), left);
+        if let Ok(Ok(records)) = tokio::time::timeout(left, records).await {
+            compared.lost.extend(records.lost);
+        }
+        compared
+    }
+
+    /// Works like [`TopicNotes::compare`], but reads no records, and so misses a refilled partition.
+    pub(crate) async fn compare_offsets(&self, config: &Config, limit: Duration) -> ComparedTopics {
+        let mut marks = self.marks.clone();
+        marks.retain(|topic, _| !self.lost.contains(topic));
+        let unknown = marks.keys().cloned().collect();
+        let compared = compare_all(&config.kafka, marks, limit).await;
         let mut compared = compared.unwrap_or(ComparedTopics {
             lost: BTreeSet::new(),
             unknown,
         });
-        compared.lost.extend(self.lost);
+        compared.lost.extend(self.lost.iter().cloned());
         compared
     }
+
+    /// Returns the last records of the topics whose offsets were found intact.
+    fn to_read(&self, offsets: &ComparedTopics) -> LastRecords {
+        let mut records = self.last_records.clone();
+        records.retain(|topic, _| self.marks.contains_key(topic) && offsets.is_intact(topic));
+        records
+    }
+}
+
+/// Turns the error `insufficient_privilege` into `None`.
+fn if_allowed<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(e) if e.sqlstate() == Some("42501") => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Records a loss for each topic that is shorter than it was, or no longer has the records that the
+/// last call has stored. Then stores the last committed record of each partition of the others.
+///
+/// A topic that cannot be checked keeps its stored records for the next call.
+pub(crate) async fn check_last_records(
+    client: &impl Query,
+    config: &Config,
+    slot: &str,
+) -> Result<()> {
+    let kafka = &config.kafka;
+    let notes = TopicNotes::read(client, config, slot).await?;
+    let mut topics = Vec::from_iter(notes.marks.keys().cloned());
+    topics.retain(|topic| !notes.lost.contains(topic));
+    if topics.is_empty() {
+        return Ok(());
+    }
+    // The new records are read first, so that any loss affects either them or the comparison.
+    let known = notes.last_records.clone();
+    let mut newer = last_records::find_newer(kafka, topics, known, CHECK_LIMIT).await?;
+    let offsets = notes.compare_offsets(config, CHECK_LIMIT).await;
+    let records = last_records::compare(kafka, notes.to_read(&offsets), CHECK_LIMIT).await?;
+    newer.retain(|topic, _| offsets.is_intact(topic) && records.is_intact(topic));
+    let mut lost = &(&offsets.lost | &records.lost) - &notes.lost;
+    if lost.is_empty() && newer.is_empty() {
+        return Ok(());
+    }
+
+    // A broker may learn of a topic late, so a missing one is left to the worker, which asks twice.
+    let found = existing_topics(kafka, Vec::from_iter(lost.iter().cloned())).await?;
+    lost.retain(|topic| found.topics.contains_key(topic));
+    let sql = "SELECT kafka_cluster FROM outbox_tailer.position WHERE slot = $1 AND kafka_cluster IS NOT NULL";
+    let cluster: Option<String> = client
+        .optional("read the position row", sql, &[&slot])
+        .await?;
+    if cluster.is_some_and(|cluster| is_other_cluster(&cluster, &found.cluster)) {
+        return Ok(());
+    }
+    // Another process can have recorded or accepted a loss meanwhile.
+    let now = TopicNotes::read(client, config, slot).await?;
+    let is_unchanged = |topic: &String| {
+        now.marks.contains_key(topic)
+            && !now.lost.contains(topic)
+            && now.last_records.get(topic) == notes.last_records.get(topic)
+    };
+    lost.retain(is_unchanged);
+    newer.retain(|topic, _| is_unchanged(topic));
+    record_losses(
+        client,
+        slot,
+        &Vec::from_iter(lost.iter().map(String::as_str)),
+    )
+    .await?;
+    marks::store_last_records(client, slot, &newer).await
 }
 
 /// Returns whether events or dead letters of the table can go to the topic.
@@ -101,43 +195,111 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
     Destructive::AcceptLostTopic(topic).suggest(diagnostic.with_hint(hint), "after that")
 }
 
+/// What the current role may do with notes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NoteAccess {
+    Denied,
+    Read,
+    Write,
+}
+
+impl NoteAccess {
+    pub(crate) async fn of(client: &impl Query) -> Result<Self> {
+        let sql = "SELECT has_table_privilege(t, 'SELECT'), has_table_privilege(t, 'INSERT') AND has_table_privilege(t, 'DELETE')
+                   FROM (VALUES ('outbox_tailer.watermark')) v (t)";
+        let what = "check the privileges on outbox_tailer.watermark";
+        Ok(match client.one(what, sql, &[]).await? {
+            (true, true) => Self::Write,
+            (true, false) => Self::Read,
+            (false, _) => Self::Denied,
+        })
+    }
+}
+
 /// Stores new losses and acknowledged offsets. Losses are written first, so that a crash cannot
 /// leave only the lower offset.
 pub(crate) async fn store(client: &impl Query, slot: &str, new: &UnstoredOffsets) -> Result<()> {
     let lost = Vec::from_iter(new.lost.keys().map(String::as_str));
-    NoteKind::Lost
-        .write(client, slot, lost.iter().zip(std::iter::repeat("")))
-        .await?;
-    NoteKind::Offset.delete(client, slot, &lost).await?;
-    let marks = new
-        .marks
-        .iter()
-        .map(|(topic, mark)| (topic, format!("{}/{}", mark.partition, mark.end)));
-    NoteKind::Offset
-        .write(client, slot, Vec::from_iter(marks))
-        .await
+    record_losses(client, slot, &lost).await?;
+    marks::store_ends(client, slot, &new.ends).await
 }
 
-/// Deletes the recorded loss of a topic, and its stored offset unless `keep_mark` says that it
-/// belongs to the current topic.
+async fn record_losses(client: &impl Query, slot: &str, topics: &[&str]) -> Result<()> {
+    NoteKind::Lost
+        .write(client, slot, topics.iter().zip(std::iter::repeat("")))
+        .await?;
+    NoteKind::Offset.delete(client, slot, topics).await
+}
+
+/// Works like [`store`] for a role without [`NoteAccess::Write`].
+pub(crate) async fn store_in_audit(
+    client: &impl Query,
+    slot: &str,
+    new: &UnstoredOffsets,
+) -> Result<()> {
+    let entry = JournalEntry {
+        lost: new.lost.keys().cloned().collect(),
+        ends: new.ends.clone(),
+        ..JournalEntry::default()
+    };
+    journal::append(client, slot, &entry).await
+}
+
+/// Deletes the recorded loss and the last records of a topic, and its stored offsets unless
+/// `keep_mark` says that they belong to the current topic. The caller must write the audit record.
 pub(crate) async fn accept(
     client: &impl Query,
     slot: &str,
     topic: &str,
     keep_mark: bool,
 ) -> Result<()> {
-    if !keep_mark {
+    if keep_mark {
+        marks::delete_last_records(client, slot, topic).await?;
+    } else {
         NoteKind::Offset.delete(client, slot, &[topic]).await?;
     }
     NoteKind::Lost.delete(client, slot, &[topic]).await
 }
 
-/// Deletes the stored offsets of all topics, because those of another Kafka cluster cannot be
-/// compared with them.
+/// Forgets the offsets and losses of topics whose events are all about to be published again.
+pub(crate) async fn forget(
+    client: &impl Query,
+    slot: &str,
+    topics: BTreeSet<String>,
+) -> Result<()> {
+    let names = Vec::from_iter(topics.iter().map(String::as_str));
+    NoteKind::Offset.delete(client, slot, &names).await?;
+    NoteKind::Lost.delete(client, slot, &names).await?;
+    let (ends, lost) = journal::read(client, slot).await?;
+    if !topics
+        .iter()
+        .any(|topic| ends.contains_key(topic) || lost.contains(topic))
+    {
+        return Ok(());
+    }
+    let entry = JournalEntry {
+        reset: topics.clone(),
+        accepted: topics,
+        ..JournalEntry::default()
+    };
+    journal::append(client, slot, &entry).await
+}
+
+/// Deletes the stored offsets and last records of all topics, because those of another Kafka
+/// cluster cannot be compared with them.
 pub(crate) async fn delete_offsets(client: &impl Query, slot: &str) -> Result<()> {
     let marks = NoteKind::Offset.read(client, slot).await?;
     let topics = Vec::from_iter(marks.keys().map(String::as_str));
-    NoteKind::Offset.delete(client, slot, &topics).await
+    NoteKind::Offset.delete(client, slot, &topics).await?;
+    let (ends, _) = journal::read(client, slot).await?;
+    if ends.is_empty() {
+        return Ok(());
+    }
+    let entry = JournalEntry {
+        reset: ends.into_keys().collect(),
+        ..JournalEntry::default()
+    };
+    journal::append(client, slot, &entry).await
 }
 
 /// Returns whether a worker might have read the stored offsets.

@@ -18,7 +18,7 @@ use crate::postgres::{CouldNot, Query, encoding::storable_json};
 #[derive(Clone, Copy, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum NoteKind {
-    /// An acknowledged offset of a topic: see [`crate::state::lost_topics`].
+    /// An offset that a partition has reached: see [`crate::state::lost_topics`].
     Offset,
     /// A topic that has lost records.
     Lost,
@@ -35,12 +35,12 @@ pub(crate) enum NoteKind {
 }
 
 impl NoteKind {
-    fn prefix(self, slot: &str) -> String {
+    pub(super) fn prefix(self, slot: &str) -> String {
         format!("{slot}/{self}/")
     }
 
     /// Returns the purpose of a statement that does `verb` to these notes.
-    fn what(self, verb: &str) -> String {
+    pub(super) fn what(self, verb: &str) -> String {
         let subject = match self {
             Self::Offset => "the stored offsets of the topics",
             Self::Lost => "the list of topics that have lost events",

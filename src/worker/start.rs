@@ -132,7 +132,8 @@ pub(super) async fn start(
         &destination.producer,
         stored,
         counters.notes.clone(),
-    );
+    )
+    .await;
     let position_writer =
         PositionWriter::start(sql, config, epoch, position, ownership.is_some(), notes);
     let position_writer = in_time(position_writer).await?;

@@ -110,6 +110,9 @@ pub(crate) async fn backfill(
         Some(args.rate),
     )
     .await?;
+    if args.topic.is_some() {
+        publisher.store_no_offsets();
+    }
 
     // This lock keeps `prune` from deleting the rows, which it never does to those listed in not_streamed.
     let lock = "SELECT pg_try_advisory_lock_shared(hashtextextended('outbox-tailer prune', 0))";
@@ -500,7 +503,7 @@ impl Backfill<'_> {
         self.run
             .destination
             .offsets
-            .extend(self.publisher.offsets().marks);
+            .extend(self.publisher.offsets());
         let place = self.keys.front().map(|(_, key)| BackfillCursor {
             table: part.stored.name.clone(),
             keyless: part.keyless,

@@ -1,14 +1,19 @@
 //! Asks the brokers whether topics still reach the offsets that they have acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use rdkafka::Offset;
 use rdkafka::error::RDKafkaErrorCode::{self, UnknownTopicOrPartition};
 use serde::{Deserialize, Serialize};
 
 use self::OffsetComparison::{Intact, Missing, Shorter, Unknown};
-use super::{AcknowledgedOffsets, HIGH_WATERMARK, OffsetMark, TrackedTopic};
+use super::list::PartitionsByLeader;
+use super::{
+    AcknowledgedOffsets, ComparedTopics, HIGH_WATERMARK, OffsetMark, PartitionOffsets, offset_of,
+};
 use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 use crate::kafka::cluster::existing_topics;
@@ -22,8 +27,11 @@ use crate::output::note;
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the first record waits for the comparison. A partition without a leader must not hold up
+/// the others, and its first acknowledgement is compared anyway.
+const FIRST_POLL_WAIT: Duration = Duration::from_secs(1);
 
-/// How a topic's current end offset compares with its [`OffsetMark`].
+/// How a topic's current end offsets compare with the known ones.
 enum OffsetComparison {
     Intact,
     Missing,
@@ -38,36 +46,32 @@ impl Producer {
         self.client.queue().offsets.clone()
     }
 
-    /// Starts polling the topics' end offsets to detect lost records, for as long as the producer
-    /// lives. `marks` are the offsets saved by earlier sessions. Call this before the first record
-    /// is sent.
-    pub(crate) fn watch_offsets(
-        &self,
-        marks: &BTreeMap<String, OffsetMark>,
-    ) -> Arc<AcknowledgedOffsets> {
-        let offsets = self.offsets();
-        for (name, mark) in marks {
-            let mut topics = offsets.0.lock();
-            let topic = topics.get(name);
-            topic.advance(*mark);
-            topic.stored = Some((mark.end, Instant::now()));
-        }
-        let client = Arc::downgrade(&self.client);
+    /// Compares the topics with the offsets that are `stored` in the database, and makes the client
+    /// compare its acknowledgements with them. Call this before the first record is sent.
+    pub(crate) async fn compare_offsets(&self, stored: &PartitionOffsets) {
+        let (client, offsets) = (Arc::downgrade(&self.client), self.offsets());
+        offsets.load(stored);
+        let poll = tokio::task::spawn_blocking(move || offsets.poll(&client, &BTreeSet::new()));
+        let _ = tokio::time::timeout(FIRST_POLL_WAIT, poll).await;
+    }
+
+    /// Starts polling the topics' end offsets to detect lost records, for as long as the client lives.
+    pub(crate) fn watch_offsets(&self) {
+        let (client, offsets) = (Arc::downgrade(&self.client), self.offsets());
         tokio::spawn(async move {
             let mut missing = BTreeSet::new();
             while client.strong_count() > 0 {
+                tokio::time::sleep(POLL_INTERVAL).await;
                 let (client, offsets) = (client.clone(), offsets.clone());
                 let poll = tokio::task::spawn_blocking(move || offsets.poll(&client, &missing));
                 missing = poll.await.unwrap_or_default();
-                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
-        self.offsets()
     }
 }
 
 impl AcknowledgedOffsets {
-    /// Compares every topic's end offset with its [`OffsetMark`], and returns the topics that do
+    /// Compares every partition's end offset with the known one, and returns the topics that do
     /// not exist. Blocks.
     ///
     /// A broker may learn of a new topic late, so a topic counts as deleted only if it was also in `missing_before`.
@@ -76,27 +80,29 @@ impl AcknowledgedOffsets {
         client: &Weak<PolledProducer>,
         missing_before: &BTreeSet<String>,
     ) -> BTreeSet<String> {
-        // Read the marks first: one that is acknowledged after the broker's answer would be ahead
-        // of that answer.
-        let marked = |topic: &TrackedTopic| Some((topic.name.clone(), topic.mark()?, topic.losses));
-        let marks: Vec<_> = self.0.lock().all.iter().filter_map(marked).collect();
+        // Read the known offsets first: one that is acknowledged after the broker's answer would be
+        // ahead of that answer.
+        let (mut known, mut resets) = (PartitionOffsets::new(), BTreeMap::new());
+        for topic in &self.0.lock().all {
+            let ends = topic.ends(|known| known.acknowledged.max(known.stored));
+            if !ends.is_empty() {
+                known.insert(topic.name.clone(), ends);
+                resets.insert(topic.name.clone(), topic.resets);
+            }
+        }
         let mut missing = BTreeSet::new();
-        for (name, mark, losses) in marks {
-            let is_lost = match client
-                .upgrade()
-                .and_then(|client| compare(&client, &name, mark, POLL_TIMEOUT))
-            {
-                None => break,
-                Some(Intact | Unknown) => false,
-                Some(Shorter) => true,
-                Some(Missing) => {
-                    missing.insert(name.clone());
-                    missing_before.contains(&name)
+        for (name, comparison) in compare(|| Some((client.upgrade()?, POLL_TIMEOUT)), &known) {
+            let is_lost = match comparison {
+                Intact | Unknown => false,
+                Shorter => true,
+                Missing => {
+                    missing.insert(name.to_owned());
+                    missing_before.contains(name)
                 }
             };
             let mut topics = self.0.lock();
-            let topic = topics.get(&name);
-            if is_lost && topic.losses == losses {
+            let topic = topics.get(name);
+            if is_lost && topic.resets == resets[name] {
                 topic.record_loss();
             }
         }
@@ -104,77 +110,85 @@ impl AcknowledgedOffsets {
     }
 }
 
-/// Compares a topic's end offset with `mark`, or returns `None` if no broker answers. Blocks. Needs
-/// only the Describe ACL.
-fn compare(
-    producer: &PolledProducer,
-    topic: &str,
-    mark: OffsetMark,
-    timeout: Duration,
-) -> Option<OffsetComparison> {
-    let client = producer.client();
-    let metadata = client.fetch_metadata(Some(topic), timeout).ok()?;
-    let Some(found) = metadata.topics().iter().find(|found| found.name() == topic) else {
-        return Some(Unknown);
-    };
-    let partition = found
-        .partitions()
-        .iter()
-        .find(|partition| partition.id() == mark.partition);
-    let comparison = match (found.error().map(RDKafkaErrorCode::from), partition) {
-        (Some(UnknownTopicOrPartition), _) => Missing,
-        // Partitions cannot be removed from a topic.
-        (None, None) if !found.partitions().is_empty() => Shorter,
-        // A new leader answers with an error until its high watermark has caught up (KIP-207).
-        (None, Some(partition)) if partition.leader() >= 0 => {
-            match client.fetch_watermarks(topic, mark.partition, timeout) {
-                Ok((_, end)) if end < mark.end => Shorter,
-                Ok(_) => Intact,
-                Err(_) => Unknown,
+/// Compares the topics' end offsets with the `known` ones, and omits the topics for which no broker
+/// answers. Blocks. Needs only the Describe ACL.
+///
+/// `next_request` returns the client and the timeout for a request, or `None` to give up.
+fn compare<C: Deref<Target = PolledProducer>>(
+    next_request: impl Fn() -> Option<(C, Duration)>,
+    known: &PartitionOffsets,
+) -> BTreeMap<&str, OffsetComparison> {
+    let mut views = Vec::new();
+    let mut partitions = PartitionsByLeader::default();
+    for (topic, ends) in known {
+        let view = next_request().and_then(|(producer, timeout)| {
+            producer.client().fetch_metadata(Some(topic), timeout).ok()
+        });
+        let Some(view) = view else { break };
+        for found in view.topics().iter().filter(|found| found.name() == topic) {
+            let marked = found.partitions().iter();
+            for partition in marked.filter(|partition| ends.contains_key(&partition.id())) {
+                partitions.add(topic, partition);
             }
         }
-        _ => Unknown,
+        views.push((topic.as_str(), view));
+    }
+    let Some((producer, timeout)) = next_request() else {
+        return BTreeMap::new();
     };
-    Some(match comparison {
-        Missing | Shorter if newer_brokers(&metadata, &producer.kafka, Some(topic)).is_some() => {
-            Unknown
-        }
-        comparison => comparison,
-    })
+    // A new leader answers with an error until its high watermark has caught up (KIP-207).
+    let now = partitions.offsets(producer.client(), Offset::End, timeout);
+    let mut compared = BTreeMap::new();
+    for (topic, view) in views {
+        let Some(found) = view.topics().iter().find(|found| found.name() == topic) else {
+            continue;
+        };
+        let count = found.partitions().len() as i32;
+        let end_of = |partition: &i32| offset_of(&now, topic, *partition);
+        // Partitions cannot be removed from a topic.
+        let is_shorter = |(partition, known): (&i32, &i64)| {
+            (1..=*partition).contains(&count) || end_of(partition).is_some_and(|end| end < *known)
+        };
+        let comparison = match found.error().map(RDKafkaErrorCode::from) {
+            Some(UnknownTopicOrPartition) => Missing,
+            None if known[topic].iter().any(is_shorter) => Shorter,
+            None if known[topic]
+                .keys()
+                .all(|partition| end_of(partition).is_some()) =>
+            {
+                Intact
+            }
+            _ => Unknown,
+        };
+        let is_fenced = matches!(comparison, Missing | Shorter)
+            && newer_brokers(&view, &producer.kafka, Some(topic)).is_some();
+        compared.insert(topic, if is_fenced { Unknown } else { comparison });
+    }
+    compared
 }
 
-/// The result of comparing the topics' end offsets with the offsets that were acknowledged earlier.
-#[derive(Debug, Default)]
-pub(crate) struct ComparedTopics {
-    /// The topics that do not exist, or that end before an offset that was acknowledged earlier.
-    pub lost: BTreeSet<String>,
-    /// The topics for which Kafka gave no offset in time.
-    pub unknown: BTreeSet<String>,
-}
-
-/// Compares each topic's end offset once with its [`OffsetMark`], and gives up after about `limit`.
+/// Compares the topics' end offsets once with the `known` ones, and gives up after about `limit`.
 pub(crate) async fn compare_all(
     kafka: &KafkaConfig,
-    marks: BTreeMap<String, OffsetMark>,
+    known: PartitionOffsets,
     limit: Duration,
 ) -> Result<ComparedTopics> {
-    if marks.is_empty() {
+    if known.is_empty() {
         return Ok(ComparedTopics::default());
     }
     with_client(kafka, &[HIGH_WATERMARK], move |client| {
         let deadline = Instant::now() + limit;
+        let next_request = || {
+            let left = deadline.checked_duration_since(Instant::now())?;
+            Some((client, left.min(POLL_INTERVAL)))
+        };
+        let comparisons = compare(next_request, &known);
         let mut compared = ComparedTopics::default();
-        let mut answers = true;
-        for (topic, mark) in marks {
-            let comparison = deadline
-                .checked_duration_since(Instant::now())
-                .filter(|_| answers)
-                .and_then(|left| compare(client, &topic, mark, left.min(POLL_INTERVAL)));
-            answers = comparison.is_some();
-            match comparison.unwrap_or(Unknown) {
+        for topic in known.keys() {
+            match comparisons.get(topic.as_str()).unwrap_or(&Unknown) {
                 Intact => continue,
-                Missing | Shorter => compared.lost.insert(topic),
-                Unknown => compared.unknown.insert(topic),
+                Missing | Shorter => compared.lost.insert(topic.clone()),
+                Unknown => compared.unknown.insert(topic.clone()),
             };
         }
         compared
@@ -196,7 +210,9 @@ impl Destination {
         if self.offsets.is_empty() {
             return Ok(true);
         }
-        let compared = compare_all(kafka, self.offsets.clone(), RESUME_TIMEOUT).await?;
+        let marks = self.offsets.iter();
+        let known = marks.map(|(topic, mark)| (topic.clone(), [(mark.partition, mark.end)].into()));
+        let compared = compare_all(kafka, known.collect(), RESUME_TIMEOUT).await?;
         let cluster = existing_topics(kafka, Vec::new()).await?.cluster;
         let change = match (compared.lost.first(), compared.unknown.first()) {
             _ if is_other_cluster(&self.cluster, &cluster) => {

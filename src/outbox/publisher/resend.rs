@@ -113,6 +113,7 @@ impl Publisher {
                 Err(e) if self.resend.is_needed => {
                     tracing::info!("resending with a new producer: {}", e.line());
                     let config = &self.config;
+                    self.offsets.end_client(config, &self.producer).await;
                     let id = self.producer.transactional_id();
                     (self.producer, _) = Producer::connect(config, id).await?;
                     // The new epoch aborts the open transaction.
@@ -124,6 +125,11 @@ impl Publisher {
                     self.fenced = Some(false);
                     self.producer.purge();
                     self.producer.abort().await;
+                    self.offsets.store(&self.config, &self.producer).await;
+                    return Err(e);
+                }
+                Err(e) => {
+                    self.offsets.store(&self.config, &self.producer).await;
                     return Err(e);
                 }
                 sent => return sent,

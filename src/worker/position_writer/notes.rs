@@ -13,11 +13,13 @@ use crate::kafka::Producer;
 use crate::kafka::offsets::AcknowledgedOffsets;
 use crate::state::expired;
 use crate::state::lost_topics::{self, TopicNotes};
-use crate::state::notes::{BlockedEvent, NoteKind};
+use crate::state::notes::BlockedEvent;
 
 /// The pause after a failed statement, which keeps repeated failures from flooding the server's
 /// log.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// How often the offsets and losses that other processes have stored are read.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the session and its [`NoteWriter`] share.
 #[derive(Default)]
@@ -31,8 +33,12 @@ pub(crate) struct SessionNotes {
 }
 
 pub(crate) struct NoteWriter {
+    config: Config,
     tables: Vec<TableConfig>,
     offsets: Arc<AcknowledgedOffsets>,
+    /// When offsets that are not urgent may be stored again.
+    next_store: Instant,
+    reloaded: Instant,
     notes: Arc<Mutex<SessionNotes>>,
     stored_blocked: Option<BlockedEvent>,
     /// When the last attempt failed, if it did.
@@ -40,8 +46,8 @@ pub(crate) struct NoteWriter {
 }
 
 impl NoteWriter {
-    /// Creates the writer from what earlier sessions have `stored`.
-    pub(crate) fn new(
+    /// Creates the writer from what earlier sessions have `stored`, and compares the topics with it.
+    pub(crate) async fn new(
         config: &Config,
         producer: &Producer,
         stored: TopicNotes,
@@ -52,16 +58,21 @@ impl NoteWriter {
             tracing::warn!(topic, "{}", lost_topics::describe(&tables, topic));
         }
         notes.lock().lost = stored.lost;
+        producer.compare_offsets(&stored.marks).await;
+        producer.watch_offsets();
         NoteWriter {
+            config: config.clone(),
             tables,
-            offsets: producer.watch_offsets(&stored.marks),
+            offsets: producer.offsets(),
+            next_store: Instant::now(),
+            reloaded: Instant::now(),
             notes,
             stored_blocked: None,
             failed_at: None,
         }
     }
 
-    /// Stores new offsets and losses. Call this before the position moves, so that every topic
+    /// Stores new offsets and losses. Call this before the position moves, so that every partition
     /// published to before it has a stored offset.
     pub(super) async fn store_offsets(&mut self, connection: &Connection) {
         if !self.is_pausing()
@@ -95,17 +106,22 @@ impl NoteWriter {
         }
     }
 
-    async fn try_store_offsets(&self, connection: &Connection) -> Result<()> {
+    async fn try_store_offsets(&mut self, connection: &Connection) -> Result<()> {
         let (client, slot) = (connection.client(), &connection.slot);
-        let new = self.offsets.unstored();
-        let stored = lost_topics::store(client, slot, &new).await;
-        for topic in new.lost.keys() {
-            if self.notes.lock().lost.insert(topic.clone()) || stored.is_ok() {
-                tracing::error!(topic, "{}", lost_topics::describe(&self.tables, topic));
+        if Instant::now() >= self.next_store || self.offsets.is_urgent() {
+            let new = self.offsets.unstored();
+            let stored = lost_topics::store(client, slot, &new).await;
+            for topic in new.lost.keys() {
+                if self.notes.lock().lost.insert(topic.clone()) || stored.is_ok() {
+                    tracing::error!(topic, "{}", lost_topics::describe(&self.tables, topic));
+                }
+            }
+            stored?;
+            self.offsets.stored(&new);
+            if !new.is_empty() {
+                self.next_store = Instant::now() + new.pause();
             }
         }
-        stored?;
-        self.offsets.stored(&new);
         let events = self.notes.lock().expired;
         if events > 0 {
             expired::add_streamed(client, slot, events).await?;
@@ -114,19 +130,24 @@ impl NoteWriter {
         Ok(())
     }
 
+    /// Reads what commands and verification passes have stored, and what operators have accepted.
+    async fn reload(&mut self, connection: &Connection) -> Result<()> {
+        let stored = TopicNotes::read(connection.client(), &self.config, &connection.slot).await?;
+        self.offsets.reload(&stored.marks);
+        self.reloaded = Instant::now();
+        let mut notes = self.notes.lock();
+        for topic in stored.lost.difference(&notes.lost) {
+            tracing::error!(topic, "{}", lost_topics::describe(&self.tables, topic));
+        }
+        notes.lost = stored.lost;
+        Ok(())
+    }
+
     async fn try_refresh(&mut self, connection: &Connection) -> Result<bool> {
         let (client, slot) = (connection.client(), &connection.slot);
-        // Without a loss, offsets are stored only with the next position, so that an idle worker
-        // writes nothing.
-        if self.failed_at.is_some() || !self.offsets.unstored().lost.is_empty() {
-            self.try_store_offsets(connection).await?;
-        }
-        if !self.notes.lock().lost.is_empty() {
-            let recorded = NoteKind::Lost.read(client, slot).await?;
-            self.notes
-                .lock()
-                .lost
-                .retain(|topic| recorded.contains_key(topic));
+        self.try_store_offsets(connection).await?;
+        if self.reloaded.elapsed() >= RELOAD_INTERVAL || !self.notes.lock().lost.is_empty() {
+            self.reload(connection).await?;
         }
         let blocked = self.notes.lock().blocked.clone();
         if blocked != self.stored_blocked {

@@ -1,6 +1,8 @@
 //! A deleted topic loses events that Kafka had acknowledged. The loss is reported, and `prune`
 //! keeps their rows.
 
+mod partitions;
+
 use std::io::{BufRead as _, BufReader};
 
 use serde_json::{Value, json};

@@ -22,7 +22,6 @@ use crate::output::{ProgressMeter, print};
 use crate::postgres::{CouldNot, Query};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, LockRetry};
 use crate::setup::trigger::CutoverTable;
-use crate::state::lost_topics::{self, TopicNotes};
 use crate::state::{context::Context, expired, ownership::Ownership, position};
 
 /// Selects and locks the events of one transaction. Their number bounds the duplicates after an
@@ -50,9 +49,6 @@ pub(super) async fn deliver(
     // A marked row is never published again. So record its destination as the worker does, which
     // keeps `prune` from deleting it if that is replaced.
     position::record_kafka(client, slot, &cluster, &counts).await?;
-    let offsets = publisher
-        .producer
-        .watch_offsets(&TopicNotes::read(client, config, slot).await?.marks);
     let mut checked = Vec::new();
     for table in tables {
         let stored = StoredTable::read(client, slot, &table.config, table.oid).await?;
@@ -102,9 +98,6 @@ pub(super) async fn deliver(
             else {
                 break;
             };
-            let new = offsets.unstored();
-            lost_topics::store(client, slot, &new).await?;
-            offsets.stored(&new);
             if let events @ 1.. = publisher.expired() - expired_before {
                 expired::add_drained(client, slot, events).await?;
             }

@@ -1,0 +1,163 @@
+//! Losses that the highest offset of a topic does not show, and losses of what commands have published.
+
+use serde_json::json;
+
+use super::{LOST, assert_rows_are_kept, recreate, status};
+use crate::monitoring::metrics::wait_for_metric;
+use crate::outbox::prune::{calm, prune, stored, watermark_passed};
+use crate::outbox::verify::produce;
+use crate::support::eventually;
+use crate::support::oracle::Message;
+use crate::support::settings::set;
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::worker::CommandOutput;
+
+/// A key whose partition is the longest, and a key in another partition.
+const BUSY: i64 = 1;
+const QUIET: i64 = 2;
+
+pub(super) fn losing() -> TestEnv {
+    let mut env = calm();
+    env.exempt(EVENTS, "the topic loses records");
+    env
+}
+
+/// Recreates the topic with those records that `keeps` accepts, as if the others had been truncated.
+fn truncate(env: &mut TestEnv, keeps: impl Fn(&Message) -> bool) {
+    let mut records = env.topic.read();
+    records.retain(keeps);
+    recreate(env, 6);
+    produce(&env.topic, &records);
+}
+
+fn lose_quiet_partition(env: &mut TestEnv) {
+    let used = env.topic.end_offsets().into_iter().filter(|end| *end > 0);
+    assert_eq!(used.count(), 2, "the keys share a partition");
+    truncate(env, |record| record.key() == BUSY.to_string());
+}
+
+fn insert_events(env: &mut TestEnv) {
+    env.insert(BUSY, 20);
+    env.insert(QUIET, 3);
+}
+
+/// Lets a worker prove all rows delivered.
+fn stream(env: &mut TestEnv) {
+    let mut worker = env.start_streaming();
+    watermark_passed(env);
+    worker.stop();
+    env.wait_slot_released();
+}
+
+/// Drops the slot, and lets `recover` publish what it held.
+fn recover(env: &mut TestEnv) -> CommandOutput {
+    env.exempt(POSITIONS, "the slot is dropped");
+    let slot = env.slot.clone();
+    env.sql(&format!("SELECT pg_drop_replication_slot('{slot}')"));
+    env.run_ok(&["recover"])
+}
+
+#[apply(test)]
+fn a_restarted_worker_notices_a_short_partition_that_it_then_refills() {
+    let mut env = losing();
+    env.init();
+    insert_events(&mut env);
+    stream(&mut env);
+    lose_quiet_partition(&mut env);
+    assert_rows_are_kept(&mut env);
+    env.insert(QUIET, 30);
+    let mut worker = env.start_streaming();
+    worker.wait_for_log(LOST);
+    watermark_passed(&mut env);
+    assert_rows_are_kept(&mut env);
+    worker.stop();
+}
+
+#[apply(test)]
+fn an_idle_worker_stores_its_last_offsets_and_notices_a_short_partition() {
+    let mut env = losing();
+    env.init();
+    let mut worker = env.start_streaming();
+    insert_events(&mut env);
+    watermark_passed(&mut env);
+    env.insert(QUIET, 1);
+    let ends = "SELECT string_agg(split_part(slot, '/', 5), ' ' ORDER BY length(slot)) FROM outbox_tailer.watermark
+                WHERE slot LIKE '%/offset/%'";
+    eventually("each partition has one note, with its end", || {
+        (env.value::<String>(ends) == "4 20").then_some(())
+    });
+    worker.signal("STOP");
+    truncate(&mut env, |record| {
+        record.key() == BUSY.to_string() || record.offset < 3
+    });
+    worker.signal("CONT");
+    worker.wait_for_log(LOST);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_command_notices_the_loss_before_it_refills_the_partition() {
+    let mut env = losing();
+    env.init();
+    insert_events(&mut env);
+    stream(&mut env);
+    lose_quiet_partition(&mut env);
+    env.insert(QUIET, 30);
+    let recovered = recover(&mut env);
+    assert!(recovered.stderr.contains(LOST), "{recovered:#?}");
+    stream(&mut env);
+    assert_rows_are_kept(&mut env);
+}
+
+#[apply(test)]
+fn the_loss_of_what_init_has_published_keeps_the_rows() {
+    let mut env = losing();
+    env.configure(set().kafka("delivery = 'exactly_once'"));
+    insert_events(&mut env);
+    env.run_ok(&["init", "--publish-existing", "--wait", "100"]);
+    stream(&mut env);
+    recreate(&mut env, 6);
+    assert_rows_are_kept(&mut env);
+}
+
+#[apply(test)]
+fn the_loss_of_what_recover_has_published_keeps_the_rows() {
+    let mut env = losing();
+    env.init();
+    insert_events(&mut env);
+    recover(&mut env);
+    stream(&mut env);
+    lose_quiet_partition(&mut env);
+    assert_rows_are_kept(&mut env);
+}
+
+#[apply(test)]
+fn a_role_without_access_to_the_notes_stores_its_offsets_and_the_worker_watches_them() {
+    let mut env = losing();
+    insert_events(&mut env);
+    env.run_ok(&["init", "--from-now", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    let role = format!("backfill_{}", env.database);
+    env.sql(&format!(
+        "CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA outbox_tailer TO {role};
+         GRANT SELECT ON outbox_event, outbox_tailer.ownership, outbox_tailer.position, outbox_tailer.schema_version TO {role};
+         GRANT SELECT, INSERT, UPDATE ON outbox_tailer.audit TO {role};
+         GRANT SELECT, DELETE ON outbox_tailer.not_streamed TO {role}"
+    ));
+    env.log_in_as(&role);
+    let backfill = env.run_ok(&["backfill", "--not-streamed"]);
+    assert!(backfill.stderr.contains("not compared"), "{backfill:#?}");
+    env.log_in_as("postgres");
+    watermark_passed(&mut env);
+    lose_quiet_partition(&mut env);
+    assert_rows_are_kept(&mut env);
+    wait_for_metric(&mut worker, "lost_topics", |lost| lost == 1.0);
+
+    let name = env.topic.name.clone();
+    env.run_ok(&["init", "--accept-lost-topic", &name]);
+    wait_for_metric(&mut worker, "lost_topics", |lost| lost == 0.0);
+    assert_eq!(status(&env)["lost_topics"], json!([]));
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty());
+    worker.stop();
+}
