@@ -81,10 +81,6 @@ pub(super) async fn carry_over(
     let pending = origin.confirmed..Lsn::from(u64::MAX);
     slot_changes::store_pending_ids(transaction, reader, &origin_config, &origin_now, pending)
         .await?;
-    // The new entries have no statistics, and a nested loop would take quadratic time.
-    transaction
-        .script("disable nested loops", "SET LOCAL enable_nestloop = off")
-        .await?;
 
     let filters = RowFilters::of(transaction, config).await?;
     let origin_filters = RowFilters::of(transaction, &origin_config).await?;

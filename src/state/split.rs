@@ -19,7 +19,10 @@ use crate::postgres::catalog::event::{EventSql, output};
 
 const CARRY: &str = "carry over what the copied replication slot still owes";
 
-/// A slot and its copy.
+/// New entries have no statistics, and a nested loop would take quadratic time.
+const AVOID_NESTED_LOOPS: &str = "SET LOCAL enable_nestloop = off; SET LOCAL jit = off";
+
+/// A slot and its copy. Its methods must run in a transaction.
 pub(crate) struct Split<'a> {
     pub origin: &'a str,
     pub copy: &'a str,
@@ -61,6 +64,7 @@ impl Split<'_> {
         share: &TableShare<'_>,
     ) -> Result<()> {
         let (origin, copy, oid) = (&self.origin, &self.copy, &share.event.table);
+        client.script(CARRY, AVOID_NESTED_LOOPS).await?;
         if quarantine::table_exists(client).await? {
             self.move_stored_copies(client, share).await?;
             let letters = share.select(
@@ -189,6 +193,7 @@ impl Split<'_> {
             "DELETE FROM outbox_tailer.not_streamed n WHERE slot = $1 AND table_oid = $2::oid
                AND NOT EXISTS (SELECT FROM ({owed}) o WHERE o.event_id = n.event_id {key})"
         );
+        client.script(CARRY, AVOID_NESTED_LOOPS).await?;
         client.run(CARRY, &sql, &[&self.copy, &event.table]).await
     }
 }
