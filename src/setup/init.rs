@@ -150,6 +150,7 @@ pub(crate) async fn complete(
             outcome.existing_rows = fresh::create(ctx, args, epoch).await?;
         }
     }
+    kafka::accept_topics(ctx, outcome.created).await?;
     if !ctx.dry_run {
         published_rows::forget_finished(ctx.client(), name).await?;
     }
