@@ -19,6 +19,7 @@ use crate::state::diagnosis::StartProblem;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::owed::Owed;
 use crate::state::ownership::OwnershipPhase;
+use crate::state::pruning::PruningStatus;
 use crate::state::recovery::{self, PastRecovery};
 use crate::state::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
@@ -52,6 +53,8 @@ pub(super) struct PostgresStatus {
     pub topic_notes: TopicNotes,
     /// `None` if continuous verification is off.
     pub verification: Option<VerificationStatus>,
+    /// `None` if the worker does not prune, or has not tried yet.
+    pub pruning: Option<PruningStatus>,
     pub refusal: Option<Error>,
     /// Whether a worker or a command is recovering the slot. Only read with `recover.automatic`.
     pub is_recovering: bool,
@@ -260,6 +263,10 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
             .await
             .unwrap_or(None)
             .map(|row| row.status),
+        pruning: PruningStatus::read(client, name)
+            .await
+            .unwrap_or(None)
+            .filter(|_| config.prune.retention.is_some()),
         topic_notes: TopicNotes::read(client, config, name)
             .await
             .unwrap_or_default(),
@@ -428,6 +435,7 @@ pub(super) mod tests {
             cluster: None,
             topic_notes: TopicNotes::default(),
             verification: None,
+            pruning: None,
             refusal: None,
             is_recovering: false,
             last_recovery: None,

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
+use strum::VariantArray as _;
 
 use super::StatusLevel::{Fine, Incomplete, Lagging, Waiting};
 use super::StatusReport;
@@ -15,6 +16,7 @@ use crate::check::worker::{Quantiles, WorkerStatus};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind};
 use crate::output::{bytes, seconds, visible};
+use crate::state::pruning::{KeepReason, PruningStatus};
 use crate::state::{
     lost_topics, not_streamed, owed::Owed, tables, verification::VerificationStatus,
 };
@@ -84,6 +86,7 @@ impl Serialize for StatusReport<'_> {
             "topics": self.topics().ok(),
             "lost_topics": self.lost_topics,
             "verification": server.map(|server| &server.verification),
+            "pruning": server.map(|server| &server.pruning),
             "worker": worker,
             "standbys": self.failover_risks,
             "errors": {
@@ -135,6 +138,13 @@ impl Display for StatusReport<'_> {
         }) = &self.server
         {
             show_verification(status, screen);
+        }
+        if let Ok(PostgresStatus {
+            pruning: Some(status),
+            ..
+        }) = &self.server
+        {
+            show_pruning(status, screen);
         }
         match &self.worker {
             Ok(worker) => show_worker(worker, screen),
@@ -297,6 +307,31 @@ impl StatusReport<'_> {
                 ),
             );
         }
+    }
+}
+
+fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
+    if let Some(failure) = &status.failure {
+        screen.line("prune", format!("the last attempt has failed: {failure}"));
+    }
+    if status.is_unchecked {
+        screen.line(
+            "prune",
+            "rows are deleted without comparing them with Kafka; `outbox-tailer check --for run` says why",
+        );
+    }
+    for reason in KeepReason::VARIANTS {
+        if let Some(&rows) = status.kept.get(reason.name()) {
+            let rows = counted(rows, "old row");
+            screen.line("prune", format!("keeps {rows}: {}", reason.describe()));
+        }
+    }
+    if status.without_record > 0 {
+        let events = counted(status.without_record, "event");
+        screen.line(
+            "prune",
+            format!("{events} could not be compared, because retention or compaction had removed records"),
+        );
     }
 }
 
