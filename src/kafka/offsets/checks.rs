@@ -10,10 +10,9 @@ use rdkafka::error::RDKafkaErrorCode::{self, UnknownTopicOrPartition};
 use serde::{Deserialize, Serialize};
 
 use self::OffsetComparison::{Intact, Missing, Shorter, Unknown};
+pub(crate) use super::ComparedTopics;
 use super::list::PartitionsByLeader;
-use super::{
-    AcknowledgedOffsets, ComparedTopics, HIGH_WATERMARK, OffsetMark, PartitionOffsets, offset_of,
-};
+use super::{AcknowledgedOffsets, HIGH_WATERMARK, OffsetMark, PartitionOffsets, offset_of};
 use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 use crate::kafka::cluster::existing_topics;

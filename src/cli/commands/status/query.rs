@@ -168,8 +168,7 @@ pub(super) async fn servers(
         if let Ok(server) = &server {
             lost = server
                 .topic_notes
-                .clone()
-                .compare(config, CONNECT_LIMIT)
+                .compare_offsets(config, CONNECT_LIMIT)
                 .await
                 .lost;
         }
