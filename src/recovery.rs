@@ -32,6 +32,7 @@ use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
+use crate::state::recovery::delete_foreign_watermarks;
 use crate::state::{audit::AuditAction, context::Context, ownership, position, quarantine};
 
 mod automatic;
@@ -303,7 +304,17 @@ async fn write_position(
         } else {
             // The witness record is older. The worker updates it before it confirms anything to
             // the slot.
-            position::insert(&transaction, config, &system, &descriptor, point, epoch).await?;
+            let is_same_cluster = old.is_some_and(|row| row.system_identifier == system.identifier);
+            delete_foreign_watermarks(&transaction, slot, is_same_cluster, point).await?;
+            position::insert_keeping_watermarks(
+                &transaction,
+                config,
+                &system,
+                &descriptor,
+                point,
+                epoch,
+            )
+            .await?;
         }
     }
     // This includes the topics that this run discovered, so that no key changes partition.

@@ -1,12 +1,13 @@
-//! The lock that a recovery holds, and the audit records of automatic recoveries.
+//! The lock that a recovery holds, the watermarks that it keeps, and the audit records of automatic
+//! recoveries.
 
 use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::{audit, position::WRITTEN_BY_SQL};
+use super::{audit, forks::full_xid, position::WRITTEN_BY_SQL};
 use crate::config::Config;
-use crate::core::Diagnostic;
+use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
 use crate::postgres::{Query, apply, from_row};
 
@@ -111,6 +112,34 @@ pub(crate) async fn rewritten_since_position(
     );
     client
         .rows("read the system catalogs", &sql, &[&slot, &tables])
+        .await
+}
+
+/// Deletes the slot's watermarks, except those that this server, or one whose WAL it has replayed,
+/// has taken before `position`. `prune` needs those to know the age of rows.
+///
+/// Transaction ids mean something else in a logical copy, even if it is in a clone with the same
+/// system identifier. A restored dump has rows that are older than their table's primary key, and a
+/// server whose ids lag behind has rows that are older than their own snapshot.
+pub(crate) async fn delete_foreign_watermarks(
+    client: &impl Query,
+    slot: &str,
+    is_same_cluster: bool,
+    position: Lsn,
+) -> Result<()> {
+    let sql = format!(
+        "DELETE FROM outbox_tailer.watermark w WHERE slot = $1 AND NOT (
+           $2 AND lsn <= $3 AND {written} >= pg_snapshot_xmax(snapshot)::text::bigint
+           AND EXISTS (SELECT FROM pg_constraint k WHERE k.conrelid = w.tableoid AND k.contype = 'p' AND {written} > {}))",
+        full_xid("k.xmin"),
+        written = full_xid("w.xmin"),
+    );
+    client
+        .write(
+            "delete old watermarks",
+            &sql,
+            &[&slot, &is_same_cluster, &position],
+        )
         .await
 }
 

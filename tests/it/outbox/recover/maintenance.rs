@@ -1,0 +1,66 @@
+//! Recovery around ordinary database work: pruning, migrations and restores.
+
+use super::{drop_slot, recovers};
+use crate::outbox::prune::{EAGER, prune, watermark_passed};
+use crate::outbox::repeated_ids::{REVISIONS, by_revision};
+use crate::support::servers;
+use crate::support::settings::set;
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+
+/// Returns an outbox with text payloads, whose ids are the revisions of each key.
+fn environment() -> TestEnv {
+    let postgres = servers::short_transaction_postgres();
+    let mut env = TestEnv::with(postgres, servers::shared_kafka(), REVISIONS, &[]);
+    env.exempt(EVENTS, "the ids are not unique");
+    env.exempt(POSITIONS, "the slot is replaced");
+    let outbox = by_revision("outbox_event", &env.topic.name);
+    env.configure(set().worker(EAGER).outbox(outbox));
+    env
+}
+
+/// Streams what `write` commits until a watermark covers it, and then drops the slot.
+fn deliver_and_lose_slot(env: &mut TestEnv, write: impl FnOnce(&mut TestEnv)) {
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    watermark_passed(env);
+    write(env);
+    watermark_passed(env);
+    worker.stop();
+    drop_slot(env);
+}
+
+fn rows(env: &mut TestEnv) -> i64 {
+    env.value("SELECT count(*) FROM outbox_event")
+}
+
+fn watermarks(env: &mut TestEnv) -> i64 {
+    env.value("SELECT count(*) FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'")
+}
+
+#[apply(test)]
+fn a_recovery_does_not_postpone_pruning() {
+    let mut env = environment();
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    env.insert(2, 3);
+    recovers(&env, &[]);
+    prune(&env, &[]);
+    assert_eq!(rows(&mut env), 3);
+}
+
+#[apply(test)]
+#[before_release]
+fn a_recovery_discards_the_watermarks_of_a_logical_copy() {
+    for copy in [
+        // A dump is restored, or the server is another one, or its WAL or its transaction ids lag behind.
+        "ALTER TABLE outbox_tailer.watermark DROP CONSTRAINT watermark_pkey, ADD PRIMARY KEY (slot, lsn)",
+        "UPDATE outbox_tailer.position SET system_identifier = '1'",
+        "UPDATE outbox_tailer.watermark SET lsn = lsn + 1e12",
+        "UPDATE outbox_tailer.watermark SET snapshot = '4000000000:4000000000:'",
+    ] {
+        let mut env = environment();
+        deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+        env.sql(copy);
+        recovers(&env, &[]);
+        assert_eq!(watermarks(&mut env), 0, "{copy}");
+    }
+}
