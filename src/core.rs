@@ -27,6 +27,8 @@ pub mod avro;
 pub mod batches;
 mod bytes;
 mod calendar;
+#[doc(hidden)]
+pub mod canonical_json;
 mod compose;
 pub mod convert;
 pub mod dead_letter;

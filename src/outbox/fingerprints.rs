@@ -10,6 +10,7 @@ use super::record_schemas::value_encodings;
 use super::records::{Digest, RecordBuilder, RecordIdentity, digest, fingerprint, unlimited_topic};
 use super::rows::StoredTable;
 use crate::core::avro::AvroSchema;
+use crate::core::canonical_json::canonical;
 use crate::core::pgoutput::Relation;
 use crate::core::router::Record;
 use crate::core::routing::RoutingDecision;
@@ -34,6 +35,15 @@ pub(crate) fn event_digest(identity: RecordIdentity<'_>) -> Digest {
 /// the bytes in the record depend on the schema version.
 pub(crate) fn avro_fingerprint(event: Digest, key_text: &[u8]) -> Digest {
     digest([Some(&event[..]), Some(key_text)])
+}
+
+/// Returns the hash of a record's value. A table rewrite can have changed the type of the payload, so
+/// after one, all texts of a JSON document have the same hash.
+pub(crate) fn value_digest(value: Option<&[u8]>, is_rewritten: bool) -> Digest {
+    match value.filter(|_| is_rewritten).and_then(canonical) {
+        Some(document) => digest([None, Some(&document[..])]),
+        None => digest([value]),
+    }
 }
 
 /// Builds the parts of one table's records by which they are recognized.
@@ -131,19 +141,20 @@ impl Fingerprinter {
     }
 
     /// Returns the hashes of a row's value: as it is, and encoded with each of these schemas. An
-    /// unpublishable row has none.
+    /// unpublishable row has none. `is_rewritten` is passed to [`value_digest`].
     pub(crate) fn values(
         &mut self,
         row: &[Option<&[u8]>],
         schemas: &BTreeMap<u32, &[Arc<AvroSchema>]>,
+        is_rewritten: bool,
     ) -> Box<[Digest]> {
         let kind = self.value_builder.value_kind();
         let name = self.value_builder.record_name(row).unwrap_or_default();
         let hashes = with_record(&mut self.value_builder, row, |record| {
-            let mut hashes = vec![digest([record.value])];
+            let mut hashes = vec![value_digest(record.value, is_rewritten)];
             for (payload, (id, schemas)) in record.value.into_iter().cycle().zip(schemas) {
                 let encoded = value_encodings(kind, payload, &name, schemas, *id);
-                hashes.extend(encoded.map(|value| digest([Some(&value[..])])));
+                hashes.extend(encoded.map(|value| value_digest(Some(&value), is_rewritten)));
             }
             hashes.into_boxed_slice()
         });

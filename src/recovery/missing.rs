@@ -89,6 +89,9 @@ pub(super) async fn find_missing(
 /// Identifies the version of row `r` that a snapshot sees.
 const PLACE: &str = "(r.tableoid::text || r.ctid::text)";
 
+/// The SQL condition that a table rewrite might have given row `r` its `xmin`.
+const IS_REWRITTEN: &str = "EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND age(r.xmin) >= age(c.xmin))";
+
 struct TableSearch {
     /// The SQL condition for the rows that are searched for.
     searched: String,
@@ -135,26 +138,27 @@ impl Search<'_, '_> {
         let event = &stored.standings.event;
         let is_sealed = sealed.as_deref().unwrap_or("false");
         let any_value = any_value(self.rows, stored);
-        let [is_passed, is_rewritten] = match is_checked && config.kafka.exactly_once {
+        let is_rewritten = if is_checked { IS_REWRITTEN } else { "false" };
+        let [is_passed, is_updated] = match is_checked && config.kafka.exactly_once {
             true => may_be_published(self.rows, stored),
             false => ["false"; 2].map(String::from),
         };
         let (labels, found) = (&mut self.rows.labels[table], &mut self.found);
         let sql = format!(
-            "SELECT {}, {}, {is_sealed}, {any_value}, {is_passed}, {is_rewritten}, {} FROM {} WHERE {condition}",
+            "SELECT {}, {}, {is_sealed}, {any_value}, {is_passed}, {is_rewritten}, {is_updated}, {} FROM {} WHERE {condition}",
             event.digest(),
             full_xid("r.xmin"),
             labels.select_list(),
             stored.from
         );
-        const LABEL: usize = 6;
+        const LABEL: usize = 7;
         let has_avro_values = config.tables[table].payload_schema.is_some();
         let mut rows = Scan::start(transaction, &sql).await?;
         let (mut nameless, mut has_values) = (0, false);
         while let Some(row) = rows.next().await? {
             let event = digest_of(&row, 0);
-            let [is_sealed, any_value, is_passed, is_rewritten]: [bool; 4] =
-                [2, 3, 4, 5].map(|at| row.get(at));
+            let [is_sealed, any_value, is_passed, is_rewritten, is_updated]: [bool; 5] =
+                [2, 3, 4, 5, 6].map(|at| row.get(at));
             let (key, id): (Option<&[u8]>, Option<&[u8]>) = (row.get(LABEL), row.get(LABEL + 1));
             let [key_text, id_text] = [key, id].map(|bytes| bytes.map(String::from_utf8_lossy));
             let (key_text, id_text) = (key_text.as_deref(), id_text.unwrap_or_default());
@@ -187,9 +191,12 @@ impl Search<'_, '_> {
                 xid: row.get(1),
                 has_random_id: id.is_some_and(is_random_id),
             };
-            found
-                .sightings
-                .add_row(label.digest, origin, has_avro_values && !any_value);
+            found.sightings.add_row(
+                label.digest,
+                origin,
+                has_avro_values && !any_value,
+                is_rewritten,
+            );
             has_values |= !any_value;
             self.without_values.extend(any_value.then_some(Candidate {
                 fingerprint: label.digest,
@@ -198,7 +205,9 @@ impl Search<'_, '_> {
             }));
             let topic = found.topics.entry(label.topic).or_default();
             topic.passed.extend(is_passed.then_some(event));
-            topic.rewritten.extend(is_rewritten.then_some(event));
+            topic
+                .rewritten
+                .extend((is_rewritten || is_updated).then_some(event));
         }
         if nameless > 0 && is_checked {
             self.unidentifiable.push(format!(
@@ -301,9 +310,11 @@ impl Search<'_, '_> {
                     && let Some(schemas) = self.found.sightings.schemas_of(label.digest)
                 {
                     let is_compared = !row.get::<_, bool>(first);
+                    let is_rewritten = self.found.sightings.is_rewritten(label.digest);
                     candidates.push(Candidate {
                         fingerprint: label.digest,
-                        values: is_compared.then(|| labels.values(&table.values(&row), &schemas)),
+                        values: is_compared
+                            .then(|| labels.values(&table.values(&row), &schemas, is_rewritten)),
                         event: digest_of(&row, first + 1),
                     });
                 }
@@ -442,17 +453,17 @@ fn any_value(rows: &OutboxRows<'_>, table: &StoredTable) -> String {
     )
 }
 
-/// Returns the SQL conditions for `TopicSearch::passed` and `TopicSearch::rewritten`.
+/// Returns the SQL conditions that the stream might have passed row `r`, and that it might have been updated.
 fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable) -> [String; 2] {
     let is_older = position::is_older_than_position(&rows.config.postgres.slot);
     let is_passed = format!("({} OR {is_older})", rows.is_witness_ahead);
     // The updates of pollers say nothing about the rows that the stream owns.
-    let is_rewritten = format!(
-        "({} AND {} OR EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND age(r.xmin) >= age(c.xmin)))",
+    let is_updated = format!(
+        "({} AND {})",
         table.standings.owner_column.is_none(),
         has_updates(&format!("{}::oid", table.oid))
     );
-    [is_passed, is_rewritten]
+    [is_passed, is_updated]
 }
 
 /// Waits until no open Kafka transaction hides a record that is in these topics now.

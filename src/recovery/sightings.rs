@@ -7,10 +7,10 @@ use crate::core::avro::{AvroSchema, schema_id};
 use crate::core::fork::{Fork, RecordOrigin, RowOrigin, proves};
 use crate::core::schemas::InputKind;
 use crate::error::Result;
-use crate::outbox::fingerprints::{avro_fingerprint, event_digest};
+use crate::outbox::fingerprints::{avro_fingerprint, event_digest, value_digest};
 use crate::outbox::matching::{Comparable, Match, assign};
 use crate::outbox::record_schemas::{KeyTexts, RecordSchemas, key_schema_id};
-use crate::outbox::records::{Digest, RecordIdentity, digest};
+use crate::outbox::records::{Digest, RecordIdentity};
 use crate::recovery::deliveries::{Deliveries, Delivery};
 
 /// A row to which a record with its fingerprint might belong.
@@ -48,6 +48,8 @@ struct Wanted {
     /// That of the newest row, which is the hardest to prove.
     origin: RowOrigin,
     has_avro_value: bool,
+    /// Whether a table rewrite might have changed the text of a row's payload.
+    is_rewritten: bool,
     is_proven: bool,
 }
 
@@ -69,14 +71,26 @@ impl Sightings {
         }
     }
 
-    pub(super) fn add_row(&mut self, fingerprint: Digest, origin: RowOrigin, has_avro_value: bool) {
+    pub(super) fn add_row(
+        &mut self,
+        fingerprint: Digest,
+        origin: RowOrigin,
+        has_avro_value: bool,
+        is_rewritten: bool,
+    ) {
         let wanted = self.wanted.entry(fingerprint).or_insert(Wanted {
             origin,
             has_avro_value,
+            is_rewritten,
             is_proven: false,
         });
         wanted.origin.xid = wanted.origin.xid.max(origin.xid);
         wanted.has_avro_value |= has_avro_value;
+        wanted.is_rewritten |= is_rewritten;
+    }
+
+    pub(super) fn is_rewritten(&self, fingerprint: Digest) -> bool {
+        (self.wanted.get(&fingerprint)).is_some_and(|row| row.is_rewritten)
     }
 
     /// Adds a record that has one of these fingerprints. If rows have several of them, it proves
@@ -97,7 +111,7 @@ impl Sightings {
             self.records.push(Sighting {
                 fingerprint,
                 schema_id,
-                value: digest([value]),
+                value: value_digest(value, row.is_rewritten),
                 shows: match proves(&self.forks, row.origin, origin) {
                     _ if rows().count() > 1 => Delivery::Ambiguous,
                     true => Delivery::Delivered,

@@ -36,7 +36,7 @@ pub(super) struct TopicSearch {
     pub is_cut: bool,
     /// With `exactly_once`, the events that the stream might have passed.
     pub passed: Vec<Digest>,
-    /// With `exactly_once`, the events whose rows might be older than their `xmin`.
+    /// The events whose rows might be older than their `xmin`. Updates count only with `exactly_once`.
     pub rewritten: Vec<Digest>,
 }
 

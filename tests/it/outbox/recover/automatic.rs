@@ -686,6 +686,25 @@ fn with_exactly_once_a_rewritten_row_is_searched_for_in_the_whole_topic() {
 
 #[apply(test)]
 #[before_release]
+fn with_exactly_once_a_new_payload_type_is_no_reason_to_decline() {
+    let postgres = servers::short_transaction_postgres();
+    let mut env = TestEnv::with(postgres, servers::shared_kafka(), REVISIONS, &[]);
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    env.settings.outbox = by_revision("outbox_event", &env.topic.name);
+    turn_on(&mut env, "");
+    env.run_ok(&["init", "--wait", "100"]);
+    let worker = env.start_streaming();
+    env.sql(r#"INSERT INTO outbox_event VALUES (1, 1, 'E', '{"b":1,"a":2}')"#);
+    lose_slot_hours_later(&mut env, worker);
+    env.insert(2, 3);
+    env.sql("ALTER TABLE outbox_event ALTER payload TYPE jsonb USING payload::jsonb");
+    let mut worker = env.start();
+    assert_eq!(recovers(&mut worker), 3);
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
 fn with_exactly_once_an_expired_event_is_not_published_again() {
     let mut env = environment("");
     env.configure(set().kafka("delivery = 'exactly_once'"));

@@ -1,5 +1,7 @@
 //! Recovery around ordinary database work: pruning, migrations and restores.
 
+use serde_json::Value;
+
 use super::{drop_slot, recovers};
 use crate::outbox::prune::{EAGER, prune, watermark_passed};
 use crate::outbox::repeated_ids::{REVISIONS, by_revision};
@@ -27,6 +29,11 @@ fn deliver_and_lose_slot(env: &mut TestEnv, write: impl FnOnce(&mut TestEnv)) {
     watermark_passed(env);
     worker.stop();
     drop_slot(env);
+}
+
+fn report(env: &TestEnv, arguments: &[&str]) -> Value {
+    let output = recovers(env, &[&["--json"], arguments].concat());
+    serde_json::from_str(output.stdout.lines().last().unwrap()).unwrap()
 }
 
 fn rows(env: &mut TestEnv) -> i64 {
@@ -63,4 +70,36 @@ fn a_recovery_discards_the_watermarks_of_a_logical_copy() {
         recovers(&env, &[]);
         assert_eq!(watermarks(&mut env), 0, "{copy}");
     }
+}
+
+const TO_JSONB: &str = "ALTER TABLE outbox_event ALTER payload TYPE jsonb USING payload::jsonb";
+
+/// Inserts the first event of a key.
+fn write(env: &mut TestEnv, key: i64, payload: &str) {
+    env.sql(&format!(
+        "INSERT INTO outbox_event (order_id, revision, payload) VALUES ({key}, 1, '{payload}')"
+    ));
+}
+
+/// Makes a recovery start its search after the existing records.
+fn let_hours_pass(env: &mut TestEnv) {
+    env.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%')");
+}
+
+#[apply(test)]
+fn a_new_payload_type_repeats_no_event_and_hides_no_reused_id() {
+    let mut env = environment();
+    deliver_and_lose_slot(&mut env, |env| {
+        write(env, 1, r#"{"total":1e2,"id":"\u00e9"}"#);
+        write(env, 2, r#"{"n":12345678901234567890123}"#);
+    });
+    let_hours_pass(&mut env);
+    env.sql("DELETE FROM outbox_event WHERE order_id = 2");
+    write(&mut env, 2, r#"{"n":12345678901234567890124}"#);
+    write(&mut env, 3, "{}");
+    env.sql(TO_JSONB);
+    write(&mut env, 4, "{}");
+    let report = report(&env, &[]);
+    let counts = ["published", "unproven", "delivered"].map(|name| report[name].as_u64());
+    assert_eq!(counts, [3, 1, 1].map(Some), "{report}");
 }
