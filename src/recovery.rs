@@ -26,7 +26,7 @@ use tokio_postgres::Client;
 use crate::core::recovery::Decline;
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{previous_prefix::PreviousPrefix, witness::record_move};
-use crate::outbox::reading::{READ_TABLE, disable_timeouts};
+use crate::outbox::reading::{DataFiles, READ_TABLE, Restarts, disable_timeouts, lock_tables};
 use crate::output::{Report, note};
 use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
@@ -78,7 +78,13 @@ pub(crate) async fn start_after_poller(
 /// It is safe to call again after any error. A usage error means that the operator must decide
 /// something first. If the gap can have logical decoding messages, the result is never `Ok`.
 pub(crate) async fn run_recovery(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<()> {
-    let report = replace_slot(ctx, plan).await?;
+    let mut restarts = Restarts::default();
+    let report = loop {
+        match replace_slot(ctx, plan).await {
+            Ok(report) => break report,
+            Err(error) => restarts.allow(error)?,
+        }
+    };
     report.emit(plan.args.json)?;
     report
         .lost_messages
@@ -87,6 +93,8 @@ pub(crate) async fn run_recovery(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> 
 
 async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<RecoveryReport> {
     let (config, client, args) = (ctx.config, ctx.client(), &plan.args);
+    // A rewrite can change the columns and every row's `xmin`, so all steps must see the same files.
+    let files = DataFiles::read(client, &config.tables).await?;
     let now = ctx.describe().await?;
     check_table_kinds(&now)?;
     if now.publication.is_some() || now.filtered {
@@ -147,6 +155,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     disable_timeouts(&transaction).await?;
     // This runs first, because a key or an id that is not UTF-8 would make the other reads fail.
     interruptible(sender.check_encoding(rows)).await?;
+    files.check_unchanged(&interruptible(lock_tables(&transaction, &config.tables)).await?)?;
     let uncertain = interruptible(missing::find_missing(rows, &transaction, &mut report)).await?;
     if plan.automatic.is_none() {
         interruptible(rows.check_order(&transaction)).await?;
@@ -192,6 +201,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     let transaction = temporary
         .begin_in_snapshot(&mut reader.client, ctx.wait)
         .await?;
+    files.check_unchanged(&interruptible(lock_tables(&transaction, &config.tables)).await?)?;
     let descriptor = publication::describe_suitable(&transaction, config).await?;
     // The snapshot has been imported, so this command may end the transaction that exported it.
     temporary.system = temporary.replication.identify_system().await?;

@@ -274,7 +274,7 @@ impl NumberedTable {
             "SELECT {xid}, {columns} FROM {from} WHERE {xid} >= {first} LIMIT {}",
             ROWS_MAX - new.len()
         );
-        let snapshot = reading::snapshot(client).await?;
+        let snapshot = reading::snapshot_of(client, std::slice::from_ref(&self.table)).await?;
         let mut rows = Scan::start(&snapshot, &sql).await?;
         while let Some(row) = rows.next().await? {
             if let Some(id) = reading::bytes(&row, 1).and_then(number) {

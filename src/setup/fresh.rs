@@ -18,6 +18,7 @@ use serde_json::json;
 use crate::core::plural::counted_as;
 use crate::error::{Error, Result};
 use crate::outbox::order::{EventOrder, order_of};
+use crate::outbox::reading::{Restarts, lock_tables};
 use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::existing_rows::{self, CHOICES, NotStreamedChange};
@@ -39,7 +40,17 @@ pub(super) async fn create(
         print_plan(ctx, args).await?;
         return Ok(RowCounts::default());
     }
-    let created = Box::pin(create_slot_and_position(ctx, args, epoch)).await;
+    let mut restarts = Restarts::default();
+    let created = loop {
+        match Box::pin(create_slot_and_position(ctx, args, epoch)).await {
+            Ok(counts) => break Ok(counts),
+            Err(error) => {
+                if let Err(error) = restarts.allow(error) {
+                    break Err(error);
+                }
+            }
+        }
+    };
     if created.is_err() && is_new_publication && ctx.slot().await?.is_none() {
         let drop = format!(
             "DROP PUBLICATION IF EXISTS {}",
@@ -93,6 +104,10 @@ async fn create_slot_and_position(
     let transaction = temporary
         .begin_in_snapshot(&mut ctx.sql.client, ctx.wait)
         .await?;
+    if args.ownership_column.is_none() {
+        // An earlier lock would deadlock: the slot waits for a queued ALTER TABLE, which has a transaction id.
+        lock_tables(&transaction, &config.tables).await?;
+    }
     let now = publication::describe_suitable(&transaction, config).await?;
     let mut existing = NotStreamedChange::default();
     if let Some(column) = &args.ownership_column {

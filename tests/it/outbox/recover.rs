@@ -27,6 +27,7 @@ use crate::support::{env_number, eventually};
 
 mod automatic;
 mod maintenance;
+mod rewrites;
 mod scale;
 mod unpublishable;
 
