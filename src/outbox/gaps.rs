@@ -41,6 +41,9 @@ struct NumberGap {
     is_after_kept: bool,
     /// The numbers in the gap that were found in the topic, as ranges because most are consecutive.
     published: Vec<(i64, i64)>,
+    /// The numbers that were found in the dead-letter topic. They can be older than all records that
+    /// were read from the topic, so they do not show where a key's known events begin.
+    dead_letters: Vec<(i64, i64)>,
 }
 
 impl NumberGaps {
@@ -99,7 +102,7 @@ impl NumberGaps {
                 NumberGap {
                     after,
                     is_after_kept,
-                    published: Vec::new(),
+                    ..NumberGap::default()
                 },
             )
         };
@@ -117,15 +120,22 @@ impl NumberGaps {
 
     /// Records that the event with this key and number is in the topic.
     pub(crate) fn published(&mut self, key: &[u8], number: i64) {
-        let mut later = self
-            .0
-            .range_mut((Excluded((key.to_vec(), number)), Unbounded));
-        if let Some(((of, _), gap)) = later.next()
-            && of == key
-            && gap.after < Some(number)
-        {
+        if let Some(gap) = self.gap_of(key, number) {
             add_to_ranges(&mut gap.published, number);
         }
+    }
+
+    /// Records that the event with this key and number is in the dead-letter topic.
+    pub(crate) fn dead_lettered(&mut self, key: &[u8], number: i64) {
+        if let Some(gap) = self.gap_of(key, number) {
+            add_to_ranges(&mut gap.dead_letters, number);
+        }
+    }
+
+    fn gap_of(&mut self, key: &[u8], number: i64) -> Option<&mut NumberGap> {
+        let later = (Excluded((key.to_vec(), number)), Unbounded);
+        let ((of, _), gap) = self.0.range_mut(later).next()?;
+        (of == key && gap.after < Some(number)).then_some(gap)
     }
 
     /// Returns the numbers that are in neither the table nor the topic. If `is_complete`, the topic
@@ -142,7 +152,9 @@ impl NumberGaps {
                 .map(|after| after + 1)
                 .or(if is_complete { Some(1) } else { first });
             let Some(mut next) = known else { continue };
-            for (from, to) in gap.published.iter().copied().chain([(end, end)]) {
+            let mut found = [&gap.published[..], &gap.dead_letters, &[(end, end)]].concat();
+            found.sort_unstable();
+            for (from, to) in found {
                 if from > next {
                     let key = String::from_utf8_lossy(key).into_owned();
                     missing.push(MissingRange {

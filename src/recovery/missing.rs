@@ -70,6 +70,9 @@ pub(super) async fn find_missing(
     report.left_out = search.rows.skips.check()?;
     if search.rows.events.missing() > 0 {
         search.run().await?;
+        search.found = std::mem::take(&mut search.found)
+            .read_dead_letters(search.rows)
+            .await?;
     }
     let has_all_records = search.found.has_all_records();
     for (table, gaps) in search.rows.tables.iter().zip(&mut search.found.gaps) {

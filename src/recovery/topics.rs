@@ -5,8 +5,8 @@ use std::time::SystemTime;
 
 use rdkafka::{Message as _, message::BorrowedMessage};
 
-use crate::core::Outbox;
-use crate::error::Result;
+use crate::core::{Outbox, dead_letter, event::OnPoison};
+use crate::error::{Error, ErrorKind, Result};
 use crate::kafka;
 use crate::outbox::record_schemas::{KeyTexts, RecordSchemas};
 use crate::outbox::records::{Digest, RecordIdentity, fingerprint, headers_of};
@@ -131,6 +131,53 @@ impl Findings {
                 topic.is_incomplete = is_incomplete;
                 topic.is_cut |= is_cut;
             }
+            Ok(self)
+        })
+        .await
+    }
+
+    /// Searches the dead-letter topics for the numbers that are still missing. `prune` deletes the
+    /// row of an event that its dead letter holds completely.
+    pub(super) async fn read_dead_letters(mut self, rows: &OutboxRows<'_>) -> Result<Self> {
+        let has_all_records = self.has_all_records();
+        // The index and the sequence number header of each table, by name.
+        let (mut tables, mut starts) = (BTreeMap::new(), BTreeMap::new());
+        for (at, table) in rows.tables.iter().enumerate() {
+            if let OnPoison::DeadLetter(topic) = &rows.config.tables[at].on_poison
+                && let Some(number_header) = &table.number_header
+                && !self.gaps[at]
+                    .missing(&table.name, has_all_records)
+                    .is_empty()
+            {
+                tables.insert(table.name.clone().into_bytes(), (at, number_header.clone()));
+                starts.insert(topic.clone(), ReadStart::Beginning);
+            }
+        }
+        if starts.is_empty() {
+            return Ok(self);
+        }
+        TopicReader::run(&rows.config.kafka, move |reader| {
+            let take = |letter: &BorrowedMessage<'_>| {
+                if let Some((at, name)) =
+                    header(letter, dead_letter::TABLE).and_then(|table| tables.get(table))
+                    && let Some((key, number)) = letter.key().zip(header(letter, name))
+                    && let Ok(Ok(number)) = str::from_utf8(number).map(str::parse)
+                {
+                    self.gaps[*at].dead_lettered(key, number);
+                }
+            };
+            // The worker needs no ACL for reading dead letters.
+            let on_error = |_: &str, e: Error| match e.kind {
+                ErrorKind::Usage => {
+                    note(&format!(
+                        "{}; pruned dead letters are counted as missing",
+                        e.cause()
+                    ));
+                    Ok(())
+                }
+                _ => Err(e),
+            };
+            reader.read(&starts, take, on_error)?;
             Ok(self)
         })
         .await

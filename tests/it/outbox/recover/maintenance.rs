@@ -1,13 +1,14 @@
 //! Recovery around ordinary database work: pruning, migrations and restores.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{drop_slot, recovers};
-use crate::outbox::prune::{EAGER, prune, watermark_passed};
+use crate::delivery::quarantine::configure_on_poison;
+use crate::outbox::prune::{EAGER, eager, prune, watermark_passed};
 use crate::outbox::repeated_ids::{REVISIONS, by_revision};
 use crate::support::servers;
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 
 /// Returns an outbox with text payloads, whose ids are the revisions of each key.
 fn environment() -> TestEnv {
@@ -70,6 +71,50 @@ fn a_recovery_discards_the_watermarks_of_a_logical_copy() {
         recovers(&env, &[]);
         assert_eq!(watermarks(&mut env), 0, "{copy}");
     }
+}
+
+#[apply(test)]
+fn a_pruned_dead_letter_is_not_taken_for_lost() {
+    let postgres = servers::short_transaction_postgres();
+    let limit = [("max.message.bytes", "100000")];
+    let mut env = eager(TestEnv::with(
+        postgres,
+        servers::shared_kafka(),
+        OUTBOX,
+        &limit,
+    ));
+    env.exempt(EVENTS, "one is a dead letter");
+    env.exempt(POSITIONS, "the slot is replaced");
+    configure_on_poison(&mut env, "dead_letter");
+    let insert = |env: &mut TestEnv, key: i64, revision: i64, hashes: i64| {
+        env.sql(&format!(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+             SELECT {key}, {revision}, 'OrderPaid', to_jsonb(string_agg(md5(random()::text), '')) FROM generate_series(1, {hashes})"
+        ));
+    };
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    // The dead letter is the first event of key 1, in the middle for key 2, and the last for key 3.
+    for key in 1..=3 {
+        (1..=3).for_each(|revision| {
+            insert(
+                &mut env,
+                key,
+                revision,
+                if revision == key { 6250 } else { 1 },
+            )
+        });
+    }
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert_eq!(rows(&mut env), 0);
+    worker.stop();
+    drop_slot(&mut env);
+    for (key, revision) in [(1, 4), (2, 5), (3, 4)] {
+        insert(&mut env, key, revision, 1);
+    }
+    let lost = json!([{ "table": "public.outbox_event", "key": "2", "from": 4, "to": 4 }]);
+    assert_eq!(report(&env, &[])["missing"], lost);
 }
 
 const TO_JSONB: &str = "ALTER TABLE outbox_event ALTER payload TYPE jsonb USING payload::jsonb";
