@@ -140,6 +140,13 @@ impl Fingerprinter {
         })
     }
 
+    /// Returns the topic and the timestamp of a row's record, if the row determines them.
+    pub(crate) fn timestamp(&mut self, row: &[Option<&[u8]>]) -> Option<(String, i64)> {
+        with_record(&mut self.value_builder, row, |record| {
+            Some((record.topic.to_owned(), record.timestamp_ms?))
+        })?
+    }
+
     /// Returns the hashes of a row's value: as it is, and encoded with each of these schemas. An
     /// unpublishable row has none. `is_rewritten` is passed to [`value_digest`].
     pub(crate) fn values(

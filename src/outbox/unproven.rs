@@ -7,6 +7,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Client;
 
 use crate::core::Lsn;
@@ -46,6 +47,16 @@ impl PassedWatermark {
             since,
             reattached,
         }))
+    }
+
+    /// Returns the SQL condition that the server's statistics were reset after the watermark was
+    /// taken. A crash resets them all, including the archiver's.
+    pub(crate) fn precedes_statistics(&self) -> String {
+        format!(
+            "EXISTS (SELECT FROM pg_stat_archiver a, pg_stat_database d
+                     WHERE d.datname = current_database() AND greatest(a.stats_reset, d.stats_reset) >= {}::timestamptz)",
+            escape_literal(&self.watermark.taken_at)
+        )
     }
 
     /// Returns the SQL condition that the slot has streamed past the commit of row `r`.

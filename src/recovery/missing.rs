@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio_postgres::Transaction;
 
 use crate::core::Diagnostic;
+use crate::core::event::Time;
 use crate::core::fork::{RowOrigin, is_random_id};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
@@ -17,6 +18,7 @@ use crate::outbox::{
     reading::{READ_TABLE, Scan},
     rows::StoredTable,
     topics::check_topic_count,
+    unproven::PassedWatermark,
 };
 use crate::output::{ProgressMeter, note};
 use crate::postgres::{
@@ -70,6 +72,7 @@ pub(super) async fn find_missing(
     report.left_out = search.rows.skips.check()?;
     if search.rows.events.missing() > 0 {
         search.run().await?;
+        search.find_expired().await?;
         search.found = std::mem::take(&mut search.found)
             .read_dead_letters(search.rows)
             .await?;
@@ -91,9 +94,6 @@ pub(super) async fn find_missing(
 
 /// Identifies the version of row `r` that a snapshot sees.
 const PLACE: &str = "(r.tableoid::text || r.ctid::text)";
-
-/// The SQL condition that a table rewrite might have given row `r` its `xmin`.
-const IS_REWRITTEN: &str = "EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND age(r.xmin) >= age(c.xmin))";
 
 struct TableSearch {
     /// The SQL condition for the rows that are searched for.
@@ -141,10 +141,9 @@ impl Search<'_, '_> {
         let event = &stored.standings.event;
         let is_sealed = sealed.as_deref().unwrap_or("false");
         let any_value = any_value(self.rows, stored);
-        let is_rewritten = if is_checked { IS_REWRITTEN } else { "false" };
-        let [is_passed, is_updated] = match is_checked && config.kafka.exactly_once {
+        let [is_passed, is_rewritten, is_updated] = match is_checked {
             true => may_be_published(self.rows, stored),
-            false => ["false"; 2].map(String::from),
+            false => ["false"; 3].map(String::from),
         };
         let (labels, found) = (&mut self.rows.labels[table], &mut self.found);
         let sql = format!(
@@ -208,9 +207,8 @@ impl Search<'_, '_> {
             }));
             let topic = found.topics.entry(label.topic).or_default();
             topic.passed.extend(is_passed.then_some(event));
-            topic
-                .rewritten
-                .extend((is_rewritten || is_updated).then_some(event));
+            topic.rewritten.extend(is_rewritten.then_some(event));
+            topic.updated.extend(is_updated.then_some(event));
         }
         if nameless > 0 && is_checked {
             self.unidentifiable.push(format!(
@@ -260,8 +258,10 @@ impl Search<'_, '_> {
         }
         let with_losses = self.rows.topics_of(&with_losses);
         let in_doubt = self.found.topics.iter().filter(|(name, topic)| {
-            topic.is_incomplete
-                && (with_losses.contains(*name) || self.without_record(&topic.rewritten) > 0)
+            let may_be_old = self.without_record(&topic.rewritten) > 0
+                || self.without_record(&topic.updated) > 0
+                || topic.is_cut && self.without_record(&topic.passed) > 0;
+            topic.is_incomplete && (with_losses.contains(*name) || may_be_old)
         });
         self.compare(in_doubt.map(|(name, _)| name.clone()).collect(), None)
             .await
@@ -373,19 +373,54 @@ impl Search<'_, '_> {
             .count()
     }
 
-    /// Describes the missing events that a recovery with `exactly_once` might publish a second time.
-    fn possible_duplicates(&self) -> Option<String> {
-        let different = self.rows.events.count(Delivery::Different);
-        if different > 0 {
-            let events = counted_as(different, "event has", "events have");
-            return Some(format!(
-                "{events} the same key and id as a record in Kafka, but a different value"
-            ));
+    /// Finds the missing events whose timestamp column precedes all records of their topic.
+    async fn find_expired(&mut self) -> Result<()> {
+        for (at, search) in self.tables.iter().enumerate() {
+            let (table, labels) = (&self.rows.tables[at], &mut self.rows.labels[at]);
+            let mut topics = self.found.topics.iter();
+            if !matches!(self.rows.config.tables[at].timestamp, Time::Column(..))
+                || !topics
+                    .any(|(name, topic)| topic.is_incomplete && table.topic.may_route_to(name))
+            {
+                continue;
+            }
+            let sql = format!(
+                "SELECT {}, {} FROM {} WHERE {}",
+                table.select_list(),
+                table.standings.event.digest(),
+                table.from,
+                search.searched
+            );
+            let mut rows = Scan::start(self.transaction, &sql).await?;
+            while let Some(row) = rows.next().await? {
+                if let Some((name, timestamp_ms)) = labels.timestamp(&table.values(&row))
+                    && let Some(topic) = self.found.topics.get_mut(&name)
+                    && topic.is_incomplete
+                    && topic.oldest_ms.is_some_and(|oldest| timestamp_ms < oldest)
+                {
+                    topic.expired.push(digest_of(&row, table.columns.len()));
+                }
+            }
         }
+        Ok(())
+    }
+
+    /// Describes the missing events that might have been published, and have left their topic since.
+    fn possibly_expired(&self) -> Option<String> {
+        let since = self.rows.passed.as_ref().and_then(|passed| passed.since);
         self.found.topics.iter().find_map(|(name, topic)| {
-            let passed = usize::from(topic.is_cut) * self.without_record(&topic.passed);
-            let rewritten = usize::from(topic.is_incomplete) * self.without_record(&topic.rewritten);
-            let count = Some(passed.max(rewritten)).filter(|count| *count > 0)?;
+            let mut events = topic.expired.clone();
+            if topic.is_incomplete {
+                events.extend(&topic.rewritten);
+            }
+            // An empty partition means nothing while another one has records that are older than the rows.
+            let oldest = topic.oldest_ms.map(|ms| UNIX_EPOCH + Duration::from_millis(ms.max(0).unsigned_abs()));
+            if topic.is_cut && oldest.zip(since).is_none_or(|(oldest, since)| since <= oldest) {
+                events.extend(&topic.passed);
+            }
+            events.sort_unstable();
+            events.dedup();
+            let count = Some(self.without_record(&events)).filter(|count| *count > 0)?;
             Some(format!(
                 "{} not in topic {name} but might have been published earlier: retention or compaction has removed records",
                 counted_as(count, "event is", "events are")
@@ -424,6 +459,7 @@ impl Search<'_, '_> {
                 counted_as(missing, "event is", "events are")
             )
         });
+        let old = old.or_else(|| self.possibly_expired());
         for what in self.unidentifiable.iter().chain(&old) {
             if rows.plan.automatic.is_some() {
                 return Ok(Some(what.clone()));
@@ -435,9 +471,11 @@ impl Search<'_, '_> {
             }
             note(what);
         }
-        Ok(self
-            .possible_duplicates()
-            .filter(|_| rows.config.kafka.exactly_once))
+        let different = rows.events.count(Delivery::Different);
+        Ok((different > 0 && rows.config.kafka.exactly_once).then(|| {
+            let events = counted_as(different, "event has", "events have");
+            format!("{events} the same key and id as a record in Kafka, but a different value")
+        }))
     }
 }
 
@@ -456,17 +494,33 @@ fn any_value(rows: &OutboxRows<'_>, table: &StoredTable) -> String {
     )
 }
 
-/// Returns the SQL conditions that the stream might have passed row `r`, and that it might have been updated.
-fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable) -> [String; 2] {
+/// Returns the SQL conditions for the fields `passed`, `rewritten` and `updated` of a `TopicSearch`.
+fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable) -> [String; 3] {
+    let exactly_once = rows.config.kafka.exactly_once;
     let is_older = position::is_older_than_position(&rows.config.postgres.slot);
-    let is_passed = format!("({} OR {is_older})", rows.is_witness_ahead);
-    // The updates of pollers say nothing about the rows that the stream owns.
+    let is_passed = format!(
+        "({exactly_once} AND ({} OR {is_older}))",
+        rows.is_witness_ahead
+    );
+    // Rows that a watermark still covers show that a rewrite has kept `xmin`, as VACUUM FULL does.
+    let is_rewritten = format!(
+        "CASE WHEN EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND age(r.xmin) >= age(c.xmin))
+              THEN r.tableoid NOT IN (SELECT DISTINCT r.tableoid FROM {} WHERE {}) ELSE false END",
+        table.from,
+        rows.passed.as_ref().map_or("false".into(), PassedWatermark::covers)
+    );
+    // The updates of pollers say nothing about the rows that the stream owns. A promoted server has
+    // counted none of its primary's.
     let is_updated = format!(
-        "({} AND {})",
-        table.standings.owner_column.is_none(),
+        "({} AND ({} OR {} OR {}))",
+        exactly_once && table.standings.owner_column.is_none(),
+        rows.was_promoted,
+        rows.passed
+            .as_ref()
+            .map_or("false".into(), PassedWatermark::precedes_statistics),
         has_updates(&format!("{}::oid", table.oid))
     );
-    [is_passed, is_updated]
+    [is_passed, is_rewritten, is_updated]
 }
 
 /// Waits until no open Kafka transaction hides a record that is in these topics now.

@@ -35,6 +35,8 @@ pub(super) struct OutboxRows<'a> {
     pub forks: Forks,
     /// Whether Kafka has events that the position row does not show as published.
     pub is_witness_ahead: bool,
+    /// Whether the server is on another timeline than the position row.
+    pub was_promoted: bool,
     pub events: Deliveries,
     pub skips: Skips<'a>,
     /// The topics to which the unproven events are routed.
@@ -75,6 +77,7 @@ impl<'a> OutboxRows<'a> {
             passed,
             forks: Forks::default(),
             is_witness_ahead: false,
+            was_promoted: false,
             events: Deliveries::default(),
             skips: Skips::new(&plan.args.skip, config.tables.len()),
             topics: BTreeSet::new(),
@@ -201,6 +204,7 @@ impl<'a> OutboxRows<'a> {
             is_older_copy,
         )
         .await?;
+        self.was_promoted = row.is_some_and(|row| row.timeline != server.system.timeline);
         let published = witness.and_then(|witness| witness.published).zip(row);
         self.is_witness_ahead =
             published.is_some_and(|(last, row)| last.at.commit_lsn >= row.confirmed);

@@ -36,8 +36,14 @@ pub(super) struct TopicSearch {
     pub is_cut: bool,
     /// With `exactly_once`, the events that the stream might have passed.
     pub passed: Vec<Digest>,
-    /// The events whose rows might be older than their `xmin`. Updates count only with `exactly_once`.
+    /// The events whose rows a table rewrite might have given a newer `xmin`.
     pub rewritten: Vec<Digest>,
+    /// With `exactly_once`, the events whose rows might have been updated.
+    pub updated: Vec<Digest>,
+    /// The events whose timestamp precedes `oldest_ms`, if the topic is incomplete.
+    pub expired: Vec<Digest>,
+    /// The lowest timestamp of the records that were read, in milliseconds since 1970.
+    pub oldest_ms: Option<i64>,
 }
 
 /// How to read one topic.
@@ -196,6 +202,13 @@ impl Findings {
             headers_of(message),
             &scan.id_headers,
         );
+        if let Some(topic) = self.topics.get_mut(message.topic()) {
+            topic.oldest_ms = topic
+                .oldest_ms
+                .into_iter()
+                .chain(message.timestamp().to_millis())
+                .min();
+        }
         if identity.id.is_some() {
             let record = origin(message, scan.has_column_timestamps);
             let mut fingerprints = self.avro_keys.fingerprints(identity, schemas)?;

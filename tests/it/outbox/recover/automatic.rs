@@ -681,6 +681,7 @@ fn with_exactly_once_a_rewritten_row_is_searched_for_in_the_whole_topic() {
     env.sql("UPDATE outbox_event SET payload = 'other' WHERE order_id = 2; SELECT pg_stat_force_next_flush()");
     declines(&mut env, "3 events have the same key and id").kill();
     delete_records(&env, 0);
+    env.sql("ALTER TABLE outbox_event ALTER event_type TYPE varchar(10)");
     declines(&mut env, "retention or compaction").kill();
 }
 

@@ -1,18 +1,24 @@
 //! Recovery around ordinary database work: pruning, migrations and restores.
 
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 
-use super::{drop_slot, recovers};
+use super::{delete_records, drop_slot, recovers};
 use crate::delivery::quarantine::configure_on_poison;
 use crate::outbox::prune::{EAGER, eager, prune, watermark_passed};
 use crate::outbox::repeated_ids::{REVISIONS, by_revision};
-use crate::support::servers;
+use crate::support::eventually;
+use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 
 /// Returns an outbox with text payloads, whose ids are the revisions of each key.
 fn environment() -> TestEnv {
-    let postgres = servers::short_transaction_postgres();
+    environment_on(servers::short_transaction_postgres())
+}
+
+fn environment_on(postgres: Arc<Postgres>) -> TestEnv {
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), REVISIONS, &[]);
     env.exempt(EVENTS, "the ids are not unique");
     env.exempt(POSITIONS, "the slot is replaced");
@@ -147,4 +153,90 @@ fn a_new_payload_type_repeats_no_event_and_hides_no_reused_id() {
     let report = report(&env, &[]);
     let counts = ["published", "unproven", "delivered"].map(|name| report[name].as_u64());
     assert_eq!(counts, [3, 1, 1].map(Some), "{report}");
+}
+
+#[apply(test)]
+fn expired_events_of_a_rewritten_table_are_repeated_only_on_request() {
+    let mut env = environment();
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    delete_records(&env, 0);
+    env.insert(2, 1);
+    // This keeps each row's xmin.
+    env.sql("VACUUM FULL outbox_event");
+    assert_eq!(report(&env, &[])["published"], 1);
+    drop_slot(&mut env);
+    env.sql(TO_JSONB);
+    let expected = ["5 events are not in topic", "--repeat-unproven"];
+    env.assert_usage_error(&["recover"], &expected);
+    assert_eq!(report(&env, &["--repeat-unproven"])["published"], 5);
+}
+
+#[apply(test)]
+#[before_release]
+fn an_updated_row_that_is_older_than_its_topic_is_repeated_only_on_request() {
+    let mut env = environment();
+    env.sql("ALTER TABLE outbox_event ADD created_at timestamptz DEFAULT now()");
+    env.settings.outbox += "timestamp_column = 'created_at'\n";
+    env.write_config();
+    deliver_and_lose_slot(&mut env, |env| {
+        env.insert(1, 2);
+        watermark_passed(env);
+        delete_records(env, 0);
+        env.insert(1, 1);
+    });
+    env.sql("UPDATE outbox_event SET payload = payload");
+    env.insert(2, 1);
+    let expected = ["2 events are not in topic", "--repeat-unproven"];
+    env.assert_usage_error(&["recover"], &expected);
+}
+
+#[apply(test)]
+#[before_release]
+fn with_exactly_once_a_crash_hides_no_update() {
+    let mut env = environment_on(Arc::new(Postgres::start(&[])));
+    env.configure(set().kafka("delivery = 'exactly_once'"));
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    let_hours_pass(&mut env);
+    env.sql("UPDATE outbox_event SET payload = payload; CHECKPOINT");
+    env.postgres.stop("immediate");
+    env.postgres.start_again();
+    env.client = env.connect();
+    env.insert(2, 1);
+    assert_eq!(report(&env, &[])["published"], 1);
+}
+
+#[apply(test)]
+#[before_release]
+fn with_exactly_once_an_update_or_an_empty_partition_is_no_doubt() {
+    let mut env = environment_on(Arc::new(Postgres::start(&[])));
+    env.configure(set().kafka("delivery = 'exactly_once'"));
+    let mut open = env.connect();
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    (1..20).for_each(|key| env.insert(key, 1));
+    env.sql("UPDATE outbox_event SET payload = payload WHERE order_id = 1");
+    watermark_passed(&mut env);
+    delete_records(&env, 0);
+    env.insert(1, 1);
+    watermark_passed(&mut env);
+    open.batch_execute("BEGIN; INSERT INTO outbox_event VALUES (20, 1, 'E', '{}')")
+        .unwrap();
+    env.insert(1, 1);
+    let end: String = env.value("SELECT pg_current_wal_lsn()::text");
+    let is_passed = format!("SELECT confirmed_lsn >= '{end}' FROM outbox_tailer.position");
+    eventually("the position moves", || {
+        env.value::<bool>(&is_passed).then_some(())
+    });
+    worker.stop();
+    drop_slot(&mut env);
+    open.batch_execute("COMMIT").unwrap();
+    let_hours_pass(&mut env);
+    env.settings.worker += "\n[recover]\nautomatic = true";
+    env.write_config();
+    let mut worker = env.start();
+    assert_eq!(
+        worker.wait_for_log("recovered automatically")["published"],
+        1
+    );
+    worker.stop();
 }
