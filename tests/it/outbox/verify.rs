@@ -1,5 +1,6 @@
 //! `verify` finds and names each kind of discrepancy without false alarms, and `repair` fixes them.
 
+mod changes;
 mod losses;
 
 use std::time::Duration;
