@@ -8,7 +8,7 @@ use tokio_postgres::Client;
 
 use crate::check::worker::WorkerStatus;
 use crate::config::Config;
-use crate::core::{Lsn, pgoutput};
+use crate::core::{Diagnostic, Lsn, pgoutput};
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::{self, Cluster, ClusterMetadata, topics::is_other_cluster};
 use crate::output::seconds;
@@ -19,6 +19,7 @@ use crate::state::diagnosis::StartProblem;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::owed::Owed;
 use crate::state::ownership::OwnershipPhase;
+use crate::state::position::destinations::unrecorded_change;
 use crate::state::pruning::PruningStatus;
 use crate::state::recovery::{self, PastRecovery};
 use crate::state::snapshot::StateSnapshot;
@@ -51,6 +52,8 @@ pub(super) struct PostgresStatus {
     /// The id of the Kafka cluster that is recorded in the position row.
     pub cluster: Option<String>,
     pub topic_notes: TopicNotes,
+    /// Describes a change of `topic` that `init` has not recorded.
+    pub topic_change: Option<Diagnostic>,
     /// `None` if continuous verification is off.
     pub verification: Option<VerificationStatus>,
     /// `None` if the worker does not prune, or has not tried yet.
@@ -241,6 +244,10 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
             );
         }
     }
+    let topic_change = match &snapshot.row {
+        Some(row) => unrecorded_change(client, config, row).await.unwrap_or(None),
+        None => None,
+    };
     let (partition_counts, cluster) = snapshot
         .row
         .map(|row| (row.partitions, row.kafka_cluster))
@@ -269,6 +276,7 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
         topic_notes: TopicNotes::read(client, config, name)
             .await
             .unwrap_or_default(),
+        topic_change,
         phase: snapshot.phase,
         partition_counts,
         cluster,
@@ -429,6 +437,7 @@ pub(super) mod tests {
             checkpoint,
             owed: None,
             unstreamed_tables: Vec::new(),
+            topic_change: None,
             dropped_tables: Vec::new(),
             partition_counts: BTreeMap::new(),
             cluster: None,

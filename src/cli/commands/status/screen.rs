@@ -231,6 +231,10 @@ impl StatusReport<'_> {
             );
             screen.more(format!("the cause was: {}", last.cause));
         }
+        if let Some(change) = &server.topic_change {
+            screen.line("note", change);
+            screen.more(change.hint().unwrap_or_default());
+        }
         if !server.dropped_tables.is_empty() {
             let names = tables::list(&server.dropped_tables);
             screen.line(
