@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Row;
 
-use super::quarantine;
+use super::{forks::full_xid, quarantine};
 use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::catalog::event::EventSql;
@@ -47,13 +47,20 @@ pub(crate) enum Recheck {
     Due,
     /// Events for which `repair` might have published a record. Nothing repairs an order.
     Repairable,
+    /// Events that this transaction or a later one has listed as missing.
+    MissingSince(i64),
 }
 
 impl Recheck {
-    fn condition(self) -> &'static str {
+    fn condition(self) -> String {
         match self {
-            Recheck::Due => "u.verdict = 'due'",
-            Recheck::Repairable => "u.verdict IN ('missing', 'different', 'cannot_tell')",
+            Recheck::Due => "u.verdict = 'due'".to_owned(),
+            Recheck::Repairable => {
+                "u.verdict IN ('missing', 'different', 'cannot_tell')".to_owned()
+            }
+            Recheck::MissingSince(xid) => {
+                format!("u.verdict = 'missing' AND {} >= {xid}", full_xid("u.xmin"))
+            }
         }
     }
 

@@ -4,6 +4,7 @@
 //! Before an explicit pass reports an event, it therefore searches the whole topic. An implicit pass
 //! looks back only a little, and calls a row missing only if its record cannot be further back.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
@@ -20,6 +21,7 @@ use crate::outbox::verification::summary::{ComparedEvent, Summary};
 use crate::outbox::verification::verdict::Verdict;
 use crate::outbox::verification::{Scope, TRANSACTION_WAIT, compare};
 use crate::postgres::catalog::row_filters::was_updated;
+use crate::state::position::{self, destinations::Destinations};
 use crate::state::unverified::{self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent};
 use crate::state::verification::VerificationMode::{self, Explicit, Implicit};
 use crate::state::verification::VerifiedTable;
@@ -83,18 +85,64 @@ impl Pass<'_> {
                 let found = self
                     .compare(&rows, span, false, Verdict::has_record)
                     .await?;
-                let mut found = found.into_kept()?.peekable();
-                while found.peek().is_some() {
-                    let events = found.by_ref().take(BATCH);
-                    let entries = events.map(|event| Ok(self.entry(event?)));
-                    unverified::delete(client, name, &entries.collect::<Result<Vec<_>>>()?).await?;
-                }
+                self.unlist(found).await?;
             }
+            self.recheck_rerouted().await?;
         }
         unverified::mark_due(client, name).await?;
         if Recheck::Due.oldest(client, name).await?.is_some() {
             self.verify(&listed(Recheck::Due), false).await?;
             unverified::delete_due(client, name).await?;
+        }
+        Ok(())
+    }
+
+    /// Unlists the events that were missing only because a worker used a new topic before `init`
+    /// recorded it. Those that were missing from the earlier topic stay listed.
+    async fn recheck_rerouted(&mut self) -> Result<()> {
+        let Pass {
+            config,
+            client,
+            name,
+            ..
+        } = *self;
+        let slot = &config.postgres.slot;
+        let row = position::require(client, slot).await?;
+        let recorded = Destinations::read(client, slot).await?;
+        let earlier = recorded.earlier(client, config, &row).await?;
+        let switched = config
+            .tables
+            .iter()
+            .filter_map(|table| Some((table.name(), earlier.switched_at(table)?)));
+        let switched = BTreeMap::from_iter(switched);
+        if let Some(&first) = switched.values().min()
+            && Recheck::MissingSince(first)
+                .oldest(client, name)
+                .await?
+                .is_some()
+        {
+            let rows = |table: &StoredTable| match switched.get(&table.name) {
+                Some(&xid) => {
+                    Recheck::MissingSince(xid).rows(name, table.oid, &table.id, &table.key)
+                }
+                None => "false".to_owned(),
+            };
+            let is_rerouted = |verdict| verdict == Verdict::EarlierTopic;
+            let span = self.new_records.clone();
+            let rerouted = self.compare(&rows, span, false, is_rerouted).await?;
+            self.unlist(rerouted).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the entries of the events that a comparison has kept.
+    async fn unlist(&self, summary: Summary) -> Result<()> {
+        let mut kept = summary.into_kept()?.peekable();
+        while kept.peek().is_some() {
+            let events = kept.by_ref().take(BATCH);
+            let entries = events.map(|event| Ok(self.entry(event?)));
+            let entries = entries.collect::<Result<Vec<_>>>()?;
+            unverified::delete(self.client, self.name, &entries).await?;
         }
         Ok(())
     }

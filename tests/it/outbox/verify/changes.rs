@@ -270,3 +270,48 @@ fn continuous_verification_lets_prune_delete_the_rows_from_before_the_changes() 
     assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_event"), 0);
     worker.stop();
 }
+
+#[apply(test)]
+fn init_clears_the_alert_of_an_unrecorded_change_but_not_that_of_an_earlier_loss() {
+    let mut env = calm();
+    env.exempt(EVENTS, "they are in two topics");
+    env.exempt(POSITIONS, "they are in two topics");
+    let verify_every = |env: &mut TestEnv, interval: &str| {
+        env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '{interval}'")));
+    };
+    verify_every(&mut env, "1s");
+    env.init();
+    let mut worker = env.start_streaming();
+    // An update is not published, so the new id has no record.
+    publish(&mut env, 1, 1);
+    env.sql("UPDATE outbox_event SET event_id = gen_random_uuid()");
+    assert_eq!(
+        next_pass(&mut env)["unverified_events"],
+        json!({ "missing": 1 })
+    );
+    worker.stop();
+    env.wait_slot_released();
+
+    env.configure(set().worker(EAGER));
+    let mut worker = env.start_streaming();
+    publish(&mut env, 2, 2);
+    verify_every(&mut env, "1s");
+    switch_topic(&mut env, "v2");
+    restart(&mut env, &mut worker);
+    assert_eq!(
+        next_pass(&mut env)["unverified_events"],
+        json!({ "missing": 3 })
+    );
+    assert!(
+        env.run(&["status"])
+            .stdout
+            .contains("has not recorded a change of topic")
+    );
+
+    env.run_ok(&["init"]);
+    assert_eq!(
+        next_pass(&mut env)["unverified_events"],
+        json!({ "missing": 1 })
+    );
+    worker.stop();
+}
