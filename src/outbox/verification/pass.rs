@@ -33,7 +33,7 @@ use crate::state::position::{self, PositionRow};
 use crate::state::verification::{
     self, FinishedPass, VerificationCursor, VerificationMode, VerifiedTable,
 };
-use crate::state::{pruning, unverified, watermark};
+use crate::state::{lost_topics, pruning, unverified, watermark};
 pub(crate) use comparison::PassReport;
 use comparison::{Pass, PassTable};
 
@@ -202,6 +202,8 @@ async fn run_locked(
         previous = VerificationCursor::default();
     }
     let committed_before = wait_for_stream(client, slot, name, start.xmax).await?;
+    // A record that is lost before this is missing below, and the next pass notices a later loss.
+    lost_topics::check_last_records(client, config, slot).await?;
     // A partition that is not among these is created by a transaction of a later pass.
     let tables = read_tables(config, client, &row, &previous, mode).await?;
     // `age()` counts back from one transaction id, which is fixed for the whole transaction.

@@ -1,6 +1,7 @@
 //! A deleted topic loses events that Kafka had acknowledged. The loss is reported, and `prune`
 //! keeps their rows.
 
+mod last_records;
 mod partitions;
 
 use std::io::{BufRead as _, BufReader};
