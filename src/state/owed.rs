@@ -73,7 +73,7 @@ impl Owed {
         owed.not_streamed.events = i64::unsigned_abs(client.one(READ, sql, &[slot, &id]).await?);
         if is_readable(client, "unverified").await? {
             let sql = "SELECT verdict, count(*) FROM outbox_tailer.unverified
-                       WHERE split_part(slot, '/', 1) = $1 AND table_oid = $2::oid AND verdict NOT IN ('accounted_for', 'due')
+                       WHERE split_part(slot, '/', 1) = $1 AND table_oid = $2::oid AND verdict NOT IN ('accounted_for', 'due', 'not_found')
                        GROUP BY 1";
             for (verdict, count) in client.rows(READ, sql, &[slot, &id]).await? {
                 owed.unverified_events

@@ -47,6 +47,7 @@ pub(crate) enum Recheck {
     Due,
     /// Events for which `repair` might have published a record. Nothing repairs an order.
     Repairable,
+    Missing,
     /// Events that this transaction or a later one has listed as missing.
     MissingSince(i64),
 }
@@ -58,6 +59,7 @@ impl Recheck {
             Recheck::Repairable => {
                 "u.verdict IN ('missing', 'different', 'cannot_tell')".to_owned()
             }
+            Recheck::Missing => "u.verdict = 'missing'".to_owned(),
             Recheck::MissingSince(xid) => {
                 format!("u.verdict = 'missing' AND {} >= {xid}", full_xid("u.xmin"))
             }

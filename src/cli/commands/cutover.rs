@@ -39,7 +39,7 @@ use crate::setup::locks::{lock_command, lock_out_writers};
 use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::preconditions::refuse_other_stream;
 use crate::setup::trigger::{CutoverTable, TriggerMode};
-use crate::setup::{init, options::InitOptions};
+use crate::setup::{init, options::InitOptions, verification};
 use crate::signals::interruptible;
 use crate::state::audit::{AuditAction, CutoverDetail};
 use crate::state::context::{Context, Lock};
@@ -183,6 +183,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         install_trigger(ctx, tables, column, keys_move).await?;
     }
     grants::grant_to_worker(ctx, setup).await?;
+    verification::set_up_implicit(ctx).await?;
     if ctx.dry_run {
         print_plan(ctx, tables, args.drain).await
     } else {

@@ -46,12 +46,12 @@ pub(super) async fn compare(
         format!("{uncompared} AND NOT {}", stored.is_delayed)
     };
     let is_final = match has_listed || tables.iter().any(TableRules::needs_records) {
-        true => Verdict::has_record,
+        true => Verdict::is_found,
         false => |verdict| !must_keep(verdict),
     };
     let keep = match has_listed {
         true => |_| true,
-        false => |verdict: Verdict| !verdict.has_record(),
+        false => |verdict: Verdict| !verdict.is_found(),
     };
     let age = limits.retention;
     let compared = compare_old_rows(&config, &rows, committed_before, age, is_final, keep);
@@ -116,14 +116,13 @@ async fn apply(
             );
             if must_keep(event.verdict) && ids.missing.len() <= IDS_MAX {
                 ids.missing.insert(event.id.clone());
-            } else if let Some(others) = ids.others.as_mut().filter(|_| !event.verdict.has_record())
-            {
+            } else if let Some(others) = ids.others.as_mut().filter(|_| !event.verdict.is_found()) {
                 others.insert(event.id.clone());
                 ids.others.take_if(|others| others.len() > IDS_MAX);
             }
             match event.verdict {
                 Verdict::Missing => missing.push(event.into_entry(oid)),
-                verdict if verdict.has_record() => found.push(event.into_entry(oid)),
+                verdict if verdict.is_found() => found.push(event.into_entry(oid)),
                 _ => {}
             }
         }

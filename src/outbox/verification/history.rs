@@ -18,7 +18,7 @@ use crate::postgres::Query;
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::state::position::destinations::{Destinations, EarlierDestinations};
 use crate::state::watermark::{self, Watermark};
-use crate::state::{audit, position};
+use crate::state::{audit, position, verification};
 
 /// The state of the stream at the time of the snapshot in which the rows are read.
 #[derive(Default)]
@@ -32,6 +32,8 @@ pub(super) struct StreamHistory {
     /// have never moved.
     pub earlier_partitioners: Vec<Partitioner>,
     pub earlier_destinations: EarlierDestinations,
+    /// The name under which `outbox_tailer.unverified` lists missing events, if there are any.
+    pub missing_list: Option<String>,
     /// The partition counts that the worker's partitioner uses, or would use.
     partition_counts: BTreeMap<String, i32>,
     next_xid: i64,
@@ -95,6 +97,12 @@ impl StreamHistory {
             }
             history.partition_counts = row.partitions;
             history.watermarks = watermark::times(client, slot).await?;
+            if verification::supports_implicit(client).await? {
+                let verified = verification::read(client, slot).await?;
+                history.missing_list = verified
+                    .filter(|row| row.status.unverified_events.contains_key("missing"))
+                    .map(|row| row.name);
+            }
             history.filters = RowFilters::of(client, config).await?;
         }
         let counts = &mut history.partition_counts;

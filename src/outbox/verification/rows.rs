@@ -38,6 +38,7 @@ use crate::postgres::catalog::columns::read_columns;
 use crate::postgres::catalog::event::has_updates;
 use crate::postgres::encoding::Utf8Converter;
 use crate::state::standing::Standing;
+use crate::state::unverified::Recheck;
 
 /// Returns an SQL condition for the rows of a table.
 pub(super) type RowCondition<'a> = &'a (dyn Fn(&StoredTable) -> String + Sync);
@@ -81,6 +82,8 @@ pub(super) enum RowFlag {
     /// The key is encoded as Avro, and the record can have another version of its schema.
     SeveralKeySchemas,
     KeysMoved,
+    /// An earlier comparison has found the event missing, before retention could explain that.
+    WasMissing,
     /// The event can have been published before an accepted change of topic.
     EarlierTopic,
     /// The event can have been published before an accepted change of cluster.
@@ -226,7 +229,11 @@ impl RowScan<'_> {
             }
         }
 
-        let query = RowQuery::new(&stored, &order_types, &condition);
+        let was_missing = match &history.missing_list {
+            Some(list) => Recheck::Missing.rows(list, oid, &stored.id, &stored.key),
+            None => "false".to_owned(),
+        };
+        let query = RowQuery::new(&stored, &order_types, &condition, was_missing);
         let mut buffers = vec![[0; _]; stored.columns.len()];
         let estimate = reading::estimate(snapshot, &query.sql).await?;
         let mut progress =
@@ -369,6 +376,7 @@ impl RowScan<'_> {
                     | RowFlag::AvroValue.when(payload.is_some())
                     | RowFlag::SeveralKeySchemas.when(has_avro_key && keys.has_several)
                     | RowFlag::KeysMoved.when(!earlier.is_empty())
+                    | RowFlag::WasMissing.when(row.get(query.was_missing))
                     | RowFlag::EarlierTopic.when(precedes(topic_before))
                     | RowFlag::EarlierCluster.when(precedes(cluster_before))
                     | RowFlag::ValueRetyped.when(is_retyped(&alterations.value))
@@ -401,12 +409,18 @@ struct RowQuery {
     order: Vec<usize>,
     /// The standing that the row has once the worker has confirmed it.
     standing: usize,
+    was_missing: usize,
     sql: String,
 }
 
 impl RowQuery {
     /// `order_types` are the types of `table.order`.
-    fn new(table: &StoredTable, order_types: &[Type], condition: &str) -> Self {
+    fn new(
+        table: &StoredTable,
+        order_types: &[Type],
+        condition: &str,
+        was_missing: String,
+    ) -> Self {
         let mut items = Vec::new();
         let mut select = |item: String| {
             items
@@ -437,6 +451,7 @@ impl RowQuery {
             xmin: select("r.xmin".to_owned()),
             order: order.into_iter().map(&mut select).collect(),
             standing: select(table.standings.sql("true")),
+            was_missing: select(was_missing),
             sql: format!(
                 "SELECT {} FROM {} WHERE {}",
                 items.join(", "),

@@ -176,6 +176,11 @@ impl Verdict {
         )
     }
 
+    /// Returns whether a record shows that the stream included the event.
+    pub(crate) fn is_found(self) -> bool {
+        self.has_record() || self == Verdict::TypeChanged
+    }
+
     /// Returns whether the event's delivery is wrong or unproven, for a reason that is not on record.
     pub(crate) fn needs_operator(self) -> bool {
         let is_unproven = self.class() == "cannot_tell" && !self.has_record();

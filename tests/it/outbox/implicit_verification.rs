@@ -12,8 +12,8 @@ use crate::support::oracle::Topic;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
-/// More records in each partition than a pass looks back.
-const LONG_TOPIC: i64 = 9_000;
+/// More records than a pass looks back.
+const LONG_PARTITION: i64 = 1_200;
 
 fn unjudged(mut env: TestEnv) -> TestEnv {
     env.exempt(EVENTS, "the test makes the stream miss events");
@@ -91,7 +91,7 @@ fn the_worker_keeps_a_missed_event_on_a_trimmed_topic_until_it_is_repaired() {
 
     env.settings.url = owner;
     env.write_config();
-    env.run_ok(&["backfill", "--id", &missed]);
+    env.run_ok(&["repair"]);
     wait_pruned_to(&mut env, 0);
     assert!(unverified_ids(&env).is_empty());
     worker.stop();
@@ -171,16 +171,17 @@ fn rows_whose_records_might_have_expired_are_deleted_and_counted() {
 #[apply(test)]
 fn updates_and_rewrites_of_rows_with_old_records_raise_no_alarm() {
     let mut env = unjudged(calm());
-    // The worker verifies every second, but a foreign key keeps it from deleting the rows.
+    // The worker verifies every second, but a foreign key keeps it from deleting the oldest rows.
     prune_in_worker(&mut env);
     env.init();
-    env.insert_many(1, LONG_TOPIC);
+    env.insert(1, 5);
     env.sql(
         "CREATE TABLE holder (event_id uuid PRIMARY KEY REFERENCES outbox_event);
          INSERT INTO holder SELECT event_id FROM outbox_event",
     );
+    env.insert(1, LONG_PARTITION);
     let mut worker = env.start_streaming();
-    env.topic.wait_for_count(LONG_TOPIC as usize);
+    wait_pruned_to(&mut env, 5);
     for change in [
         "ALTER TABLE outbox_event ADD noise float8 DEFAULT random()",
         "UPDATE outbox_event SET noise = 0",

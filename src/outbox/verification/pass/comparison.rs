@@ -82,9 +82,7 @@ impl Pass<'_> {
             spans.extend(searches_old_records.then(|| self.old_records(oldest)));
             for span in spans {
                 let rows = listed(Recheck::Repairable);
-                let found = self
-                    .compare(&rows, span, false, Verdict::has_record)
-                    .await?;
+                let found = self.compare(&rows, span, false, Verdict::is_found).await?;
                 self.unlist(found).await?;
             }
             self.recheck_rerouted().await?;
@@ -187,7 +185,7 @@ impl Pass<'_> {
                 self.report.unverified_events += 1;
                 self.report.first_unverified.get_or_insert(entry.clone());
             } else if !matches!(verdict, Verdict::Parked | Verdict::NotStreamed) {
-                if verdict.has_record() {
+                if verdict.is_found() {
                     continue;
                 }
                 self.report.without_record +=
@@ -210,7 +208,7 @@ impl Pass<'_> {
     async fn compare_until_final(&mut self, rows: RowCondition<'_>) -> Result<Summary> {
         let might_be_listed = |verdict: Verdict| match verdict {
             Verdict::Pollers | Verdict::DeadLetter => false,
-            _ => verdict.needs_operator() || !verdict.has_record(),
+            _ => verdict.needs_operator() || !verdict.is_found(),
         };
         let mut is_widened = matches!(self.new_records, RecordSpan::Whole);
         let mut has_waited = false;
