@@ -12,7 +12,7 @@ use super::rules::{RuleContext, Stream, TableRules};
 use super::{comparison, heap};
 use crate::config::{Config, TableConfig};
 use crate::error::{Error, ErrorKind, Result};
-use crate::kafka::offsets::checks::ComparedTopics;
+use crate::kafka::offsets::ComparedTopics;
 use crate::output::{Waiter, note};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
