@@ -8,7 +8,6 @@ use crate::core::Lsn;
 use crate::error::{ErrorKind, Result};
 use crate::kafka::{Cluster, topics::is_other_cluster};
 use crate::outbox::slot_changes;
-use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, event::EventSql, row_filters::RowFilters};
 use crate::state::acknowledged::{Heap, SlotState};
 use crate::state::context::Context;

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio_postgres::types::Json;
 
-use super::notes::NoteKind;
+use super::lost_topics::{self, NoteAccess, TopicNotes};
 use super::owed::is_readable;
 use super::{not_streamed, quarantine, schema, unverified};
 use crate::config::{TableConfig, qualified};
 use crate::core::pgoutput::{Message, Value, decode};
 use crate::error::Result;
+use crate::kafka::offsets::UnstoredOffsets;
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
 
@@ -148,21 +149,26 @@ impl Split<'_> {
     /// has come. Call it after [`Self::carry_events`].
     pub(crate) async fn carry_progress(&self, client: &impl Query) -> Result<()> {
         let (origin, copy) = (self.origin, self.copy);
-        let lost = NoteKind::Lost.read(client, origin).await?;
-        NoteKind::Lost.write(client, copy, lost).await?;
-        if may_insert(client, "watermark").await? {
-            let offsets = NoteKind::Offset.read(client, origin).await?;
-            NoteKind::Offset.write(client, copy, offsets).await?;
+        let notes = TopicNotes::read_all(client, origin).await?;
+        let offsets = UnstoredOffsets {
+            ends: notes.marks,
+            lost: notes.lost.into_iter().map(|topic| (topic, 1)).collect(),
+        };
+        match NoteAccess::of(client).await? {
+            NoteAccess::Write => lost_topics::store(client, copy, &offsets).await?,
+            _ => lost_topics::store_in_audit(client, copy, &offsets).await?,
         }
         if !schema::has_table(client, "verification").await? {
             return Ok(());
         }
+        let sql = "SELECT has_table_privilege('outbox_tailer.verification', 'INSERT')";
+        let may_insert: bool = client.one(CARRY, sql, &[]).await?;
         let sql = "SELECT slot, unverified_events <> '{}' FROM outbox_tailer.verification WHERE split_part(slot, '/', 1) = $1";
         for (name, has_problems) in client
             .rows::<(String, bool)>(CARRY, sql, &[&origin])
             .await?
         {
-            if !has_problems && !may_insert(client, "verification").await? {
+            if !has_problems && !may_insert {
                 continue;
             }
             let renamed = name.replacen(origin, copy, 1);
@@ -231,9 +237,4 @@ fn stored_values(
         Some((name.clone(), text))
     };
     columns.iter().map(value).collect()
-}
-
-async fn may_insert(client: &impl Query, table: &str) -> Result<bool> {
-    let sql = "SELECT has_table_privilege('outbox_tailer.' || $1, 'INSERT')";
-    client.one(CARRY, sql, &[&table]).await
 }

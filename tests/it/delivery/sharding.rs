@@ -151,6 +151,16 @@ fn the_new_slots_take_over_what_the_old_one_owes() {
         "/unverified_events/missing",
     ];
     assert_eq!(parts.map(sum), [2, 1, 40, 1], "{owed:#?}");
+    let offsets = |env: &mut TestEnv, slot: &str| -> Vec<String> {
+        env.texts(&format!(
+            "SELECT DISTINCT split_part(slot, '/', 4) FROM outbox_tailer.watermark WHERE starts_with(slot, '{slot}/offset/') ORDER BY 1"
+        ))
+    };
+    let origin = env.slot.clone();
+    assert_eq!(
+        offsets(&mut env, &shares[0].slot),
+        offsets(&mut env, &origin)
+    );
     let dropped = env.run_ok(&["drop", "--give-up-undelivered", &env.slot]);
     assert!(!dropped.stdout.contains("parked"), "{dropped:#?}");
 
