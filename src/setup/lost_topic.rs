@@ -78,7 +78,7 @@ pub(crate) async fn accept(ctx: &mut Context<'_>, topic: &str) -> Result<()> {
 /// Compares the topic with its recorded offsets, even if a loss is already recorded, because it
 /// might have been recreated again.
 async fn find_loss(ctx: &Context<'_>, topic: &str) -> Result<TopicLoss> {
-    let mut notes = TopicNotes::read(ctx.client(), ctx.config, ctx.slot_name()).await?;
+    let mut notes = TopicNotes::read_all(ctx.client(), ctx.slot_name()).await?;
     notes.marks.retain(|name, _| name == topic);
     let is_recorded = std::mem::take(&mut notes.lost).contains(topic);
     let has_mark = !notes.marks.is_empty();

@@ -282,7 +282,7 @@ impl Slots {
                 streams.push(stream);
                 // Only the other slot's configuration knows which of its tables publish to the topic.
                 blocks.extend(lost.iter().map(|topic| (KeepReason::LostTopic, format!(
-                    "topic {topic} has lost events of replication slot {}, which streams this table too; run `outbox-tailer status` with its configuration",
+                    "topic {topic} has lost events of replication slot {}, which streams this table too; with its configuration, republish them if they are needed, and run `outbox-tailer init --accept-lost-topic`",
                     stream.state.slot
                 ))));
             }

@@ -351,11 +351,15 @@ fn another_slot_keeps_only_the_rows_of_the_table_that_it_shares() {
     assert_eq!(report["kept"], json!({ "lost_topic": 3 }), "{report:#}");
     assert_eq!(report["rows"], 1);
 
+    // The loss can be accepted even if the other slot has moved to another topic.
+    env.run_ok(&[&["init", "--accept-lost-topic", &other], &as_other[..]].concat());
+    assert_eq!(prune_report(&env, &[])["rows"], 3);
+
     // A slot that is lost is still a refusal.
     write(&mut env, 2);
     env.sql(&format!("SELECT pg_drop_replication_slot('{other}')"));
     assert_eq!(env.run(&["prune", "--retention", "0s"]).code, Some(3));
     assert_eq!(env.value::<i64>("SELECT count(*) FROM own"), 0);
-    assert_eq!(stored(&mut env).len(), 6);
+    assert_eq!(stored(&mut env).len(), 3);
     worker.stop();
 }
