@@ -52,7 +52,9 @@ impl KeepReason {
             Self::Skipped => "skipped, or replaced by a dead letter without the payload",
             Self::Parked => "parked; `outbox-tailer parked` lists them",
             Self::Undelivered => "left to the pollers, or without an id",
-            Self::RepeatedId => "possibly the row of a skipped, parked or never streamed event; run `outbox-tailer verify`",
+            Self::RepeatedId => {
+                "possibly the row of a skipped, parked or never streamed event; run `outbox-tailer verify`"
+            }
             Self::Unverified => "not found in Kafka; `outbox-tailer unverified` lists them",
             Self::AwaitingVerification => "newer than the last verification pass",
             Self::Partition => {
