@@ -585,8 +585,8 @@ fn the_worker_is_granted_what_the_manual_says() {
     assert!(!given.is_empty());
     let migrations = std::fs::read_dir(root("migrations/worker")).unwrap();
     // The later migrations are only needed with `on_poison` or `[verify]`, which need more privileges too.
-    let all = migrations.filter(|file| *file.as_ref().unwrap().file_name() < *"V3");
-    for file in all.map(|f| f.unwrap().file_name().into_string().unwrap()) {
+    let all = migrations.map(|file| file.unwrap().file_name().into_string().unwrap());
+    for file in all.filter(|file| file.as_str() < "V3" && !file.contains("verification")) {
         assert!(
             read("docker/roles.sql").contains(&file),
             "roles.sql does not apply {file}"
