@@ -1,6 +1,7 @@
 //! A model-based test of the commands. A seed generates a schema and a sequence of writes, faults
 //! and commands, which run on real servers. After every step, the writers' ledger is compared with
-//! the tables, with the topics, and with what the commands have reported.
+//! the tables, with the topics, and with what the commands have reported. At the end the faults stop,
+//! and following the runbook must lead to a healthy installation.
 //!
 //! | variable | meaning |
 //! |---|---|
@@ -12,11 +13,14 @@
 //! | `OUTBOX_MODEL_TRACE` | if set, the histories that pass are printed too |
 
 mod application;
+mod faults;
 mod history;
 mod ledger;
 mod operator;
 mod plan;
+mod runbook;
 mod schema;
+mod second_slot;
 mod shrink;
 mod topics;
 
@@ -44,6 +48,26 @@ fn no_command_loses_an_event_in_many_histories() {
     check_histories(1000 * shard.unwrap_or(1), 440, 6);
 }
 
+/// Steps after which the stream has missed two events, although nothing says so.
+const MISS: &str = "Stop Write AdvanceUnnoticed Write";
+
+#[apply(test)]
+fn pruning_keeps_the_rows_that_the_stream_has_missed() {
+    let plan = format!("WorkerPrunes / InitFromNow Write CatchUp {MISS} AwaitPruning");
+    check_plans(&[Plan::parse(&plan)], 0, 1);
+}
+
+#[apply(test)]
+#[before_release]
+fn pruning_keeps_or_counts_the_missed_rows_of_a_trimmed_topic() {
+    let plans = [
+        format!("WorkerPrunes / InitFromNow Write AwaitPruning Expire {MISS} AwaitPruning"),
+        // Retention can explain the absence, so the rows are deleted, but counted.
+        format!("/ InitFromNow Write CatchUp {MISS} CatchUp Expire Prune"),
+    ];
+    check_plans(&plans.map(|plan| Plan::parse(&plan)), 0, 2);
+}
+
 /// Sequences that few seeds draw.
 #[apply(test)]
 #[before_release]
@@ -57,9 +81,15 @@ fn no_command_loses_an_event_in_rare_histories() {
              AcceptGap:0:1 RecreateTopic:0:0 CatchUp:0:0 Repair:0:0",
         ),
         // `recover` runs before the worker reaches a row that has bypassed the trigger.
-        Plan::draw(9008, STEPS_PER_HISTORY),
+        Plan::parse(
+            "Sequences Pollers ParkKey / CutoverDrain Write WriteOversized CatchUp Stop Begin:0:3 Bypass:0:2 \
+             Write:0:1 Recover:0:0:& WriteOversized:0:1 CutoverForGood Retry:0:2 CatchUp GiveUp:0:3 CatchUp Prune",
+        ),
         // A later row takes the id of a parked event.
-        Plan::draw(9013, STEPS_PER_HISTORY),
+        Plan::parse(
+            "Sequences ParkKey / InitFromNow WriteOversized CatchUp Truncate Write:0:1 Retry CatchUp Backfill \
+             Write:0:3 CatchUp Prune",
+        ),
     ];
     check_plans(&plans, 0, 4);
 }

@@ -1,17 +1,12 @@
 //! The application and its pollers. They enter each commit and each delete in the ledger.
 
-use std::time::Duration;
-
 use postgres::Client;
-use rdkafka::config::ClientConfig;
-use rdkafka::message::{Header, OwnedHeaders};
-use rdkafka::producer::{FutureProducer, FutureRecord};
 
 use super::history::History;
-use super::ledger::{Backup, Event, Promise, Record, Row};
+use super::ledger::{Backup, Event, PADDING_BYTES, Promise, Record, Row};
 use super::plan::{Action, Step};
-use super::schema::{TABLES, Trait};
-use super::topics::LIMIT_BYTES;
+use super::schema::{TABLES, Trait, create_partition};
+use crate::support::oracle::Message;
 
 /// An open transaction of the application.
 pub struct Transaction {
@@ -81,13 +76,13 @@ impl History<'_> {
             id = revision.to_string();
         }
         self.serial += 1;
-        let serial = self.serial;
+        let (serial, period) = (self.serial, self.period);
         let is_oversized = action == Action::WriteOversized;
         let is_draft = action == Action::WriteDraft;
-        let padding = usize::from(is_oversized) * 2 * LIMIT_BYTES;
+        let padding = usize::from(is_oversized) * PADDING_BYTES;
         let insert = format!(
-            "INSERT INTO t{table} (id, kind, key, payload, draft)
-             VALUES ({id}, {topic}, '{key}', '{serial}' || repeat(' ', {padding}), {is_draft})
+            "INSERT INTO t{table} (id, kind, key, payload, draft, period)
+             VALUES ({id}, {topic}, '{key}', '{serial}' || repeat(' ', {padding}), {is_draft}, {period})
              RETURNING id::text, (published_at = '9000-01-01Z') IS TRUE"
         );
         let row = client.query_one(&insert, &[])?;
@@ -114,6 +109,12 @@ impl History<'_> {
             record: Record::Never,
             is_oversized,
             is_draft,
+            was_draft: is_draft,
+            is_ordered: !is_draft && action != Action::Bypass,
+            may_repeat: false,
+            arrival: None,
+            is_repeated: false,
+            is_dead_letter: false,
             is_parked: false,
             is_pending: false,
             is_marked: false,
@@ -148,7 +149,10 @@ impl History<'_> {
     /// Takes one of the steps that change stored rows. It has no effect if it times out on a lock.
     pub fn modify(&mut self, step: Step) -> Result<(), postgres::Error> {
         let (table, key) = (step.table, step.key());
-        if matches!(step.action, Action::Truncate | Action::Rewrite) {
+        if matches!(
+            step.action,
+            Action::Truncate | Action::Rewrite | Action::AddPartitions
+        ) {
             self.commit();
         }
         let delete = |table: usize, condition: &str| {
@@ -159,6 +163,12 @@ impl History<'_> {
                 "UPDATE t{table} SET note = note + 1 WHERE key = '{key}'"
             )],
             Action::Promote => vec![format!("UPDATE t{table} SET draft = false WHERE draft")],
+            Action::AddPartitions => TABLES
+                .map(|t| create_partition(t, self.period + 1))
+                .to_vec(),
+            Action::Rewrite if step.is_variant() => vec![format!(
+                "ALTER TABLE t{table} ALTER key TYPE varchar USING key || ''"
+            )],
             Action::Rewrite => vec![format!(
                 "ALTER TABLE t{table} ALTER note TYPE int USING note + 1"
             )],
@@ -182,6 +192,8 @@ impl History<'_> {
         match step.action {
             Action::Promote => self.change(|e| e.table == table, |e| e.is_draft = false),
             Action::Truncate => self.revisions.retain(|(of, ..), _| *of != table),
+            Action::Rewrite => _ = self.rewritten.insert(table),
+            Action::AddPartitions => self.period += 1,
             _ => {}
         }
         Ok(())
@@ -201,39 +213,22 @@ impl History<'_> {
         if pending.is_empty() {
             return;
         }
-        let producer: FutureProducer = ClientConfig::new()
-            .set("bootstrap.servers", &self.brokers)
-            .set("linger.ms", "0")
-            .create()
-            .unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .unwrap();
-        for Event {
-            serial,
-            table,
-            topic,
-            key,
-            id,
-            ..
-        } in pending
-        {
-            let payload = serial.to_string();
-            let headers = OwnedHeaders::new().insert(Header {
-                key: "id",
-                value: Some(&id),
-            });
-            let record = FutureRecord::to(&self.topics[topic].topic.name).key(key);
-            let record = record.payload(&payload).headers(headers);
-            runtime
-                .block_on(producer.send(record, Duration::ZERO))
-                .unwrap();
+        for event in pending {
+            self.topics[event.topic].append(&[Message {
+                partition: 0,
+                offset: 0,
+                key: Some(event.key.into()),
+                value: Some(event.serial.to_string().into()),
+                headers: vec![("id".to_owned(), Some(event.id.into()))],
+                timestamp_ms: None,
+            }]);
             let mark = format!(
-                "UPDATE t{table} SET published_at = now() WHERE rtrim(payload) = '{serial}'"
+                "UPDATE t{} SET published_at = now() WHERE rtrim(payload) = '{}'",
+                event.table, event.serial
             );
             self.client.batch_execute(&mark).unwrap();
         }
-        self.forget_erased();
+        // The pollers can refill a topic beyond its stored offset.
+        self.discard_offsets();
     }
 }

@@ -1,4 +1,4 @@
-//! Runs a plan in a database of its own: the worker, the faults, and the order of the steps.
+//! Runs a plan in a database of its own: the worker, and the order of the steps.
 
 use std::collections::{BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,12 +11,13 @@ use postgres::types::PgLsn;
 use serde_json::Value;
 
 use super::application::Transaction;
-use super::ledger::{Backup, Event, Record, Row, Verdict, Violation};
+use super::ledger::{Event, FIRST_SERIAL, Verdict, Violation};
 use super::operator::Command;
 use super::plan::Action::{self, *};
 use super::plan::{Plan, Step};
 use super::schema::{Schema, TABLES, Trait};
-use super::topics::FollowedTopic;
+use super::second_slot::SecondSlot;
+use super::topics::{FollowedTopic, LIMIT_BYTES, RAISED_LIMIT_BYTES};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
 use crate::support::test_env::unique;
@@ -41,20 +42,30 @@ pub struct Outcome {
 pub struct History<'a> {
     pub schema: &'a Schema,
     pub outcome: Outcome,
-    server: &'a Postgres,
+    pub server: &'a Postgres,
     pub brokers: String,
     /// The name of the database, the slot and the publication.
     pub name: String,
-    folder: PathBuf,
+    pub folder: PathBuf,
     pub config: PathBuf,
     pub client: Client,
     pub topics: Vec<FollowedTopic>,
+    pub dead_letters: Option<FollowedTopic>,
+    pub second: Option<SecondSlot>,
     worker: Option<Worker>,
+    /// When the worker was last started.
+    pub started_at: Instant,
     pub command: Option<Command>,
 
     /// The ledger, in commit order.
     pub events: Vec<Event>,
     pub serial: usize,
+    /// The number of records that were read.
+    pub arrivals: usize,
+    /// The partition that takes new rows.
+    pub period: usize,
+    /// The tables that a migration has rewritten.
+    pub rewritten: BTreeSet<usize>,
     /// The last revision of each table, topic and key.
     pub revisions: HashMap<(usize, usize, &'static str), u64>,
     pub open: Option<Transaction>,
@@ -67,10 +78,18 @@ pub struct History<'a> {
     pub streamed: BTreeSet<usize>,
     pub has_pollers: bool,
     pub is_cut_over: bool,
-    /// Only the worker has published since this LSN.
-    pub streamed_since: u64,
+    /// The faults have stopped, so every command is expected to end.
+    pub is_settling: bool,
+    /// The offsets of the events that the worker streams after this LSN are stored.
+    pub offsets_since: u64,
     /// The LSN at which the worker last caught up.
-    caught_up: u64,
+    pub caught_up: u64,
+    /// Kafka has lost or deleted records, so verification can have a reason to fail.
+    pub may_raise_alarm: bool,
+    /// The number of rows that `prune` has reported as deleted without a record.
+    pub without_record: usize,
+    /// The number of events that recoveries have reported as unproven.
+    pub unproven: usize,
 }
 
 impl<'a> History<'a> {
@@ -98,9 +117,20 @@ impl<'a> History<'a> {
             .batch_execute(&TABLES.map(|table| schema.create_table(table)).join(";"))
             .unwrap();
         let brokers = servers::shared_kafka().brokers();
-        let topic = |n| FollowedTopic::create(&brokers, &format!("{name}-{n}"));
+        let topic = |n| FollowedTopic::create(&brokers, &format!("{name}-{n}"), LIMIT_BYTES);
+        let dead_letters = schema.has_dead_letters().then(|| {
+            let is_small = schema.has(Trait::KeptDeadLetters);
+            let limit = if is_small {
+                LIMIT_BYTES
+            } else {
+                RAISED_LIMIT_BYTES
+            };
+            FollowedTopic::create(&brokers, &format!("{name}.dead"), limit)
+        });
         let mut history = History {
             topics: (0..schema.topic_count()).map(topic).collect(),
+            dead_letters,
+            second: None,
             schema,
             outcome: Outcome::default(),
             server,
@@ -110,9 +140,13 @@ impl<'a> History<'a> {
             config: PathBuf::new(),
             client,
             worker: None,
+            started_at: Instant::now(),
             command: None,
             events: Vec::new(),
-            serial: 0,
+            serial: FIRST_SERIAL,
+            arrivals: 0,
+            period: 0,
+            rewritten: BTreeSet::new(),
             revisions: HashMap::new(),
             open: None,
             idle: Vec::new(),
@@ -120,25 +154,37 @@ impl<'a> History<'a> {
             streamed: BTreeSet::new(),
             has_pollers: schema.has(Trait::Pollers),
             is_cut_over: false,
-            streamed_since: 0,
+            is_settling: false,
+            offsets_since: 0,
             caught_up: 0,
+            may_raise_alarm: false,
+            without_record: 0,
+            unproven: 0,
         };
         history.config = history.config_with(&history.configured);
         history
     }
 
     fn take_all(&mut self, steps: &[Step]) -> Verdict {
+        if self.schema.has(Trait::SecondSlot) {
+            self.set_up_second_slot();
+        }
         for step in steps {
             self.outcome.steps += 1;
             self.take(*step)?;
         }
         // These steps expose an event that is lost but has not been reported as delivered yet.
-        [Commit, Resolve, Prune]
-            .into_iter()
-            .try_for_each(|action| self.take(Step::plain(action)))
+        for action in [Commit, Resolve, Prune] {
+            self.take_plain(action)?;
+        }
+        self.settle()
     }
 
-    fn take(&mut self, step: Step) -> Verdict {
+    pub fn take_plain(&mut self, action: Action) -> Verdict {
+        self.take(Step::plain(action))
+    }
+
+    pub fn take(&mut self, step: Step) -> Verdict {
         // A topic can be recreated between an interrupted command and its rerun.
         let is_interrupted = self.command.as_ref().is_some_and(Command::is_interrupted);
         if !(step.action.overlaps() || step.action == RecreateTopic && is_interrupted) {
@@ -146,11 +192,12 @@ impl<'a> History<'a> {
         }
         self.log(&step.to_string());
         let mut written = Ok(());
+        let topic = step.table % self.topics.len();
         match step.action {
             Write | WriteOversized | WriteAndDelete | WriteDraft | Begin | Bypass => {
                 written = self.write(step);
             }
-            Update | Delete | DeleteOversized | Promote | Truncate | Rewrite => {
+            Update | Delete | DeleteOversized | Promote | Truncate | Rewrite | AddPartitions => {
                 written = self.modify(step);
             }
             Commit => self.commit(),
@@ -158,16 +205,16 @@ impl<'a> History<'a> {
             Poll => self.poll(),
             Start => self.start_worker(),
             Stop | Kill => _ = self.stop_worker(step.action),
-            DropSlot => self.damage_slot("pg_drop_replication_slot(slot_name)"),
-            AdvanceSlot => {
-                self.damage_slot("pg_replication_slot_advance(slot_name, pg_current_wal_lsn())");
-            }
-            RecreateTopic => self.recreate_topic(step.table % self.topics.len())?,
-            RaiseLimit => {
-                let topics = self.topics.iter();
-                topics.for_each(|followed| followed.topic.set("max.message.bytes", "100000"));
-                self.restart_worker();
-            }
+            DropSlot => self.drop_slot(),
+            AdvanceSlot => self.advance_slot(),
+            AdvanceUnnoticed => self.advance_unnoticed(),
+            Crash => self.crash(),
+            RecreateTopic | TruncateTopic => self.lose_records(step.action, topic)?,
+            Expire => self.expire(topic)?,
+            RaiseLimit => self.raise_limits(),
+            RunSecond => self.run_second_slot().iter_mut().for_each(Worker::stop),
+            RecreateSecondTopic => self.recreate_second_topic()?,
+            AwaitPruning => self.await_pruning()?,
             CatchUp => _ = self.catch_up(),
             Resolve => self.resolve()?,
             _ => self.start_command(step)?,
@@ -186,36 +233,6 @@ impl<'a> History<'a> {
         self.judge()
     }
 
-    /// Sets up a stream if there is none, and resolves the worker's refusals as the runbook says.
-    fn resolve(&mut self) -> Verdict {
-        if self.position().is_none() {
-            self.take(Step::plain(if self.has_pollers {
-                Cutover
-            } else {
-                InitFromNow
-            }))?;
-        }
-        let mut tried = Vec::new();
-        for _ in 0..6 {
-            let refusal = self.catch_up().unwrap_or_default();
-            self.judge()?;
-            let remedies: &[Action] = match refusal["refusal"].as_str() {
-                Some("poison") => &[Skip],
-                Some("gap" | "publication") => &[RecoverSkipping, AcceptGap],
-                Some("fence") => &[Cutover],
-                Some("sealed") => &[Unseal],
-                _ => &[],
-            };
-            let is_new = |action: &&Action| **action == Skip || !tried.contains(*action);
-            let Some(&action) = remedies.iter().find(is_new) else {
-                break;
-            };
-            tried.push(action);
-            self.take(Step::plain(action))?;
-        }
-        Ok(())
-    }
-
     /// Runs the worker until the position has passed the present, and then the watermark for it.
     /// Returns the log line of the refusal if it halts instead.
     pub fn catch_up(&mut self) -> Option<Value> {
@@ -230,9 +247,7 @@ impl<'a> History<'a> {
         let passes = |history: &mut Self| {
             let target = history.lsn();
             loop {
-                // An idle worker advances its position only over a certain amount of WAL.
-                let noise = "SELECT pg_logical_emit_message(true, 'noise', repeat('x', 70000))";
-                history.client.batch_execute(noise).unwrap();
+                history.write_noise();
                 poll(began);
                 if history.position() > Some(target) {
                     return true;
@@ -260,8 +275,13 @@ impl<'a> History<'a> {
                 last["message"]
             ));
         }
-        self.recheck_parked();
         self.refusal()
+    }
+
+    /// Writes the amount of WAL over which an idle worker advances its position.
+    pub fn write_noise(&mut self) {
+        let noise = "SELECT pg_logical_emit_message(true, 'noise', repeat('x', 70000))";
+        self.client.batch_execute(noise).unwrap();
     }
 
     /// Returns the log line of the refusal at which the worker is halted.
@@ -278,6 +298,7 @@ impl<'a> History<'a> {
             .as_mut()
             .is_none_or(|worker| worker.try_wait().is_some())
         {
+            self.started_at = Instant::now();
             self.worker = Some(Worker::start(&self.config, &[]));
         }
     }
@@ -289,6 +310,7 @@ impl<'a> History<'a> {
         };
         worker.signal(if how == Stop { "TERM" } else { "KILL" });
         worker.wait();
+        self.excuse_unchecked_pruning();
         let active =
             "SELECT FROM pg_replication_slots WHERE slot_name = current_database() AND active";
         eventually("the slot is released", || {
@@ -298,47 +320,21 @@ impl<'a> History<'a> {
         true
     }
 
+    pub fn wait_for_log(&mut self, text: &str) -> Value {
+        self.worker
+            .as_mut()
+            .expect("a worker runs")
+            .wait_for_log(text)
+    }
+
+    pub fn has_worker(&self) -> bool {
+        self.worker.is_some()
+    }
+
     pub fn restart_worker(&mut self) {
         if self.stop_worker(Stop) {
             self.start_worker();
         }
-    }
-
-    /// Applies an SQL function to the slot, after which it has none of the events so far.
-    fn damage_slot(&mut self, call: &str) {
-        self.stop_worker(Kill);
-        let sql =
-            format!("SELECT {call} FROM pg_replication_slots WHERE slot_name = current_database()");
-        eventually("the slot is free", || self.client.batch_execute(&sql).ok());
-        self.change(|e| e.backup == Backup::Slot, |e| e.backup = Backup::None);
-    }
-
-    fn recreate_topic(&mut self, topic: usize) -> Verdict {
-        let was_running = self.stop_worker(Stop);
-        self.read_topics(true)?;
-        self.judge()?;
-        let is_erased = |e: &Event| e.topic == topic && e.record == Record::Present;
-        // The loss is detectable only if the worker has stored an offset of this topic.
-        let streamed = self.streamed_since + 1..=self.caught_up;
-        let is_detectable = !self.schema.has(Trait::AutomaticRecovery)
-            && self
-                .events
-                .iter()
-                .any(|e| is_erased(e) && streamed.contains(&e.lsn));
-        self.change(is_erased, |e| {
-            let is_kept = is_detectable && e.row == Row::Stored;
-            e.record = if is_kept {
-                Record::Erased
-            } else {
-                Record::Forgotten
-            };
-        });
-        self.topics[topic].topic.delete();
-        self.topics[topic] = FollowedTopic::create(&self.brokers, &self.topics[topic].topic.name);
-        if was_running {
-            self.start_worker();
-        }
-        Ok(())
     }
 
     /// Writes the configuration file for these tables, and returns its path.
@@ -370,10 +366,12 @@ impl<'a> History<'a> {
 
     /// Returns the position, or `None` if there is no stream.
     pub fn position(&mut self) -> Option<u64> {
-        match self
-            .client
-            .query_opt("SELECT confirmed_lsn FROM outbox_tailer.position", &[])
-        {
+        self.position_of(&self.name.clone())
+    }
+
+    pub fn position_of(&mut self, slot: &str) -> Option<u64> {
+        let sql = "SELECT confirmed_lsn FROM outbox_tailer.position WHERE slot = $1";
+        match self.client.query_opt(sql, &[&slot]) {
             Err(e) if e.code() == Some(&SqlState::UNDEFINED_TABLE) => None,
             row => Some(row.unwrap()?.get::<_, PgLsn>(0).into()),
         }
@@ -402,9 +400,10 @@ impl Drop for History<'_> {
             client.batch_execute(&terminate).unwrap();
             client.batch_execute(&format!("DROP DATABASE {name}")).ok()
         });
-        self.topics
-            .iter()
-            .for_each(|followed| followed.topic.delete());
+        let second = self.second.iter().map(|second| &second.topic);
+        for followed in self.topics.iter().chain(&self.dead_letters).chain(second) {
+            followed.topic.delete();
+        }
         if self.schema.has(Trait::ExactlyOnce) {
             Topic::at(&self.brokers, &format!("{name}-witness"), 1).delete();
         }

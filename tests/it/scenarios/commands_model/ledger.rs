@@ -2,13 +2,20 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::time::Duration;
 
-use serde_json::Value;
+use postgres::error::SqlState;
 
 use super::history::History;
-use super::schema::TABLES;
-use crate::support::eventually;
-use crate::support::worker;
+use super::schema::{TABLES, Trait};
+use super::topics::{LIMIT_BYTES, serial_in};
+
+/// Serials exceed every id, so that a payload can be recognized among the other values of a row.
+pub const FIRST_SERIAL: usize = 10_000;
+/// The number of spaces after the serial in an oversized payload.
+pub const PADDING_BYTES: usize = 2 * LIMIT_BYTES;
+/// The shortest time for which a worker waits for a pass before it prunes.
+const PASS_LIMIT: Duration = Duration::from_secs(30);
 
 /// What the manual promises for an event, beyond keeping its row while it is not in Kafka.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -20,6 +27,8 @@ pub enum Promise {
     NotStreamed,
     /// A command has named it as given up, so not even its row has to be kept.
     GivenUp,
+    /// The test has made the stream miss it, which only a comparison with Kafka can notice.
+    Missed,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,10 +52,13 @@ pub enum Backup {
 pub enum Record {
     Never,
     Present,
-    /// The test has recreated its topic, and the manual says that `prune` notices that.
+    /// Retention has deleted it, or can explain its absence.
+    Expired,
+    /// Its topic has lost it, and ends before the stored offset.
     Erased,
-    /// The test has recreated its topic, and the row was gone by then, or the loss was accepted or is
-    /// documented as undetectable.
+    /// Its topic has lost it, and possibly only a comparison of the row with Kafka shows that.
+    Unnoticed,
+    /// Its topic has lost it, and the row was gone or the pollers' by then, or the loss was accepted.
     Forgotten,
 }
 
@@ -66,7 +78,19 @@ pub struct Event {
     pub record: Record,
     pub is_oversized: bool,
     pub is_draft: bool,
-    /// Whether `parked` listed it when it last ran.
+    pub was_draft: bool,
+    /// Whether it must arrive before the later events of its key. The manual excuses an event that
+    /// the stream has left out.
+    pub is_ordered: bool,
+    /// Whether the manual allows a duplicate even with `exactly_once`.
+    pub may_repeat: bool,
+    /// The number of its first record among all that were read, unless a backfill came first.
+    pub arrival: Option<usize>,
+    /// Whether it was published again while Kafka had it, other than by a backfill.
+    pub is_repeated: bool,
+    /// Whether the dead-letter topic has its payload.
+    pub is_dead_letter: bool,
+    /// Whether the database has a copy of its payload besides the row.
     pub is_parked: bool,
     /// Whether its `published_at` is NULL.
     pub is_pending: bool,
@@ -79,19 +103,40 @@ impl Event {
     /// application has deleted the row, and no slot had the event or that slot was lost.
     pub fn is_due(&self) -> bool {
         let is_excused = self.row == Row::Deleted && self.backup == Backup::None;
-        self.promise == Promise::Delivery && self.record == Record::Never && !is_excused
+        self.promise == Promise::Delivery && self.is_unpublished() && !is_excused
     }
 
-    /// Returns whether the row exists, and the event is neither in its topic now nor parked.
+    pub fn is_unpublished(&self) -> bool {
+        self.record == Record::Never && !self.is_dead_letter
+    }
+
+    pub fn is_lost(&self) -> bool {
+        matches!(self.record, Record::Erased | Record::Unnoticed)
+    }
+
+    /// Returns whether the row exists, and the event is neither in Kafka now, nor expired, nor parked.
     pub fn is_missing(&self) -> bool {
-        self.row == Row::Stored && self.record != Record::Present && !self.is_parked
+        let has_record = matches!(self.record, Record::Present | Record::Expired);
+        self.row == Row::Stored && !has_record && !self.is_parked && !self.is_dead_letter
     }
 
-    /// Returns whether a line of `parked --json` can refer to this event.
-    pub fn is_listed_as(&self, entry: &Value) -> bool {
-        entry["table"] == format!("public.t{}", self.table)
-            && entry["key"] == self.key
-            && entry["event_id"] == self.id
+    /// Returns whether an update has made the row match the row filter.
+    pub fn is_promoted(&self) -> bool {
+        self.was_draft && !self.is_draft
+    }
+
+    /// Notes that a command has counted the event as not streamed.
+    pub fn leave_out(&mut self) {
+        (self.promise, self.is_ordered) = (Promise::NotStreamed, false);
+    }
+
+    fn payload(&self) -> String {
+        self.serial.to_string() + &" ".repeat(usize::from(self.is_oversized) * PADDING_BYTES)
+    }
+
+    /// Returns the table, key and id, by which the commands name an event.
+    pub fn name(&self) -> (usize, &str, &str) {
+        (self.table, self.key, &self.id)
     }
 }
 
@@ -123,28 +168,100 @@ impl History<'_> {
     /// Checks the rules that hold after every step.
     pub fn judge(&mut self) -> Verdict {
         self.read_rows();
+        self.read_parked();
+        if self.has_worker() {
+            self.excuse_unchecked_pruning();
+        }
 
         self.forbid(
             "a row was deleted although its event is not in Kafka",
             |e| {
-                let is_absent = matches!(e.record, Record::Never | Record::Erased);
-                e.row == Row::Pruned && is_absent && e.promise != Promise::GivenUp && !e.is_parked
+                let is_absent = e.record == Record::Never || e.is_lost();
+                let has_copy = e.is_parked || e.is_dead_letter;
+                e.row == Row::Pruned && is_absent && e.promise != Promise::GivenUp && !has_copy
             },
         )?;
+        self.judge_second_slot()?;
+        self.judge_parking()?;
+        if self.command.is_some() {
+            return Ok(()); // it has yet to report what it has skipped, given up or repeated
+        }
         self.forbid(
             "a row was marked as delivered although its event is not",
             |e| {
                 let was_named = matches!(e.promise, Promise::NotStreamed | Promise::GivenUp);
-                e.is_marked && e.record == Record::Never && !was_named
+                e.is_marked && e.is_unpublished() && !was_named
             },
         )?;
-        // A running command can move the position past events that it has yet to report.
-        let position = self
-            .position()
-            .filter(|_| self.command.is_none())
-            .unwrap_or(0);
+        let position = self.position().unwrap_or(0);
         self.forbid("the position has passed an unpublished event", |e| {
             e.lsn <= position && e.is_due() && !e.is_parked
+        })?;
+        self.judge_order()?;
+        self.judge_duplicates()
+    }
+
+    /// Excuses what a worker can have pruned because its passes did not finish in time. Its log says so
+    /// only afterwards, and not at all if it is killed, so the time for which it has run decides.
+    pub fn excuse_unchecked_pruning(&mut self) {
+        if !self.schema.has(Trait::WorkerPrunes) || self.started_at.elapsed() < PASS_LIMIT {
+            return;
+        }
+        self.change(
+            |e| e.record == Record::Unnoticed,
+            |e| e.record = Record::Forgotten,
+        );
+        // The plans that miss an event exist to check this, so there the worker has to say so.
+        let is_gone =
+            |e: &Event| e.promise == Promise::Missed && e.row == Row::Pruned && e.is_unpublished();
+        if self.events.iter().any(is_gone) {
+            let line = self.wait_for_log("pruning without comparing the rows with Kafka");
+            eprintln!("a missed row was pruned, as the worker's log admits: {line}");
+            self.change(is_gone, |e| e.promise = Promise::GivenUp);
+        }
+    }
+
+    /// Checks that only oversized events, and the others of their keys, are set aside.
+    fn judge_parking(&mut self) -> Verdict {
+        let parks = self.schema.has(Trait::ParkKey);
+        let oversized = self.events.iter().filter(|e| parks && e.is_oversized);
+        let keys = Vec::from_iter(oversized.map(|e| (e.table, e.key)));
+        self.forbid("an event was set aside without cause", |e| {
+            let has_cause = e.is_oversized || keys.contains(&(e.table, e.key));
+            (e.is_parked || e.is_dead_letter) && !has_cause
+        })
+    }
+
+    /// Checks the order of each key's first records. Stored rows are published in the order of their
+    /// inserts, so two events whose transactions overlap can arrive either way.
+    fn judge_order(&mut self) -> Verdict {
+        let overtakes = |later: &Event, e: &Event| {
+            (later.table, later.topic, later.key) == (e.table, e.topic, e.key)
+                && later.is_ordered
+                && later.serial > e.serial
+                && later.arrival.is_some_and(|at| Some(at) < e.arrival)
+        };
+        let late = self.events.iter().enumerate().filter(|(at, e)| {
+            e.is_ordered && self.events[*at..].iter().any(|later| overtakes(later, e))
+        });
+        let late = Vec::from_iter(late.map(|(_, e)| e.serial));
+        self.forbid("an event arrived after a later one of its key", |e| {
+            late.contains(&e.serial)
+        })
+    }
+
+    /// Checks that `exactly_once` repeats no more events than recoveries have reported as unproven.
+    fn judge_duplicates(&mut self) -> Verdict {
+        let repeated = self
+            .events
+            .iter()
+            .filter(|e| e.is_repeated && !e.may_repeat);
+        let repeated = Vec::from_iter(repeated.map(|e| e.serial));
+        if !self.schema.has(Trait::ExactlyOnce) {
+            return Ok(());
+        }
+        self.allow(self.unproven, "exactly_once has repeated an event", |e| {
+            repeated.contains(&e.serial)
         })
     }
 
@@ -169,7 +286,7 @@ impl History<'_> {
         };
         self.read_topics(false)?;
         if found(&self.events).len() > count {
-            // The list comes first, because a retry moves events from there to the topics.
+            // The copies come first, because a retry moves events from there to the topics.
             self.read_parked();
         }
         if found(&self.events).len() > count {
@@ -193,16 +310,32 @@ impl History<'_> {
     }
 
     pub fn read_topics(&mut self, to_end: bool) -> Verdict {
-        for (topic, followed) in self.topics.iter().enumerate() {
-            for serial in followed.read(to_end) {
+        for (topic, followed) in self.topics.iter_mut().enumerate() {
+            for record in followed.read(to_end) {
+                let serial = serial_in(&record);
                 let mut events = self.events.iter_mut();
-                let event = events.find(|e| (e.serial, e.topic) == (serial, topic));
-                let spurious = || Violation {
+                let event = events.find(|e| (Some(e.serial), e.topic) == (serial, topic));
+                let event = event.ok_or_else(|| Violation {
                     rule: "a topic has an event that was not committed for it",
-                    detail: format!("serial {serial} in topic {topic}"),
-                };
-                event.ok_or_else(spurious)?.record = Record::Present;
+                    detail: format!("serial {serial:?} in topic {topic}"),
+                })?;
+                self.arrivals += 1;
+                if record.header("backfill").is_none() {
+                    match event.record {
+                        Record::Never => event.arrival = Some(self.arrivals),
+                        Record::Present => event.is_repeated = true,
+                        _ => {}
+                    }
+                }
+                event.record = Record::Present;
             }
+        }
+        let letters = self.dead_letters.as_mut().map(|topic| topic.read(to_end));
+        for letter in letters.unwrap_or_default() {
+            self.change(
+                |e| Some(e.serial) == serial_in(&letter),
+                |e| (e.is_dead_letter, e.is_ordered) = (true, false),
+            );
         }
         Ok(())
     }
@@ -230,27 +363,33 @@ impl History<'_> {
         }
     }
 
-    /// Runs `parked`, notes its list in the ledger, and returns it.
-    pub fn read_parked(&mut self) -> Vec<Value> {
-        let output = eventually("`parked` lists the events", || {
-            Some(worker::run(&self.config, &["parked", "--json"])).filter(|o| o.code != Some(4))
-        });
-        let entries = output
-            .stdout
-            .lines()
-            .map(|line| serde_json::from_str(line).unwrap());
-        let entries = Vec::<Value>::from_iter(entries);
-        self.change(|_| true, |e| e.is_parked = false);
-        for entry in &entries {
-            // Events can share their table, key and id, and then each might be the one.
-            let is_meant = |e: &Event| e.is_listed_as(entry);
-            let is_certain = self.events.iter().filter(|e| is_meant(e)).count() == 1;
-            self.change(is_meant, |e| {
-                e.is_parked = true;
-                e.backup = if is_certain { Backup::Parked } else { e.backup };
-            });
+    /// Notes the events whose payload is among the bytes of `outbox_tailer.set_aside`. What the
+    /// commands say about that table excuses nothing.
+    pub fn read_parked(&mut self) {
+        if self.schema.halts() {
+            return;
         }
-        entries
+        let sql = "SELECT message FROM outbox_tailer.set_aside WHERE message IS NOT NULL";
+        let copies = match self.client.query(sql, &[]) {
+            Err(e) if e.code() == Some(&SqlState::UNDEFINED_TABLE) => Vec::new(),
+            rows => rows.unwrap(),
+        };
+        for event in &mut self.events {
+            // In pgoutput's Insert message, a value follows its length.
+            let payload = event.payload();
+            let value = [&(payload.len() as u32).to_be_bytes(), payload.as_bytes()].concat();
+            let has_value = |copy: &[u8]| copy.windows(value.len()).any(|bytes| bytes == value);
+            event.is_parked = copies.iter().any(|row| has_value(row.get(0)));
+            if event.is_parked {
+                event.backup = Backup::Parked;
+                event.is_ordered &= !self.schema.has_dead_letters();
+            }
+        }
+    }
+
+    pub fn has_not_streamed(&mut self) -> bool {
+        let is_listed = self.read_not_streamed();
+        self.events.iter().any(is_listed)
     }
 
     /// Returns whether an event is in the table in which the commands name those that are not streamed.
@@ -267,22 +406,5 @@ impl History<'_> {
                     && (key.is_empty() || key == format!("key={}", e.key))
             })
         }
-    }
-
-    /// Notices events that are no longer parked.
-    pub fn recheck_parked(&mut self) {
-        if self.events.iter().any(|event| event.is_parked) {
-            self.read_parked();
-        }
-    }
-
-    /// Notes that the detection of lost topics can no longer be relied on. The manual excuses it once
-    /// something other than the worker has written to the topic.
-    pub fn forget_erased(&mut self) {
-        self.change(
-            |e| e.record == Record::Erased,
-            |e| e.record = Record::Forgotten,
-        );
-        self.streamed_since = self.lsn();
     }
 }

@@ -13,8 +13,16 @@ use super::ledger::{Backup, Event, Promise, Record, Row, Verdict, Violation};
 use super::plan::Action::*;
 use super::plan::{Mode, Step};
 use super::schema::Trait;
+use super::topics::LIMIT_BYTES;
 use crate::support::poll;
 use crate::support::worker::{self, CommandOutput};
+
+/// Parts of what a slot owes: the key in an audit record, and the noun in a command's output.
+const OWED: [(&str, &str); 3] = [
+    ("parked_events", "parked event"),
+    ("kept_dead_letters", "kept dead letter"),
+    ("not_streamed_events", "never streamed event"),
+];
 
 /// A command whose result has not been judged yet.
 pub struct Command {
@@ -26,6 +34,7 @@ pub struct Command {
     start: u64,
     /// The serials of the events that the operator means to give up.
     named: Vec<usize>,
+    had_stream: bool,
     was_killed: bool,
 }
 
@@ -51,7 +60,9 @@ impl History<'_> {
             }
             InitRemove if tables.len() > 1 => _ = tables.remove(&step.table),
             InitRemove => return Ok(()),
-            Cutover | CutoverDrain | Handback if !self.has_pollers => return Ok(()),
+            Cutover | CutoverDrain | Handback | HandbackGivingUp if !self.has_pollers => {
+                return Ok(());
+            }
             _ => {}
         }
         let Some((line, named)) = self.command_line(step) else {
@@ -66,8 +77,20 @@ impl History<'_> {
             }
             _ => {}
         }
+        // An `init` that has failed can leave a publication with other tables behind.
+        let published = self.published_tables();
+        if !published.is_empty()
+            && published != tables
+            && self.position().is_none()
+            && !self.has_slot()
+        {
+            self.commit();
+            let drop = format!("DROP PUBLICATION {}", self.name);
+            self.client.batch_execute(&drop).unwrap();
+        }
         let config = self.config_with(&tables);
         let start = self.lsn();
+        let had_stream = self.position().is_some();
         let child = worker::spawn(&config, &Vec::from_iter(line.split_whitespace()));
         let mut command = Command {
             step,
@@ -76,12 +99,20 @@ impl History<'_> {
             child,
             start,
             named,
+            had_stream,
             was_killed: false,
         };
         // These commands wait for a worker. It starts late, so that it catches up while they run.
         if matches!(
             step.action,
-            Handback | Seal | Backfill | BackfillNotStreamed | Repair | Retry | GiveUp
+            Handback
+                | HandbackGivingUp
+                | Seal
+                | Backfill
+                | BackfillNotStreamed
+                | Repair
+                | Retry
+                | GiveUp
         ) {
             self.start_worker();
         }
@@ -118,19 +149,22 @@ impl History<'_> {
             CutoverDrain => "cutover --drain".to_owned(),
             CutoverForGood => "cutover --for-good".to_owned(),
             Handback => "handback".to_owned(),
+            HandbackGivingUp => format!("handback --give-up-undelivered {}", self.name),
             DropStream => "drop".to_owned(),
             DropGivingUp => format!("drop --give-up-undelivered {}", self.name),
             AcceptGap => "accept-gap --json".to_owned(),
             Recover => format!("recover {}", option("--whole-topic --repeat-unproven")),
             RecoverSkipping => {
-                let halts = !self.schema.has(Trait::ParkKey);
+                let halts = |e: &Event| {
+                    self.schema.halts() && self.topics[e.topic].limit_bytes == LIMIT_BYTES
+                };
                 let is_named =
-                    |e: &Event| halts && e.is_oversized && e.is_due() && e.row == Row::Stored;
+                    |e: &Event| halts(e) && e.is_oversized && e.is_due() && e.row == Row::Stored;
                 named = serials(&self.events, &is_named);
                 let skips = self.events.iter().filter(|e| is_named(e));
                 format!(
                     "recover {}",
-                    String::from_iter(skips.map(|e| format!(" --skip {}", e.id)))
+                    String::from_iter(skips.map(|e| format!(" --skip {}/{}", e.id, e.key)))
                 )
             }
             Skip => {
@@ -145,10 +179,14 @@ impl History<'_> {
             }
             Retry => format!("parked --retry {}", option(step.key())),
             GiveUp => {
-                let entry = self.read_parked().into_iter().next()?;
-                named = serials(&self.events, &|e| e.is_listed_as(&entry));
-                let table = option(&format!("{}/", entry["table"].as_str()?));
-                format!("parked --give-up {table}{}", entry["event_id"].as_str()?)
+                let event = self.events.iter().find(|e| e.is_parked)?;
+                named = serials(&self.events, &|e| e.is_parked && e.name() == event.name());
+                let (table, key, id) = event.name();
+                if step.is_variant() {
+                    format!("parked --give-up {id}")
+                } else {
+                    format!("parked --give-up public.t{table}/{id}/{key}")
+                }
             }
             Backfill => format!("backfill {of_key}"),
             BackfillNotStreamed => format!("backfill --not-streamed {of_key}"),
@@ -157,23 +195,22 @@ impl History<'_> {
             Seal => "handover --seal".to_owned(),
             Unseal => "handover --accept".to_owned(),
             Release => {
-                // A promoted draft is listed as missing. For erased records, see `forget_erased`.
-                let has_drafts = self.schema.has(Trait::RowFilter);
                 named = serials(&self.events, &|e| {
-                    has_drafts && e.promise == Promise::Nothing
+                    e.is_promoted() || e.promise == Promise::Missed
                 });
                 return Some(("unverified --release --reason test".to_owned(), named));
             }
             Prune => {
                 let line = format!(
-                    "prune --retention 0s --pause-ms 0 {}",
+                    "prune --json --retention 0s --pause-ms 0 {}",
                     option("--batch-rows 1")
                 );
                 return Some((line, named));
             }
             other => unreachable!("{other:?} is not a command"),
         };
-        Some((line + " --wait 2", named))
+        let wait = if self.is_settling { 20 } else { 2 };
+        Some((format!("{line} --wait {wait}"), named))
     }
 
     fn create_publication(&mut self) {
@@ -223,7 +260,7 @@ impl History<'_> {
             });
         }
         self.read_rows();
-        self.recheck_parked();
+        self.read_parked();
         // A request to give up events can be recorded although the command then fails.
         if output.code != Some(2) {
             self.change(
@@ -231,9 +268,7 @@ impl History<'_> {
                 |e| e.promise = Promise::GivenUp,
             );
         }
-        if !matches!(action, Prune | Verify | Skip | Retry | GiveUp | Seal) {
-            self.forget_erased();
-        }
+        self.note_excuses(&command, &output);
         self.judge_setup(&command, &output)?;
         if output.code == Some(0) {
             self.judge_success(&command, &output)?;
@@ -241,11 +276,59 @@ impl History<'_> {
         self.judge()
     }
 
+    /// Notes the losses that the operator has accepted, and the duplicates and the order that the
+    /// manual allows after the command.
+    fn note_excuses(&mut self, command: &Command, output: &CommandOutput) {
+        let step = command.step;
+        let has_failed = command.was_killed || output.code != Some(0);
+        let may_have_effect = command.was_killed || output.code == Some(0);
+        let forget = |e: &mut Event| e.record = Record::Forgotten;
+        match step.action {
+            AcceptLostTopic if may_have_effect => {
+                let topic = step.table % self.topics.len();
+                self.change(|e| e.topic == topic && e.is_lost(), forget);
+                let lsn = self.lsn();
+                self.offsets_since = lsn;
+            }
+            Release if may_have_effect => self.change(|e| e.record == Record::Unnoticed, forget),
+            // A table that is added again is published again, and so is one that the publication
+            // already included. A rerun can repeat rows too.
+            InitPublish => {
+                let mut attempts = self.outcome.attempts.iter();
+                let is_first = attempts.position(|(action, _)| action.is_command())
+                    == Some(self.outcome.attempts.len() - 1);
+                if has_failed || !is_first || self.schema.has(Trait::RowFilter) {
+                    let streamed = self.streamed.clone();
+                    self.change(|e| !streamed.contains(&e.table), |e| e.may_repeat = true);
+                }
+            }
+            InitFromNow | StartOver => self.change(
+                |e| {
+                    e.promise != Promise::Delivery || step.action == StartOver && e.is_unpublished()
+                },
+                |e| e.is_ordered = false,
+            ),
+            // The unproven events are counted only at the end.
+            Recover | RecoverSkipping | Unseal if command.was_killed => {
+                self.change(|_| true, |e| e.may_repeat = true);
+            }
+            Recover | RecoverSkipping | Unseal => {
+                let mut lines = output.stdout.lines();
+                if let Some(line) = lines.find(|line| line.contains(" counted as missing ")) {
+                    self.unproven += line.split(' ').next().unwrap().parse::<usize>().unwrap();
+                }
+            }
+            _ => {}
+        }
+    }
+
     fn wait_for(&mut self, command: &mut Command) -> CommandOutput {
         let began = Instant::now();
         let child = &mut command.child;
-        // Under a row filter, `prune` waits for the server's statistics.
-        let patience = PATIENCE * if command.step.action == Prune { 3 } else { 1 };
+        // Only `handback` waits without a limit, for a worker that might have halted.
+        let can_hang =
+            matches!(command.step.action, Handback | HandbackGivingUp) && !self.is_settling;
+        let patience = PATIENCE * if can_hang { 1 } else { 9 };
         while child.try_wait().unwrap().is_none() {
             if began.elapsed() > patience {
                 child.kill().unwrap();
@@ -281,6 +364,7 @@ impl History<'_> {
             step.action,
             InitPublish | InitFromNow | InitRemove | StartOver
         );
+        let has_dead_letters = self.schema.has_dead_letters();
         let mut kept = self.configured.clone();
         if !has_stream {
             kept.clear();
@@ -288,19 +372,42 @@ impl History<'_> {
         } else if is_init {
             kept = self.published_tables();
         }
-        // The manual says that these two abandon the undelivered events, without naming them.
-        if matches!(step.action, StartOver | DropGivingUp) && output.code != Some(2) {
+        let ends_stream = matches!(
+            step.action,
+            Handback | HandbackGivingUp | DropStream | DropGivingUp
+        );
+        if ends_stream && command.had_stream && !has_stream {
+            self.judge_discarded(command, output)?;
+        }
+        // The manual says that this abandons the undelivered events, without naming them.
+        if step.action == StartOver && output.code != Some(2) {
             self.change(
                 |e| e.promise == Promise::Delivery,
                 |e| e.promise = Promise::Nothing,
             );
         }
+        if !has_stream || step.action == StartOver || kept.len() < self.configured.len() {
+            self.forbid("handback marked the rows of a lost topic", |e| {
+                e.is_marked && e.record == Record::Erased
+            })?;
+            // `handback` does not compare rows with Kafka, and nothing compares the pollers' rows.
+            self.change(
+                |e| e.is_marked && e.is_lost(),
+                |e| e.record = Record::Forgotten,
+            );
+            self.discard_offsets();
+        }
         self.forbid(
             "a table is no longer streamed, and has an unpublished event",
             |e| {
-                let is_the_pollers =
-                    step.action == Handback && e.is_pending && e.row == Row::Stored;
-                !kept.contains(&e.table) && e.lsn <= start && e.is_due() && !is_the_pollers
+                let is_handback = matches!(step.action, Handback | HandbackGivingUp);
+                let is_the_pollers = is_handback && e.is_pending && e.row == Row::Stored;
+                let is_kept = e.is_parked && has_dead_letters;
+                !kept.contains(&e.table)
+                    && e.lsn <= start
+                    && e.is_due()
+                    && !is_the_pollers
+                    && !is_kept
             },
         )?;
         self.streamed.retain(|table| kept.contains(table));
@@ -328,6 +435,63 @@ impl History<'_> {
                 |e| e.promise = Promise::NotStreamed,
             );
         }
+        self.change(
+            |e| matches!(e.promise, Promise::NotStreamed | Promise::GivenUp),
+            |e| e.is_ordered = false,
+        );
+        Ok(())
+    }
+
+    /// Checks that `drop` or `handback` has counted what it discards. With `--give-up-undelivered`,
+    /// notes that as given up.
+    fn judge_discarded(&mut self, command: &Command, output: &CommandOutput) -> Verdict {
+        let Command { step, start, .. } = *command;
+        let sql =
+            "SELECT detail::text FROM outbox_tailer.audit WHERE action IN ('drop', 'handback')
+                   AND slot = current_database() ORDER BY id DESC LIMIT 1";
+        let audit: Value = match self.client.query_opt(sql, &[]).unwrap() {
+            Some(row) => serde_json::from_str(row.get(0)).unwrap(),
+            None => Value::Null,
+        };
+        let count = |value: &Value| value.as_u64().unwrap_or(0) as usize;
+        let [parked, kept, not_streamed] = OWED.map(|(key, _)| count(&audit["owed"][key]));
+        let is_printed = |(key, noun): &(&str, &str)| {
+            let count = count(&audit["owed"][key]);
+            count == 0 || output.stdout.contains(&format!("{count} {noun}"))
+        };
+        if !command.was_killed && !OWED.iter().all(is_printed) {
+            return Err(Violation {
+                rule: "a command has not printed what it discards",
+                detail: audit.to_string(),
+            });
+        }
+        let rule = "a command has discarded more events than it counted";
+        let is_certain = audit["doubt"].is_null();
+        self.allow(not_streamed, rule, |e| {
+            is_certain && e.promise == Promise::NotStreamed && e.is_unpublished() && e.is_missing()
+        })?;
+        if matches!(step.action, DropStream | Handback) {
+            return Ok(());
+        }
+        // During a `handback`, the worker can park an event that the judge never sees parked.
+        let was_parked = |e: &Event| e.is_due() && (e.backup == Backup::Parked || e.is_marked);
+        self.allow(parked + kept, rule, was_parked)?;
+        if step.action == DropGivingUp {
+            self.allow(count(&audit["undelivered"]), rule, |e| {
+                is_certain && e.lsn <= start && e.is_due()
+            })?;
+        } else if audit["owed"]["lost_topics"][0].is_string() {
+            self.change(Event::is_lost, |e| e.record = Record::Forgotten);
+        }
+        // The rows that remain must still be kept, unless `handback` has marked them.
+        self.change(
+            |e| was_parked(e) && (e.is_marked || e.row == Row::Pruned),
+            |e| e.promise = Promise::GivenUp,
+        );
+        self.change(
+            |e| e.is_due() && (step.action == DropGivingUp || was_parked(e)),
+            |e| (e.promise, e.is_ordered) = (Promise::Nothing, false),
+        );
         Ok(())
     }
 
@@ -374,7 +538,7 @@ impl History<'_> {
                             && e.record == Record::Never
                     },
                 )?;
-                self.change(is_skipped, |e| e.promise = Promise::NotStreamed);
+                self.change(is_skipped, Event::leave_out);
             }
             Cutover | CutoverDrain => {
                 self.is_cut_over = true;
@@ -387,12 +551,14 @@ impl History<'_> {
                 (self.has_pollers, self.is_cut_over) = (false, false);
                 self.streamed = self.configured.clone();
             }
-            Handback => self.forbid("handback left an event that no poller will publish", |e| {
-                e.promise == Promise::Nothing
-                    && e.record == Record::Never
-                    && e.is_missing()
-                    && !e.is_pending
-            })?,
+            Handback | HandbackGivingUp => {
+                self.forbid("handback left an event that no poller will publish", |e| {
+                    e.promise == Promise::Nothing
+                        && e.record == Record::Never
+                        && e.is_missing()
+                        && !e.is_pending
+                })?
+            }
             AcceptGap => {
                 let counted = count(&report["rows_not_streamed"]);
                 self.allow(
@@ -400,7 +566,7 @@ impl History<'_> {
                     "accept-gap skipped more events than it counted",
                     |e| is_in_gap(e) && is_unpublished(e),
                 )?;
-                self.change(is_in_gap, |e| e.promise = Promise::NotStreamed);
+                self.change(is_in_gap, Event::leave_out);
             }
             Recover | RecoverSkipping => {
                 self.forbid("recover left out an event of the gap", |e| {
@@ -425,6 +591,18 @@ impl History<'_> {
             Verify => self.forbid("verify passed although an event is missing", |e| {
                 is_missing(e, Promise::Delivery)
             })?,
+            Prune => {
+                self.without_record += report["without_record"].as_u64().unwrap_or(0) as usize;
+                self.allow(
+                    self.without_record,
+                    "prune did not count a row without a record",
+                    |e| {
+                        e.promise == Promise::Missed
+                            && e.record == Record::Expired
+                            && e.row == Row::Pruned
+                    },
+                )?;
+            }
             _ => {}
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! Generates, prints and parses plans. A plan depends only on its seed, and any subsequence of its
 //! steps is a plan too.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 
@@ -36,14 +37,30 @@ pub enum Action {
     Promote,
     /// Empties a table, and restarts its ids.
     Truncate,
+    /// Rewrites a table. The variant changes the type of its key.
     Rewrite,
+    /// Creates the partitions that take the following events.
+    AddPartitions,
     /// Commits an event while the cutover trigger is disabled.
     Bypass,
     Poll,
     DropSlot,
     AdvanceSlot,
+    /// Advances the position row together with the slot. Only written plans have this step.
+    AdvanceUnnoticed,
+    /// Restarts PostgreSQL without a checkpoint.
+    Crash,
     RecreateTopic,
+    /// Removes the later half of a topic's records.
+    TruncateTopic,
+    /// Lets retention delete all records of a topic but the last.
+    Expire,
     RaiseLimit,
+    /// Runs the second slot's worker until it has caught up.
+    RunSecond,
+    RecreateSecondTopic,
+    /// Runs the worker until it has pruned the delivered rows. Only written plans have this step.
+    AwaitPruning,
     /// Runs the worker until it has caught up or halted.
     CatchUp,
     /// Follows the runbook until the worker has caught up.
@@ -57,6 +74,7 @@ pub enum Action {
     CutoverDrain,
     CutoverForGood,
     Handback,
+    HandbackGivingUp,
     DropStream,
     DropGivingUp,
     AcceptGap,
@@ -88,7 +106,7 @@ impl Action {
 }
 
 /// The generator's guess at the state, by which it prefers steps that will have an effect.
-#[derive(Default)]
+#[derive(Default, Clone)]
 struct Guess {
     has_stream: bool,
     has_worker: bool,
@@ -103,6 +121,11 @@ struct Guess {
     /// The last `init` has stopped at an oversized row.
     has_failed_init: bool,
     is_caught_up: bool,
+    /// The slot was damaged, and no `Resolve` has followed. Any other remedy can fail.
+    may_have_gap: bool,
+    drawn: BTreeSet<Action>,
+    /// A `Truncate` has followed a `WriteOversized`.
+    may_reuse_poison_id: bool,
 }
 
 impl Guess {
@@ -112,7 +135,8 @@ impl Guess {
         let when = |condition: bool, weight: u32| u32::from(condition) * weight;
         let pollers = schema.has(Trait::Pollers);
         let filter = schema.has(Trait::RowFilter);
-        let parks = schema.has(Trait::ParkKey);
+        let parks = !schema.halts();
+        let second = schema.has(Trait::SecondSlot);
         // Automatic recovery requires that only `prune` deletes rows.
         let deletes = !schema.has(Trait::AutomaticRecovery);
         let (stream, gap, poison) = (self.has_stream, self.gap.is_some(), self.has_poison);
@@ -137,12 +161,20 @@ impl Guess {
             (Kill, when(self.has_worker, 6)),
             (Promote, when(filter, 20)),
             (Truncate, when(deletes && stream, 6)),
-            (Rewrite, 1),
+            (Rewrite, 4),
+            (AddPartitions, when(schema.has(Trait::Partitions), 10)),
             (Bypass, when(pollers && stream, 4)),
             (Poll, when(pollers, 2 + when(!stream, 10))),
             (DropSlot, when(stream && !gap, 7)),
             (AdvanceSlot, when(stream && !gap, 9)),
+            (AdvanceUnnoticed, 0),
+            (Crash, when(stream, 4)),
             (RecreateTopic, rare + when(self.is_caught_up, 8) + when(stuck && !lost, 200)),
+            (TruncateTopic, rare + when(self.is_caught_up, 12)),
+            (Expire, rare + when(self.is_caught_up, 12)),
+            (RunSecond, when(second, 5 + when(self.is_caught_up, 30))),
+            (RecreateSecondTopic, when(self.drawn.contains(&RunSecond), 6)),
+            (AwaitPruning, 0),
             (RaiseLimit, when(poison, 3 + when(stuck, 40))),
             (CatchUp, rare + when(flows && !self.is_caught_up, 35)),
             (Resolve, when(stream && (gap || halted), 15)),
@@ -154,8 +186,9 @@ impl Guess {
             (CutoverDrain, when(pollers && !poison, 1 + when(!stream, 30))),
             (CutoverForGood, when(pollers, rare)),
             (Handback, when(pollers, rare + when(flows, 20))),
+            (HandbackGivingUp, when(pollers && flows, 1 + when(lost || poison, 20))),
             (DropStream, when(!pollers, rare + when(self.is_caught_up, 8))),
-            (DropGivingUp, when(!pollers, rare)),
+            (DropGivingUp, when(!pollers, rare + when(stream && (lost || poison), 3))),
             (AcceptGap, when(self.gap == Some(AdvanceSlot), 30)),
             (AcceptLostTopic, when(flows && lost, 5)),
             (Recover, rare + when(gap, 35)),
@@ -167,16 +200,32 @@ impl Guess {
             (BackfillNotStreamed, when(flows && self.has_not_streamed, 12)),
             (Repair, when(flows, 2 + when(lost, 15))),
             (Verify, rare + when(flows && self.has_worker, 10)),
-            (Release, when(flows && lost && schema.has(Trait::ContinuousVerification), 15)),
+            (Release, when(flows && lost, 2 + when(schema.has(Trait::ContinuousVerification), 13))),
             (Prune, when(stream, 5 + when(self.is_caught_up, 60))),
             (Seal, when(flows, 1)),
             (Unseal, when(flows, 1)),
         ]
     }
 
+    /// Returns whether a recovery could now run into one of the known limits of `recover`.
+    fn exceeds_recovery(&self, schema: &Schema) -> bool {
+        let has = |action| self.drawn.contains(&action);
+        let has_updates = has(Update) || has(Promote) || schema.has(Trait::Pollers);
+        // It publishes expired events again, and those of updated rows once a crash has reset the statistics.
+        let repeats = schema.has(Trait::ExactlyOnce) && (has(Expire) || has(Crash) && has_updates);
+        // A parked or skipped event passes for a later one with the same key and id.
+        let has_numbers = schema.has(Trait::Sequences) || schema.has(Trait::Revisions);
+        self.may_have_gap && (repeats || has_numbers && self.may_reuse_poison_id)
+    }
+
     fn update(&mut self, action: Action, schema: &Schema) {
-        self.is_caught_up = matches!(action, CatchUp | Resolve);
-        let halts = self.has_poison && !schema.has(Trait::ParkKey);
+        self.drawn.insert(action);
+        self.may_have_gap |= matches!(action, DropSlot | AdvanceSlot | Seal);
+        self.may_have_gap &= action != Resolve;
+        self.may_reuse_poison_id |= action == Truncate && self.drawn.contains(&WriteOversized);
+        self.is_caught_up =
+            matches!(action, CatchUp | Resolve) || self.is_caught_up && action == RunSecond;
+        let halts = self.has_poison && schema.halts();
         match action {
             WriteOversized => self.has_poison = !self.is_limit_raised,
             DeleteOversized | RaiseLimit => {
@@ -189,6 +238,8 @@ impl Guess {
             Stop | Kill | InitRemove => self.has_worker = false,
             DropSlot | AdvanceSlot => (self.gap, self.has_worker) = (Some(action), false),
             RecreateTopic => (self.has_lost_topic, self.is_limit_raised) = (true, false),
+            TruncateTopic => self.has_lost_topic = true,
+            Crash => self.has_transaction = false,
             InitPublish if halts && !self.has_stream => {
                 (self.has_failed_init, self.has_lost_topic) = (true, false);
             }
@@ -198,7 +249,14 @@ impl Guess {
                 self.has_not_streamed |= !matches!(action, Cutover | CutoverDrain);
                 (self.has_stream, self.gap) = (true, None);
             }
-            Handback | DropStream | DropGivingUp => *self = Guess::default(),
+            Handback | HandbackGivingUp | DropStream | DropGivingUp => {
+                *self = Guess {
+                    drawn: std::mem::take(&mut self.drawn),
+                    may_have_gap: self.may_have_gap,
+                    may_reuse_poison_id: self.may_reuse_poison_id,
+                    ..Guess::default()
+                };
+            }
             AcceptLostTopic => self.has_lost_topic = false,
             Recover if !halts => self.gap = None,
             Resolve | RecoverSkipping | Skip | GiveUp => {
@@ -303,7 +361,11 @@ impl Plan {
                 .last()
                 .is_some_and(|last| last.mode == Mode::Background);
             for ((action, weight), factor) in weights.iter_mut().zip(&factors) {
-                *weight *= factor * u32::from(!is_busy || action.overlaps());
+                let mut next = guess.clone();
+                next.update(*action, &schema);
+                let is_possible =
+                    (!is_busy || action.overlaps()) && !next.exceeds_recovery(&schema);
+                *weight *= factor * u32::from(is_possible);
             }
             let point = rng.u32(..weights.iter().map(|(_, weight)| weight).sum::<u32>());
             let action = pick(weights, point).unwrap();

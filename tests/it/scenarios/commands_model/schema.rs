@@ -19,8 +19,16 @@ pub enum Trait {
     /// The publication leaves out drafts.
     RowFilter,
     Pollers,
+    /// Another slot streams the first table too.
+    SecondSlot,
+    Partitions,
     ExactlyOnce,
     ParkKey,
+    DeadLetters,
+    /// The dead-letter topic rejects an oversized event too, so its copy is kept in the database.
+    KeptDeadLetters,
+    /// `prune.retention` is set.
+    WorkerPrunes,
     AutomaticRecovery,
     ContinuousVerification,
 }
@@ -30,9 +38,19 @@ pub const TRAITS: &[&[(Trait, u32)]] = &[
     &[(Trait::Sequences, 40), (Trait::Revisions, 40)],
     &[(Trait::TwoTables, 50)],
     &[(Trait::TopicPerTable, 20), (Trait::TopicByColumn, 20)],
-    &[(Trait::RowFilter, 15), (Trait::Pollers, 20)],
+    &[
+        (Trait::RowFilter, 15),
+        (Trait::Pollers, 20),
+        (Trait::SecondSlot, 15),
+    ],
+    &[(Trait::Partitions, 25)],
     &[(Trait::ExactlyOnce, 30)],
-    &[(Trait::ParkKey, 50)],
+    &[
+        (Trait::ParkKey, 35),
+        (Trait::DeadLetters, 15),
+        (Trait::KeptDeadLetters, 15),
+    ],
+    &[(Trait::WorkerPrunes, 25)],
     &[(Trait::AutomaticRecovery, 20)],
     &[(Trait::ContinuousVerification, 10)],
 ];
@@ -58,6 +76,20 @@ impl Schema {
         self.has(Trait::RowFilter) || self.has(Trait::Pollers)
     }
 
+    pub fn has_dead_letters(&self) -> bool {
+        self.has(Trait::DeadLetters) || self.has(Trait::KeptDeadLetters)
+    }
+
+    /// Returns whether an oversized event halts the worker.
+    pub fn halts(&self) -> bool {
+        !self.has(Trait::ParkKey) && !self.has_dead_letters()
+    }
+
+    /// Returns the second slot's schema. If one slot verifies a table continuously, each must.
+    pub fn of_second_slot(&self) -> Self {
+        Schema(&self.0 & &[Trait::ContinuousVerification].into())
+    }
+
     pub fn first_tables(&self) -> BTreeSet<usize> {
         (0..=usize::from(self.has(Trait::TwoTables))).collect()
     }
@@ -67,18 +99,26 @@ impl Schema {
     }
 
     pub fn create_table(&self, table: usize) -> String {
-        let id = if self.has(Trait::Sequences) {
-            "id bigserial PRIMARY KEY"
+        let (id, key) = if self.has(Trait::Sequences) {
+            ("bigserial", "id")
         } else if self.has(Trait::Revisions) {
-            "id bigint NOT NULL, PRIMARY KEY (kind, key, id)"
+            ("bigint", "kind, key, id")
         } else {
-            "id uuid PRIMARY KEY DEFAULT gen_random_uuid()"
+            ("uuid DEFAULT gen_random_uuid()", "id")
         };
-        format!(
-            "CREATE TABLE t{table} ({id}, kind int NOT NULL, key text NOT NULL, payload text NOT NULL,
-               draft boolean NOT NULL, note int NOT NULL DEFAULT 0, published_at timestamptz,
-               created_at timestamptz NOT NULL DEFAULT clock_timestamp())"
-        )
+        let columns = format!(
+            "id {id}, kind int NOT NULL, key text NOT NULL, payload text NOT NULL, draft boolean NOT NULL,
+             note int NOT NULL DEFAULT 0, period int NOT NULL, published_at timestamptz,
+             created_at timestamptz NOT NULL DEFAULT clock_timestamp()"
+        );
+        if self.has(Trait::Partitions) {
+            format!(
+                "CREATE TABLE t{table} ({columns}, PRIMARY KEY ({key}, period)) PARTITION BY LIST (period); {}",
+                create_partition(table, 0)
+            )
+        } else {
+            format!("CREATE TABLE t{table} ({columns}, PRIMARY KEY ({key}))")
+        }
     }
 
     /// Returns the configuration file. `name` names the slot and the publication, and is the prefix
@@ -94,7 +134,12 @@ impl Schema {
         let row_filter = self.has(Trait::RowFilter);
         let automatic = self.has(Trait::AutomaticRecovery);
         let verify = text_if(Trait::ContinuousVerification, "verify.interval = '1s'");
-        let on_poison = text_if(Trait::ParkKey, "on_poison = 'park_key'");
+        let prune = text_if(Trait::WorkerPrunes, "prune.retention = '1s'");
+        let on_poison = if self.has_dead_letters() {
+            format!("on_poison = 'dead_letter'\ndead_letter_topic = '{name}.dead'")
+        } else {
+            text_if(Trait::ParkKey, "on_poison = 'park_key'").to_owned()
+        };
         let delivery = if self.has(Trait::ExactlyOnce) {
             format!(
                 "kafka.delivery = 'exactly_once'
@@ -104,7 +149,7 @@ impl Schema {
         } else {
             format!(
                 "witness = {{ kind = 'file', file = {:?} }}",
-                folder.join("witness.json")
+                folder.join(format!("{name}.json"))
             )
         };
         let mut text = format!(
@@ -113,6 +158,7 @@ impl Schema {
              kafka.properties.'compression.type' = 'none'
              {delivery}
              {verify}
+             {prune}
              recover.automatic = {automatic}
              observe.listen = 'off'
              [worker]
@@ -142,6 +188,10 @@ impl Schema {
         }
         text
     }
+}
+
+pub fn create_partition(table: usize, period: usize) -> String {
+    format!("CREATE TABLE t{table}_{period} PARTITION OF t{table} FOR VALUES IN ({period})")
 }
 
 /// Lays the weights end to end, and returns the choice at `point`.

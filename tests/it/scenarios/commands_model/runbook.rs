@@ -1,0 +1,220 @@
+//! Follows the runbook, and checks that the installation then makes progress.
+
+use std::time::{Duration, Instant};
+
+use serde_json::Value;
+
+use super::history::History;
+use super::ledger::{Event, Promise, Record, Row, Verdict, Violation};
+use super::plan::Action::{self, *};
+use super::plan::Step;
+use super::schema::Trait;
+use super::topics::LIMIT_BYTES;
+use crate::support::{poll, worker};
+
+/// How long a history may take to make progress. Only one that fails waits this long.
+const DEADLINE: Duration = Duration::from_secs(240);
+
+impl History<'_> {
+    /// Sets up a stream if there is none, and resolves the worker's refusals as the runbook says.
+    pub fn resolve(&mut self) -> Verdict {
+        if self.position().is_none() {
+            self.take_plain(if self.has_pollers {
+                Cutover
+            } else {
+                InitFromNow
+            })?;
+        }
+        let mut tried = Vec::new();
+        for _ in 0..6 {
+            let refusal = self.catch_up().unwrap_or_default();
+            self.judge()?;
+            let remedies: &[Action] = match refusal["refusal"].as_str() {
+                Some("poison") => &[Skip],
+                Some("gap" | "publication") => &[RecoverSkipping, AcceptGap],
+                Some("fence") => &[Cutover],
+                Some("sealed") => &[Unseal],
+                _ => &[],
+            };
+            let is_new = |action: &&Action| **action == Skip || !tried.contains(*action);
+            let Some(&action) = remedies.iter().find(is_new) else {
+                break;
+            };
+            tried.push(action);
+            self.take_plain(action)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the faults, and follows the advice until the worker streams, no alarm remains, and every
+    /// delivered row is pruned.
+    pub fn settle(&mut self) -> Verdict {
+        self.log("the faults have stopped");
+        self.is_settling = true;
+        let has_oversized = self.events.iter().any(|e| e.is_oversized);
+        if has_oversized && self.topics.iter().any(|it| it.limit_bytes == LIMIT_BYTES) {
+            self.take_plain(RaiseLimit)?;
+        }
+        let mut rounds = 0;
+        let mut follow_advice = |history: &mut Self, tables: &[usize]| {
+            if history.judge_progress(tables).is_ok() {
+                return Ok(Ok(()));
+            }
+            rounds += 1;
+            history.follow_advice(rounds > 2)?;
+            // The worker leaves some rows to the command, such as those of a rewritten table.
+            if !history.schema.has(Trait::WorkerPrunes) || rounds > 10 {
+                history.take_plain(Prune)?;
+            }
+            Ok(history.judge_progress(tables))
+        };
+        // A slot that lags holds back only the table that it streams.
+        if self.second.is_some() && self.configured.contains(&1) {
+            self.repeat(|history| follow_advice(history, &[1]))?;
+        }
+        let _second_worker = self.run_second_slot();
+        self.restore_second_topic();
+        self.repeat(|history| follow_advice(history, &[0, 1]))
+    }
+
+    /// Waits until the worker has pruned the delivered rows by itself, and has reported those that the
+    /// stream has missed.
+    pub fn await_pruning(&mut self) -> Verdict {
+        self.repeat(|history| {
+            history.catch_up();
+            history.judge()?;
+            let is_missed = |e: &Event| e.promise == Promise::Missed && e.record == Record::Never;
+            let expected = if history.events.iter().any(is_missed) {
+                "INCOMPLETE"
+            } else {
+                "FINE"
+            };
+            let is_pruned = history.forbid("the worker has not pruned a delivered row", |e| {
+                e.row == Row::Stored && e.record == Record::Present
+            });
+            Ok(is_pruned.and_then(|()| history.expect_status(expected)))
+        })
+    }
+
+    /// Runs `round` until the verdict that it returns is good. An error of `round` itself is final.
+    fn repeat(
+        &mut self,
+        mut round: impl FnMut(&mut Self) -> Result<Verdict, Violation>,
+    ) -> Verdict {
+        let began = Instant::now();
+        loop {
+            match round(self)? {
+                Err(violation) if began.elapsed() < DEADLINE => {
+                    self.log(&format!("  not yet: {violation}"));
+                }
+                verdict => return verdict,
+            }
+            poll(began);
+        }
+    }
+
+    /// Takes the runbook's steps for what `status` reports, and the manual's for the rows that `prune`
+    /// keeps. Rows are released only if `is_late`, and if a fault explains that they are unverified.
+    fn follow_advice(&mut self, is_late: bool) -> Verdict {
+        if self.status().contains("run `outbox-tailer handback` again") {
+            self.take_plain(Handback)?;
+        }
+        if self.has_pollers && !self.is_cut_over {
+            self.take_plain(Cutover)?;
+        }
+        self.resolve()?;
+        let status = worker::run(&self.config, &["status", "--json"]);
+        let status: Value = serde_json::from_str(&status.stdout).unwrap_or_default();
+        if status["parked_events"].as_u64() > Some(0) {
+            self.take_plain(Retry)?;
+        }
+        if self.schema.has(Trait::KeptDeadLetters) {
+            for _ in 0..self.events.iter().filter(|e| e.is_parked).count() {
+                self.take_plain(GiveUp)?;
+            }
+        }
+        if self.has_not_streamed() {
+            self.take_plain(BackfillNotStreamed)?;
+        }
+        for topic in status["lost_topics"].as_array().into_iter().flatten() {
+            let mut topics = self.topics.iter();
+            let Some(table) = topics.position(|followed| *topic == followed.topic.name) else {
+                continue;
+            };
+            self.take_plain(Backfill)?;
+            self.take(Step {
+                table,
+                ..Step::plain(AcceptLostTopic)
+            })?;
+        }
+        let has_cause = self.may_raise_alarm || self.events.iter().any(Event::is_promoted);
+        let has_missed = self.events.iter().any(|e| e.promise == Promise::Missed);
+        if (has_cause || has_missed) && self.status().starts_with("INCOMPLETE") {
+            self.take_plain(Repair)?;
+            if has_cause && is_late {
+                self.take_plain(Release)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that nothing is left to do for the rows of these tables.
+    fn judge_progress(&mut self, tables: &[usize]) -> Verdict {
+        self.read_topics(true)?;
+        self.forbid("an event was never published", Event::is_due)?;
+        let prunable = self
+            .events
+            .iter()
+            .filter(|e| tables.contains(&e.table) && self.is_prunable(e));
+        let prunable = Vec::from_iter(prunable.map(|e| e.serial));
+        self.forbid("a delivered row is never pruned", |e| {
+            e.row == Row::Stored && prunable.contains(&e.serial)
+        })?;
+        self.expect_status("FINE")
+    }
+
+    /// Returns whether the event is delivered, and the manual gives no reason to keep its row.
+    fn is_prunable(&self, event: &Event) -> bool {
+        let is_partitioned = self.schema.has(Trait::Partitions);
+        // Only a found record lifts the rules for partitions and row filters. It does not do so for
+        // the pollers' rows, nor for another slot.
+        let needs_record = is_partitioned || self.schema.has(Trait::RowFilter);
+        let is_delivered = match event.record {
+            Record::Present => true,
+            Record::Expired => !needs_record,
+            _ => false,
+        };
+        let is_shared = self.second.is_some() && event.table == 0;
+        let is_untraced = is_partitioned && (event.is_marked || is_shared);
+        // The entry of a skipped or never streamed event keeps the rows that it might refer to. Once
+        // its own row is gone, that is any row of a rewritten table.
+        let might_be_meant = |other: &Event| {
+            let is_orphan = other.row == Row::Deleted && self.rewritten.contains(&other.table);
+            other.name() == event.name() || other.table == event.table && is_orphan
+        };
+        let mut others = self
+            .events
+            .iter()
+            .filter(|other| other.serial != event.serial);
+        let is_disputed = others.any(|other| !other.is_ordered && might_be_meant(other));
+        let is_owed = event.promise == Promise::GivenUp || event.is_dead_letter;
+        self.configured.contains(&event.table)
+            && is_delivered
+            && !(is_untraced || is_disputed || is_owed)
+    }
+
+    fn expect_status(&mut self, first_word: &str) -> Verdict {
+        let detail = self.status();
+        if detail.starts_with(first_word) {
+            return Ok(());
+        }
+        Err(Violation {
+            rule: "status begins with the wrong word",
+            detail,
+        })
+    }
+
+    fn status(&self) -> String {
+        worker::run(&self.config, &["status"]).stdout
+    }
+}
