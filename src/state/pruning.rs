@@ -13,8 +13,8 @@ use crate::postgres::{Query, encoding::storable_json};
 
 const RESULT: &str = "result";
 const WITHOUT_RECORD: &str = "without_record";
-/// A failure is truncated to this length, because a note must fit into an index entry.
-const FAILURE_CHARACTERS: usize = 400;
+/// A reason is truncated to this length, because a note must fit into an index entry.
+const REASON_CHARACTERS: usize = 300;
 
 /// Why a row is kept although it is older than the retention period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
@@ -76,8 +76,8 @@ pub(crate) struct PruningStatus {
     pub kept: KeptRows,
     /// Why the last attempt has failed, for at least one table or partition.
     pub failure: Option<String>,
-    /// Whether it was allowed to delete rows that implicit verification should have compared, but had not.
-    pub is_unchecked: bool,
+    /// Why it may have deleted rows that implicit verification had not compared.
+    pub unchecked: Option<String>,
     /// The number of events that implicit passes have left to be deleted, because retention or
     /// compaction might have removed their records.
     pub without_record: u64,
@@ -99,12 +99,12 @@ impl PruningStatus {
         }))
     }
 
-    /// Replaces the stored result, except for [`Self::without_record`]. It writes nothing if that is unchanged.
+    /// Replaces the stored result, except for [`Self::without_record`].
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
-        let shorten = |text: &String| String::from_iter(text.chars().take(FAILURE_CHARACTERS));
-        let failure = self.failure.as_ref().map(shorten);
-        let result =
-            json!({ "kept": self.kept, "failure": failure, "is_unchecked": self.is_unchecked });
+        let shorten = |text: &String| String::from_iter(text.chars().take(REASON_CHARACTERS));
+        let [failure, unchecked] =
+            [&self.failure, &self.unchecked].map(|why| why.as_ref().map(shorten));
+        let result = json!({ "kept": self.kept, "failure": failure, "unchecked": unchecked });
         let result = storable_json(client, result).await?;
         NoteKind::Pruning
             .write(client, slot, [(RESULT, result)])

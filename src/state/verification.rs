@@ -13,8 +13,7 @@ use super::schema;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, plural::counted_as};
 use crate::error::{Error, Result};
-use crate::postgres::Query;
-use crate::postgres::catalog::{columns::read_columns, event::has_updates};
+use crate::postgres::{Query, catalog::columns::read_columns};
 
 const WRITE: &str = "write to outbox_tailer.verification";
 
@@ -47,10 +46,13 @@ pub(crate) struct VerifiedTable {
     /// Whether a pass has ever seen the server count an UPDATE. A crash resets that counter.
     #[serde(default)]
     pub has_updates: bool,
-    /// Whether rows were rewritten or copied into the table before the last pass. Their transaction
-    /// can be one that only the next pass covers.
+    /// The number of updates, and when the statistics were reset. It changes if a row might have been updated.
     #[serde(default)]
-    pub was_rewritten: bool,
+    update_counter: String,
+    /// Whether old rows might have got new transaction ids before the last pass: they were updated,
+    /// rewritten or copied. That transaction can be one that only the next pass covers.
+    #[serde(default)]
+    pub has_changed_xids: bool,
     /// The table itself, or its leaf partitions.
     #[serde(default)]
     pub heaps: Vec<VerifiedHeap>,
@@ -83,8 +85,16 @@ impl VerifiedTable {
             file,
             since: i64::MAX,
         };
-        let sql = format!("SELECT {}", has_updates("$1::oid"));
-        let has_updates = client.one(what, &sql, &[&oid]).await?;
+        let heaps = Vec::from_iter(heaps.into_iter().map(heap));
+        // A crash resets all statistics, including those of the background writer.
+        let sql = "SELECT coalesce(sum(pg_stat_get_tuples_updated(t)), 0) > 0 OR NOT current_setting('track_counts')::boolean,
+                          concat_ws(' ', sum(pg_stat_get_tuples_updated(t)),
+                            (SELECT extract(epoch FROM stats_reset) FROM pg_stat_bgwriter),
+                            (SELECT extract(epoch FROM stats_reset) FROM pg_stat_database WHERE datname = current_database()),
+                            CASE WHEN NOT current_setting('track_counts')::boolean THEN now() END)
+                   FROM unnest($1::oid[]) t";
+        let oids = Vec::from_iter(heaps.iter().map(|heap| heap.oid));
+        let (has_updates, update_counter) = client.one(what, sql, &[&oids]).await?;
         let columns = read_columns(client, table).await?;
         let exists = |name: &&String| columns.iter().any(|column| column.name == **name);
         let id_column = match table.member(&table.id) {
@@ -99,8 +109,9 @@ impl VerifiedTable {
             oid,
             id_column,
             has_updates,
-            was_rewritten: false,
-            heaps: heaps.into_iter().map(heap).collect(),
+            update_counter,
+            has_changed_xids: false,
+            heaps,
         })
     }
 
@@ -115,13 +126,15 @@ impl VerifiedTable {
         }
     }
 
-    /// Returns whether a rewrite might have given the rows new transaction ids since `recorded`.
-    pub(crate) fn is_rewritten_since(&self, recorded: &Self) -> bool {
+    /// Returns whether an UPDATE or a rewrite might have given rows new transaction ids since `recorded`.
+    pub(crate) fn is_changed_since(&self, recorded: &Self) -> bool {
         let is_rewritten = |heap: &VerifiedHeap| {
             let known = recorded.heap(heap.oid);
             known.is_some_and(|known| known.file != heap.file)
         };
-        self.heaps.iter().any(is_rewritten)
+        let is_updated = (self.has_updates || recorded.has_updates)
+            && self.update_counter != recorded.update_counter;
+        is_updated || self.heaps.iter().any(is_rewritten)
     }
 
     pub(crate) fn heap(&self, oid: u32) -> Option<&VerifiedHeap> {
@@ -168,6 +181,13 @@ pub(crate) struct VerificationStatus {
 }
 
 impl VerificationStatus {
+    /// Returns whether the result is still of interest to a worker with this configuration.
+    pub(crate) fn is_relevant(&self, config: &Config) -> bool {
+        self.mode == VerificationMode::Explicit
+            || config.verifies_implicitly()
+            || self.unverified_total() > 0
+    }
+
     pub(crate) fn unverified_total(&self) -> u64 {
         self.unverified_events.values().sum()
     }

@@ -92,14 +92,17 @@ impl PruneLog {
             tracing::warn!("could not prune some delivered events: {text}");
         }
         self.kept = report.warnings;
-        let was_unchecked = self.stored.as_ref().is_some_and(|was| was.is_unchecked);
+        let was_unchecked = self
+            .stored
+            .as_ref()
+            .is_some_and(|was| was.unchecked.is_some());
         if let Some(why) = report.unchecked.as_ref().filter(|_| !was_unchecked) {
             tracing::warn!("pruning without comparing the rows with Kafka: {why}");
         }
         let status = PruningStatus {
             kept: report.kept,
             failure: self.log_failure(report.failure.as_ref()),
-            is_unchecked: report.unchecked.is_some(),
+            unchecked: report.unchecked,
             ..PruningStatus::default()
         };
         self.store(config, status).await;

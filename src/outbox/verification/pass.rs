@@ -309,17 +309,16 @@ async fn read_tables(
         let mut untraced = Heap::of(client, table, &now).await?;
         untraced.retain(|heap| !heap.is_traced(row, &now));
         // A table or partition that arrives with rows can have been copied from another one.
-        verified.was_rewritten = recorded.is_none_or(|recorded| {
+        verified.has_changed_xids = recorded.is_none_or(|recorded| {
             let is_new = |heap: &Heap| recorded.heap(heap.oid).is_none();
-            verified.is_rewritten_since(recorded) || untraced.iter().any(is_new)
+            verified.is_changed_since(recorded) || untraced.iter().any(is_new)
         });
         tables.push(PassTable {
             compares_all_rows,
             needs_records: !untraced.is_empty()
                 || filters.has_other_columns(client, table, oid).await?,
-            has_original_xids: !verified.has_updates
-                && !verified.was_rewritten
-                && !recorded.is_some_and(|recorded| recorded.was_rewritten),
+            has_original_xids: !verified.has_changed_xids
+                && !recorded.is_some_and(|recorded| recorded.has_changed_xids),
             verified,
         });
     }

@@ -168,7 +168,7 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "Rows older than prune.retention that the last attempt to prune has kept, by reason."),
         ("prune_failing", known(pruning.map(|pruning| pruning.failure.is_some().into())),
             "1 if the last attempt to prune has failed for a table or partition."),
-        ("prune_unchecked", known(pruning.map(|pruning| pruning.is_unchecked.into())),
+        ("prune_unchecked", known(pruning.map(|pruning| pruning.unchecked.is_some().into())),
             "1 if rows are pruned without comparing them with Kafka, because implicit verification does not work."),
         ("prune_events_without_record", known(pruning.map(|pruning| pruning.without_record)),
             "Events that may be pruned although retention or compaction removed records before a pass could find theirs."),

@@ -273,7 +273,10 @@ impl Sampler {
                 if let Some(row) = answer(verification::read(client, slot)).await {
                     let mut state = self.state.lock();
                     let before_first_pass = config.verify.map(|_| VerificationStatus::default());
-                    state.verification = row.map(|row| row.status).or(before_first_pass);
+                    let status = row.map(|row| row.status);
+                    state.verification = status
+                        .filter(|status| status.is_relevant(config))
+                        .or(before_first_pass);
                     state.verification_interval_seconds =
                         config.verify.map(|verify| verify.interval.as_secs());
                 }

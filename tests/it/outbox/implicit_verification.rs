@@ -70,9 +70,18 @@ fn the_worker_keeps_a_missed_event_on_a_trimmed_topic_until_it_is_repaired() {
     let owner = env.settings.url.clone();
     env.log_in_as(&role);
     let mut worker = env.start_streaming();
+    // Updates long ago, such as those of a poller, do not excuse an absence.
+    env.sql("BEGIN");
     env.insert_many(1, 60);
+    env.sql("UPDATE outbox_event SET revision = revision; COMMIT");
+    eventually("the updates are counted", || {
+        let updates = "SELECT pg_stat_get_tuples_updated('outbox_event'::regclass)";
+        (env.value::<i64>(updates) > 0).then_some(())
+    });
     wait_pruned_to(&mut env, 0);
-    next_pass(&mut env);
+    for _ in 0..3 {
+        next_pass(&mut env);
+    }
     worker.stop();
     delete_records(&env, 0);
     env.topic.set("retention.ms", "59000");

@@ -268,7 +268,8 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
         verification: verification::read(client, name)
             .await
             .unwrap_or(None)
-            .map(|row| row.status),
+            .map(|row| row.status)
+            .filter(|status| status.is_relevant(config)),
         pruning: PruningStatus::read(client, name)
             .await
             .unwrap_or(None)

@@ -318,10 +318,10 @@ fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
     if let Some(failure) = &status.failure {
         screen.line("prune", format!("the last attempt has failed: {failure}"));
     }
-    if status.is_unchecked {
+    if let Some(why) = &status.unchecked {
         screen.line(
             "prune",
-            "rows are deleted without comparing them with Kafka; `outbox-tailer check --for run` says why",
+            format!("rows are deleted without comparing them with Kafka: {why}"),
         );
     }
     for reason in KeepReason::VARIANTS {

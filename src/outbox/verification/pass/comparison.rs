@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_postgres::Client;
 
 use crate::config::Config;
@@ -20,7 +20,6 @@ use crate::outbox::verification::rows::RowCondition;
 use crate::outbox::verification::summary::{ComparedEvent, Summary};
 use crate::outbox::verification::verdict::Verdict;
 use crate::outbox::verification::{Scope, TRANSACTION_WAIT, compare};
-use crate::postgres::catalog::row_filters::was_updated;
 use crate::state::position::{self, destinations::Destinations};
 use crate::state::unverified::{self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent};
 use crate::state::verification::VerificationMode::{self, Explicit, Implicit};
@@ -174,11 +173,9 @@ impl Pass<'_> {
                 (Explicit, _) => verdict.needs_operator(),
                 (Implicit, _) if verdict != Verdict::Missing => false,
                 (Implicit, Some(known)) => *known,
-                (Implicit, unknown) => *unknown.insert(
-                    are_new
-                        && table.has_original_xids
-                        && !was_updated(self.client, table.verified.oid, self.counted_at).await?,
-                ),
+                (Implicit, unknown) => {
+                    *unknown.insert(are_new && self.has_original_xids(event.table_index).await?)
+                }
             };
             let mut entry = self.entry(event);
             if needs_operator {
@@ -202,6 +199,21 @@ impl Pass<'_> {
             }
         }
         unverified::store(self.client, self.name, &entries).await
+    }
+
+    /// Confirms [`PassTable::has_original_xids`] once the statistics have caught up.
+    async fn has_original_xids(&self, index: usize) -> Result<bool> {
+        let PassTable {
+            verified,
+            has_original_xids,
+            ..
+        } = &self.tables[index];
+        if !has_original_xids {
+            return Ok(false);
+        }
+        sleep_until(self.counted_at).await;
+        let now = VerifiedTable::of(self.client, &self.config.tables[index], verified.oid).await?;
+        Ok(!now.is_changed_since(verified))
     }
 
     /// Compares rows until each has a final verdict.
