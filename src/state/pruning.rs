@@ -28,6 +28,7 @@ pub(crate) enum KeepReason {
     Undelivered,
     RepeatedId,
     Unverified,
+    UnmatchedEntry,
     AwaitingVerification,
     Partition,
     RowFilter,
@@ -56,6 +57,9 @@ impl KeepReason {
                 "possibly the row of a skipped, parked or never streamed event; run `outbox-tailer verify`"
             }
             Self::Unverified => "not found in Kafka; `outbox-tailer unverified` lists them",
+            Self::UnmatchedEntry => {
+                "no row has the id and the key of an event that is missing from Kafka, so any might be its row; once it is resolved, run `outbox-tailer unverified --release`"
+            }
             Self::AwaitingVerification => "newer than the last verification pass",
             Self::Partition => {
                 "cannot determine which rows were delivered, because the partition already held rows when the worker first saw it, and their records were not found"
@@ -78,8 +82,8 @@ pub(crate) struct PruningStatus {
     pub failure: Option<String>,
     /// Why it may have deleted rows that implicit verification had not compared.
     pub unchecked: Option<String>,
-    /// The number of events that implicit passes have left to be deleted, because retention or
-    /// compaction might have removed their records.
+    /// The number of events for which implicit passes have found no matching record, without being
+    /// able to call them missing.
     pub without_record: u64,
 }
 

@@ -108,9 +108,10 @@ pub(crate) enum Listed {
 }
 
 impl Listed {
-    /// Returns an SQL condition that a row has such an entry. `id` is an SQL expression. The key is
-    /// ignored, which errs on the side of keeping a row.
-    pub(crate) fn rows(self, slot: &str, table: u32, id: &str) -> String {
+    /// Returns an SQL condition that a row has such an entry. `id` and `key` are SQL expressions.
+    /// Without a key, any matches.
+    pub(crate) fn rows(self, slot: &str, table: u32, id: &str, key: Option<&str>) -> String {
+        let key = key.map_or("u.key_hash".to_owned(), hash);
         let condition = match self {
             Listed::Problem => IS_PROBLEM,
             Listed::Unsettled => &format!("u.verdict <> '{NOT_FOUND}'"),
@@ -118,7 +119,7 @@ impl Listed {
         };
         format!(
             "EXISTS (SELECT FROM outbox_tailer.unverified u
-                     WHERE u.slot = {} AND u.table_oid = {table}::oid AND u.id_hash = {} AND {condition})",
+                     WHERE u.slot = {} AND u.table_oid = {table}::oid AND u.id_hash = {} AND u.key_hash = {key} AND {condition})",
             escape_literal(slot),
             hash(id)
         )

@@ -18,9 +18,11 @@ use crate::state::tables::{self, Scope};
 const PAUSE_PER_SCAN: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(1800);
 
-/// Returns how long rows wait for implicit verification, while that makes no progress.
-fn patience(retention: Duration) -> Duration {
-    retention.clamp(Duration::from_secs(30), Duration::from_secs(3600))
+/// Returns how long rows wait for implicit verification while that makes no progress. A pass that is
+/// merely slow gets more time than one that fails.
+fn patience(retention: Duration, has_failed: bool) -> Duration {
+    let at_least = Duration::from_secs(if has_failed { 30 } else { 600 });
+    retention.clamp(at_least, Duration::from_secs(3600))
 }
 
 /// Prunes each time a newer watermark passes the retention period. Errors are logged and retried, so
@@ -41,13 +43,13 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
     let mut stalled = BTreeMap::<String, (i64, Instant)>::new();
     loop {
         sleep(std::mem::replace(&mut pause, interval)).await;
-        let mut waits_for = |slot: &str, verified_before| {
+        let mut waits_for = |slot: &str, verified_before, has_failed| {
             let now = (verified_before, Instant::now());
             let known = stalled.entry(slot.to_owned()).or_insert(now);
             if known.0 != verified_before {
                 *known = now;
             }
-            known.1.elapsed() < patience(retention)
+            known.1.elapsed() < patience(retention, has_failed)
         };
         let passed = async {
             let mut sql = connect(&config).await?;

@@ -62,8 +62,7 @@ pub(super) async fn compare(
             return Ok(());
         }
     };
-    report.without_record =
-        summary.count(|verdict| matches!(verdict, Verdict::Retention | Verdict::Compaction));
+    report.without_record = summary.count(|verdict| verdict.lacks_record() && !must_keep(verdict));
     report.missing = summary.count(|verdict| verdict == Verdict::Missing);
     if report.missing > 0 {
         note(&format!(

@@ -45,7 +45,7 @@ pub(crate) struct PruneReport {
     pub kept: KeptRows,
     /// The number of acknowledged events that the command has found to be missing from Kafka.
     pub missing: u64,
-    /// The number of deleted rows whose records retention or compaction might have removed.
+    /// The number of deleted rows that had no matching record, but were not known to be missing.
     pub without_record: u64,
     /// Why rows may have been deleted that nothing has compared with Kafka.
     pub unchecked: Option<String>,
@@ -138,7 +138,7 @@ impl fmt::Display for PruneReport {
         if self.without_record > 0 {
             writeln!(
                 f,
-                "{} no record in Kafka, where retention or compaction might have removed it",
+                "{} no record in Kafka that matches, which retention, compaction or a later change can explain",
                 counted_as(self.without_record, "of them has", "of them have")
             )?;
         }

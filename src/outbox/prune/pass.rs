@@ -31,10 +31,13 @@ const KAFKA_LIMIT: Duration = Duration::from_secs(20);
 pub(crate) enum KafkaCheck<'a> {
     /// The command compares them itself.
     Compare,
-    /// The worker keeps them as long as this function says so. Its arguments are a slot whose passes
-    /// are behind, and the transaction id up to which they have come.
-    Wait(&'a mut (dyn FnMut(&str, i64) -> bool + Send)),
+    /// The worker keeps them for a while.
+    Wait(Patience<'a>),
 }
+
+/// Returns whether rows still wait for a slot whose passes are behind, given the transaction id up to
+/// which they have come, and whether the last one has failed.
+type Patience<'a> = &'a mut (dyn FnMut(&str, i64, bool) -> bool + Send);
 
 /// Opens a connection with no statement timeout, for scans of large tables, and a short lock
 /// timeout.
@@ -193,7 +196,7 @@ impl Slots {
     async fn await_passes(
         &mut self,
         client: &Client,
-        waits_for: &mut (dyn FnMut(&str, i64) -> bool + Send),
+        waits_for: Patience<'_>,
         report: &mut PruneReport,
     ) -> Result<()> {
         if !verification::may_store(client).await? {
@@ -206,10 +209,11 @@ impl Slots {
             if index > 0 && verified_before == 0 {
                 continue;
             }
-            stream.is_awaited = verified_before >= report.xid || waits_for(slot, verified_before);
+            let failure = stream.verification.as_ref();
+            let failure = failure.and_then(|row| row.status.failure.as_deref());
+            stream.is_awaited = verified_before >= report.xid
+                || waits_for(slot, verified_before, failure.is_some());
             if !stream.is_awaited {
-                let failure = stream.verification.as_ref();
-                let failure = failure.and_then(|row| row.status.failure.as_deref());
                 report.unchecked = Some(format!(
                     "the verification of replication slot {slot} makes no progress: {}",
                     failure.unwrap_or("no pass has finished")

@@ -103,6 +103,8 @@ pub(super) struct TableRules<'a> {
     standings: Standings,
     /// Whether an UPDATE can have made a row match a row filter that it did not match when it was inserted.
     might_match_by_update: bool,
+    /// Whether only verified rows may be deleted.
+    is_strict: bool,
     /// The configured slot is the first.
     slots: Vec<SlotRules>,
 }
@@ -151,8 +153,8 @@ impl<'a> TableRules<'a> {
             if let Some(row) = row.filter(|row| !is_strict && row.status.problem().is_some())
                 && unverified::has_orphan(client, &row.name, table, &standings.event).await?
             {
-                let why = "all events, because no row has the id and the key of an event that is missing from Kafka; `outbox-tailer unverified` lists it, and releases it once it is resolved";
-                blocks.push((KeepReason::Unverified, why.to_owned()));
+                let reason = KeepReason::UnmatchedEntry;
+                blocks.push((reason, format!("all events: {}", reason.describe())));
             }
             let is_traced =
                 |heap: &&Heap| is_carried && heap.is_traced(&stream.state.row, context.now);
@@ -183,6 +185,7 @@ impl<'a> TableRules<'a> {
             is_confirmed: proof.map_or("false".into(), |proof| proof.watermark.covers("r")),
             standings,
             might_match_by_update,
+            is_strict,
             slots,
         }))
     }
@@ -264,7 +267,11 @@ impl<'a> TableRules<'a> {
     }
 
     fn is_listed(&self, slot: &SlotRules, listed: Listed) -> String {
-        let rows = |list: &String| listed.rows(list, self.oid, &self.standings.event.id);
+        let event = &self.standings.event;
+        // Only for these entries is it harmless, or noticed, if the key of their row has changed.
+        let has_key = !self.is_strict && !matches!(listed, Listed::Any);
+        let key = has_key.then_some(&*event.key);
+        let rows = |list: &String| listed.rows(list, self.oid, &event.id, key);
         slot.list.as_ref().map_or("false".into(), rows)
     }
 }

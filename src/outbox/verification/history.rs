@@ -65,13 +65,14 @@ impl StreamHistory {
         let (wal_end, next_xid, has_schema, is_active) = snapshot
             .one("read the state of the stream", sql, &[slot])
             .await?;
+        let is_for_pruning = committed_before.is_some();
         let wal_end = committed_before.unwrap_or(wal_end);
         let mut history = StreamHistory {
             wal_end: wal_end.to_string(),
             next_xid,
             ..Self::default()
         };
-        let waits = has_schema && is_active && committed_before.is_none() && !wait.is_zero();
+        let waits = has_schema && is_active && !is_for_pruning && !wait.is_zero();
         if waits && position::confirmed(client, slot).await?.is_some() {
             match wait_until_published(client, slot, wal_end, wait).await {
                 Err(e) if e.kind == ErrorKind::Transient => note(&e.line()),
@@ -91,13 +92,17 @@ impl StreamHistory {
             history.set_up_ms = set_up_ms;
             history.set_up_xid = set_up_xid.map_or(0, |xid| history.widen(xid));
             let destinations = Destinations::read(client, slot).await?;
-            history.earlier_destinations = destinations.earlier(client, config, &row).await?;
+            // An implicit comparison raises no alarm over a new topic.
+            history.earlier_destinations = match is_for_pruning && config.verify.is_none() {
+                true => destinations.earlier_than_used(client, config, &row).await?,
+                false => destinations.earlier(client, config, &row).await?,
+            };
             if were_keys_moved || row.check_partitioner(config).is_err() {
                 history.earlier_partitioners = row.partitioners;
             }
             history.partition_counts = row.partitions;
             history.watermarks = watermark::times(client, slot).await?;
-            if verification::supports_implicit(client).await? {
+            if !is_for_pruning && verification::supports_implicit(client).await? {
                 let verified = verification::read(client, slot).await?;
                 history.missing_list = verified
                     .filter(|row| row.status.unverified_events.contains_key("missing"))

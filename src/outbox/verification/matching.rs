@@ -133,14 +133,14 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
     let if_absent = Verdict::from_stored(row.if_absent);
     let mut earlier = row.earlier_partitions(log.partitions.len());
     match (if_absent, other) {
-        (Verdict::Missing, None) if row.has(RowFlag::EarlierTopic) => Verdict::EarlierTopic,
-        (Verdict::Missing, None) if row.has(RowFlag::EarlierCluster) => Verdict::EarlierCluster,
         (Verdict::Missing, None)
             if row.has(RowFlag::WasMissing)
                 && !log.partition(row.partition).has_open_transaction =>
         {
             Verdict::Missing
         }
+        (Verdict::Missing, None) if row.has(RowFlag::EarlierTopic) => Verdict::EarlierTopic,
+        (Verdict::Missing, None) if row.has(RowFlag::EarlierCluster) => Verdict::EarlierCluster,
         (Verdict::Missing, None) => {
             let excuse = |partition| {
                 Some(log.explain_absence(partition, row.earliest_ms))

@@ -82,7 +82,7 @@ pub(super) enum RowFlag {
     /// The key is encoded as Avro, and the record can have another version of its schema.
     SeveralKeySchemas,
     KeysMoved,
-    /// An earlier comparison has found the event missing, before retention could explain that.
+    /// An earlier comparison has found the event missing, before retention or a change could explain that.
     WasMissing,
     /// The event can have been published before an accepted change of topic.
     EarlierTopic,

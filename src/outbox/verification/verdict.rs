@@ -181,6 +181,11 @@ impl Verdict {
         self.has_record() || self == Verdict::TypeChanged
     }
 
+    /// Returns whether the event should have a record, but the comparison has not found it.
+    pub(crate) fn lacks_record(self) -> bool {
+        !self.is_found() && self.class() != "accounted_for"
+    }
+
     /// Returns whether the event's delivery is wrong or unproven, for a reason that is not on record.
     pub(crate) fn needs_operator(self) -> bool {
         let is_unproven = self.class() == "cannot_tell" && !self.has_record();

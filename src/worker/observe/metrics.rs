@@ -171,7 +171,7 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
         ("prune_unchecked", known(pruning.map(|pruning| pruning.unchecked.is_some().into())),
             "1 if rows are pruned without comparing them with Kafka, because implicit verification does not work."),
         ("prune_events_without_record", known(pruning.map(|pruning| pruning.without_record)),
-            "Events that may be pruned although retention or compaction removed records before a pass could find theirs."),
+            "Events for which implicit verification has found no matching record, but which it cannot call missing."),
 
         ("schema_wait_seconds", Gauge(window.schema_wait.as_secs_f64()),
             "Time for which the next event has been waiting for its Avro schema."),

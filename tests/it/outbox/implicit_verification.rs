@@ -372,3 +372,57 @@ fn another_slot_keeps_only_the_rows_of_the_table_that_it_shares() {
     assert_eq!(stored(&mut env).len(), 3);
     worker.stop();
 }
+
+#[apply(test)]
+fn a_new_topic_raises_no_alarm_and_repair_clears_an_earlier_one() {
+    let mut env = unjudged(calm());
+    env.init();
+    let missed = miss_event(&mut env);
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    env.insert(1, 3);
+    watermark_passed(&mut env);
+    worker.stop();
+    env.wait_slot_released();
+
+    env.topic = Topic::create(&env.brokers, &format!("{}_new", env.slot), 1, &[]);
+    env.write_config();
+    let mut worker = env.start_streaming();
+    let report = prune_report(&env, &[]);
+    assert_eq!(report["without_record"], 3, "{report:#}");
+    assert_eq!(unverified_ids(&env), [&*missed]);
+
+    env.run_ok(&["init"]);
+    env.run_ok(&["repair"]);
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty() && unverified_ids(&env).is_empty());
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_missing_event_keeps_no_row_of_another_key_with_its_id() {
+    let mut env = unjudged(calm());
+    let topic = &env.topic.name;
+    let outbox =
+        format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nid = 'revision'\n");
+    env.configure(set().outbox(outbox));
+    prune_in_worker(&mut env);
+    env.init();
+    let missed = miss_event(&mut env);
+    env.insert(1, 2);
+    let mut worker = env.start_streaming();
+    wait_pruned_to(&mut env, 1);
+    assert_eq!(Vec::from_iter(stored(&mut env)), [missed]);
+
+    // Once its row is gone, the entry might belong to any other.
+    env.sql("DELETE FROM outbox_event");
+    env.insert(2, 2);
+    watermark_passed(&mut env);
+    eventually("status says why", || {
+        (env.status()["pruning"]["kept"]["unmatched_entry"] == 2).then_some(())
+    });
+    env.run_ok(&["unverified", "--release", "--reason", "a test"]);
+    wait_pruned_to(&mut env, 0);
+    worker.stop();
+}

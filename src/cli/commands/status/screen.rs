@@ -334,7 +334,7 @@ fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
         let events = counted(status.without_record, "event");
         screen.line(
             "prune",
-            format!("{events} could not be compared, because retention or compaction had removed records"),
+            format!("no record was found for {events}, which retention, compaction or a later change can explain"),
         );
     }
 }

@@ -37,7 +37,7 @@ pub(crate) struct PassReport {
     /// The number of events that this pass could not verify, and the first of them.
     pub unverified_events: u64,
     pub first_unverified: Option<UnverifiedEvent>,
-    /// The number of events that may be pruned although retention or compaction might have removed their records.
+    /// The number of events that have no matching record, and are not known to be missing either.
     pub without_record: u64,
     /// How long the pass has kept PostgreSQL scanning the outbox tables.
     pub scan_time: Duration,
@@ -185,8 +185,7 @@ impl Pass<'_> {
                 if verdict.is_found() {
                     continue;
                 }
-                self.report.without_record +=
-                    u64::from(matches!(verdict, Verdict::Retention | Verdict::Compaction));
+                self.report.without_record += u64::from(verdict.lacks_record());
                 if !table.needs_records {
                     continue;
                 }
