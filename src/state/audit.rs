@@ -298,6 +298,14 @@ pub(crate) fn predates_takeover(slot: &str) -> String {
     )
 }
 
+/// Returns the 32-bit id of the transaction that last accepted a loss, by topic.
+pub(crate) async fn accepted_losses(client: &impl Query, slot: &str) -> Result<Vec<(String, i64)>> {
+    let sql = "SELECT DISTINCT ON (1) detail->>'topic', xmin::text::bigint FROM outbox_tailer.audit
+               WHERE slot = $1 AND action = $2 ORDER BY 1, id DESC";
+    let action = AuditAction::AcceptLostTopic.name();
+    client.rows(READ, sql, &[&slot, &action]).await
+}
+
 /// Returns the time of the slot's first audit record in milliseconds since 1970, its 32-bit transaction
 /// id, and whether an operator has ever accepted another Kafka cluster, other partition counts or
 /// another partitioner.

@@ -1,6 +1,7 @@
 //! Lets the command `prune` look in Kafka for the rows that no pass has covered, and records the missing ones.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tokio_postgres::{Client, Transaction};
 
@@ -24,6 +25,9 @@ use crate::state::verification::{self, VerificationMode};
 /// The number of ids that a table's rules can hold. Beyond it, they keep more rows.
 const IDS_MAX: usize = 100_000;
 
+/// No Kafka transaction lasts longer than this by default (`transaction.max.timeout.ms`).
+const TRANSACTION_MAX: Duration = Duration::from_secs(900);
+
 /// Compares the rows, and adds the result to the rules of their tables. If that is not possible,
 /// says so and leaves the rules as they are.
 pub(super) async fn compare(
@@ -45,9 +49,16 @@ pub(super) async fn compare(
         let uncompared = rules.map_or("false".into(), TableRules::uncompared);
         format!("{uncompared} AND NOT {}", stored.is_delayed)
     };
+    // Older rows than that have their records before any open transaction.
+    let can_be_hidden = limits.retention < TRANSACTION_MAX;
+    let must_keep = |verdict| match verdict {
+        Verdict::Missing | Verdict::Pending => true,
+        Verdict::OpenTransaction => !can_be_hidden,
+        _ => false,
+    };
     let is_final = match has_listed || tables.iter().any(TableRules::needs_records) {
         true => Verdict::is_found,
-        false => |verdict| !must_keep(verdict),
+        false => |verdict| !matches!(verdict, Verdict::Missing | Verdict::OpenTransaction),
     };
     let keep = match has_listed {
         true => |_| true,
@@ -62,6 +73,9 @@ pub(super) async fn compare(
             return Ok(());
         }
     };
+    if can_be_hidden && summary.has(Verdict::OpenTransaction) {
+        report.go_unchecked("an open Kafka transaction hides the end of a topic");
+    }
     report.without_record = summary.count(|verdict| verdict.lacks_record() && !must_keep(verdict));
     report.missing = summary.count(|verdict| verdict == Verdict::Missing);
     if report.missing > 0 {
@@ -80,22 +94,15 @@ pub(super) async fn compare(
     let what = "record the missing events";
     let transaction = client.transaction().await.could_not(what)?;
     let list = (may_store && (has_listed || report.missing > 0)).then_some(&*name);
-    apply(summary, tables, &transaction, list).await?;
+    apply(summary, must_keep, tables, &transaction, list).await?;
     transaction.commit().await.could_not(what)
-}
-
-/// Returns whether a row is kept even if the worker's records show that it is delivered.
-fn must_keep(verdict: Verdict) -> bool {
-    matches!(
-        verdict,
-        Verdict::Missing | Verdict::OpenTransaction | Verdict::Pending
-    )
 }
 
 /// Adds the events without a record to the rules. In `list`, it records the missing ones and
 /// deletes those that were found.
 async fn apply(
     summary: Summary,
+    must_keep: impl Fn(Verdict) -> bool,
     tables: &mut [TableRules<'_>],
     transaction: &Transaction<'_>,
     list: Option<&str>,

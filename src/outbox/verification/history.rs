@@ -32,6 +32,8 @@ pub(super) struct StreamHistory {
     /// have never moved.
     pub earlier_partitioners: Vec<Partitioner>,
     pub earlier_destinations: EarlierDestinations,
+    /// The transaction ids below which rows need no record, by topic.
+    pub accepted_losses: BTreeMap<String, i64>,
     /// The name under which `outbox_tailer.unverified` lists missing events, if there are any.
     pub missing_list: Option<String>,
     /// The partition counts that the worker's partitioner uses, or would use.
@@ -92,11 +94,16 @@ impl StreamHistory {
             history.set_up_ms = set_up_ms;
             history.set_up_xid = set_up_xid.map_or(0, |xid| history.widen(xid));
             let destinations = Destinations::read(client, slot).await?;
-            // An implicit comparison raises no alarm over a new topic.
-            history.earlier_destinations = match is_for_pruning && config.verify.is_none() {
-                true => destinations.earlier_than_used(client, config, &row).await?,
-                false => destinations.earlier(client, config, &row).await?,
-            };
+            // An implicit comparison raises no alarm over a new topic, or over a loss that is accepted.
+            if is_for_pruning && config.verify.is_none() {
+                history.earlier_destinations =
+                    destinations.earlier_than_used(client, config, &row).await?;
+                for (topic, xid) in audit::accepted_losses(client, slot).await? {
+                    history.accepted_losses.insert(topic, history.widen(xid));
+                }
+            } else {
+                history.earlier_destinations = destinations.earlier(client, config, &row).await?;
+            }
             if were_keys_moved || row.check_partitioner(config).is_err() {
                 history.earlier_partitioners = row.partitioners;
             }
