@@ -570,5 +570,6 @@ fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
         "--skip",
         "\\x0003",
     ]);
-    assert_eq!(env.topic.count(), before + 2);
+    // The rows are repeated that no watermark has proven, as in the first recovery.
+    assert_eq!(env.topic.count(), before + (before - 1));
 }
