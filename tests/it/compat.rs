@@ -210,6 +210,11 @@ fn the_worker_resumes_from_the_state_that_the_release_stored() {
         record_first_day(&mut env);
     } else {
         stored::restore(&mut env, file, insert_last_events);
+        // The fixture has no records, so the current build would find its rows missing.
+        if std::env::var_os("OUTBOX_TAILER_PROGRAM").is_none() {
+            env.settings.worker += "\n[prune]\nverify = false";
+            env.write_config();
+        }
     }
     check_next_day(&mut env);
     stored::remove_witness(&env);
@@ -228,7 +233,8 @@ fn init_creates_the_same_schema_as_the_release() {
     expect_at_least(&file("findings-before-init.txt"), &seen.documents);
     env.init();
     if !surface::is_recording() {
-        // These two columns are the only addition since the release.
+        // These columns and tables are the only additions since the release.
+        env.sql("DROP TABLE outbox_tailer.verification, outbox_tailer.unverified");
         env.sql("ALTER TABLE outbox_tailer.not_streamed DROP event_key, DROP content, ADD PRIMARY KEY (slot, table_oid, event_id)");
     }
     expect(&file("schema.sql"), &stored::schema(&env));
