@@ -30,7 +30,9 @@ fn verified(kafka: &str) -> (TestEnv, Worker) {
     env.insert(1, 5);
     watermark_passed(&mut env);
     next_pass(&mut env);
-    assert_eq!(env.texts::<Vec<String>>(HASHED), ["5"]);
+    // With `exactly_once`, a transaction marker can precede the last record.
+    let end = env.topic.read().last().unwrap().offset + 1;
+    assert_eq!(env.texts::<Vec<String>>(HASHED), [end.to_string()]);
     (env, worker)
 }
 
