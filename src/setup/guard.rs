@@ -196,7 +196,8 @@ impl<'a> Cleared<'a> {
             .await?;
         let left = undelivered(client, config, step).await?;
         if !left.allows(step) {
-            return client.script(what, "ROLLBACK").await.map(|()| Err(left));
+            client.script(what, "ROLLBACK").await?;
+            return Ok(Err(left));
         }
         Ok(Ok(Cleared {
             client,

@@ -1,4 +1,4 @@
-//! Lets the command `prune` look in Kafka for the rows that no pass has covered, and records the missing ones.
+//! Compares the rows that no pass has covered with Kafka, for the command `prune`, and records the missing ones.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
