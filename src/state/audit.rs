@@ -298,6 +298,16 @@ pub(crate) fn predates_takeover(slot: &str) -> String {
     )
 }
 
+/// Returns the 32-bit id of the transaction that began the last `cutover --after-id`. Nothing marks
+/// the older rows as the poller's.
+pub(crate) async fn cutover_after_xid(client: &impl Query, slot: &str) -> Result<Option<i64>> {
+    let sql = last_sql(
+        "xmin::text::bigint",
+        "action = 'cutover' AND detail ? 'after_id'",
+    );
+    client.optional(READ, &sql, &[&slot]).await
+}
+
 /// Returns the 32-bit id of the transaction that last accepted a loss, by topic.
 pub(crate) async fn accepted_losses(client: &impl Query, slot: &str) -> Result<Vec<(String, i64)>> {
     let sql = "SELECT DISTINCT ON (1) detail->>'topic', xmin::text::bigint FROM outbox_tailer.audit

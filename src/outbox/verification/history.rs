@@ -32,8 +32,9 @@ pub(super) struct StreamHistory {
     /// have never moved.
     pub earlier_partitioners: Vec<Partitioner>,
     pub earlier_destinations: EarlierDestinations,
-    /// The transaction ids below which rows need no record, by topic.
-    pub accepted_losses: BTreeMap<String, i64>,
+    /// The transaction ids below which rows need no record, in one topic or in all.
+    accepted_losses: BTreeMap<String, i64>,
+    polled_before: Option<i64>,
     /// The name under which `outbox_tailer.unverified` lists missing events, if there are any.
     pub missing_list: Option<String>,
     /// The partition counts that the worker's partitioner uses, or would use.
@@ -94,10 +95,12 @@ impl StreamHistory {
             history.set_up_ms = set_up_ms;
             history.set_up_xid = set_up_xid.map_or(0, |xid| history.widen(xid));
             let destinations = Destinations::read(client, slot).await?;
-            // An implicit comparison raises no alarm over a new topic, or over a loss that is accepted.
+            // An implicit comparison raises no alarm over a new topic, an accepted loss or a poller's rows.
             if is_for_pruning && config.verify.is_none() {
                 history.earlier_destinations =
                     destinations.earlier_than_used(client, config, &row).await?;
+                let cutover = audit::cutover_after_xid(client, slot).await?;
+                history.polled_before = cutover.map(|xid| history.widen(xid));
                 for (topic, xid) in audit::accepted_losses(client, slot).await? {
                     history.accepted_losses.insert(topic, history.widen(xid));
                 }
@@ -130,6 +133,12 @@ impl StreamHistory {
             }
         }
         Ok(history)
+    }
+
+    /// Returns the transaction id below which an implicit comparison expects no record in the topic.
+    pub(super) fn excused_before(&self, topic: &str) -> Option<i64> {
+        let accepted = self.accepted_losses.get(topic).copied();
+        accepted.max(self.polled_before)
     }
 
     pub(super) fn partition_count(&self, topic: &str) -> i32 {

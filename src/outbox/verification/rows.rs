@@ -84,7 +84,7 @@ pub(super) enum RowFlag {
     KeysMoved,
     /// An earlier comparison has found the event missing, before retention or a change could explain that.
     WasMissing,
-    /// The event can have been published before an accepted change or loss of its topic.
+    /// The event can have been published before an accepted change or loss of its topic, or by a poller.
     EarlierTopic,
     /// The event can have been published before an accepted change of cluster.
     EarlierCluster,
@@ -351,7 +351,7 @@ impl RowScan<'_> {
             let precedes = |change: Option<i64>| {
                 change.is_some_and(|before| xid < before || alterations.is_rewrite(xid))
             };
-            let accepted_loss = history.accepted_losses.get(record.topic).copied();
+            let excused_before = history.excused_before(record.topic);
             let is_retyped =
                 |columns| alterations.might_have_retyped(columns, xid, history.set_up_xid);
             scanned.rows.push(RowEntry {
@@ -378,7 +378,7 @@ impl RowScan<'_> {
                     | RowFlag::SeveralKeySchemas.when(has_avro_key && keys.has_several)
                     | RowFlag::KeysMoved.when(!earlier.is_empty())
                     | RowFlag::WasMissing.when(row.get(query.was_missing))
-                    | RowFlag::EarlierTopic.when(precedes(topic_before.max(accepted_loss)))
+                    | RowFlag::EarlierTopic.when(precedes(topic_before.max(excused_before)))
                     | RowFlag::EarlierCluster.when(precedes(cluster_before))
                     | RowFlag::ValueRetyped.when(is_retyped(&alterations.value))
                     | RowFlag::HeadersRetyped.when(is_retyped(&alterations.headers))

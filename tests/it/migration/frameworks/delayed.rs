@@ -270,7 +270,7 @@ fn prune_keeps_a_delayed_row_that_an_earlier_configuration_called_delivered() {
     watermark_passed(&mut env);
     let pruned = prune(&env, &[]).stdout;
     assert!(pruned.contains("1 event: marked as delayed"), "{pruned}");
-    assert_eq!(rows(&mut env), "2 Delayed");
+    assert_eq!(rows(&mut env), "2 Delayed", "{pruned}");
     worker.stop();
 }
 
