@@ -193,6 +193,12 @@ impl Socket {
         matches!(self.transport, Transport::Unix(_))
     }
 
+    /// Returns whether bytes have arrived that no read has returned yet.
+    pub(crate) fn has_unread(&self) -> bool {
+        matches!(&self.transport, Transport::Tls(stream) if stream.has_buffered())
+            || self.transport.queued_bytes().is_ok_and(|bytes| bytes > 0)
+    }
+
     /// Reads the available bytes of a Unix socket without waiting, so that the server does not
     /// block. The next [`Self::fill`] reports any connection error.
     pub(crate) fn try_read(&mut self, buffer: &mut BytesMut) {

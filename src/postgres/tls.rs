@@ -186,6 +186,11 @@ impl<S: AsyncRead + Unpin> BufferedTlsStream<S> {
         self.0.get_ref().get_ref()
     }
 
+    /// Returns whether bytes have left the socket, but have not been returned by a read yet.
+    pub(crate) fn has_buffered(&self) -> bool {
+        self.0.ssl().pending() > 0 || !self.0.get_ref().buffer().is_empty()
+    }
+
     /// Returns the digest of the server's certificate for `tls-server-end-point` channel binding
     /// (RFC 5929). It uses the signature's hash, with SHA-256 in place of MD5 and SHA-1. Returns
     /// `None` if the signature names no hash, as with Ed25519.

@@ -125,7 +125,9 @@ impl Session {
             let more = pipeline.publish(state, position_writer).await?;
             let behind = u64::from(pipeline.server_end).saturating_sub(state.received().into())
                 > BEHIND_BYTES;
-            state.caught_up(!more && !behind && state.relay.waiting_for().is_none());
+            let more_follow =
+                transactions.is_some() && (more || behind || pipeline.source.has_more(state));
+            state.caught_up(!more_follow);
             let (mut reads, until) = loop {
                 match state.next_action(pipeline.now()) {
                     SessionAction::Commit(checkpoint) => {
@@ -168,7 +170,7 @@ impl Session {
                 pipeline.reset_silence(state); // the server is not silent; the worker has stopped reading
             }
             if transactions.is_some() {
-                pipeline.producer.dispatch(reads && (more || behind));
+                pipeline.producer.dispatch(reads && more_follow);
             }
             // A lagging session is awake anyway, and polling for reports costs less than a wakeup
             // for each.

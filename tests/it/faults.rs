@@ -14,5 +14,6 @@ pub mod producers;
 pub mod publication_changes;
 pub mod refusals;
 pub mod reused_ids;
+pub mod round_trips;
 pub mod servers_fail;
 pub mod witness;

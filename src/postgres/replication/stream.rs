@@ -186,6 +186,11 @@ impl ReplicationStream {
         Ok(())
     }
 
+    /// Returns whether every byte that has arrived was taken, including those in the socket.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.buffer.is_empty() && !self.socket.has_unread()
+    }
+
     pub(crate) fn reads(&self) -> ReadCounts {
         self.socket.reads
     }

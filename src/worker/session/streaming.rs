@@ -75,6 +75,14 @@ impl Source {
         Ok(Input::Handled)
     }
 
+    /// Returns whether more messages have arrived, or are about to: PostgreSQL sends the rest of a
+    /// committed transaction without waiting for anything.
+    pub(super) fn has_more(&self, state: &SessionState) -> bool {
+        state.relay.waiting_for().is_some()
+            || state.relay.is_in_transaction()
+            || !self.stream.is_exhausted()
+    }
+
     /// Takes a large message with another application's prefix, so that it is never held in memory.
     fn take_foreign(&mut self, state: &SessionState) -> Option<StreamMessage> {
         self.stream
