@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, RwLock, mpsc};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,9 @@ pub const DESCRIBE_CONFIGS: i16 = 32;
 /// Produce, Metadata, FindCoordinator and DescribeCluster: their responses contain broker addresses.
 const WITH_ADDRESSES: [i16; 4] = [PRODUCE, 3, 10, 60];
 
+/// The `client.id` that a Java producer must have.
+pub const JAVA_CLIENT_ID: &str = "java-producer";
+
 pub const NOT_LEADER_OR_FOLLOWER: i16 = 6;
 pub const POLICY_VIOLATION: i16 = 44;
 pub const DUPLICATE_SEQUENCE_NUMBER: i16 = 46;
@@ -33,7 +36,7 @@ pub const RETRIABLE: [i16; 11] = [2, 3, 5, 6, 7, 9, 13, 19, 20, 56, 89];
 
 pub struct Request {
     pub api_key: i16,
-    /// librdkafka sends one batch in each Produce request.
+    /// librdkafka sends one batch in each Produce request. The Java producer's are not parsed.
     pub batch: Option<Batch>,
 }
 
@@ -74,11 +77,13 @@ pub enum Action {
 }
 
 type Rule = dyn Fn(&Request) -> Action + Send + Sync;
+type Observer = dyn Fn(i16, Instant) + Send + Sync;
 
 struct Shared {
     /// Each broker's port, and the proxy's port for it.
     ports: Vec<(u16, u16)>,
     rule: RwLock<Arc<Rule>>,
+    observer: OnceLock<Box<Observer>>,
     round_trip_micros: AtomicU64,
     overlaps: AtomicU64,
 }
@@ -96,6 +101,7 @@ impl KafkaProxy {
                 .map(|broker| (port(broker), free_port()))
                 .collect(),
             rule: RwLock::new(Arc::new(|_: &Request| Action::Forward)),
+            observer: OnceLock::new(),
             round_trip_micros: AtomicU64::new(0),
             overlaps: AtomicU64::new(0),
         });
@@ -128,6 +134,11 @@ impl KafkaProxy {
     /// Replaces the rule that decides what happens to each request.
     pub fn set_rule(&self, rule: impl Fn(&Request) -> Action + Send + Sync + 'static) {
         *self.0.rule.write().unwrap() = Arc::new(rule);
+    }
+
+    /// Calls `observer` with each request's API key and time of arrival, just before its response is sent.
+    pub fn observe(&self, observer: impl Fn(i16, Instant) + Send + Sync + 'static) {
+        assert!(self.0.observer.set(Box::new(observer)).is_ok());
     }
 
     /// Adds network latency: requests on one connection wait at the same time, not one after the other.
@@ -213,6 +224,9 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
                 .unwrap()
                 .remove(&(batch.topic, batch.partition));
         }
+        if let Some(observer) = shared.observer.get() {
+            observer(request.api_key, at);
+        }
         client.write_all(&response)?;
     }
     Ok(())
@@ -270,7 +284,9 @@ fn parse(frame: &[u8]) -> Request {
     let mut fields = Fields(&frame[4..]);
     let api_key = i16::from_be_bytes(fields.array());
     let version = i16::from_be_bytes(fields.array());
-    if api_key != PRODUCE {
+    // The correlation id and the length of the client id precede it.
+    let is_from_java = fields.0[6..].starts_with(JAVA_CLIENT_ID.as_bytes());
+    if api_key != PRODUCE || is_from_java {
         return Request {
             api_key,
             batch: None,
