@@ -224,6 +224,14 @@ pub(crate) async fn set_cutover_lsn(client: &impl Query, slot: &str) -> Result<O
         .pop())
 }
 
+/// Moves the cutover LSN without changing the phase. The poller-owned rows before `lsn` must be delivered.
+pub(crate) async fn move_cutover_lsn(client: &impl Query, slot: &str, lsn: Lsn) -> Result<()> {
+    let sql = "UPDATE outbox_tailer.ownership SET fence_lsn = $2 WHERE slot = $1";
+    client
+        .write("record the cutover LSN", sql, &[&slot, &lsn])
+        .await
+}
+
 /// Returns the UPDATE that moves a slot from phase `from` to phase `to`.
 pub(crate) fn change_phase_sql(slot: &str, from: OwnershipPhase, to: OwnershipPhase) -> String {
     format!(

@@ -35,7 +35,8 @@ use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{delayed, descriptor::check_table_kinds};
 use crate::postgres::{self, Query};
-use crate::setup::locks::{lock_command, lock_out_writers};
+use crate::setup::errors::handback_unfinished;
+use crate::setup::locks::{alter_tables, lock_command, lock_out_writers};
 use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::preconditions::refuse_other_stream;
 use crate::setup::trigger::{CutoverTable, TriggerMode};
@@ -104,6 +105,12 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         tables.retain(|table| ownership.columns.contains_key(&table.oid)); // the other tables never had pollers
     }
     let tables = &tables[..];
+    if let Some(ownership) = &begun
+        && ownership.phase == OwnershipPhase::Returning
+    {
+        unblock_handback(ctx, tables, ownership, args.drain).await?;
+        return Err(handback_unfinished());
+    }
     if config.postgres.row_filter {
         return Err(Error::usage("cutover does not support postgres.row_filter")
             .because("a single replication slot must take over the whole outbox")
@@ -276,10 +283,64 @@ async fn install_trigger(
     Ok(())
 }
 
+/// Lets a worker pass the rows that bypassed the trigger, so that a handback can finish. New events
+/// stay held.
+async fn unblock_handback(
+    ctx: &mut Context<'_>,
+    tables: &[CutoverTable],
+    ownership: &Ownership,
+    drain: bool,
+) -> Result<()> {
+    preflight::privileges(ctx, true).await?;
+    if drain {
+        rerun::check_order(ctx, tables).await?;
+        preflight::may_update(ctx).await?;
+    }
+    let triggers = triggers_sql(tables, TriggerMode::Held);
+    if ctx.dry_run {
+        out_sql!(
+            "{triggers};\n-- once the rows that bypassed the trigger are delivered, move the cutover LSN past them"
+        );
+        return Ok(());
+    }
+    // This waits for the open writers, and enables a disabled trigger.
+    alter_tables(ctx, &triggers).await?;
+    let (what, sql) = (
+        "read the current WAL position",
+        "SELECT pg_current_wal_insert_lsn()",
+    );
+    let lsn = ctx.client().one(what, sql, &[]).await?;
+    settle_pollers_rows(ctx, tables, ownership, drain).await?;
+    ownership::move_cutover_lsn(ctx.client(), ctx.slot_name(), lsn).await?;
+    position::clear_fence_refusal(ctx.client(), ctx.slot_name()).await?;
+    outln!("the events that bypassed the cutover trigger are delivered, so the worker resumes");
+    Ok(())
+}
+
 /// Settles the poller-owned rows, once the trigger exists, and lets streaming start.
 async fn take_over(ctx: &mut Context<'_>, tables: &[CutoverTable], drain: bool) -> Result<()> {
     let ownership = Ownership::read(ctx.client(), ctx.slot_name()).await?;
     let mut ownership = ownership.ok_or_else(|| Error::bug(NO_OWNERSHIP))?;
+    settle_pollers_rows(ctx, tables, &ownership, drain).await?;
+    ownership.take_over(ctx.client()).await?;
+    outln!("{}", boundary(ctx, &ownership, tables).await?);
+    require_no_gap(ctx).await?;
+    let pollers = if has_delayed(tables) {
+        ", except delayed ones; keep a poller running for those"
+    } else {
+        "; the pollers will find no pending rows and can be stopped"
+    };
+    outln!("cutover complete: `outbox-tailer run` publishes all events from now on{pollers}");
+    Ok(())
+}
+
+/// Returns once every poller-owned row is delivered and has its timestamp, or is delayed.
+async fn settle_pollers_rows(
+    ctx: &mut Context<'_>,
+    tables: &[CutoverTable],
+    ownership: &Ownership,
+    drain: bool,
+) -> Result<()> {
     // The pollers delivered these rows between `set_timestamps` and the creation of the trigger,
     // which sets the timestamp of later ones.
     for (table, which) in flagged_rows(tables) {
@@ -301,17 +362,7 @@ async fn take_over(ctx: &mut Context<'_>, tables: &[CutoverTable], drain: bool) 
             .await?;
         outln!("left {} to the pollers", counted(held, "delayed event"));
     }
-    interruptible(finish_pollers(ctx, &ownership, tables, drain)).await?;
-    ownership.take_over(ctx.client()).await?;
-    outln!("{}", boundary(ctx, &ownership, tables).await?);
-    require_no_gap(ctx).await?;
-    let pollers = if has_delayed(tables) {
-        ", except delayed ones; keep a poller running for those"
-    } else {
-        "; the pollers will find no pending rows and can be stopped"
-    };
-    outln!("cutover complete: `outbox-tailer run` publishes all events from now on{pollers}");
-    Ok(())
+    interruptible(finish_pollers(ctx, ownership, tables, drain)).await
 }
 
 /// Waits until no poller-owned row is pending. With `--drain`, delivers those rows first.

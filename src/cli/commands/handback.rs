@@ -22,7 +22,7 @@ use crate::cli::args::HandbackArgs;
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Lsn, quote::Command};
-use crate::error::{Destructive, Error, Result};
+use crate::error::{Destructive, Error, Refusal, Result};
 use crate::outbox::{catch_up::nudge, reading::READ_TABLE};
 use crate::output::{Waiter, note, out_sql, outln};
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
@@ -384,6 +384,12 @@ async fn wait_for_stream(ctx: &Context<'_>) -> Result<Lsn> {
         let row = position_row(ctx, "handback").await?;
         if row.confirmed >= end {
             return Ok(end);
+        }
+        // The remedy is `cutover`, which cannot run beside this command.
+        if let Some(refusal) = &row.refusal
+            && refusal.is(Refusal::Fence)
+        {
+            return Err(refusal.error());
         }
         if nudged.is_none_or(|at| at.elapsed() > NUDGE_INTERVAL) {
             if nudged.is_some() {

@@ -29,7 +29,8 @@ pub(super) async fn recorded_column(ctx: &Context<'_>) -> Result<String> {
 }
 
 /// Returns the state that an earlier run of this cutover recorded, or an error if the current state
-/// rules out a cutover.
+/// rules out a cutover. An unfinished handback does, unless it waits for a worker that has halted at a
+/// row that bypassed the trigger.
 pub(super) async fn earlier_cutover(
     ctx: &Context<'_>,
     tables: &[CutoverTable],
@@ -70,6 +71,9 @@ pub(super) async fn earlier_cutover(
                     "cut that table over with its own slot, publication and configuration",
                 ));
             }
+            Ok(Some(ownership))
+        }
+        Some(ownership) if ownership.phase == Returning && row.iter().any(was_bypassed) => {
             Ok(Some(ownership))
         }
         Some(ownership) if ownership.phase == Returning || row.is_some() => {
