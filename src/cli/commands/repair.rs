@@ -54,6 +54,12 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
             not_streamed::HINT
         );
     }
+    if let Some(polled) = summary.counts.get(&Verdict::Pollers) {
+        outln!(
+            "not republishing {} of the pollers without a matching record, because theirs can have another format; if consumers lack such events, run `outbox-tailer backfill`",
+            counted(polled, "event")
+        );
+    }
     print(&summary.not_compared())?;
     if count == 0 {
         outln!(

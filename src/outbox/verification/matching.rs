@@ -168,6 +168,11 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
             } else if row.has(RowFlag::AvroValue) && record.schema_id == RecordEntry::UNKNOWN_SCHEMA
             {
                 Verdict::UnknownSchema
+            } else if row.has(RowFlag::WasMissing)
+                && record.fingerprint.value != row.fingerprint.value
+            {
+                // The record has arrived since, and is that of another event with this key and id.
+                Verdict::Missing
             } else if is_explained_by_types(row, record) {
                 Verdict::TypeChanged
             } else if row.has(RowFlag::MaybeUpdated) {
