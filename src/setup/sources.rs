@@ -20,7 +20,7 @@ use crate::state::audit::AuditAction;
 use crate::state::context::Context;
 use crate::state::diagnosis::{self, StartProblem};
 use crate::state::position::{self, PositionRow};
-use crate::state::tables;
+use crate::state::{not_streamed, tables};
 
 /// A table or a prefix that the position row records.
 pub(super) enum Source {
@@ -233,9 +233,11 @@ pub(super) async fn remove(
     let (action, detail) = match source {
         Source::Table(name) => {
             rest = rest.without(|other| other == name);
+            // The audit records state each change of that table, for `not_streamed::count`.
+            let growth = -(not_streamed::delete_tables(client, slot, &[id]).await? as i64);
             (
                 AuditAction::RemoveTable,
-                json!({ "table": name, "owed": owed }),
+                json!({ "table": name, "owed": owed, "rows_not_streamed": growth }),
             )
         }
         Source::Prefix(prefix) => {

@@ -290,6 +290,11 @@ pub(crate) async fn undo_skips(
         .await
 }
 
+/// The SQL condition that `init` has removed the table of audit record `a` from the slot since.
+pub(super) const IS_TABLE_REMOVED: &str = "EXISTS (
+  SELECT FROM outbox_tailer.audit removal
+  WHERE removal.slot = a.slot AND removal.action = 'remove-table' AND removal.detail->>'table' = a.detail->>'table' AND removal.id > a.id)";
+
 /// Returns an SQL condition that row `r` is older than the slot's takeover from another publisher.
 pub(crate) fn predates_takeover(slot: &str) -> String {
     format!(

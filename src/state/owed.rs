@@ -9,6 +9,7 @@ use std::fmt;
 
 use serde::{Serialize, Serializer};
 
+use super::audit::IS_TABLE_REMOVED;
 use super::lost_topics::TopicNotes;
 use super::not_streamed::{self, NotStreamedCount};
 use super::{schema, verification};
@@ -100,11 +101,13 @@ impl Owed {
             (parked, kept) = client.one(READ, sql, &[&slot, &id]).await?;
         }
         // An event can be skipped twice. The audit records outlast `drop` and `handback`, which end the list.
-        let sql = "SELECT count(DISTINCT (detail->'table', detail->'event_id', detail->'key', detail->'commit_lsn', detail->'ordinal'))
-                   FROM outbox_tailer.audit
-                   WHERE slot = $1 AND action = 'skip' AND NOT detail ? 'undone' AND coalesce(detail->>'table' = $2, true)
-                     AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ('drop', 'handback'))";
-        let skipped = client.one(READ, sql, &[&slot, &name]).await?;
+        let sql = format!(
+            "SELECT count(DISTINCT (detail->'table', detail->'event_id', detail->'key', detail->'commit_lsn', detail->'ordinal'))
+             FROM outbox_tailer.audit a
+             WHERE slot = $1 AND action = 'skip' AND NOT detail ? 'undone' AND coalesce(detail->>'table' = $2, true) AND NOT {IS_TABLE_REMOVED}
+               AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ('drop', 'handback'))"
+        );
+        let skipped = client.one(READ, &sql, &[&slot, &name]).await?;
         Ok(Owed {
             parked_events: i64::unsigned_abs(parked),
             kept_dead_letters: i64::unsigned_abs(kept),

@@ -13,6 +13,7 @@ use postgres_protocol::escape::escape_literal;
 use strum::VariantArray;
 use tokio_postgres::Row;
 
+use super::audit::IS_TABLE_REMOVED;
 use super::ownership::{OwnerColumn, Ownership, OwnershipPhase};
 use super::{not_streamed::Entries, quarantine};
 use crate::config::{TableConfig, qualified};
@@ -161,7 +162,7 @@ impl Standings {
             "SELECT detail->>'event_id' AS id, convert_to(detail->>'key', 'UTF8') AS key, CASE WHEN detail->>'table' = $2 THEN {} ELSE {} END AS standing,
                     a.xmin::text AS xid, detail->>'commit_lsn' IS DISTINCT FROM '0/0' AS is_record_key
              FROM outbox_tailer.audit a WHERE slot = ANY ($1) AND action = 'skip' AND NOT detail ? 'undone'
-               AND (detail->>'table' = $2 OR NOT EXISTS (
+               AND (detail->>'table' = $2 OR NOT {IS_TABLE_REMOVED} AND NOT EXISTS (
                  SELECT FROM outbox_tailer.position p WHERE p.slot = a.slot
                    AND (p.descriptor->'tables' ? (detail->>'table') OR starts_with(detail->>'table', 'prefix:'))))",
             Standing::Skipped.sql(),
