@@ -6,10 +6,11 @@
 //! | variable | meaning |
 //! |---|---|
 //! | `OUTBOX_SEED` | the seed of the first history; each further one has the next number |
+//! | `OUTBOX_MODEL_SEEDS` | a list of seeds to run instead, separated by commas |
 //! | `OUTBOX_MODEL_STEPS` | the total number of steps, in histories of 40 |
 //! | `OUTBOX_MODEL_PARALLEL` | the number of histories that run at once |
 //! | `OUTBOX_MODEL_SHRINK_S` | the seconds to spend on shortening a failure; 0 turns that off |
-//! | `OUTBOX_MODEL_REPLAY` | a plan to run instead, as a failure prints it |
+//! | `OUTBOX_MODEL_REPLAY` | plans to run instead, as a failure prints them, separated by semicolons |
 //! | `OUTBOX_MODEL_TRACE` | if set, the histories that pass are printed too |
 
 mod application;
@@ -18,6 +19,7 @@ mod history;
 mod ledger;
 mod operator;
 mod plan;
+mod regressions;
 mod runbook;
 mod schema;
 mod second_slot;
@@ -55,7 +57,7 @@ const MISS: &str = "Stop Write AdvanceUnnoticed Write";
 #[apply(test)]
 fn pruning_keeps_the_rows_that_the_stream_has_missed() {
     let plan = format!("WorkerPrunes / InitFromNow Write CatchUp {MISS} AwaitPruning");
-    check_plans(&[Plan::parse(&plan)], 0, 1);
+    check_plans(&[Plan::parse(&plan)], 1);
 }
 
 #[apply(test)]
@@ -66,7 +68,7 @@ fn pruning_keeps_or_counts_the_missed_rows_of_a_trimmed_topic() {
         // Retention can explain the absence, so the rows are deleted, but counted.
         format!("/ InitFromNow Write CatchUp {MISS} CatchUp Expire Prune"),
     ];
-    check_plans(&plans.map(|plan| Plan::parse(&plan)), 0, 2);
+    check_plans(&plans.map(|plan| Plan::parse(&plan)), 2);
 }
 
 /// Sequences that few seeds draw.
@@ -92,7 +94,7 @@ fn no_command_loses_an_event_in_rare_histories() {
              Write:0:3 CatchUp Prune",
         ),
     ];
-    check_plans(&plans, 0, 4);
+    check_plans(&plans, 4);
 }
 
 /// The arguments are the defaults of the variables.
@@ -100,15 +102,19 @@ fn check_histories(first: u64, steps: u64, parallel: u64) {
     let first = env_number("OUTBOX_SEED", first);
     let steps = env_number("OUTBOX_MODEL_STEPS", steps);
     let seeds = (0..steps.div_ceil(STEPS_PER_HISTORY as u64)).map(|n| first.wrapping_add(n));
-    let plans = match std::env::var("OUTBOX_MODEL_REPLAY") {
-        Ok(text) => vec![Plan::parse(&text)],
-        Err(_) => Vec::from_iter(seeds.map(|seed| Plan::draw(seed, STEPS_PER_HISTORY))),
+    let seeds = match std::env::var("OUTBOX_MODEL_SEEDS") {
+        Ok(list) => Vec::from_iter(list.split(',').map(|seed| seed.parse().expect(seed))),
+        Err(_) => seeds.collect(),
     };
-    check_plans(&plans, first, parallel);
+    let draw = |seed| Plan::draw(seed, STEPS_PER_HISTORY);
+    let plans = match std::env::var("OUTBOX_MODEL_REPLAY") {
+        Ok(text) => Vec::from_iter(text.split(';').map(Plan::parse)),
+        Err(_) => Vec::from_iter(seeds.into_iter().map(draw)),
+    };
+    check_plans(&plans, parallel);
 }
 
-/// `first` is the number under which the first plan is reported.
-fn check_plans(plans: &[Plan], first: u64, parallel: u64) {
+fn check_plans(plans: &[Plan], parallel: u64) {
     // A lost event can look like a timeout, so no failure of this test is retried.
     let _never_retried = Defer(|| _ = timeouts::take_timed_out());
     // An open transaction delays the watermarks and new slots of a whole server, so histories that
@@ -121,14 +127,16 @@ fn check_plans(plans: &[Plan], first: u64, parallel: u64) {
     let outcomes = run_all(&servers, plans);
     print_coverage(&outcomes, began.elapsed());
     let mut failures = Vec::new();
-    for (n, (plan, outcome)) in (0..).zip(plans.iter().zip(outcomes)) {
-        let seed = first.wrapping_add(n);
+    for (plan, outcome) in plans.iter().zip(outcomes) {
+        let name = plan.seed.map_or("a written plan".to_owned(), |seed| {
+            format!("OUTBOX_SEED={seed}")
+        });
         if outcome.violation.is_some() || std::env::var_os("OUTBOX_MODEL_TRACE").is_some() {
-            eprintln!("\nOUTBOX_SEED={seed}\n{}", outcome.trace);
+            eprintln!("\n{name}\n{}", outcome.trace);
         }
         if let Some(violation) = &outcome.violation {
             let plan = plan.prefix(outcome.steps);
-            eprintln!("seed {seed}: {violation}\nOUTBOX_MODEL_REPLAY='{plan}'");
+            eprintln!("{name} failed: {violation}\nOUTBOX_MODEL_REPLAY='{plan}'");
             failures.push((plan, outcome));
         }
     }

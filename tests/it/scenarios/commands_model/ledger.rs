@@ -190,7 +190,8 @@ impl History<'_> {
             "a row was marked as delivered although its event is not",
             |e| {
                 let was_named = matches!(e.promise, Promise::NotStreamed | Promise::GivenUp);
-                e.is_marked && e.is_unpublished() && !was_named
+                // `recover` also marks a row that bypassed the trigger if it parks the event.
+                e.is_marked && e.is_unpublished() && !was_named && !e.is_parked
             },
         )?;
         let position = self.position().unwrap_or(0);

@@ -290,7 +290,17 @@ impl History<'_> {
                 let lsn = self.lsn();
                 self.offsets_since = lsn;
             }
-            Release if may_have_effect => self.change(|e| e.record == Record::Unnoticed, forget),
+            Release if may_have_effect => {
+                let is_printed = |e: &Event| {
+                    let (table, key, id) = e.name();
+                    let name = format!("event {id} of public.t{table}, key {key}");
+                    output.stdout.contains(&name)
+                };
+                self.change(
+                    |e| e.record == Record::Unnoticed || e.is_lost() && is_printed(e),
+                    forget,
+                );
+            }
             // A table that is added again is published again, and so is one that the publication
             // already included. A rerun can repeat rows too.
             InitPublish => {
@@ -313,10 +323,8 @@ impl History<'_> {
                 self.change(|_| true, |e| e.may_repeat = true);
             }
             Recover | RecoverSkipping | Unseal => {
-                let mut lines = output.stdout.lines();
-                if let Some(line) = lines.find(|line| line.contains(" counted as missing ")) {
-                    self.unproven += line.split(' ').next().unwrap().parse::<usize>().unwrap();
-                }
+                self.unproven += count_in(&output.stdout, " counted as missing ");
+                self.unproven += count_in(&output.stderr, " might already be in Kafka");
             }
             _ => {}
         }
@@ -583,13 +591,18 @@ impl History<'_> {
                 is_selected(e) && is_missing(e, Promise::NotStreamed) && e.record == Record::Never
             })?,
             // `repair` counts the events that it leaves alone because they have another verdict.
-            Repair if !output.stdout.contains("not republishing") => {
-                self.forbid("repair left an event missing", |e| {
-                    is_missing(e, Promise::Delivery)
+            Repair => {
+                let rule = "repair left an event missing";
+                let others = count_in(&output.stdout, " with a verdict other than missing");
+                self.allow(others, rule, |e| {
+                    is_missing(e, Promise::Delivery) && !e.is_marked
                 })?;
+                let polled = count_in(&output.stdout, " of the pollers ");
+                self.allow(others + polled, rule, |e| is_missing(e, Promise::Delivery))?;
             }
+            // A row that bypassed the trigger is the pollers' once it is marked.
             Verify => self.forbid("verify passed although an event is missing", |e| {
-                is_missing(e, Promise::Delivery)
+                is_missing(e, Promise::Delivery) && !e.is_marked
             })?,
             Prune => {
                 self.without_record += report["without_record"].as_u64().unwrap_or(0) as usize;
@@ -607,6 +620,13 @@ impl History<'_> {
         }
         Ok(())
     }
+}
+
+/// Adds up the first number of each line that contains `text`.
+fn count_in(output: &str, text: &str) -> usize {
+    let first_number = |line: &str| line.split(' ').find_map(|word| word.parse::<usize>().ok());
+    let lines = output.lines().filter(|line| line.contains(text));
+    lines.filter_map(first_number).sum()
 }
 
 /// Returns whether the event is undelivered, and only its row has it.

@@ -339,6 +339,8 @@ impl fmt::Display for Step {
 /// A schema and its steps, written as `Revisions ParkKey / Write:0:1 InitPublish:0:0`.
 #[derive(Debug, Clone)]
 pub struct Plan {
+    /// `None` if the plan was written.
+    pub seed: Option<u64>,
     pub schema: Schema,
     pub steps: Vec<Step>,
 }
@@ -390,7 +392,11 @@ impl Plan {
                 mode,
             });
         }
-        Plan { schema, steps }
+        Plan {
+            seed: Some(seed),
+            schema,
+            steps,
+        }
     }
 
     pub fn parse(text: &str) -> Self {
@@ -398,6 +404,7 @@ impl Plan {
         let to_trait = |word| named(TRAITS.concat(), word).expect(word);
         let to_step = |word| Step::parse(word).expect(word);
         Plan {
+            seed: None,
             schema: Schema(traits.split_whitespace().map(to_trait).collect()),
             steps: steps.split_whitespace().map(to_step).collect(),
         }
