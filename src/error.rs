@@ -103,6 +103,13 @@ pub(crate) fn with_wrong_server_hint(diagnostic: impl Into<Diagnostic>) -> Diagn
     Destructive::AcceptIdentity.suggest(diagnostic, "or, if this server replaces it")
 }
 
+/// Adds the hint for a copy that is meant to stay one, such as a staging database.
+pub(crate) fn with_refreshed_copy_hint(diagnostic: Diagnostic) -> Diagnostic {
+    let condition =
+        "or, if it is a copy with its own topics and witness, and its stored events are not wanted";
+    Destructive::StartOver.suggest(diagnostic, condition)
+}
+
 /// A longer id is impractical to paste, and Linux rejects an argument above 128 KiB (`MAX_ARG_STRLEN`, execve(2)).
 const SKIP_ID_MAX_BYTES: usize = 1024;
 

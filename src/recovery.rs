@@ -17,8 +17,10 @@
 //! the topic. Records from a history that the database has lost do not count: see
 //! [`crate::core::fork`].
 //!
-//! With `recover.automatic`, a worker takes the same steps, unless [`crate::core::recovery`] leaves
-//! the decision to an operator.
+//! With `recover.automatic`, a worker takes the same steps, unless [`crate::core::recovery`] or the
+//! [`assessment`] leaves the decision to an operator.
+
+use std::collections::HashSet;
 
 use serde_json::json;
 use tokio_postgres::Client;
@@ -32,14 +34,17 @@ use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
-use crate::state::recovery::delete_foreign_watermarks;
+use crate::state::recovery::{delete_foreign_watermarks, move_not_streamed};
 use crate::state::{audit::AuditAction, context::Context, ownership, position, quarantine};
 
+mod assessment;
 mod automatic;
+mod compaction;
 mod deliveries;
 mod evidence;
 mod missing;
 mod old_slot;
+mod omissions;
 mod plan;
 mod publish;
 mod report;
@@ -47,11 +52,14 @@ mod rows;
 mod sightings;
 mod skips;
 mod topics;
+mod uncertain;
 
-use evidence::{Examination, declined};
+use assessment::{Assessment, Doubt, declined};
+use evidence::Examination;
 use {publish::Republisher, report::LostMessages, rows::OutboxRows};
 
 pub(crate) use automatic::AdmittedRecovery;
+pub(crate) use omissions::UnprovenOptions;
 pub(crate) use plan::{PollerBacklog, RecoverOptions, RecoveryPlan};
 pub(crate) use report::RecoveryReport;
 
@@ -116,6 +124,10 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     }
     let mut sender = Republisher::open(ctx, plan, &now).await?;
     let rows = &mut OutboxRows::read(ctx, plan, &now, &sender.publisher.sources).await?;
+    for (settings, table) in config.tables.iter().zip(&rows.tables) {
+        // This only fails early.
+        (args.unproven.precedes_bound(client, settings, table)).await?;
+    }
     if quarantine::table_exists(client).await? {
         sender.publisher.apply_on_poison().await?;
     }
@@ -128,10 +140,13 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     let mut reader = ctx.connect().await?;
     // This only fails early. The check that allows dropping the slot comes last.
     let transaction = reader.client.transaction().await.could_not(READ_TABLE)?;
-    let deleted_from_slot = match old_slot::check(rows, &transaction, &now, None).await? {
-        Err(deleted) if plan.automatic.is_none() => return Err(Error::usage(deleted)),
-        checked => checked.err(),
-    };
+    let mut assessment = Assessment::default();
+    if let Err(deleted) = old_slot::check(rows, &transaction, &now, None).await? {
+        if plan.automatic.is_none() {
+            return Err(Error::usage(deleted));
+        }
+        assessment.add(Doubt::new(Decline::DeletedRows, deleted));
+    }
     transaction.rollback().await.could_not(READ_TABLE)?;
 
     interruptible(async {
@@ -156,34 +171,30 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     // This runs first, because a key or an id that is not UTF-8 would make the other reads fail.
     interruptible(sender.check_encoding(rows)).await?;
     files.check_unchanged(&interruptible(lock_tables(&transaction, &config.tables)).await?)?;
-    let uncertain = interruptible(missing::find_missing(rows, &transaction, &mut report)).await?;
-    if plan.automatic.is_none() {
-        interruptible(rows.check_order(&transaction)).await?;
-    }
+    let search = missing::find_missing(rows, &transaction, &now, &mut report, &mut assessment);
+    let omitted = interruptible(search).await?;
     for found in interruptible(rows.search_reused_ids(client)).await? {
         if found.is_suspected()
             || found.incomplete.is_some()
             || plan.is_caused_by(Refusal::Identity)
         {
-            note(&found.warning());
             report.reused_ids.push(found);
         }
     }
+    let mut examination = Examination {
+        rows,
+        report: &report,
+        transaction: &transaction,
+        now: &now,
+    };
+    interruptible(examination.assess(client, &mut assessment)).await?;
+    report.doubts = assessment;
     if args.dry_run {
         return sender.check_publishable().map(|()| report);
     }
-    if let Some(run) = plan.automatic {
-        rows.distrust_order();
-        let examination = Examination {
-            rows,
-            report: &report,
-            transaction: &transaction,
-            run,
-        };
-        interruptible(examination.approve_start(client, deleted_from_slot, uncertain)).await?;
-    } else if plan.backlog.is_some() {
+    if plan.backlog.is_some() {
         note("publishing the events that the poller has not published, before streaming starts");
-    } else if let Some(cause) = &plan.cause {
+    } else if let (Some(cause), None) = (&plan.cause, plan.automatic) {
         // The hint of this error would advise running `recover`.
         note(&format!("recovering: {}", cause.cause()));
     }
@@ -192,7 +203,14 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     }
     interruptible(rows.store_forks(client)).await?;
     interruptible(sender.publish(rows, &transaction, &mut report)).await?;
-    transaction.rollback().await.could_not(READ_TABLE)?;
+    for table in &rows.tables {
+        if let Some(former) = plan.former_table(&now, &table.name) {
+            move_not_streamed(&transaction, ctx.slot_name(), former, table.oid).await?;
+        }
+    }
+    let record = omissions::record(&transaction, ctx.slot_name(), &rows.tables, &omitted);
+    interruptible(record).await?;
+    transaction.commit().await.could_not(READ_TABLE)?;
 
     if now.publication.is_none() {
         publication::create(ctx).await?;
@@ -210,17 +228,13 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
         .timeline_history(temporary.system.timeline)
         .await?;
     // Check the rows that were committed since the first pass.
-    if let Some(run) = plan.automatic {
-        let examination = Examination {
-            rows,
-            report: &report,
-            transaction: &transaction,
-            run,
-        };
-        interruptible(examination.approve_rest()).await?;
-    } else {
-        interruptible(rows.check_order(&transaction)).await?;
-    }
+    let mut examination = Examination {
+        rows,
+        report: &report,
+        transaction: &transaction,
+        now: &descriptor,
+    };
+    interruptible(examination.reassess()).await?;
     interruptible(sender.publish(rows, &transaction, &mut report)).await?;
     let old_slot = old_slot::check(rows, &transaction, &now, Some(temporary.point))
         .await?
@@ -231,7 +245,6 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     if plan.includes_bypassed {
         rows.mark_bypassed(&transaction).await?;
     }
-    transaction.commit().await.could_not(READ_TABLE)?;
 
     old_slot.drop_slot(client).await?;
     temporary.persist(ctx).await?;
@@ -245,6 +258,8 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
         temporary,
     )
     .await?;
+    // A row that bypassed the trigger may count as delivered only once its parked copy is the slot's.
+    transaction.commit().await.could_not(READ_TABLE)?;
     Ok(report)
 }
 
@@ -333,11 +348,16 @@ async fn write_position(
     partitions.extend(sender.publisher.partition_counts.clone());
     position::record_kafka(&transaction, slot, &sender.cluster, &partitions).await?;
     let mut descriptor = descriptor.with_partitions_traced();
-    if rows.passed.is_some() {
-        // A watermark proves nothing about rows that a partition held before it was attached, so
-        // a partition that was not traced stays so.
+    if let Some(passed) = &rows.passed {
+        // A watermark proves nothing about rows that a partition held before it was attached, so a
+        // partition that was not traced stays so, unless all its rows were searched for.
+        let mut accounted = HashSet::<u32>::from_iter(passed.reattached.iter().copied());
+        accounted.extend(old.iter().flat_map(|row| row.descriptor.table_oids()));
+        let partitions = (descriptor.tables.keys()).flat_map(|name| descriptor.partitions_of(name));
+        let accounted = partitions.filter(|(oid, ..)| accounted.contains(oid));
+        let accounted = HashSet::<String>::from_iter(accounted.map(|(_, key, _)| key.to_owned()));
         for (name, leaf) in &mut descriptor.leaves {
-            leaf.traced = old.is_some_and(|row| row.traces(name, leaf));
+            leaf.traced = accounted.contains(name) || old.is_some_and(|row| row.traces(name, leaf));
         }
     }
     if let Some(row) = old {
@@ -366,6 +386,11 @@ async fn write_position(
         "why": plan.cause.as_ref().map(Error::line),
         "published": report.published,
         "expired_events": report.expired_events,
+        "superseded": report.superseded,
+        "since": plan.args.unproven.since,
+        "assumed_delivered": report.assumed_delivered,
+        "rows_not_streamed": report.not_streamed,
+        "doubts": report.doubts,
         "dropped_tables": report.dropped_tables,
         "lost_messages": report.lost_messages,
         "automatic": plan.automatic.is_some(),

@@ -11,7 +11,7 @@ use crate::config::{Overrides, duration};
 use crate::outbox::selection::Selection;
 use crate::outbox::verification::locate::LocateArgs;
 use crate::outbox::verification::verdict::Verdict;
-use crate::recovery::RecoverOptions;
+use crate::recovery::{RecoverOptions, UnprovenOptions};
 use crate::setup::options::InitOptions;
 use crate::setup::trigger::FlagArgs;
 
@@ -501,6 +501,7 @@ pub struct HandoverArgs {
     /// On the old server, after stopping writes to the outbox: publish the remaining events and end
     /// streaming there
     #[arg(long, group = "side")]
+    #[arg(conflicts_with_all = ["repeat_unproven", "omit_unproven", "since"])]
     pub seal: bool,
     /// On the new server: publish any missing events and resume streaming there
     #[arg(long, group = "side")]
@@ -508,9 +509,8 @@ pub struct HandoverArgs {
     /// Skip an event that cannot be published; can be repeated
     #[arg(long, value_name = "EVENT_ID", conflicts_with = "seal")]
     pub skip: Vec<String>,
-    /// Also publish old events that might already have been published, at the risk of duplicates
-    #[arg(long, hide_short_help = true, conflicts_with = "seal")]
-    pub repeat_unproven: bool,
+    #[command(flatten)]
+    pub unproven: UnprovenOptions,
     /// Create a slot although logical decoding messages emitted since the seal cannot be recovered
     #[arg(long, hide_short_help = true, conflicts_with = "seal")]
     pub abandon_messages: bool,

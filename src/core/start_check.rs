@@ -338,16 +338,14 @@ impl<'a> Facts<'a> {
     /// Returns an identity error instead of `problem` if the server is a copy. A copy may lack its
     /// slots, and running `recover` on it would publish alongside the original.
     fn prefer_identity_error(&self, problem: StartError) -> StartError {
-        let Some(row) = self
-            .row
-            .filter(|row| row.system_identifier == self.system.identifier)
-        else {
+        let Some(row) = self.row else {
             return problem;
         };
-        let checked = self
-            .checkpoint
-            .iter()
-            .try_for_each(|checkpoint| self.surviving_history(&row, checkpoint).map(drop));
+        let checked = self.check_system_identifier(&row).and_then(|()| {
+            self.checkpoint
+                .iter()
+                .try_for_each(|checkpoint| self.surviving_history(&row, checkpoint).map(drop))
+        });
         checked.err().unwrap_or(problem)
     }
 
@@ -374,7 +372,7 @@ impl<'a> Facts<'a> {
         })
     }
 
-    fn check_row_matches_server(&self, row: &Persisted<'_>) -> Result<(), StartError> {
+    fn check_system_identifier(&self, row: &Persisted<'_>) -> Result<(), StartError> {
         let system = self.system;
         if row.system_identifier != system.identifier {
             return identity(format!(
@@ -382,6 +380,12 @@ impl<'a> Facts<'a> {
                 system.identifier, row.system_identifier
             ));
         }
+        Ok(())
+    }
+
+    fn check_row_matches_server(&self, row: &Persisted<'_>) -> Result<(), StartError> {
+        self.check_system_identifier(row)?;
+        let system = self.system;
         // The position row's timeline only shows that the server is not older than the row.
         if row.timeline > system.timeline {
             return identity(format!(

@@ -12,7 +12,7 @@ use crate::core::{Diagnostic, plural::counted_as, start_check::Checkpoint, start
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::postgres::{self, Query, SqlSession};
 use crate::recovery::plan::{AutomaticRun, RecoverOptions, RecoveryPlan};
-use crate::recovery::{evidence::declined, replace_slot, report::RecoveryReport};
+use crate::recovery::{assessment::declined, replace_slot, report::RecoveryReport};
 use crate::state::audit::{self, AuditAction};
 use crate::state::recovery::{self, RecoveryFacts};
 use crate::state::tables::{self, Scope};
@@ -75,8 +75,7 @@ impl AdmittedRecovery {
                 .into_iter()
                 .chain(witness),
         );
-        let database = &snapshot.server.database;
-        let other_name = facts.database.filter(|name| name != database);
+        let other_name = facts.other_database(&snapshot.server.database);
         let admission = admit(&Situation {
             server: &snapshot.server,
             slot: snapshot.slot.as_ref(),
@@ -106,9 +105,7 @@ impl AdmittedRecovery {
                 }
                 let evidence = match reason {
                     Decline::Setup => setup_change.map(Diagnostic::new),
-                    Decline::OtherDatabase => other_name.map(|name| {
-                        format!("the position row was created in database {name}").into()
-                    }),
+                    Decline::OtherDatabase => other_name,
                     Decline::Limit => {
                         let started = counted_as(
                             facts.started,
@@ -133,10 +130,7 @@ impl AdmittedRecovery {
         };
         let plan = RecoveryPlan {
             is_slot_intact: snapshot.start().is_ok(),
-            automatic: Some(AutomaticRun {
-                loss,
-                may_be_pruned: facts.may_be_pruned,
-            }),
+            automatic: Some(AutomaticRun { loss }),
             ..RecoveryPlan::new(
                 snapshot,
                 args,

@@ -47,6 +47,17 @@ impl Deliveries {
         }
     }
 
+    /// Forgets an event, and returns the number of its rows that were missing.
+    pub(super) fn remove(&mut self, event: Digest) -> u64 {
+        (self.0.remove(&event)).map_or(0, |event| u64::from(event.rows - event.delivered))
+    }
+
+    /// Returns the events that have a missing row.
+    pub(super) fn missing_events(&self) -> Vec<Digest> {
+        let missing = (self.0.iter()).filter(|(_, event)| event.delivered < event.rows);
+        missing.map(|(digest, _)| *digest).collect()
+    }
+
     /// Call this before each scan that calls [`Deliveries::take`].
     pub(super) fn rewind(&mut self) {
         self.0.values_mut().for_each(|event| event.seen = 0);

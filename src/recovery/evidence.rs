@@ -1,92 +1,94 @@
-//! Collects the evidence on which an automatic recovery goes ahead or declines.
+//! Collects the doubts about a recovery from the database; see [`super::assessment`].
 
 use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
 use crate::core::recovery::{Decline, Evidence, approve};
 use crate::core::{Diagnostic, fork::HistoryLoss, plural::counted_as, quote};
-use crate::error::{DECLINED, Error, ErrorKind, Refusal, Result};
-use crate::kafka::{self, registry::RegistryErrorKind};
+use crate::error::{Error, ErrorKind, Result};
+use crate::kafka::registry::RegistryErrorKind;
 use crate::outbox::gaps::{numbers_consecutively, unexplained_deletes};
-use crate::outbox::reading::{self, READ_TABLE, Scan};
 use crate::outbox::reused_ids::{NumberedTable, ReusedIds, numbered_tables};
-use crate::outbox::{records::digest_of, schemas::SchemaFetcher};
+use crate::outbox::{reading::READ_TABLE, schemas::SchemaFetcher};
+use crate::output::note;
 use crate::postgres::Query;
-use crate::recovery::{
-    deliveries::Delivery, plan::AutomaticRun, report::RecoveryReport, rows::OutboxRows,
-};
-use crate::state::{audit::AuditAction, ownership::Ownership, recovery::rewritten_since_position};
+use crate::postgres::catalog::{descriptor::Descriptor, slot::database};
+use crate::recovery::assessment::{Assessment, Doubt};
+use crate::recovery::{report::RecoveryReport, rows::OutboxRows};
+use crate::state::recovery::{RecoveryFacts, rewritten_since_position};
+use crate::state::{audit::AuditAction, ownership::Ownership};
 
 /// Examines the rows that one transaction sees.
-pub(super) struct Examination<'a> {
-    pub rows: &'a OutboxRows<'a>,
+pub(super) struct Examination<'a, 'r> {
+    pub rows: &'a mut OutboxRows<'r>,
     pub report: &'a RecoveryReport,
     pub transaction: &'a Transaction<'a>,
-    pub run: AutomaticRun,
+    #[expect(dead_code)]
+    pub now: &'a Descriptor,
 }
 
-impl Examination<'_> {
-    /// Decides whether the rows that the transaction sees may be published, and if so writes the
-    /// audit record that counts this attempt. Call it once the topics have been searched.
-    /// `deleted_from_slot` and `uncertain` are what the checks of the old slot and the topics found.
-    pub(super) async fn approve_start(
-        &self,
+impl Examination<'_, '_> {
+    /// Adds the doubts that the database gives rise to, and fails unless the rows may be published.
+    /// Call it once the topics have been searched.
+    pub(super) async fn assess(
+        &mut self,
         client: &Client,
-        deleted_from_slot: Option<Diagnostic>,
-        uncertain: Option<String>,
+        assessment: &mut Assessment,
     ) -> Result<()> {
-        let loss = match self.rows.forks.current() {
-            None => HistoryLoss::RuledOut,
-            Some(fork) if fork.is_certain => HistoryLoss::Certain,
-            Some(_) => HistoryLoss::Possible,
-        };
-        let numbered = numbered_tables(client, self.rows.config).await?;
-        // The first search has read the rows before the sequences. An id that was issued again in
-        // between shows only in a second one.
-        let again = match loss {
-            HistoryLoss::Possible => self.rows.search_reused_ids(client).await?,
-            HistoryLoss::RuledOut | HistoryLoss::Certain => Vec::new(),
-        };
-        let searches = || again.iter().chain(&self.report.reused_ids);
-        let reused =
-            searches().find(|found| found.shows_reuse() && self.has_own_ids(&numbered, found));
-        let deleted = match deleted_from_slot {
-            None => self.deleted_rows().await?,
-            deleted => deleted,
-        };
-        let disorder = self.unknown_order().await?;
-        let uncertain = match uncertain {
-            Some(found) => Some(found.into()),
-            None => self.compacted_event().await?,
-        };
-        let evidence = Evidence {
-            admitted_loss: self.run.loss,
-            loss,
-            has_counted_ids: !numbered.is_empty(),
-            has_reused_ids: reused.is_some(),
-            has_deleted_rows: deleted.is_some(),
-            is_order_known: disorder.is_none(),
-            is_delivery_known: uncertain.is_none(),
-        };
-        approve(&evidence).map_err(|reason| {
-            let evidence = match reason {
-                Decline::ReusedIds => reused
-                    .or(searches().next())
-                    .map(|found| found.warning().into()),
-                Decline::DeletedRows => deleted,
-                Decline::UnknownOrder => disorder,
-                _ => uncertain,
-            };
-            declined(reason, evidence)
-        })?;
+        let plan = self.rows.plan;
+        self.check_order(assessment).await?;
+        let mut again = Vec::new();
+        // Before the first slot, there is no gap.
+        if plan.backlog.is_none() {
+            // The first search has read the rows before the sequences. An id that was issued again in
+            // between shows only in a second one.
+            if self.loss() == HistoryLoss::Possible {
+                again = self.rows.search_reused_ids(client).await?;
+            }
+            self.check_ids(client, &again, assessment).await?;
+            self.check_database(assessment).await?;
+            if let Some(found) = self.deleted_rows().await? {
+                assessment.add(Doubt::new(Decline::DeletedRows, found));
+            }
+            self.check_bypassed_rows(assessment).await?;
+            self.recall_decline(assessment);
+        }
+        let warnings = self.report.reused_ids.iter().map(ReusedIds::warning);
+        for warning in warnings.filter(|warning| !assessment.is_quoted_in(warning)) {
+            note(&warning);
+        }
+        assessment.settle(plan)?;
+        match plan.automatic {
+            Some(_) => self.begin_attempt(client, &again).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Fails unless the rows that were committed since [`Self::assess`] may be published.
+    pub(super) async fn reassess(&mut self) -> Result<()> {
+        if self.rows.plan.automatic.is_none() {
+            // No other doubt could stop the command, which has begun to publish.
+            return self.rows.check_order(self.transaction).await;
+        }
+        let mut assessment = Assessment::default();
+        self.check_order(&mut assessment).await?;
+        if let Some(found) = self.counted_deletes().await? {
+            assessment.add(Doubt::new(Decline::DeletedRows, found));
+        }
+        self.check_bypassed_rows(&mut assessment).await?;
+        assessment.settle(self.rows.plan)
+    }
+
+    /// Writes the audit record that counts a worker's attempt, unless that is bound to fail. `again`
+    /// is the second search for reused ids.
+    async fn begin_attempt(&self, client: &Client, again: &[ReusedIds]) -> Result<()> {
         if let Some(why) = again.iter().find_map(|found| found.incomplete.as_ref()) {
             return Err(
                 Error::transient("could not check whether event ids are reused").because(why),
             );
         }
-        self.check_bypassed_rows().await?;
         self.check_registry().await?;
-        if [self.run.loss, loss].contains(&HistoryLoss::Certain) {
+        if [self.admitted_loss(), self.loss()].contains(&HistoryLoss::Certain) {
             tracing::error!(
                 "the database has lost events that are in Kafka, because the promoted server had not received all WAL; their ids are not issued again, so the recovery continues"
             );
@@ -123,18 +125,74 @@ impl Examination<'_> {
         }
     }
 
-    /// Decides whether the rows that were committed since [`Self::approve_start`] may be
-    /// published.
-    pub(super) async fn approve_rest(&self) -> Result<()> {
-        let deleted = self.counted_deletes().await?;
-        let disorder = self.unknown_order().await?;
+    fn admitted_loss(&self) -> HistoryLoss {
+        (self.rows.plan.automatic).map_or(HistoryLoss::RuledOut, |run| run.loss)
+    }
+
+    fn loss(&self) -> HistoryLoss {
+        match self.rows.forks.current() {
+            None => HistoryLoss::RuledOut,
+            Some(fork) if fork.is_certain => HistoryLoss::Certain,
+            Some(_) => HistoryLoss::Possible,
+        }
+    }
+
+    /// Doubts the ids if the database has lost events and issues their ids again.
+    async fn check_ids(
+        &self,
+        client: &Client,
+        again: &[ReusedIds],
+        assessment: &mut Assessment,
+    ) -> Result<()> {
+        if self.is_sealed() {
+            return Ok(());
+        }
+        let numbered = numbered_tables(client, self.rows.config).await?;
+        let searches = || self.report.reused_ids.iter().chain(again);
+        let reused =
+            searches().find(|found| found.shows_reuse() && self.has_own_ids(&numbered, found));
         let evidence = Evidence {
-            has_deleted_rows: deleted.is_some(),
-            is_order_known: disorder.is_none(),
+            admitted_loss: self.admitted_loss(),
+            loss: self.loss(),
+            has_counted_ids: !numbered.is_empty(),
+            has_reused_ids: reused.is_some(),
             ..Evidence::NONE
         };
-        approve(&evidence).map_err(|reason| declined(reason, deleted.or(disorder)))?;
-        self.check_bypassed_rows().await
+        if let Err(reason) = approve(&evidence) {
+            let found = reused.or(searches().next()).map(ReusedIds::warning);
+            let found = found.unwrap_or("the event ids come from a counter".into());
+            assessment.add(Doubt::new(reason, found));
+        }
+        Ok(())
+    }
+
+    /// Returns whether `handover` has ended the stream, which explains another database.
+    fn is_sealed(&self) -> bool {
+        (self.rows.plan.row.as_ref()).is_some_and(|row| row.seal.is_some())
+    }
+
+    async fn check_database(&self, assessment: &mut Assessment) -> Result<()> {
+        let facts = RecoveryFacts::read(self.transaction, self.rows.config).await?;
+        if let Some(found) = facts.other_database(&database(self.transaction).await?)
+            && !self.rows.plan.args.accept_identity
+        {
+            assessment.add(Doubt::new(Decline::OtherDatabase, found));
+        }
+        Ok(())
+    }
+
+    /// Adds the reason for which a worker has declined, if its evidence has disappeared since.
+    fn recall_decline(&self, assessment: &mut Assessment) {
+        let row = self.rows.plan.row.as_ref();
+        if let Some(refusal) = row.and_then(|row| row.refusal.as_ref())
+            && let Some(reason) = refusal.decline()
+            && let earlier = refusal.decline_error().cause()
+            && !assessment.is_quoted_in(&earlier)
+        {
+            let found =
+                Diagnostic::new("automatic recovery has declined earlier").with_detail(earlier);
+            assessment.add(Doubt::new(reason, found));
+        }
     }
 
     /// Returns whether no table with another counter publishes to the same topics. Otherwise the
@@ -153,6 +211,28 @@ impl Examination<'_> {
         })
     }
 
+    /// Doubts the order if it is unknown, or rests only on the operator's word for the `order` column.
+    async fn check_order(&mut self, assessment: &mut Assessment) -> Result<()> {
+        let sources = |rows: &OutboxRows<'_>| {
+            Vec::from_iter(rows.tables.iter().map(|table| table.order_source.clone()))
+        };
+        if let Some(found) = self.unknown_order().await? {
+            assessment.add(Doubt::new(Decline::UnknownOrder, found).needs_remedy());
+            return Ok(());
+        }
+        let configured = sources(self.rows);
+        self.rows.distrust_order();
+        if sources(self.rows) != configured
+            && let Some(found) = self.unknown_order().await?
+        {
+            assessment.add(Doubt::new(Decline::UnknownOrder, found));
+        }
+        for (table, source) in self.rows.tables.iter_mut().zip(configured) {
+            table.order_source = source;
+        }
+        Ok(())
+    }
+
     async fn unknown_order(&self) -> Result<Option<Diagnostic>> {
         match self.rows.check_order(self.transaction).await {
             // Any error of the server has an SQLSTATE.
@@ -161,53 +241,6 @@ impl Examination<'_> {
             }
             checked => checked.map(|()| None),
         }
-    }
-
-    /// Describes an event that compaction might have removed, because Kafka has a later one with
-    /// its key. Publishing it again would make it the key's latest record.
-    async fn compacted_event(&self) -> Result<Option<Diagnostic>> {
-        if self.report.delivered == 0 {
-            return Ok(None);
-        }
-        let topics = Vec::from_iter(self.rows.topics.iter().cloned());
-        let mut compacted = kafka::existing_topics(&self.rows.config.kafka, topics)
-            .await?
-            .topics;
-        compacted.retain(|_, topic| !topic.is_uncompacted);
-        for table in &self.rows.tables {
-            if !compacted
-                .keys()
-                .any(|topic| table.topic.may_route_to(topic))
-            {
-                continue;
-            }
-            let columns = format!(
-                "{}, {}",
-                reading::text(&table.key),
-                table.standings.event.digest()
-            );
-            let sql = table.in_order(&columns, &self.rows.condition(table));
-            let mut rows = Scan::start(self.transaction, &sql).await?;
-            let mut key_without_record: Option<Vec<u8>> = None;
-            while let Some(row) = rows.next().await? {
-                let Some(key): Option<&[u8]> = row.get(0) else {
-                    continue;
-                };
-                let found = self.rows.events.of(digest_of(&row, 1));
-                if found == Some(Delivery::NoRecord) {
-                    key_without_record = Some(key.to_vec());
-                } else if key_without_record.as_deref() == Some(key)
-                    && found == Some(Delivery::Delivered)
-                {
-                    return Ok(Some(Diagnostic::new(format!(
-                        "an event of key {} in table {} is not in Kafka although a later one is, so compaction might have removed it",
-                        quote::value(&String::from_utf8_lossy(key)),
-                        table.name
-                    ))));
-                }
-            }
-        }
-        Ok(None)
     }
 
     /// Describes the first evidence that rows were deleted by something other than `prune`.
@@ -225,6 +258,10 @@ impl Examination<'_> {
                     table.name
                 ))));
             }
+        }
+        // The catalogs and statistics of another server say nothing about the gap.
+        if self.rows.plan.position.is_none() || self.is_sealed() {
+            return Ok(None);
         }
         // A truncated table has got a new data file since the position last moved, and has no older
         // row. `VACUUM FULL` and other rewrites keep the rows.
@@ -253,7 +290,8 @@ impl Examination<'_> {
     }
 
     async fn counted_deletes(&self) -> Result<Option<Diagnostic>> {
-        if self.run.may_be_pruned {
+        let facts = RecoveryFacts::read(self.transaction, self.rows.config).await?;
+        if facts.may_be_pruned {
             return Ok(None);
         }
         let found = unexplained_deletes(self.transaction, &self.rows.oids()).await?;
@@ -263,44 +301,16 @@ impl Examination<'_> {
         }))
     }
 
-    /// Declines if rows have bypassed the cutover trigger. The stream would have halted at them.
-    async fn check_bypassed_rows(&self) -> Result<()> {
+    /// Doubts the setup if rows have bypassed the cutover trigger. The stream would have halted at them.
+    async fn check_bypassed_rows(&self, assessment: &mut Assessment) -> Result<()> {
         if let Some(ownership) =
             Ownership::read(self.transaction, &self.rows.config.postgres.slot).await?
             && let pending @ 1.. = ownership.pending(self.transaction).await?
         {
             let rows = counted_as(pending, "row has", "rows have");
-            return Err(declined(
-                Decline::Setup,
-                Some(format!("{rows} bypassed the cutover trigger").into()),
-            ));
+            let found = format!("{rows} bypassed the cutover trigger");
+            assessment.add(Doubt::new(Decline::Setup, found));
         }
         Ok(())
     }
-}
-
-/// Returns the refusal for a decline. `evidence` describes the cause.
-pub(super) fn declined(reason: Decline, evidence: Option<Diagnostic>) -> Error {
-    let problem = match reason {
-        Decline::OtherDatabase => "this is not the database that events were published from",
-        Decline::Position => "the position row is missing or was modified externally",
-        Decline::ForeignSlot => "the slot was not created by outbox-tailer for this database",
-        Decline::Setup => "the setup has changed or is incomplete",
-        Decline::Messages => "the logical decoding messages in the gap cannot be recovered",
-        Decline::Limit => "the slot is lost too often",
-        Decline::DeletedRows => "undelivered rows might have been deleted",
-        Decline::ReusedIds => {
-            "the database might have lost published events, and their ids can be issued again"
-        }
-        Decline::UnknownOrder => "the order of the missing events is unknown",
-        Decline::UnknownDelivery => "it is unknown which events were published",
-    };
-    let mut error = Error::refusal(Refusal::Gap, problem);
-    if let Some(evidence) = evidence {
-        error = evidence
-            .hint()
-            .into_iter()
-            .fold(error.because(evidence.cause()), Error::with_hint);
-    }
-    error.with_detail(json!({ DECLINED: reason.name() }))
 }

@@ -5,10 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio_postgres::Transaction;
 
-use crate::core::Diagnostic;
 use crate::core::event::Time;
 use crate::core::fork::{RowOrigin, is_random_id};
-use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, Result};
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::topic::{high_watermarks, wait_until_stable};
@@ -23,25 +21,28 @@ use crate::outbox::{
 use crate::output::{ProgressMeter, note};
 use crate::postgres::{
     Query,
+    catalog::descriptor::Descriptor,
     catalog::event::{has_updates, output},
 };
 use crate::recovery::sightings::{Candidate, Sightings};
+use crate::recovery::{assessment::Assessment, uncertain::Decision};
 use crate::recovery::{
     deliveries::Delivery, report::RecoveryReport, rows::OutboxRows, topics::Findings,
 };
 use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::state::{audit, position};
 
-/// Searches the topics for the rows that no watermark proves delivered, and counts the results in
-/// the report.
+/// Searches the topics for the rows that no watermark proves delivered, counts the results in the
+/// report, and adds the doubts about their delivery.
 ///
-/// Returns why it is unknown whether some events were published. Only an automatic recovery needs
-/// that; an operator's has failed or printed a note by then.
+/// Returns the events that the operator leaves unpublished, and that must be recorded.
 pub(super) async fn find_missing(
     rows: &mut OutboxRows<'_>,
     transaction: &Transaction<'_>,
+    now: &Descriptor,
     report: &mut RecoveryReport,
-) -> Result<Option<String>> {
+    assessment: &mut Assessment,
+) -> Result<Vec<Digest>> {
     let plan = rows.plan;
     let sealed = plan.row.as_ref().and_then(|row| {
         Some(UNIX_EPOCH + Duration::from_secs_f64(row.seal.as_ref()?.at) - CLOCK_SKEW)
@@ -83,13 +84,18 @@ pub(super) async fn find_missing(
             .missing
             .extend(gaps.missing(&table.name, has_all_records));
     }
-    let events = &search.rows.events;
-    report.unproven = events.count(Delivery::LostHistory) + events.count(Delivery::Different);
-    report.delivered = events.delivered();
-    if plan.args.dry_run {
-        report.published = events.missing();
-    }
-    search.check_uncertain()
+    report.delivered = search.rows.events.delivered();
+    let decision = Decision {
+        has_lost_proof: plan.has_lost_proof(now),
+        has_start: search.since.is_some(),
+        unidentifiable: search.unidentifiable,
+        found: &search.found,
+        rows: search.rows,
+        report,
+        assessment,
+        listed: Vec::new(),
+    };
+    decision.make(transaction).await
 }
 
 /// Identifies the version of row `r` that a snapshot sees.
@@ -113,8 +119,8 @@ struct Search<'a, 'r> {
     without_values: Vec<Candidate>,
     /// A time before which none of the events was published, if one is known.
     since: Option<SystemTime>,
-    /// A message for each table whose events cannot be identified in a topic.
-    unidentifiable: Vec<String>,
+    /// The events that cannot be identified in a topic, with the name of their table.
+    unidentifiable: Vec<(String, Vec<Digest>)>,
 }
 
 impl Search<'_, '_> {
@@ -156,7 +162,7 @@ impl Search<'_, '_> {
         const LABEL: usize = 7;
         let has_avro_values = config.tables[table].payload_schema.is_some();
         let mut rows = Scan::start(transaction, &sql).await?;
-        let (mut nameless, mut has_values) = (0, false);
+        let (mut nameless, mut has_values) = (Vec::new(), false);
         while let Some(row) = rows.next().await? {
             let event = digest_of(&row, 0);
             let [is_sealed, any_value, is_passed, is_rewritten, is_updated]: [bool; 5] =
@@ -181,7 +187,7 @@ impl Search<'_, '_> {
                 check_topic_count(config, &self.rows.topics)?;
             }
             if !labels.has_ids() {
-                nameless += 1;
+                nameless.push(event);
                 continue;
             }
             if let Some((digest, kind)) = label.avro_key {
@@ -210,12 +216,8 @@ impl Search<'_, '_> {
             topic.rewritten.extend(is_rewritten.then_some(event));
             topic.updated.extend(is_updated.then_some(event));
         }
-        if nameless > 0 && is_checked {
-            self.unidentifiable.push(format!(
-                "{} of table {} cannot be looked up in Kafka, because the records contain only the length of the event id",
-                counted(nameless, "event"),
-                stored.name
-            ));
+        if !nameless.is_empty() && is_checked {
+            self.unidentifiable.push((stored.name.clone(), nameless));
         }
         found.gaps.push(if is_checked {
             NumberGaps::read(transaction, stored, &condition).await?
@@ -258,9 +260,9 @@ impl Search<'_, '_> {
         }
         let with_losses = self.rows.topics_of(&with_losses);
         let in_doubt = self.found.topics.iter().filter(|(name, topic)| {
-            let may_be_old = self.without_record(&topic.rewritten) > 0
-                || self.without_record(&topic.updated) > 0
-                || topic.is_cut && self.without_record(&topic.passed) > 0;
+            let mut rewritten_or_updated = topic.rewritten.iter().chain(&topic.updated);
+            let may_be_old = rewritten_or_updated
+                .any(|event| self.rows.events.of(*event) == Some(Delivery::NoRecord));
             topic.is_incomplete && (with_losses.contains(*name) || may_be_old)
         });
         self.compare(in_doubt.map(|(name, _)| name.clone()).collect(), None)
@@ -366,15 +368,12 @@ impl Search<'_, '_> {
         Ok(twins)
     }
 
-    fn without_record(&self, events: &[Digest]) -> usize {
-        events
-            .iter()
-            .filter(|event| self.rows.events.of(**event) == Some(Delivery::NoRecord))
-            .count()
-    }
-
-    /// Finds the missing events whose timestamp column precedes all records of their topic.
+    /// Finds the missing events whose timestamp column precedes all records of their topic. If none
+    /// was read, the start of the search stands in for the oldest.
     async fn find_expired(&mut self) -> Result<()> {
+        let start = (self.rows.passed.as_ref()).and_then(|passed| passed.since);
+        let start = start.and_then(|start| start.duration_since(UNIX_EPOCH).ok());
+        let start_ms = start.map(|start| start.as_millis() as i64);
         for (at, search) in self.tables.iter().enumerate() {
             let (table, labels) = (&self.rows.tables[at], &mut self.rows.labels[at]);
             let mut topics = self.found.topics.iter();
@@ -396,86 +395,13 @@ impl Search<'_, '_> {
                 if let Some((name, timestamp_ms)) = labels.timestamp(&table.values(&row))
                     && let Some(topic) = self.found.topics.get_mut(&name)
                     && topic.is_incomplete
-                    && topic.oldest_ms.is_some_and(|oldest| timestamp_ms < oldest)
+                    && (topic.oldest_ms.or(start_ms)).is_some_and(|oldest| timestamp_ms < oldest)
                 {
                     topic.expired.push(digest_of(&row, table.columns.len()));
                 }
             }
         }
         Ok(())
-    }
-
-    /// Describes the missing events that might have been published, and have left their topic since.
-    fn possibly_expired(&self) -> Option<String> {
-        let since = self.rows.passed.as_ref().and_then(|passed| passed.since);
-        self.found.topics.iter().find_map(|(name, topic)| {
-            let mut events = topic.expired.clone();
-            if topic.is_incomplete {
-                events.extend(&topic.rewritten);
-            }
-            // An empty partition means nothing while another one has records that are older than the rows.
-            let oldest = topic.oldest_ms.map(|ms| UNIX_EPOCH + Duration::from_millis(ms.max(0).unsigned_abs()));
-            if topic.is_cut && oldest.zip(since).is_none_or(|(oldest, since)| since <= oldest) {
-                events.extend(&topic.passed);
-            }
-            events.sort_unstable();
-            events.dedup();
-            let count = Some(self.without_record(&events)).filter(|count| *count > 0)?;
-            Some(format!(
-                "{} not in topic {name} but might have been published earlier: retention or compaction has removed records",
-                counted_as(count, "event is", "events are")
-            ))
-        })
-    }
-
-    /// Reports the events whose delivery is uncertain, and fails if the operator must allow
-    /// duplicates first.
-    fn check_uncertain(&self) -> Result<Option<String>> {
-        let (rows, found) = (&*self.rows, &self.found);
-        let must_ask = !rows.plan.args.dry_run && !rows.plan.args.repeat_unproven;
-        if let Some((count, id)) = found.avro_keys.uncertain(&found.sightings) {
-            let problem = Diagnostic::new(format!("{} might already be in Kafka", counted(count, "event")))
-                .with_detail(format!("a record has the same event id, but its key has schema id {id} and cannot be read with the registry's schemas"));
-            if must_ask {
-                return Err(Error::transient(problem).with_hint("restore that schema; or, to publish the events at the risk of duplicates, add --repeat-unproven"));
-            }
-            note(&problem.to_string());
-        }
-        if let ambiguous @ 1.. = rows.events.count(Delivery::Ambiguous) {
-            note(&format!(
-                "republishing {} that might already be in Kafka: another outbox table or row has the same key and id in the same topic",
-                counted(ambiguous, "event")
-            ));
-        }
-        let missing = rows.events.missing();
-        let is_known = found.has_all_records() || self.since.is_some();
-        let is_proven = rows
-            .passed
-            .as_ref()
-            .is_some_and(|passed| passed.reattached.is_empty());
-        let old = (missing > 0 && !is_known && !is_proven).then(|| {
-            format!(
-                "{} not in the topic but might have been published earlier: the topic no longer has all of its records, and no watermark shows which rows Kafka has acknowledged",
-                counted_as(missing, "event is", "events are")
-            )
-        });
-        let old = old.or_else(|| self.possibly_expired());
-        for what in self.unidentifiable.iter().chain(&old) {
-            if rows.plan.automatic.is_some() {
-                return Ok(Some(what.clone()));
-            }
-            if must_ask {
-                return Err(Error::usage(what).with_hint(
-                    "to publish all such events at the risk of duplicates, add --repeat-unproven",
-                ));
-            }
-            note(what);
-        }
-        let different = rows.events.count(Delivery::Different);
-        Ok((different > 0 && rows.config.kafka.exactly_once).then(|| {
-            let events = counted_as(different, "event has", "events have");
-            format!("{events} the same key and id as a record in Kafka, but a different value")
-        }))
     }
 }
 
@@ -485,12 +411,19 @@ fn any_value(rows: &OutboxRows<'_>, table: &StoredTable) -> String {
     if rows.plan.backlog.is_some() {
         return "true".to_owned();
     }
-    let pollers = table.standings.owner_column.as_ref();
+    // No poller has reported a pending row as published, so a record with another value can be that
+    // of another table's row, which is gone.
+    let is_foreign = match &table.standings.owner_column {
+        Some(column) => format!(
+            "NOT ({} OR {})",
+            column.is_stream_owned(),
+            column.is_pending()
+        ),
+        None => audit::predates_takeover(&rows.config.postgres.slot),
+    };
     format!(
-        "({} OR {} OR NOT {})",
-        table.standings.event.has_random_id(),
-        audit::predates_takeover(&rows.config.postgres.slot),
-        pollers.map_or("true".to_owned(), |column| column.is_stream_owned())
+        "({} OR {is_foreign})",
+        table.standings.event.has_random_id()
     )
 }
 
@@ -504,7 +437,7 @@ fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable) -> [String; 3] {
     );
     // Rows that a watermark still covers show that a rewrite has kept `xmin`, as VACUUM FULL does.
     let is_rewritten = format!(
-        "CASE WHEN EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND age(r.xmin) >= age(c.xmin))
+        "CASE WHEN EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND age(c.xmin) BETWEEN 0 AND age(r.xmin))
               THEN r.tableoid NOT IN (SELECT DISTINCT r.tableoid FROM {} WHERE {}) ELSE false END",
         table.from,
         rows.passed.as_ref().map_or("false".into(), PassedWatermark::covers)

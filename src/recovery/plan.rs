@@ -3,9 +3,10 @@
 use std::time::SystemTime;
 
 use crate::core::{Diagnostic, Lsn, fork::HistoryLoss, quote::Command};
-use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result, with_refreshed_copy_hint};
 use crate::kafka::witness::WitnessRecord;
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
+use crate::recovery::omissions::UnprovenOptions;
 use crate::state::consistent_point;
 use crate::state::context::Context;
 use crate::state::diagnosis::{self, StartProblem};
@@ -32,9 +33,8 @@ pub struct RecoverOptions {
     /// rows that were updated later
     #[arg(long, hide_short_help = true)]
     pub whole_topic: bool,
-    /// Also publish old events that might already have been published, at the risk of duplicates
-    #[arg(long, hide_short_help = true)]
-    pub repeat_unproven: bool,
+    #[command(flatten)]
+    pub unproven: UnprovenOptions,
     /// Accept a different or restored PostgreSQL server in place of the recorded one
     #[arg(long, hide_short_help = true)]
     pub accept_identity: bool,
@@ -81,14 +81,13 @@ pub(crate) struct PollerBacklog {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AutomaticRun {
     pub loss: HistoryLoss,
-    /// Whether `prune` could explain deleted rows.
-    pub may_be_pruned: bool,
 }
 
 fn identity_error(what: &str) -> Error {
     let hint = "to publish from this server from now on, add --accept-identity";
     let diagnostic = Diagnostic::new(what).with_detail_after("; ", "nothing was published");
-    Error::refusal(Refusal::Identity, diagnostic.with_hint(hint))
+    let diagnostic = with_refreshed_copy_hint(diagnostic.with_hint(hint));
+    Error::refusal(Refusal::Identity, diagnostic)
 }
 
 impl RecoveryPlan {
@@ -214,12 +213,38 @@ impl RecoveryPlan {
             if !is_carried {
                 doubtful.push(table.oid);
             }
-            let leaves = now
-                .partitions_of(name)
-                .filter(|(_, key, leaf)| !is_carried || row.was_detached(key, leaf));
-            doubtful.extend(leaves.map(|(oid, _, _)| oid));
+            let former = self.former_table(now, name);
+            for (oid, key, leaf) in now.partitions_of(name) {
+                let was_streamed = is_carried
+                    || former == Some(oid)
+                    || former.is_some() && row.descriptor.leaves.contains_key(key);
+                if !was_streamed || row.was_detached(key, leaf) {
+                    doubtful.push(oid);
+                }
+            }
         }
         doubtful
+    }
+
+    /// Returns whether [`Self::unproven_relations`] might have rows that were published long ago.
+    /// The new partitions beside a table that has become a partition do not: it has kept its rows.
+    pub(super) fn has_lost_proof(&self, now: &Descriptor) -> bool {
+        let Some(row) = &self.row else { return false };
+        now.tables.iter().any(|(name, table)| {
+            let is_replaced = table.as_ref().is_some_and(|table| !row.carries(table));
+            let mut partitions = now.partitions_of(name);
+            is_replaced && self.former_table(now, name).is_none()
+                || partitions.any(|(_, key, leaf)| row.was_detached(key, leaf))
+        })
+    }
+
+    /// Returns the OID of the recorded table `name`, if it has become a partition of the table that
+    /// has this name and its row filter now.
+    pub(super) fn former_table(&self, now: &Descriptor, name: &str) -> Option<u32> {
+        let row = self.row.as_ref().filter(|_| self.position.is_some())?;
+        let (former, table) = (row.descriptor.table(name)?, now.table(name)?);
+        let is_partition = now.partitions_of(name).any(|(oid, ..)| oid == former.oid);
+        (is_partition && former.filter() == table.filter()).then_some(former.oid)
     }
 
     /// Fails if the configuration lacks a table or the publication of the slot that still exists.

@@ -12,7 +12,7 @@ use crate::core::quote::{self, Command};
 use crate::error::{Destructive, Error, Refusal};
 use crate::outbox::{gaps::MissingRange, reused_ids::ReusedIds};
 use crate::output::{Report, visible};
-use crate::recovery::plan::RecoveryPlan;
+use crate::recovery::{assessment::Assessment, plan::RecoveryPlan};
 use crate::state::expired;
 
 /// The text report lists at most this many gaps; `--json` lists all.
@@ -44,6 +44,14 @@ pub(crate) struct RecoveryReport {
     pub dead_letters: u64,
     /// The number of keys for which a missing event was published after a later one.
     pub keys_out_of_order: u64,
+    /// The number of missing events that were omitted because their key has a later record in a
+    /// compacted topic.
+    pub superseded: u64,
+    /// The number of events that count as delivered because they precede `--since`.
+    pub assumed_delivered: u64,
+    /// The number of events that were left unpublished, and recorded in `outbox_tailer.not_streamed`.
+    pub not_streamed: u64,
+    pub doubts: Assessment,
     /// The table and id of each event that was skipped with `--skip`.
     pub left_out: BTreeSet<(String, String)>,
     /// The tables that were dropped before the worker had certainly published all their events.
@@ -109,6 +117,27 @@ impl fmt::Display for RecoveryReport {
                 "event",
                 "events",
                 " behind an earlier parked event with the same key",
+            ),
+            (
+                self.superseded,
+                "",
+                "event is",
+                "events are",
+                " omitted: the topic is compacted, and has a later event with the same key",
+            ),
+            (
+                self.assumed_delivered,
+                "",
+                "event precedes --since and counts",
+                "events precede --since and count",
+                " as delivered",
+            ),
+            (
+                self.not_streamed,
+                "",
+                "event stays",
+                "events stay",
+                " unpublished, and listed in outbox_tailer.not_streamed; see `outbox-tailer backfill --not-streamed`",
             ),
             (
                 self.keys_out_of_order,

@@ -34,6 +34,8 @@ pub(super) struct TopicSearch {
     pub is_incomplete: bool,
     /// Whether retention might have removed records from the time that was searched.
     pub is_cut: bool,
+    /// Whether the topic is known not to be compacted, or does not exist.
+    pub is_uncompacted: bool,
     /// With `exactly_once`, the events that the stream might have passed.
     pub passed: Vec<Digest>,
     /// The events whose rows a table rewrite might have given a newer `xmin`.
@@ -133,7 +135,10 @@ impl Findings {
                     note(&format!("topic {name} does not exist"));
                     (scan.was_used, scan.was_used)
                 };
+                let is_uncompacted =
+                    (facts.topics.get(&name)).is_none_or(|facts| facts.is_uncompacted);
                 let topic = self.topics.entry(name).or_default();
+                topic.is_uncompacted = is_uncompacted;
                 topic.is_incomplete = is_incomplete;
                 topic.is_cut |= is_cut;
             }

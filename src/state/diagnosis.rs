@@ -8,7 +8,7 @@ use crate::config::{Config, PostgresConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::core::start_check::{Server, Slot, StartError};
-use crate::error::{Error, ErrorKind, Refusal, with_wrong_server_hint};
+use crate::error::{Error, ErrorKind, Refusal, with_refreshed_copy_hint, with_wrong_server_hint};
 use crate::kafka::{ClusterMetadata, check_partition_counts, topics::fewer_partitions};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 
@@ -153,7 +153,10 @@ impl StartProblem {
             Self::ModifiedExternally(what) => (GAP, recover(what).into_persistent()),
             Self::Identity(what) => (
                 IDENTITY,
-                Error::refusal(Refusal::Identity, with_wrong_server_hint(what)),
+                Error::refusal(
+                    Refusal::Identity,
+                    with_refreshed_copy_hint(with_wrong_server_hint(what)),
+                ),
             ),
             Self::Sealed(what) => (
                 (

@@ -93,6 +93,12 @@ impl RecoveryFacts {
             may_be_pruned,
         })
     }
+
+    /// Says so if the position row was not created in the database named `current`.
+    pub(crate) fn other_database(&self, current: &str) -> Option<Diagnostic> {
+        let name = self.database.as_ref().filter(|name| *name != current)?;
+        Some(format!("the position row was created in database {name}").into())
+    }
 }
 
 /// Returns the root, OID and `pg_class.xmin` of each of these tables and their partitions that has
@@ -141,6 +147,18 @@ pub(crate) async fn delete_foreign_watermarks(
             &[&slot, &is_same_cluster, &position],
         )
         .await
+}
+
+/// Gives the events that are recorded as not streamed to the table of which theirs has become a partition.
+pub(crate) async fn move_not_streamed(
+    client: &impl Query,
+    slot: &str,
+    partition: u32,
+    table: u32,
+) -> Result<()> {
+    let sql = "UPDATE outbox_tailer.not_streamed SET table_oid = $3::oid WHERE slot = $1 AND table_oid = $2::oid";
+    let what = "update outbox_tailer.not_streamed";
+    client.write(what, sql, &[&slot, &partition, &table]).await
 }
 
 /// A completed automatic recovery, from its audit record.

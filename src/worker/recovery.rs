@@ -190,6 +190,7 @@ fn log(report: &RecoveryReport) {
         published = report.published,
         delivered = report.delivered,
         unproven = report.unproven,
+        superseded = report.superseded,
         parked = report.parked + report.unpublishable,
         dead_letters = report.dead_letters,
         position = report.position,
@@ -197,6 +198,12 @@ fn log(report: &RecoveryReport) {
         counted(report.published, "event"),
         counted_as(report.delivered, "other event was", "other events were")
     );
+    if report.superseded > 0 {
+        tracing::warn!(
+            "{} omitted: the topic is compacted, and has a later event with the same key",
+            counted_as(report.superseded, "event was", "events were")
+        );
+    }
     if report.keys_out_of_order > 0 {
         tracing::error!(
             "{} now out of order: a later event with the same key was already in Kafka",

@@ -89,7 +89,7 @@ pub(crate) async fn handover(config: &Config, args: &HandoverArgs) -> Result<()>
         wait: args.wait,
         dry_run: args.dry_run,
         skip: args.skip.clone(),
-        repeat_unproven: args.repeat_unproven,
+        unproven: args.unproven.clone(),
         abandon_messages: args.abandon_messages,
         ..RecoverOptions::default()
     };

@@ -235,6 +235,12 @@ fn use_kafka_proxy(env: &mut TestEnv, api_key: i16, action: fn() -> Action) {
     env.write_config();
 }
 
+pub fn hide_describe_configs(env: &mut TestEnv) {
+    use_kafka_proxy(env, API_VERSIONS, || {
+        Action::EditResponse(hide_api::<DESCRIBE_CONFIGS>)
+    });
+}
+
 /// Replaces an API key in an ApiVersions response of version 3 with one that does not exist.
 fn hide_api<const KEY: i16>(response: &mut [u8]) {
     // The length, the correlation id, the error code and the number of entries plus one precede the entries.
@@ -260,9 +266,7 @@ fn use_dead_letters(env: &mut TestEnv) -> String {
 fn every_command_works_without_describe_configs() {
     let mut env = TestEnv::new();
     let letters = use_dead_letters(&mut env);
-    use_kafka_proxy(&mut env, API_VERSIONS, || {
-        Action::EditResponse(hide_api::<DESCRIBE_CONFIGS>)
-    });
+    hide_describe_configs(&mut env);
     env.init();
     let mut worker = env.start_and_deliver(10);
     worker.wait_for_log("the brokers do not support DescribeConfigs");

@@ -26,6 +26,7 @@ use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{env_number, eventually};
 
 mod automatic;
+mod doubts;
 mod maintenance;
 mod rewrites;
 mod scale;

@@ -190,6 +190,10 @@ fn a_deleted_event_is_left_to_an_operator_even_after_a_restart() {
         "{exited:#?}"
     );
     assert_eq!(env.topic.count(), 0);
+
+    let owner = env.postgres.url(&env.database);
+    let dry = env.run_ok(&["--database-url", &owner, "recover", "--dry-run"]);
+    assert!(dry.stderr.contains(reason), "{dry:#?}");
 }
 
 #[apply(test)]
@@ -400,7 +404,10 @@ fn an_event_that_precedes_a_delivered_one_is_not_published_to_a_compacted_topic(
     env.sql(&format!(
         "UPDATE outbox_event SET revision = 2; {insert} (1, 1, 'First', '1')"
     ));
-    declines(&mut env, "compaction might have removed it").kill();
+    let mut worker = env.start();
+    assert_eq!(recovers(&mut worker), 0);
+    assert_eq!(worker.logged("1 event was omitted").len(), 1);
+    worker.stop();
 }
 
 #[apply(test)]
@@ -605,12 +612,12 @@ fn a_copy_of_the_database_is_never_recovered() {
     turn_on(&mut env, "");
     declines(&mut env, "this is not the database").kill();
 
-    // The start check does not compare the system identifier if the slot is missing.
     let mut env = environment("");
     drop_slot(&mut env);
     env.insert(1, 5);
     env.sql("UPDATE outbox_tailer.position SET system_identifier = '1'");
-    declines(&mut env, "this is not the database").kill();
+    env.start().wait_for_refusal("identity");
+    assert_eq!(env.topic.count(), 0);
 }
 
 #[apply(test)]
@@ -706,7 +713,7 @@ fn with_exactly_once_a_new_payload_type_is_no_reason_to_decline() {
 
 #[apply(test)]
 #[before_release]
-fn with_exactly_once_an_expired_event_is_not_published_again() {
+fn with_exactly_once_an_expired_event_after_the_watermark_is_repeated_with_a_warning() {
     let mut env = environment("");
     env.configure(set().kafka("delivery = 'exactly_once'"));
     let mut worker = env.start_streaming();
@@ -718,7 +725,81 @@ fn with_exactly_once_an_expired_event_is_not_published_again() {
     env.sql("DELETE FROM outbox_tailer.watermark WHERE pg_snapshot_xmax(snapshot)::text::bigint > (SELECT min(xmin::text::bigint) FROM outbox_event)");
     delete_records(&env, 0);
     drop_slot(&mut env);
-    declines(&mut env, "5 events are not in topic").kill();
+    let mut worker = env.start();
+    assert_eq!(recovers(&mut worker), 5);
+    assert_eq!(worker.logged("5 events might be repeated").len(), 1);
+    worker.stop();
+}
+
+#[apply(test)]
+fn with_exactly_once_an_empty_topic_and_an_open_transaction_are_no_doubt() {
+    let mut env = set_up(Arc::new(Postgres::start(&[])), OUTBOX, "");
+    env.configure(set().kafka("delivery = 'exactly_once'"));
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    env.insert(1, 5);
+    watermark_passed(&mut env);
+    let mut open = env.connect();
+    open.batch_execute("BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'E', '{}')")
+        .unwrap();
+    let end: String = env.value("SELECT pg_current_wal_insert_lsn()::text");
+    let is_passed = format!("SELECT confirmed_lsn > '{end}' FROM outbox_tailer.position");
+    eventually("the position moves", || {
+        env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
+        env.value::<bool>(&is_passed).then_some(())
+    });
+    worker.stop();
+    drop_slot(&mut env);
+    open.batch_execute("COMMIT").unwrap();
+    delete_records(&env, 0);
+    let mut worker = env.start();
+    assert_eq!(recovers(&mut worker), 1);
+    worker.stop();
+}
+
+/// Has the tutorial's table and settings, and what a year brings: a poller's updates, a cutover,
+/// pruned rows, expired records, a rewrite, a new column, and a crash.
+#[apply(test)]
+#[before_release]
+fn an_old_installation_with_the_settings_of_the_tutorial_recovers() {
+    let table = format!("{OUTBOX}; ALTER TABLE outbox_event ADD published_at timestamptz");
+    let postgres = Arc::new(Postgres::start(&[]));
+    let mut env = TestEnv::with(postgres, servers::shared_kafka(), &table, &[]);
+    turn_on(
+        &mut env,
+        "[verify]\ninterval = '10min'\n[prune]\nretention = '7d'",
+    );
+    (1..4).for_each(|key| env.insert(key, 3));
+    env.sql("UPDATE outbox_event SET published_at = now()");
+    env.run_ok(&["cutover", "--wait", "100"]);
+    let owner = env.postgres.url(&env.database);
+    log_in_as_worker(&mut env);
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    env.sql("VACUUM FULL outbox_event");
+    watermark_passed(&mut env);
+    prune(&env, &["--database-url", &owner]);
+    env.sql("ALTER TABLE outbox_event ADD tenant text DEFAULT 'main'");
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 9, 'E', '{}')");
+    let changes = [
+        "SELECT",
+        "VACUUM FULL outbox_event",
+        "VACUUM (FREEZE, ANALYZE) outbox_event",
+    ];
+    for change in changes {
+        watermark_passed(&mut env);
+        lose_slot_hours_later(&mut env, worker);
+        delete_records(&env, 0);
+        env.insert(1, 2);
+        env.sql(change);
+        env.postgres.stop("immediate");
+        env.postgres.start_again();
+        env.client = env.connect();
+        env.insert(1, 1);
+        worker = env.start();
+        assert_eq!(recovers(&mut worker), 3, "{change}");
+    }
+    worker.stop();
 }
 
 #[apply(test)]

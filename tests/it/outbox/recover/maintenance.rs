@@ -74,7 +74,11 @@ fn a_recovery_discards_the_watermarks_of_a_logical_copy() {
         let mut env = environment();
         deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
         env.sql(copy);
-        recovers(&env, &[]);
+        let is_other_server = copy.contains("system_identifier");
+        recovers(
+            &env,
+            &Vec::from_iter(is_other_server.then_some("--accept-identity")),
+        );
         assert_eq!(watermarks(&mut env), 0, "{copy}");
     }
 }

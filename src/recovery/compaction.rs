@@ -1,0 +1,128 @@
+//! Finds the missing events that must not be published to a compacted topic, because their key has
+//! a later record there. Consumers would take such an event for the key's latest state.
+
+use std::collections::{BTreeMap, HashMap};
+
+use tokio_postgres::Transaction;
+
+use crate::error::Result;
+use crate::kafka::cluster;
+use crate::outbox::reading::{self, Scan};
+use crate::outbox::records::{Digest, digest_of};
+use crate::outbox::{order::EventOrder, rows::StoredTable, unproven::PassedWatermark};
+use crate::recovery::{deliveries::Delivery, rows::OutboxRows};
+use crate::state::standing::Standing;
+
+/// The missing events whose key has a later record.
+#[derive(Default)]
+pub(super) struct Superseded {
+    pub certain: Vec<Digest>,
+    /// By topic, the events for which the topic's cleanup policy or the order is unknown.
+    pub possible: BTreeMap<String, Vec<Digest>>,
+}
+
+/// A row's place among those of its key. It is `None` if an order column is NULL.
+type Rank = Option<i64>;
+
+/// The rows that one key has in one topic.
+#[derive(Default)]
+struct KeyRows {
+    missing: Vec<(Rank, Digest)>,
+    /// The highest rank of a delivered row, if there is one.
+    delivered: Option<Rank>,
+}
+
+impl Superseded {
+    /// Searches among the events of `topics`, which are not known to be uncompacted.
+    pub(super) async fn find(
+        rows: &mut OutboxRows<'_>,
+        transaction: &Transaction<'_>,
+        topics: &[String],
+    ) -> Result<Self> {
+        let mut found = Self::default();
+        if topics.is_empty() || rows.events.missing() == 0 {
+            return Ok(found);
+        }
+        let policies = cluster::retention(&rows.config.kafka, topics).await?;
+        // The value is false if the policy cannot be read.
+        let mut compacted = HashMap::new();
+        for topic in topics {
+            let policy = policies.get(topic);
+            if policy.is_none_or(|policy| policy.is_compacted) {
+                compacted.insert(topic.clone(), policy.is_some());
+            }
+        }
+        for (at, table) in rows.tables.iter().enumerate() {
+            if !(compacted.keys()).any(|topic| table.topic.may_route_to(topic)) {
+                continue;
+            }
+            let is_ordered = matches!(
+                table.order_source,
+                EventOrder::Configured { .. } | EventOrder::Column(_) | EventOrder::PrimaryKey(_)
+            );
+            let mut judge = |by_topic: HashMap<String, KeyRows>| {
+                for (topic, of_key) in by_topic {
+                    found.add(&topic, of_key, is_ordered && compacted[&topic]);
+                }
+            };
+            let sql = select(rows, table, &rows.labels[at].select_list());
+            let mut scan = Scan::start(transaction, &sql).await?;
+            let (mut key, mut by_topic) = (Vec::new(), HashMap::<_, KeyRows>::new());
+            while let Some(row) = scan.next().await? {
+                let row_key = reading::bytes(&row, 3).unwrap_or_default();
+                if row_key != key {
+                    judge(std::mem::take(&mut by_topic));
+                    key = row_key.to_vec();
+                }
+                let label = rows.labels[at].read(&row, 3);
+                let Some(label) = label.filter(|label| compacted.contains_key(&label.topic)) else {
+                    continue;
+                };
+                let (event, rank, is_acknowledged) = (digest_of(&row, 0), row.get(1), row.get(2));
+                let of_key = by_topic.entry(label.topic).or_default();
+                match (is_acknowledged, rows.events.of(event)) {
+                    (true, _) | (_, Some(Delivery::Delivered)) => {
+                        of_key.delivered = of_key.delivered.max(Some(rank));
+                    }
+                    (false, Some(_)) => of_key.missing.push((rank, event)),
+                    (false, None) => {} // it is skipped
+                }
+            }
+            judge(by_topic);
+        }
+        Ok(found)
+    }
+
+    /// `is_known`: the topic is compacted, and the ranks are the order of the events.
+    fn add(&mut self, topic: &str, of_key: KeyRows, is_known: bool) {
+        let Some(delivered) = of_key.delivered else {
+            return;
+        };
+        for (rank, event) in of_key.missing {
+            match rank.zip(delivered) {
+                Some((rank, delivered)) if rank > delivered => {}
+                Some((rank, delivered)) if rank < delivered && is_known => self.certain.push(event),
+                _ => (self.possible.entry(topic.to_owned()).or_default()).push(event),
+            }
+        }
+    }
+}
+
+/// Returns a query for the unproven rows, and the acknowledged ones of their keys, grouped by key.
+/// It selects the digest, the [`Rank`], whether the row is acknowledged, and `label`.
+fn select(rows: &OutboxRows<'_>, table: &StoredTable, label: &str) -> String {
+    let StoredTable { from, key, .. } = table;
+    let is_covered = (rows.passed.as_ref()).map_or("false".into(), PassedWatermark::covers);
+    let is_acknowledged =
+        (table.standings).any(&is_covered, |standing| standing == Standing::Acknowledged);
+    let order = match table.order_source.columns() {
+        [] => "-age(r.xmin)".to_owned(),
+        _ => table.order.join(", "),
+    };
+    let unproven = rows.condition(table);
+    format!(
+        "SELECT {}, CASE WHEN num_nulls({order}) = 0 THEN rank() OVER (PARTITION BY {key} ORDER BY {order}) END, {is_acknowledged}, {label}
+         FROM {from} WHERE {key} IN (SELECT {key} FROM {from} WHERE {unproven}) AND ({unproven} OR {is_acknowledged}) ORDER BY 4",
+        table.standings.event.digest()
+    )
+}

@@ -1,0 +1,227 @@
+//! Decides what becomes of the missing events that might have been published before.
+
+use tokio_postgres::Transaction;
+
+use crate::core::plural::{counted, counted_as};
+use crate::core::{Diagnostic, recovery::Decline};
+use crate::error::{Error, Result};
+use crate::outbox::reading::Scan;
+use crate::outbox::records::{Digest, digest_of};
+use crate::output::note;
+use crate::recovery::assessment::{Assessment, Doubt};
+use crate::recovery::omissions::{BOUND_CHOICE, CHOICES};
+use crate::recovery::{compaction::Superseded, deliveries::Delivery, topics::Findings};
+use crate::recovery::{report::RecoveryReport, rows::OutboxRows};
+
+/// Turns what the search has found into omissions and doubts.
+pub(super) struct Decision<'a, 'r> {
+    pub rows: &'a mut OutboxRows<'r>,
+    pub found: &'a Findings,
+    /// The events that cannot be identified in a topic, with the name of their table.
+    pub unidentifiable: Vec<(String, Vec<Digest>)>,
+    /// Whether a time is known before which none of the events was published.
+    pub has_start: bool,
+    /// Whether the watermark does not count for some table that might have old rows.
+    pub has_lost_proof: bool,
+    pub report: &'a mut RecoveryReport,
+    pub assessment: &'a mut Assessment,
+    /// The events that stay unpublished, and must be recorded.
+    pub listed: Vec<Digest>,
+}
+
+impl Decision<'_, '_> {
+    /// Returns [`Self::listed`].
+    pub(super) async fn make(mut self, transaction: &Transaction<'_>) -> Result<Vec<Digest>> {
+        self.check_avro_keys()?;
+        // What a poller has not published cannot have been compacted.
+        let topics = self.found.topics.iter();
+        let topics =
+            topics.filter(|(_, topic)| !topic.is_uncompacted && self.rows.plan.backlog.is_none());
+        let topics = Vec::from_iter(topics.map(|(name, _)| name.clone()));
+        let superseded = Superseded::find(self.rows, transaction, &topics).await?;
+        self.report.superseded = self.omit(&superseded.certain);
+        self.apply_bound(transaction).await?;
+        self.ask_about_expired();
+        for (topic, events) in superseded.possible {
+            self.ask(events, false, |count| {
+                format!(
+                    "{} not in topic {topic} although the key might have a later one there, so compaction might have removed it: the topic's cleanup policy or the order of the events is unknown",
+                    counted_as(count, "event is", "events are")
+                )
+            });
+        }
+        self.report_repeats();
+        Ok(self.listed)
+    }
+
+    /// Keeps events from being published, and returns the number of their missing rows.
+    fn omit(&mut self, events: &[Digest]) -> u64 {
+        self.rows.skips.events.extend(events);
+        (events.iter().map(|event| self.rows.events.remove(*event))).sum()
+    }
+
+    fn omit_and_list(&mut self, events: Vec<Digest>) {
+        self.report.not_streamed += self.omit(&events);
+        self.listed.extend(events);
+    }
+
+    fn is_missing(&self, event: Digest) -> bool {
+        (self.rows.events.of(event)).is_some_and(|found| found != Delivery::Delivered)
+    }
+
+    fn has_no_record(&self, event: Digest) -> bool {
+        self.rows.events.of(event) == Some(Delivery::NoRecord)
+    }
+
+    /// Omits the missing events that precede `--since`. They count as delivered, unless their topic
+    /// has all its records and so proves the opposite.
+    async fn apply_bound(&mut self, transaction: &Transaction<'_>) -> Result<()> {
+        let (config, options) = (self.rows.config, &self.rows.plan.args.unproven);
+        let (mut assumed, mut listed) = (Vec::new(), Vec::new());
+        for (at, table) in self.rows.tables.iter().enumerate() {
+            let bound = options.precedes_bound(transaction, &config.tables[at], table);
+            let Some(precedes) = bound.await? else {
+                return Ok(());
+            };
+            let sql = format!(
+                "SELECT {}, {} FROM {} WHERE {precedes} AND {}",
+                table.standings.event.digest(),
+                self.rows.labels[at].select_list(),
+                table.from,
+                self.rows.condition(table)
+            );
+            let mut scan = Scan::start(transaction, &sql).await?;
+            while let Some(row) = scan.next().await? {
+                let event = digest_of(&row, 0);
+                if !self.is_missing(event) {
+                    continue;
+                }
+                let labels = &mut self.rows.labels[at];
+                let topic =
+                    (labels.read(&row, 1)).and_then(|label| self.found.topics.get(&label.topic));
+                let might_be_delivered =
+                    topic.is_some_and(|topic| topic.is_incomplete || !labels.has_ids());
+                if might_be_delivered && !options.omit_unproven {
+                    assumed.push(event);
+                } else {
+                    listed.push(event);
+                }
+            }
+        }
+        self.report.assumed_delivered = self.omit(&assumed);
+        self.omit_and_list(listed);
+        Ok(())
+    }
+
+    /// Adds a doubt about those of `events` that are missing, and omits them if the operator has
+    /// chosen that. `is_about_age`: `--since` answers it. `describe` takes their number.
+    fn ask(
+        &mut self,
+        mut events: Vec<Digest>,
+        is_about_age: bool,
+        describe: impl Fn(usize) -> String,
+    ) {
+        events.retain(|event| self.is_missing(*event));
+        events.sort_unstable();
+        events.dedup();
+        if events.is_empty() {
+            return;
+        }
+        let (plan, mut finding) = (self.rows.plan, Diagnostic::new(describe(events.len())));
+        let options = &plan.args.unproven;
+        let is_bounded = is_about_age && options.since.is_some();
+        let is_chosen = is_bounded || options.repeat_unproven || options.omit_unproven;
+        if !is_chosen && plan.automatic.is_none() {
+            let choices = is_about_age
+                .then_some(BOUND_CHOICE)
+                .into_iter()
+                .chain([CHOICES]);
+            finding = choices.fold(finding, Diagnostic::with_hint);
+        }
+        let doubt = Doubt::new(Decline::UnknownDelivery, finding);
+        self.assessment.add(doubt.needs_choice(is_chosen));
+        if options.omit_unproven && !is_bounded {
+            self.omit_and_list(events);
+        }
+    }
+
+    /// Asks about the events whose records cannot be found, or might have left their topic.
+    fn ask_about_expired(&mut self) {
+        for (table, events) in std::mem::take(&mut self.unidentifiable) {
+            self.ask(events, true, |count| {
+                format!(
+                    "{} of table {table} cannot be looked up in Kafka, because the records contain only the length of the event id",
+                    counted(count, "event")
+                )
+            });
+        }
+        let found = self.found;
+        let is_proven = self.rows.passed.is_some() && !self.has_lost_proof;
+        if !(is_proven || self.has_start || found.has_all_records()) {
+            return self.ask(self.rows.events.missing_events(), true, |count| {
+                format!(
+                    "{} not in the topic but might have been published earlier: the topic no longer has all of its records, and no watermark shows which rows Kafka has acknowledged",
+                    counted_as(count, "event is", "events are")
+                )
+            });
+        }
+        for (name, topic) in found.topics.iter().filter(|(_, topic)| topic.is_incomplete) {
+            let old = topic.expired.iter().chain(&topic.rewritten).copied();
+            let old = Vec::from_iter(old.filter(|event| self.has_no_record(*event)));
+            self.ask(old, true, |count| {
+                format!(
+                    "{} not in topic {name} but might have been published earlier: retention or compaction has removed records",
+                    counted_as(count, "event is", "events are")
+                )
+            });
+        }
+    }
+
+    /// Fails if records with unreadable keys might be those of missing events, unless the operator
+    /// allows duplicates.
+    fn check_avro_keys(&self) -> Result<()> {
+        let Some((count, id)) = self.found.avro_keys.uncertain(&self.found.sightings) else {
+            return Ok(());
+        };
+        let problem = Diagnostic::new(format!("{} might already be in Kafka", counted(count, "event")))
+            .with_detail(format!("a record has the same event id, but its key has schema id {id} and cannot be read with the registry's schemas"));
+        let args = &self.rows.plan.args;
+        if !args.dry_run && !args.unproven.repeat_unproven {
+            return Err(Error::transient(problem).with_hint("restore that schema; or, to publish the events at the risk of duplicates, add --repeat-unproven"));
+        }
+        note(&problem.to_string());
+        Ok(())
+    }
+
+    /// Reports the events that are published without asking, although they might be duplicates.
+    fn report_repeats(&mut self) {
+        let events = &self.rows.events;
+        if let ambiguous @ 1.. = events.count(Delivery::Ambiguous) {
+            note(&format!(
+                "republishing {} that might already be in Kafka: another outbox table or row has the same key and id in the same topic",
+                counted(ambiguous, "event")
+            ));
+        }
+        for (name, topic) in self.found.topics.iter().filter(|(_, topic)| topic.is_cut) {
+            let passed = topic.passed.iter();
+            if let count @ 1.. = passed.filter(|event| self.has_no_record(**event)).count() {
+                tracing::warn!(
+                    "{} might be repeated: retention has removed records from topic {name} that can be as recent as the last watermark",
+                    counted(count, "event")
+                );
+            }
+        }
+        let different = events.count(Delivery::Different);
+        if different > 0 && self.rows.config.kafka.exactly_once {
+            let events = counted_as(different, "event has", "events have");
+            let found =
+                format!("{events} the same key and id as a record in Kafka, but a different value");
+            self.assessment
+                .add(Doubt::new(Decline::UnknownDelivery, found));
+        }
+        self.report.unproven = events.count(Delivery::LostHistory) + different;
+        if self.rows.plan.args.dry_run {
+            self.report.published = events.missing();
+        }
+    }
+}

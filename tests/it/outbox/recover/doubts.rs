@@ -1,0 +1,279 @@
+//! `recover` reports the doubts for which a worker declines, and offers a choice for each.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use super::{delete_records, drop_slot, recovers};
+use crate::deployment::hosted::hide_describe_configs;
+use crate::migration::handover::restored;
+use crate::outbox::prune::{EAGER, prune, watermark_passed};
+use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
+use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
+
+const COMPACT: &[(&str, &str)] = &[("cleanup.policy", "compact")];
+
+/// The column `n` numbers the events of all keys.
+const MORE_COLUMNS: &str = "ALTER TABLE outbox_event ADD n bigserial, ADD created_at timestamptz DEFAULT clock_timestamp()";
+
+const PARTITIONED: &str = "ALTER TABLE outbox_event RENAME TO former;
+    CREATE TABLE outbox_event (LIKE former INCLUDING DEFAULTS, UNIQUE (order_id, revision)) PARTITION BY RANGE (order_id);
+    CREATE TABLE others PARTITION OF outbox_event DEFAULT";
+
+const COPY: &str = "INSERT INTO outbox_event SELECT * FROM former;
+    ALTER SEQUENCE outbox_event_n_seq OWNED BY outbox_event.n; DROP TABLE former";
+
+fn environment_on(postgres: Arc<Postgres>, topic: &[(&str, &str)]) -> TestEnv {
+    let table = format!("{OUTBOX}; {MORE_COLUMNS}");
+    let mut env = TestEnv::with(postgres, servers::shared_kafka(), &table, topic);
+    env.exempt(EVENTS, "records are deleted");
+    env.exempt(POSITIONS, "the slot is replaced");
+    env.configure(set().worker(EAGER));
+    env
+}
+
+fn environment(topic: &[(&str, &str)]) -> TestEnv {
+    environment_on(servers::short_transaction_postgres(), topic)
+}
+
+/// Streams what `write` commits until a watermark covers it, and then drops the slot.
+fn deliver_and_lose_slot(env: &mut TestEnv, write: impl FnOnce(&mut TestEnv)) {
+    env.run_ok(&["init", "--from-now", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    write(env);
+    watermark_passed(env);
+    worker.stop();
+    drop_slot(env);
+}
+
+/// Recovers, and checks these fields of the report.
+#[track_caller]
+fn assert_recovers(env: &TestEnv, arguments: &[&str], expected: &Value) {
+    let output = recovers(env, &[&["--json"], arguments].concat());
+    let report: Value = serde_json::from_str(output.stdout.lines().last().unwrap()).unwrap();
+    for (name, value) in expected.as_object().unwrap() {
+        assert_eq!(report[name], *value, "{name}: {output:#?}");
+    }
+}
+
+fn partition(env: &mut TestEnv, fill: &str) {
+    let publication = &env.publication;
+    env.sql(&format!(
+        "{PARTITIONED}; ALTER PUBLICATION {publication} SET TABLE outbox_event; {fill}"
+    ));
+}
+
+/// Five delivered events have expired, two were missed, and a migration has copied all seven.
+fn after_a_copy() -> TestEnv {
+    let mut env = environment(&[]);
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    delete_records(&env, 0);
+    env.insert(1, 2);
+    partition(&mut env, COPY);
+    env
+}
+
+/// Lets the worker pass all rows, prunes, and returns the number of rows that are left.
+fn rows_after_pruning(env: &mut TestEnv) -> i64 {
+    let mut worker = env.start_streaming();
+    watermark_passed(env);
+    worker.stop();
+    prune(env, &[]);
+    env.value("SELECT count(*) FROM outbox_event")
+}
+
+#[apply(test)]
+fn a_restored_dump_publishes_nothing_until_its_identity_is_accepted() {
+    let mut env = environment(&[]);
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    env.move_to(Arc::new(restored(&env, "--create")));
+    env.insert(1, 3);
+    let message = env.start().wait_for_refusal("identity");
+    assert!(message.contains("--start-over --from-now"), "{message}");
+    for command in [&["recover"][..], &["recover", "--dry-run"], &["accept-gap"]] {
+        let refused = env.run_retrying_timeouts(command);
+        assert!(
+            refused.code == Some(3) && refused.stderr.contains("--accept-identity"),
+            "{refused:#?}"
+        );
+    }
+    assert_eq!(env.topic.count(), 5);
+    assert_recovers(&env, &["--accept-identity"], &json!({ "published": 3 }));
+}
+
+#[apply(test)]
+fn recover_prints_every_doubt_and_continues_if_none_needs_a_choice() {
+    let mut env = environment(&[]);
+    env.sql("ALTER TABLE outbox_event ADD step int DEFAULT 1");
+    let topic = &env.topic.name;
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\norder = 'step'\n"
+    )));
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 1));
+    env.sql("TRUNCATE outbox_event; UPDATE outbox_tailer.position SET database = 'production'");
+    env.insert(2, 2);
+    for arguments in [&["--json", "--dry-run"][..], &["--json"]] {
+        let output = recovers(&env, arguments);
+        let report: Value = serde_json::from_str(output.stdout.lines().last().unwrap()).unwrap();
+        let doubts = report["doubts"].as_array().unwrap();
+        let reasons = Vec::from_iter(doubts.iter().map(|doubt| &doubt["reason"]));
+        assert_eq!(reasons[..2], ["unknown_order", "other_database"]);
+        for doubt in doubts {
+            let finding = doubt["finding"].as_str().unwrap();
+            assert!(output.stderr.contains(finding), "{output:#?}");
+        }
+    }
+    assert_eq!(env.topic.count(), 3);
+}
+
+/// Returns the revision of each key's last record.
+fn last_revisions(env: &mut TestEnv) -> BTreeMap<String, i64> {
+    let mut revisions = BTreeMap::new();
+    for message in env.topic.read() {
+        let id = message.id();
+        let sql = format!("SELECT revision FROM outbox_event WHERE event_id = '{id}'");
+        revisions.insert(message.key(), env.value(&sql));
+    }
+    revisions
+}
+
+/// Keys 1 and 2 have only their third event in the topic, as after compaction. Then the slot is lost.
+fn compacted() -> TestEnv {
+    let mut env = environment(COMPACT);
+    let insert = |revisions: &str| {
+        format!(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+             SELECT key, revision, 'E', '{{}}' FROM generate_series(1, 2) key, generate_series({revisions}) revision"
+        )
+    };
+    deliver_and_lose_slot(&mut env, |env| env.sql(&insert("3, 3")));
+    env.sql(&insert("1, 2"));
+    env
+}
+
+#[apply(test)]
+fn a_key_of_a_compacted_topic_is_not_rolled_back() {
+    let mut env = compacted();
+    // A watermark proves the last event of key 1, and only the topic that of key 2.
+    env.sql("UPDATE outbox_event SET payload = payload WHERE order_id = 2");
+    env.insert(2, 1);
+    env.insert(3, 2);
+    let expected = json!({ "published": 3, "superseded": 4, "keys_out_of_order": 0, "doubts": [] });
+    assert_recovers(&env, &["--dry-run"], &expected);
+    assert_recovers(&env, &["--repeat-unproven"], &expected);
+    let last = [("1", 3), ("2", 4), ("3", 2)].map(|(key, revision)| (key.to_owned(), revision));
+    assert_eq!(last_revisions(&mut env), last.into());
+}
+
+#[apply(test)]
+#[before_release]
+fn recover_asks_if_it_is_unknown_which_event_of_a_compacted_key_is_later() {
+    let mut env = compacted();
+    env.sql("ALTER TABLE outbox_event ADD step int DEFAULT 1");
+    let topic = &env.topic.name;
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\norder = 'step'\n"
+    )));
+    let expected = ["4 events are not in topic", "compaction", "--omit-unproven"];
+    env.assert_usage_error(&["recover"], &expected);
+    let expected = json!({ "published": 0, "superseded": 0, "not_streamed": 4 });
+    assert_recovers(&env, &["--omit-unproven"], &expected);
+}
+
+#[apply(test)]
+#[before_release]
+fn recover_asks_if_it_is_unknown_whether_a_topic_is_compacted() {
+    let mut env = compacted();
+    hide_describe_configs(&mut env);
+    let expected = ["4 events are not in topic", "cleanup policy"];
+    env.assert_usage_error(&["recover"], &expected);
+    assert_recovers(&env, &["--repeat-unproven"], &json!({ "published": 4 }));
+}
+
+#[apply(test)]
+fn a_lower_bound_keeps_expired_events_from_being_repeated() {
+    let mut env = after_a_copy();
+    let choices = [
+        "7 events are not",
+        "--since",
+        "--repeat-unproven",
+        "--omit-unproven",
+    ];
+    env.assert_usage_error(&["recover"], &choices);
+    for (value, column, problem) in [
+        ("6", "created_at", "cannot be compared with"),
+        ("6'; --", "n", "cannot be compared with"),
+        ("6", "no such column", "does not exist"),
+    ] {
+        let arguments = ["recover", "--since", value, "--since-column", column];
+        env.assert_usage_error(&arguments, &[problem]);
+    }
+    let expected = json!({ "published": 2, "assumed_delivered": 5, "not_streamed": 0 });
+    assert_recovers(&env, &["--since", "6", "--since-column", "n"], &expected);
+    assert_eq!(env.topic.read().len(), 2);
+    assert_eq!(rows_after_pruning(&mut env), 0);
+}
+
+#[apply(test)]
+fn omitted_events_are_listed_and_kept_for_backfill() {
+    let mut env = after_a_copy();
+    let expected = json!({ "published": 0, "not_streamed": 7 });
+    assert_recovers(&env, &["--omit-unproven"], &expected);
+    drop_slot(&mut env);
+    assert_recovers(&env, &[], &json!({ "published": 0 }));
+    assert_eq!(rows_after_pruning(&mut env), 7);
+    let mut worker = env.start_streaming();
+    env.run_ok(&["backfill", "--not-streamed", "--wait", "100"]);
+    worker.stop();
+    assert_eq!(env.topic.read().len(), 7);
+}
+
+#[apply(test)]
+#[before_release]
+fn a_lower_bound_lists_the_events_that_are_certainly_missing() {
+    let mut env = environment(&[]);
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    env.insert(1, 3);
+    let expected = json!({ "published": 1, "assumed_delivered": 0, "not_streamed": 2 });
+    assert_recovers(&env, &["--since", "8", "--since-column", "n"], &expected);
+}
+
+#[apply(test)]
+#[before_release]
+fn an_upgrade_without_the_slot_is_recovered_from_a_time_on() {
+    let mut env = environment_on(Arc::new(Postgres::start_version("16", &[])), &[]);
+    let topic = &env.topic.name;
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\ntimestamp_column = 'created_at'\n"
+    )));
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    delete_records(&env, 0);
+    let since: String = env.value("SELECT clock_timestamp()::text");
+    env.insert(1, 2);
+    env.postgres.stop("fast");
+    env.move_to(Arc::new(Postgres::upgraded(&env.postgres, &[])));
+    env.assert_usage_error(&["recover", "--accept-identity"], &["--since"]);
+    let arguments = ["--accept-identity", "--since", &since, "--omit-unproven"];
+    assert_recovers(
+        &env,
+        &arguments,
+        &json!({ "published": 2, "not_streamed": 5 }),
+    );
+}
+
+#[apply(test)]
+fn a_table_that_has_become_a_partition_keeps_its_proof() {
+    let mut env = environment(&[]);
+    env.insert(9, 1); // it precedes the slot
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    delete_records(&env, 0);
+    env.insert(1, 2);
+    let attach = "ALTER TABLE outbox_event ATTACH PARTITION former FOR VALUES FROM (0) TO (10)";
+    partition(&mut env, attach);
+    env.insert(1, 1);
+    env.insert(20, 1);
+    assert_recovers(&env, &[], &json!({ "published": 4, "doubts": [] }));
+    assert_eq!(rows_after_pruning(&mut env), 1);
+}
