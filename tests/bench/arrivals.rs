@@ -17,11 +17,20 @@ pub const PARTITIONS: i32 = 6;
 
 /// Creates a consumer that fetches each record as soon as it is available.
 pub fn consumer(topics: &[Topic]) -> BaseConsumer {
+    consumer_with(topics, "1")
+}
+
+/// Creates a consumer that fetches ten times a second, which costs the broker little.
+pub fn batching_consumer(topics: &[Topic]) -> BaseConsumer {
+    consumer_with(topics, "1000000")
+}
+
+fn consumer_with(topics: &[Topic], fetch_min_bytes: &str) -> BaseConsumer {
     let consumer: BaseConsumer = ClientConfig::new()
         .set("bootstrap.servers", &topics[0].brokers)
         .set("group.id", "bench")
         .set("enable.auto.commit", "false")
-        .set("fetch.min.bytes", "1")
+        .set("fetch.min.bytes", fetch_min_bytes)
         .set("fetch.wait.max.ms", "100")
         // By default, librdkafka stops fetching for a second whenever its queue is full.
         .set("fetch.queue.backoff.ms", "10")

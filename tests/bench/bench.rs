@@ -1,6 +1,7 @@
 //! `make bench`: each contender drains the same WAL. Further experiments measure latency, batch
-//! jobs, interruptions and the commands that read stored events. The results go to
-//! `target/bench/`: `results.json`, and copies of the manual's pages with the new figures.
+//! jobs, interruptions, a cluster and the commands that read stored events. The results go to
+//! `target/bench/`: `results.json`, `targets.txt`, and copies of the manual's pages with the new
+//! figures.
 //!
 //! Under `cargo test`, it only checks that the harness works, with a small backlog.
 
@@ -12,19 +13,23 @@ mod discard;
 mod drain;
 mod figures;
 mod kills;
+mod lane;
 mod latency;
+mod model;
 mod neighbour;
 mod plan;
 mod poll;
 mod processes;
 mod report;
 mod scrape;
+mod side_by_side;
 mod site;
 mod steady;
 mod stored;
 #[path = "../it/support/mod.rs"]
 #[allow(dead_code)] // the tests use the rest
 mod support;
+mod targets;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -33,7 +38,8 @@ use std::time::Instant;
 
 use backlog::{Backlog, Workload};
 use contenders::Contender::{
-    self, Bare, Debezium, Poller, Tailer, TailerAvro, TailerMessages, TailerOnce, TailerVerifying,
+    Bare, Baseline, BaselinePruning, Debezium, JavaProducer, Poller, Tailer, TailerAvro,
+    TailerMessages, TailerOnce, TailerVerifying,
 };
 use contenders::Transport::{self, Tcp, Tls};
 use figures::Figure;
@@ -59,7 +65,7 @@ fn bench(plan: &Plan) -> ExitCode {
         return ExitCode::FAILURE;
     }
     site::stop_servers_on_signals();
-    let wants_connect = plan.wants("*/tls/*/debezium");
+    let wants_connect = plan.wants("*/tls/*/debezium") || plan.wants("model");
     let wants_veth = plan.all && plan.wants("drain/veth");
     let site = BenchEnv::new(wants_veth, wants_connect);
     let about = format!(
@@ -82,6 +88,10 @@ fn bench(plan: &Plan) -> ExitCode {
         began: Instant::now(),
         figures: Vec::new(),
     };
+    run.cluster();
+    run.model();
+    run.largest_pool();
+    run.against_baseline();
     run.drains();
     run.formats();
     run.latencies();
@@ -90,6 +100,9 @@ fn bench(plan: &Plan) -> ExitCode {
     run.interruptions();
     run.stored_events();
     run.continuous_verification();
+    for line in targets::lines(&run.figures) {
+        println!("{line}");
+    }
     println!("wrote the results to {}", plan.output.display());
     exit_code(&run.figures)
 }
@@ -135,7 +148,6 @@ impl Run<'_> {
 
     /// Drains the same events as rows in plain text, as logical messages and as rows in Avro.
     fn formats(&mut self) {
-        const TARGETS: [(Contender, f64); 2] = [(TailerMessages, 1.0), (TailerAvro, 0.7)];
         let (plan, site) = (self.plan, self.site);
         let mut is_warm = plan.quick;
         for workload in [
@@ -163,18 +175,6 @@ impl Run<'_> {
                 };
                 drain::drain(entry.contender, entry.transport, backlog, site)
             });
-        }
-        for (contender, target) in TARGETS {
-            for figure in &self.figures {
-                if figure.contender == contender.name()
-                    && let Some(ratio) = report::format_ratio(&self.figures, figure)
-                {
-                    let key = figure.key();
-                    println!(
-                        "{key}: {ratio:.2} times the rate of rows as text (target {target:.1})"
-                    );
-                }
-            }
         }
     }
 
@@ -280,8 +280,13 @@ impl Run<'_> {
     /// Returns the entries that are wanted and can run here.
     fn select(&self, experiment: &str, workload: &str, entries: &[Entry]) -> Vec<Entry> {
         let runs = |entry: &Entry| {
+            let is_available = match entry.contender {
+                Debezium | JavaProducer => self.site.connect.is_ok(),
+                Baseline | BaselinePruning => contenders::baseline().is_some(),
+                _ => true,
+            };
             self.plan.wants(&entry.path(experiment, workload))
-                && (entry.contender != Debezium || self.site.connect.is_ok())
+                && is_available
                 && (entry.transport != Transport::Veth || self.site.veth.is_ok())
         };
         entries.iter().copied().filter(runs).collect()
@@ -293,12 +298,26 @@ impl Run<'_> {
         experiment: &str,
         workload: &str,
         entries: &[Entry],
+        measure: impl FnMut(Entry) -> Figure,
+    ) {
+        self.measure_rounds(self.plan.rounds, experiment, workload, entries, measure);
+    }
+
+    /// Measures the selected entries in turn. Each round begins with another one.
+    fn measure_rounds(
+        &mut self,
+        rounds: u64,
+        experiment: &str,
+        workload: &str,
+        entries: &[Entry],
         mut measure: impl FnMut(Entry) -> Figure,
     ) {
         let entries = self.select(experiment, workload, entries);
         let mut of_each = vec![Vec::new(); entries.len()];
-        for round in 0..self.plan.rounds {
-            for (entry, figures) in entries.iter().zip(&mut of_each) {
+        for round in 0..rounds as usize {
+            for turn in 0..entries.len() {
+                let at = (round + turn) % entries.len();
+                let (entry, figures) = (&entries[at], &mut of_each[at]);
                 if round == 0 || entry.repeats {
                     let path = entry.path(experiment, workload);
                     figures.push(self.attempt(&path, || measure(*entry)));
@@ -363,6 +382,7 @@ fn check() -> ExitCode {
         quick: true,
         all: false,
         rounds: 1,
+        short_rounds: 1,
         events: 20_000,
         only: [
             "drain/tls/single/outbox-tailer",

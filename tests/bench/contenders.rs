@@ -5,13 +5,15 @@ use std::fmt::Write as _;
 use std::fs::File;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use crate::backlog::{Backlog, PREFIX, PUBLICATION, SCHEMA};
 use crate::processes;
 use crate::site::BenchEnv;
+use crate::steady::KEYS;
 use crate::support::debezium::Connect;
+use crate::support::kafka_proxy::JAVA_CLIENT_ID;
 use crate::support::servers::{self, Postgres};
 use crate::support::{within, worker};
 
@@ -27,6 +29,12 @@ pub enum Contender {
     Tailer,
     /// Another build of the worker, which `BASELINE` names.
     Baseline,
+    /// The worker with `prune.retention`, which makes it verify what it has published.
+    TailerPruning,
+    /// The baseline with `prune.retention`.
+    BaselinePruning,
+    /// The worker with the largest pool of producers that can be configured.
+    TailerPool,
     /// The worker with streamed transactions turned off.
     TailerUnstreamed,
     /// The worker with continuous verification every second.
@@ -42,6 +50,8 @@ pub enum Contender {
     /// The worker with `payload_format = "avro"`.
     TailerAvro,
     Debezium,
+    /// Debezium's Kafka producer alone. The writers send it the number of each committed event.
+    JavaProducer,
     /// See [`crate::poll`].
     Poller,
 }
@@ -59,6 +69,10 @@ impl Contender {
             Contender::TailerMessages => "outbox-tailer-messages",
             Contender::TailerAvro => "outbox-tailer-avro",
             Contender::Baseline => "baseline",
+            Contender::TailerPool => "outbox-tailer-pool",
+            Contender::TailerPruning => "outbox-tailer-pruning",
+            Contender::BaselinePruning => "baseline-pruning",
+            Contender::JavaProducer => "java-producer",
             Contender::Discard => "discarding-reader",
             Contender::Bare => "bare-producer",
             Contender::Debezium => "debezium",
@@ -125,6 +139,7 @@ impl Job<'_> {
             Contender::Bare => self.pg_recvlogical("-", &["proto_version=2", "streaming=on"]),
             Contender::Discard => unreachable!("it runs in this process"),
             Contender::Debezium => self.connect(folder),
+            Contender::JavaProducer => self.java_producer(),
             Contender::Poller => crate::poll::prepare(self.backlog, self.brokers, self.topic),
             _ => {
                 let config = self.configure(contender, folder);
@@ -173,7 +188,12 @@ impl Job<'_> {
         let only = |wanted, text| if contender == wanted { text } else { "" };
         let streaming = only(Contender::TailerUnstreamed, "streaming = false");
         let delivery = only(Contender::TailerOnce, "delivery = 'exactly_once'");
+        let producers = only(Contender::TailerPool, "producers = 16");
         let verify = only(Contender::TailerVerifying, "[verify]\ninterval = '1s'");
+        let prune = match contender {
+            Contender::TailerPruning | Contender::BaselinePruning => "[prune]\nretention = '7d'",
+            _ => "",
+        };
         let topic = self.topic.to_owned() + only(Contender::TailerTopics, ".{event_type}");
         let source = match contender {
             Contender::TailerMessages => format!("prefix = '{PREFIX}'\npreset = 'order'"),
@@ -196,7 +216,9 @@ tls_mode = {tls_mode:?}
 [kafka]
 brokers = {brokers:?}
 {delivery}
+{producers}
 {verify}
+{prune}
 [observe]
 listen = '127.0.0.1:0'
 [[outbox]]
@@ -278,6 +300,19 @@ transforms.outbox.route.topic.replacement={topic}
         .command()
     }
 
+    fn java_producer(&self) -> Command {
+        let fetched = self.site.connect.as_ref();
+        let fetched = fetched.expect("it is planned only if Kafka Connect is available");
+        let mut command = Command::new("java");
+        command
+            // The optimizing compiler would take CPU time from the short rounds.
+            .args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp"])
+            .arg(fetched.join("libs/*"))
+            .arg(Path::new(servers::ROOT).join("tests/bench/Producer.java"))
+            .args([self.brokers, JAVA_CLIENT_ID, self.topic, &KEYS.to_string()]);
+        command
+    }
+
     /// Returns the PostgreSQL host in a format that libpq, the worker and JDBC accept.
     fn host(&self) -> String {
         match (self.transport, &self.site.veth) {
@@ -295,11 +330,16 @@ pub fn baseline() -> Option<OsString> {
 
 fn program(contender: Contender, config: &Path, arguments: &[&str]) -> Command {
     let command = worker::program(config, arguments);
-    let Some(path) = baseline().filter(|_| contender == Contender::Baseline) else {
+    let is_baseline = matches!(contender, Contender::Baseline | Contender::BaselinePruning);
+    let Some(path) = baseline().filter(|_| is_baseline) else {
         return command;
     };
     let mut other = Command::new(path);
-    other.env_clear().args(command.get_args());
+    let variables = command.get_envs();
+    other
+        .env_clear()
+        .envs(variables.filter_map(|(name, value)| Some((name, value?))))
+        .args(command.get_args());
     other
 }
 
@@ -311,23 +351,38 @@ pub struct Running {
 
 impl Running {
     pub fn start(command: Command, folder: &Path) -> Self {
-        Self::spawn(command, folder, |log| log.try_clone().unwrap().into())
+        Self::spawn(command, folder, Stdio::null(), Self::to_log)
+    }
+
+    /// Starts a process that reads from [`Self::input`].
+    pub fn fed(command: Command, folder: &Path) -> Self {
+        Self::spawn(command, folder, Stdio::piped(), Self::to_log)
+    }
+
+    pub fn input(&self) -> Option<&ChildStdin> {
+        self.child.stdin.as_ref()
+    }
+
+    fn to_log(log: &File) -> Stdio {
+        log.try_clone().unwrap().into()
     }
 
     /// Starts a process, and also returns a pipe from its standard output.
     pub fn piped(command: Command, folder: &Path) -> (Self, ChildStdout) {
-        let mut running = Self::spawn(command, folder, |_| Stdio::piped());
+        let mut running = Self::spawn(command, folder, Stdio::null(), |_| Stdio::piped());
         let output = running.child.stdout.take().unwrap();
         (running, output)
     }
 
-    fn spawn(mut command: Command, folder: &Path, stdout: fn(&File) -> Stdio) -> Self {
+    fn spawn(
+        mut command: Command,
+        folder: &Path,
+        stdin: Stdio,
+        stdout: fn(&File) -> Stdio,
+    ) -> Self {
         let log = folder.join("log");
         let file = File::create(&log).unwrap();
-        command
-            .stdin(Stdio::null())
-            .stdout(stdout(&file))
-            .stderr(file);
+        command.stdin(stdin).stdout(stdout(&file)).stderr(file);
         Running {
             child: command.spawn().unwrap(),
             log,
@@ -382,9 +437,13 @@ impl Running {
         let _ = self.child.wait();
     }
 
+    pub fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
     pub fn last_log_line(&self) -> String {
-        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        log.lines()
+        self.log()
+            .lines()
             .rev()
             .find(|l| !l.trim().is_empty())
             .unwrap_or_default()

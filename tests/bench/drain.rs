@@ -26,6 +26,19 @@ pub fn drain(
     backlog: &mut Backlog,
     site: &BenchEnv,
 ) -> Figure {
+    let topic = (&site.kafka, arrivals::PARTITIONS);
+    drain_to(topic, contender, transport, backlog, site)
+}
+
+/// Drains to a topic with that many partitions, in the cluster to which `kafka` belongs. The
+/// broker's CPU time is that of `kafka` alone.
+pub fn drain_to(
+    (kafka, partitions): (&Kafka, i32),
+    contender: Contender,
+    transport: Transport,
+    backlog: &mut Backlog,
+    site: &BenchEnv,
+) -> Figure {
     let slot = backlog.copy_slot();
     let folder = servers::folder(contender.name());
     let mut figure = Figure::new(
@@ -54,7 +67,7 @@ pub fn drain(
         }
         Contender::Discard => discard::drain(&mut figure, transport, backlog, &slot),
         _ => {
-            let plain = site.kafka.brokers();
+            let plain = kafka.brokers();
             let types = backlog.workload.types;
             let topics = if contender == Contender::TailerTopics {
                 let names: Vec<String> =
@@ -62,7 +75,7 @@ pub fn drain(
                 arrivals::create_topics(&plain, &names, 1)
             } else {
                 // Use as many partitions as the separate topics have in total.
-                let partitions = arrivals::PARTITIONS.max(types.try_into().unwrap());
+                let partitions = partitions.max(types.try_into().unwrap());
                 arrivals::create_topics(&plain, std::slice::from_ref(&topic), partitions)
             };
             let remote = (transport == Transport::Remote).then(|| {
@@ -86,14 +99,9 @@ pub fn drain(
             let command = job.prepare(contender, &folder);
             let scraper = (contender == Contender::TailerScraped)
                 .then(|| Scraper::start(&folder.join("log")));
-            let streaming = publish(
-                &mut figure,
-                backlog,
-                &slot,
-                &topics,
-                site.kafka.pid(),
-                || Running::start(command, &folder),
-            );
+            let streaming = publish(&mut figure, backlog, &slot, &topics, kafka.pid(), || {
+                Running::start(command, &folder)
+            });
             if scraper.is_some_and(|scraper| scraper.stop() == 0) {
                 figure.fail("its metrics could not be read");
             }

@@ -35,7 +35,8 @@ pub struct Figure {
     /// Commits per second while latency was measured.
     pub rate_per_s: Option<f64>,
     /// For latency, the time from the return of COMMIT until a consumer has the record. For
-    /// startup, the time from starting the process until a consumer has its first record.
+    /// startup, the time from starting the process until a consumer has its first record. In
+    /// [`crate::side_by_side`], the time from sending the INSERT until a consumer has the record.
     pub p50_ms: Option<f64>,
     pub p99_ms: Option<f64>,
     pub max_ms: Option<f64>,
@@ -43,6 +44,15 @@ pub struct Figure {
     pub p99_commit_ms: Option<f64>,
     /// The part of the latency that ends when the broker appends the record.
     pub p99_appended_ms: Option<f64>,
+    /// In the model, the mean time from COMMIT to the broker's append, in round trips.
+    pub round_trips: Option<f64>,
+    /// The longest chain of requests in the median Kafka transaction, and in the worst one.
+    pub serial_round_trips: Option<f64>,
+    pub serial_round_trips_max: Option<f64>,
+    /// The share of the events that are in one of the first two Kafka transactions to commit after them.
+    pub within_two_transactions_share: Option<f64>,
+    /// The events that continuous verification compared during the run.
+    pub compared_events: Option<u64>,
     /// The bytes that the slot's walsender wrote to the server's disk.
     pub spilled_bytes: Option<u64>,
     /// The duration of a command.
@@ -120,6 +130,12 @@ impl Figure {
         add("max ", self.max_ms, " ms");
         add("p99 commit ", self.p99_commit_ms, " ms");
         add("p99 appended ", self.p99_appended_ms, " ms");
+        add("", self.round_trips, " round trips");
+        add("serial ", self.serial_round_trips, "");
+        add("at most ", self.serial_round_trips_max, "");
+        let within_two = self.within_two_transactions_share;
+        add("within two ", within_two.map(|s| s * 100.0), " %");
+        add("compared ", self.compared_events.map(|n| n as f64), "");
         add(
             "spilled ",
             self.spilled_bytes.map(|b| b as f64 / 1e6),
@@ -142,13 +158,16 @@ impl Figure {
         )
     }
 
-    /// Combines rounds into one result: the maximum for error counts, sizes and maxima, and the median for
-    /// everything else.
+    /// Combines rounds into one result: the maximum for error counts, sizes and maxima, the mean for
+    /// a share of the events, and the median for everything else.
     pub fn of_rounds(rounds: &[Figure]) -> Figure {
         let numbers = |get: fn(&Figure) -> Option<f64>| -> Option<f64> {
             median(&rounds.iter().filter_map(get).collect::<Vec<_>>())
         };
         let worst = |get: fn(&Figure) -> Option<u64>| rounds.iter().filter_map(get).max();
+        let largest =
+            |get: fn(&Figure) -> Option<f64>| rounds.iter().filter_map(get).reduce(f64::max);
+        let shares = rounds.iter().map(|f| f.within_two_transactions_share);
         Figure {
             rounds: rounds.len(),
             events_per_s: numbers(|f| f.events_per_s),
@@ -167,7 +186,14 @@ impl Figure {
             rate_per_s: numbers(|f| f.rate_per_s),
             p50_ms: numbers(|f| f.p50_ms),
             p99_ms: numbers(|f| f.p99_ms),
-            max_ms: rounds.iter().filter_map(|f| f.max_ms).reduce(f64::max),
+            max_ms: largest(|f| f.max_ms),
+            round_trips: numbers(|f| f.round_trips),
+            serial_round_trips: numbers(|f| f.serial_round_trips),
+            serial_round_trips_max: largest(|f| f.serial_round_trips_max),
+            within_two_transactions_share: shares
+                .sum::<Option<f64>>()
+                .map(|sum| sum / rounds.len() as f64),
+            compared_events: worst(|f| f.compared_events),
             p99_commit_ms: numbers(|f| f.p99_commit_ms),
             p99_appended_ms: numbers(|f| f.p99_appended_ms),
             spilled_bytes: worst(|f| f.spilled_bytes),
@@ -181,6 +207,13 @@ impl Figure {
             ..rounds[0].clone()
         }
     }
+}
+
+/// Returns the number that this share of the numbers does not exceed.
+pub fn quantile(mut numbers: Vec<f64>, share: f64) -> Option<f64> {
+    numbers.sort_by(f64::total_cmp);
+    let last = numbers.len().checked_sub(1)?;
+    Some(numbers[(last as f64 * share).round() as usize])
 }
 
 pub fn median(numbers: &[f64]) -> Option<f64> {

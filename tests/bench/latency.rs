@@ -5,18 +5,16 @@
 //! lateness is not measured, because an event's clock starts when its COMMIT returns. With
 //! `synchronous_commit = on`, that is about when the server can send it.
 
-use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
-
-use rdkafka::Message as _;
 
 use crate::arrivals;
 use crate::backlog::{OLTP_ROWS, Workload};
 use crate::contenders::{Contender, Transport};
 use crate::figures::Figure;
+use crate::lane::{EventTimes, Lane};
 use crate::processes;
 use crate::site::BenchEnv;
-use crate::steady::{Bench, KEYS, Schedule, insert};
+use crate::steady::{Bench, KEYS, Route, insert};
 use crate::support::tally::Tally;
 
 /// The workload name of the startup experiment.
@@ -54,73 +52,18 @@ pub fn latency(
     warm_up_s: u64,
     site: &BenchEnv,
 ) -> Figure {
-    let Load {
-        name: workload,
-        rate_per_s,
-        other_rows,
-    } = load;
-    let events = rate_per_s * (warm_up_s + seconds);
-    let mut bench = Bench::new(
-        Workload {
-            other_rows,
-            ..Workload::single(workload, events)
-        },
-        site,
-    );
-    let mut figure = Figure::new("latency", contender.name(), Transport::Tls.name(), workload);
-    figure.events = events;
-    let process = bench.start(contender, site);
-    bench.wait_until_streaming(contender, &process);
-
-    let mut readable = vec![-1_i64; events as usize];
-    let mut appended = readable.clone();
-    let consumer = arrivals::consumer(std::slice::from_ref(&bench.topic));
-    let mut tally = Tally::new(events, KEYS);
-    let _ = consumer.poll(Duration::from_secs(1)); // lets the consumer fetch its metadata
-    let times = Schedule::new(events, rate_per_s);
-    std::thread::scope(|scope| {
-        times.write(scope, &bench.backlog);
-        let mut open = events;
-        let mut last_progress = Instant::now();
-        let limit = Duration::from_secs(60);
-        while open > 0 && last_progress.elapsed() < limit {
-            if let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) {
-                last_progress = Instant::now();
-                if let Some(n) = arrivals::take(&mut tally, &message)
-                    && readable[n as usize] < 0
-                {
-                    readable[n as usize] = times.micros(last_progress);
-                    let timestamp_ms = message.timestamp().to_millis().unwrap_or(0);
-                    appended[n as usize] = times.micros_of_timestamp(timestamp_ms);
-                    open -= 1;
-                }
-            }
-        }
-    });
-    figure.count(tally.counts());
-    figure.cpu_us_per_event =
-        processes::usage(process.pid()).map(|u| u.cpu_s * 1e6 / events as f64);
-    figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
-    bench.end(process, &mut figure);
-
-    let counted = (rate_per_s * warm_up_s) as usize..events as usize;
-    let load_all = |times: &[AtomicI64]| -> Vec<i64> {
-        times.iter().map(|t| t.load(Ordering::Relaxed)).collect()
+    let mut lane = Lane::start(contender, load, Route::direct(&site.kafka.brokers()), site);
+    let round = lane.round(Duration::from_secs(warm_up_s), seconds);
+    let latency = |event: &EventTimes| event.consumed - event.committed;
+    let mut figure = Figure {
+        p50_ms: round.quantile_ms(latency, 0.5),
+        p99_ms: round.quantile_ms(latency, 0.99),
+        max_ms: round.quantile_ms(latency, 1.0),
+        p99_commit_ms: round.quantile_ms(|event| event.committed - event.sent, 0.99),
+        p99_appended_ms: round.quantile_ms(|event| event.appended - event.committed, 0.99),
+        ..round.figure
     };
-    let (sent, committed) = (load_all(&times.sent), load_all(&times.committed));
-    let quantile_ms = |from: &[i64], to: &[i64], quantile: f64| {
-        let mut all: Vec<i64> = counted.clone().map(|n| to[n] - from[n]).collect();
-        all.sort_unstable();
-        Some(all[((all.len() - 1) as f64 * quantile).round() as usize] as f64 / 1e3)
-    };
-    figure.p50_ms = quantile_ms(&committed, &readable, 0.5);
-    figure.p99_ms = quantile_ms(&committed, &readable, 0.99);
-    figure.max_ms = quantile_ms(&committed, &readable, 1.0);
-    figure.p99_commit_ms = quantile_ms(&sent, &committed, 0.99);
-    figure.p99_appended_ms = quantile_ms(&committed, &appended, 0.99);
-    let last = committed.iter().copied().max().unwrap_or(0);
-    let reached_per_s = events as f64 * 1e6 / last as f64;
-    figure.rate_per_s = Some(reached_per_s);
+    lane.end(&mut figure);
     figure
 }
 

@@ -6,8 +6,10 @@
 //! | `QUICK=1` | uses a tenth of the events, and shorter runs |
 //! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional |
 //! | `ROUNDS=n` | sets the rounds of the runs whose results are close to each other |
-//! | `BASELINE=path` | also drains backlogs with another build of the program |
+//! | `BASELINE=path` | also measures another build of the program |
 //! | `ALL=1` | adds Unix sockets, a veth pair, a distant broker, 100 topics, scraped metrics and heavier loads |
+//!
+//! The parts `cluster`, `model`, `pool` and `baseline` take about 15 minutes together.
 //!
 //! The progress output shows the CPU time that the host gave to other guests as `stolen`. Repeat a
 //! part in which it exceeds 3 %.
@@ -15,7 +17,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::backlog::{OLTP_ROWS, Workload};
-use crate::contenders::{self, Contender, Transport};
+use crate::contenders::{Contender, Transport};
 use crate::support::servers;
 
 pub struct Plan {
@@ -24,6 +26,8 @@ pub struct Plan {
     /// Whether to add the runs that the manual does not report.
     pub all: bool,
     pub rounds: u64,
+    /// The number of rounds in [`crate::side_by_side`].
+    pub short_rounds: u64,
     /// The number of events in a backlog of small events. The other sizes are proportional to it.
     pub events: u64,
     /// Path prefixes that select runs, such as `drain/tls/single/outbox-tailer`. `*` matches any
@@ -78,6 +82,7 @@ impl Plan {
             quick,
             all: number("ALL").is_some_and(|n| n != 0),
             rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 3 }),
+            short_rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 5 }),
             events: number("EVENTS").unwrap_or(if quick { 100_000 } else { 1_000_000 }),
             only: text("ONLY")
                 .unwrap_or_default()
@@ -88,6 +93,11 @@ impl Plan {
             output: Path::new(servers::ROOT).join("target/bench"),
             command: format!("make bench{}", given.collect::<String>()),
         }
+    }
+
+    /// Returns the length of a step that usually lasts `seconds`.
+    pub fn seconds(&self, seconds: u64) -> u64 {
+        if self.quick { 1 } else { seconds }
     }
 
     pub fn wants(&self, path: &str) -> bool {
@@ -161,7 +171,7 @@ impl Plan {
                 vec![
                     repeated(Tls, Floor),
                     repeated(Tls, Tailer),
-                    once(Tls, Debezium),
+                    repeated(Tls, Debezium),
                 ],
             ),
         ];
@@ -184,11 +194,6 @@ impl Plan {
                     vec![repeated(Tls, Tailer)],
                 ),
             ]);
-        }
-        if contenders::baseline().is_none() {
-            for (_, entries) in &mut drains {
-                entries.retain(|entry| entry.contender != Baseline);
-            }
         }
         drains
     }

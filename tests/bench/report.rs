@@ -1,4 +1,4 @@
-//! Writes `results.json`, and copies of `docs/benchmarks.md` and `README.md` with the new figures.
+//! Writes `results.json`, `targets.txt`, and copies of `docs/benchmarks.md` and `README.md` with the new figures.
 //!
 //! In the manual's page, each table stands between `<!-- NAME -->` and `<!-- end -->`. A table is
 //! replaced only if the run has a result for it. `<!-- about -->` holds the commit and the machine.
@@ -7,11 +7,29 @@ use std::path::Path;
 
 use crate::figures::Figure;
 use crate::support::servers::ROOT;
+use crate::{model, targets};
 
 type Table = fn(&Results<'_>) -> Vec<String>;
 
 /// The tables, as (name in the page, column headings, function that returns the rows).
-const TABLES: [(&str, &str, Table); 10] = [
+const TABLES: [(&str, &str, Table); 15] = [
+    (
+        "cluster",
+        "partitions | contender | p50 ms | p99 ms",
+        cluster,
+    ),
+    (
+        "model",
+        "partitions per broker | round trip, ms | outbox-tailer | Java producer",
+        model,
+    ),
+    ("transactions", "measurement | result", transactions),
+    ("pool", "backlog | peak MB", pool),
+    (
+        "baseline",
+        "brokers | workload | measurement | outbox-tailer | baseline | ratio",
+        baseline,
+    ),
     (
         "drain",
         "workload | connection | contender | events/s | × outbox-tailer over TLS | CPU µs/event | walsender µs/event | peak MB",
@@ -58,6 +76,7 @@ pub fn write(folder: &Path, figures: &[Figure], about: &str) {
     let read = |name: &str| std::fs::read_to_string(Path::new(ROOT).join(name)).unwrap();
     let json = serde_json::to_string_pretty(figures).unwrap();
     put("results.json", json + "\n");
+    put("targets.txt", targets::lines(figures).join("\n") + "\n");
     let results = Results(figures);
     put(
         "benchmarks.md",
@@ -117,10 +136,10 @@ fn readme(text: &str, results: &Results<'_>) -> String {
     lines.map(|line| line + "\n").collect()
 }
 
-struct Results<'a>(&'a [Figure]);
+pub struct Results<'a>(pub &'a [Figure]);
 
 impl Results<'_> {
-    fn get(&self, key: &str) -> Option<&Figure> {
+    pub fn get(&self, key: &str) -> Option<&Figure> {
         self.0.iter().find(|f| f.key() == key && f.failed.is_none())
     }
 
@@ -139,6 +158,105 @@ impl Results<'_> {
     }
 }
 
+fn cluster(results: &Results<'_>) -> Vec<String> {
+    results.rows("cluster", |f| {
+        Some(vec![
+            f.workload.strip_suffix("_partitions")?.to_owned(),
+            f.contender.clone(),
+            cell(f.p50_ms, 1),
+            cell(f.p99_ms, 1),
+        ])
+    })
+}
+
+fn model(results: &Results<'_>) -> Vec<String> {
+    results.rows("model", |f| {
+        let workload = f.workload.strip_suffix("_ms")?;
+        let (partitions, round_trip_ms) = workload.split_once("_partitions_")?;
+        let java = results.get(&format!("model/tls/{}/java-producer", f.workload));
+        (f.contender == "outbox-tailer").then(|| {
+            vec![
+                partitions.to_owned(),
+                round_trip_ms.to_owned(),
+                cell(f.round_trips, 1),
+                cell(java.and_then(|java| java.round_trips), 1),
+            ]
+        })
+    })
+}
+
+fn pool(results: &Results<'_>) -> Vec<String> {
+    results.rows("pool", |f| {
+        Some(vec![events(f), megabytes(f.rss_peak_bytes)])
+    })
+}
+
+fn transactions(results: &Results<'_>) -> Vec<String> {
+    let (partitions, round_trip_ms) = model::EXACTLY_ONCE;
+    let workload = model::workload(partitions, round_trip_ms);
+    let mut rows = Vec::new();
+    if let Some(f) = results.get(&format!("model/tls/{workload}/outbox-tailer-exactly-once")) {
+        rows.push(format!(
+            "serial round trips of a Kafka transaction | {} in the median, {} at most",
+            cell(f.serial_round_trips, 0),
+            cell(f.serial_round_trips_max, 0)
+        ));
+        rows.extend(f.within_two_transactions_share.map(|share| {
+            let percent = share * 100.0;
+            format!("events that commit within two Kafka transactions | {percent:.1} %")
+        }));
+    }
+    rows
+}
+
+fn baseline(results: &Results<'_>) -> Vec<String> {
+    type Measurement = (&'static str, fn(&Figure) -> Option<f64>);
+    const RATE: Measurement = ("events/s", |f| f.events_per_s);
+    const MEMORY: Measurement = ("peak MB", |f| Some(f.rss_peak_bytes? as f64 / 1e6));
+    const P50: Measurement = ("p50 ms", |f| f.p50_ms);
+    const P99: Measurement = ("p99 ms", |f| f.p99_ms);
+    let mut rows = Vec::new();
+    for f in results.0 {
+        let (brokers, measurements) = match (f.experiment.as_str(), f.workload.as_str()) {
+            ("cluster", "batched") => (3, vec![RATE, MEMORY]),
+            ("baseline", "1000_per_s") => (1, vec![P50, P99]),
+            ("baseline", "retention") => (1, vec![RATE]),
+            ("baseline", _) => (1, vec![RATE, MEMORY]),
+            _ => continue,
+        };
+        let other = results.get(&f.key().replace("outbox-tailer", "baseline"));
+        let is_valid_worker = f.contender.starts_with("outbox-tailer") && f.failed.is_none();
+        let Some(other) = other.filter(|_| is_valid_worker) else {
+            continue;
+        };
+        for (name, get) in measurements {
+            let ratio = if name == RATE.0 {
+                f.ratio_to(other)
+            } else {
+                get(f).zip(get(other)).map(|(own, other)| own / other)
+            };
+            rows.push(format!(
+                "{brokers} | {} | {name} | {} | {} | {}",
+                f.workload.replace("000_per_s", ",000 events/s"),
+                cell(get(f), 1),
+                cell(get(other), 1),
+                cell(ratio, 2)
+            ));
+        }
+    }
+    rows
+}
+
+/// Formats the rate of `figure` relative to the worker's. If only the worker ran several rounds, its
+/// row shows their median, so this names the rate of the one round that is compared.
+fn drain_ratio(figure: &Figure, worker: &Figure) -> String {
+    let ratio = cell(figure.ratio_to(worker), 2);
+    match worker.events_per_s_of_each_round[..] {
+        [first, _, ..] if figure.rounds == 1 => format!("{ratio} × {}", cell(Some(first), 0)),
+        _ => ratio,
+    }
+}
+
 /// Omits the other build, which is of no interest to a user; `results.json` has it.
 fn drain(results: &Results<'_>) -> Vec<String> {
     results.rows("drain", |f| {
@@ -149,7 +267,7 @@ fn drain(results: &Results<'_>) -> Vec<String> {
                 f.transport.clone(),
                 f.contender.clone(),
                 cell(f.events_per_s, 0),
-                cell(worker.and_then(|worker| f.ratio_to(worker)), 2),
+                worker.map_or_else(|| cell(None, 0), |worker| drain_ratio(f, worker)),
                 cell(f.cpu_us_per_event, 1),
                 cell(f.walsender_cpu_us_per_event, 1),
                 megabytes(f.rss_peak_bytes),

@@ -1,8 +1,10 @@
 //! Generates the steady load for latency measurements: single-event transactions on a fixed
 //! schedule.
 
+use std::io::Write as _;
+use std::ops::Range;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{ChildStdin, Command};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime};
@@ -13,6 +15,7 @@ use crate::bare::BareProducer;
 use crate::contenders::{Contender, Job, Running, Transport};
 use crate::figures::Figure;
 use crate::site::BenchEnv;
+use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::Topic;
 use crate::support::servers;
 use crate::support::tally::NUMBERED;
@@ -45,6 +48,8 @@ pub struct Schedule {
     /// The wall-clock time of `began`, in microseconds since 1970.
     began_unix_micros: i64,
     rate_per_s: u64,
+    /// The number of the first event.
+    first: u64,
     pub sent: Vec<AtomicI64>,
     pub committed: Vec<AtomicI64>,
 }
@@ -52,13 +57,19 @@ pub struct Schedule {
 impl Schedule {
     /// Creates a schedule that starts in 100 ms.
     pub fn new(events: u64, rate_per_s: u64) -> Self {
-        let none = || (0..events).map(|_| AtomicI64::new(-1)).collect();
+        Self::of_numbers(0..events, rate_per_s)
+    }
+
+    /// Creates a schedule for the events with these numbers.
+    pub fn of_numbers(numbers: Range<u64>, rate_per_s: u64) -> Self {
+        let none = || numbers.clone().map(|_| AtomicI64::new(-1)).collect();
         let lead = Duration::from_millis(100);
         let since_1970 = (SystemTime::now() + lead).duration_since(SystemTime::UNIX_EPOCH);
         Schedule {
             began: Instant::now() + lead,
             began_unix_micros: since_1970.unwrap().as_micros() as i64,
             rate_per_s,
+            first: numbers.start,
             sent: none(),
             committed: none(),
         }
@@ -74,6 +85,16 @@ impl Schedule {
     }
 
     pub fn write<'s>(&'s self, scope: &'s Scope<'s, '_>, backlog: &Backlog) {
+        self.write_and_announce(scope, backlog, None);
+    }
+
+    /// Writes the events, and sends the number of each to `listener` once it is committed.
+    pub fn write_and_announce<'s>(
+        &'s self,
+        scope: &'s Scope<'s, '_>,
+        backlog: &Backlog,
+        listener: Option<&'s ChildStdin>,
+    ) {
         for writer in 0..WRITERS as usize {
             let mut client = backlog.server.connect(backlog.database());
             let insert = insert(backlog.workload.other_rows);
@@ -85,10 +106,34 @@ impl Schedule {
                         + Duration::from_nanos(n as u64 * 1_000_000_000 / self.rate_per_s);
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
                     self.sent[n].store(self.micros(Instant::now()), Ordering::Relaxed);
-                    client.execute(&insert, &[&(n as i64)]).unwrap();
+                    let number = self.first + n as u64;
+                    client.execute(&insert, &[&number.cast_signed()]).unwrap();
                     self.committed[n].store(self.micros(Instant::now()), Ordering::Relaxed);
+                    if let Some(mut pipe) = listener {
+                        // One write, so that the writers' lines do not mix.
+                        pipe.write_all(format!("{number}\n").as_bytes()).unwrap();
+                    }
                 }
             });
+        }
+    }
+}
+
+/// Where a contender publishes.
+#[derive(Clone, Copy)]
+pub struct Route<'a> {
+    pub brokers: &'a str,
+    pub partitions: i32,
+    /// The proxy through which the contender, but not the consumer, reaches the brokers.
+    pub proxy: Option<&'a KafkaProxy>,
+}
+
+impl<'a> Route<'a> {
+    pub fn direct(brokers: &'a str) -> Self {
+        Route {
+            brokers,
+            partitions: arrivals::PARTITIONS,
+            proxy: None,
         }
     }
 }
@@ -98,24 +143,29 @@ pub struct Bench {
     pub backlog: Backlog,
     pub slot: String,
     pub topic: Topic,
+    /// The contender's bootstrap list.
+    brokers: String,
     /// The duration of the operator's setup, which is excluded from the startup time.
     pub prepared_in: Duration,
 }
 
 impl Bench {
     pub fn new(workload: Workload, site: &BenchEnv) -> Self {
+        Self::with_route(workload, Route::direct(&site.kafka.brokers()))
+    }
+
+    pub fn with_route(workload: Workload, route: Route<'_>) -> Self {
         let mut backlog = Backlog::empty(backlog::server(None), workload);
         let slot = backlog.copy_slot();
-        let topic = arrivals::create_topic(
-            &site.kafka.brokers(),
-            &format!("bench_{}_steady", backlog.server.port),
-        );
+        let name = format!("bench_{}_steady", backlog.server.port);
+        let topic = arrivals::create_topics(route.brokers, &[name], route.partitions).remove(0);
         // Otherwise the kernel writes back the files of earlier runs during this one.
         let _ = Command::new("sync").status();
         Bench {
             backlog,
             slot,
             topic,
+            brokers: (route.proxy).map_or_else(|| route.brokers.to_owned(), KafkaProxy::brokers),
             prepared_in: Duration::ZERO,
         }
     }
@@ -133,7 +183,7 @@ impl Bench {
             backlog: &self.backlog,
             transport: Transport::Tls,
             slot: &self.slot,
-            brokers: &self.topic.brokers,
+            brokers: &self.brokers,
             topic: &self.topic.name,
             linger_ms: 0,
         }
@@ -144,11 +194,15 @@ impl Bench {
         Ready {
             command: self.job(site).prepare(contender, &folder),
             folder,
+            is_fed: contender == Contender::JavaProducer,
             bare: (contender == Contender::Bare).then(|| BareProducer::new(&self.topic)),
         }
     }
 
     pub fn wait_until_streaming(&mut self, contender: Contender, process: &Running) {
+        if contender == Contender::JavaProducer {
+            return; // its input waits in the pipe
+        }
         if contender == Contender::Poller {
             return crate::poll::wait_until_connected(&mut self.backlog.client, process);
         }
@@ -177,12 +231,17 @@ impl Bench {
 pub struct Ready {
     command: Command,
     folder: PathBuf,
+    /// Whether the command reads the events from its standard input.
+    is_fed: bool,
     /// The producer that publishes the command's output.
     bare: Option<BareProducer>,
 }
 
 impl Ready {
     pub fn start(self) -> Running {
+        if self.is_fed {
+            return Running::fed(self.command, &self.folder);
+        }
         let Some(bare) = self.bare else {
             return Running::start(self.command, &self.folder);
         };

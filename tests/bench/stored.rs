@@ -115,6 +115,7 @@ impl<'a> Stored<'a> {
         figure.events = events;
         figure.events_per_s = Some(events as f64 / began.elapsed().as_secs_f64());
         figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
+        figure.compared_events = Some(compared_events(&process.log()));
         // A short run can end while the first pass still waits for the worker.
         let is_long = began.elapsed() > Duration::from_secs(10);
         if contender == Contender::TailerVerifying && is_long && !self.has_scanned() {
@@ -215,4 +216,10 @@ impl<'a> Stored<'a> {
             .configure(Contender::Tailer, &folder);
         (config, folder)
     }
+}
+
+/// Returns the number of events that the passes in a worker's log have compared with Kafka.
+fn compared_events(log: &str) -> u64 {
+    let number = |rest: &str| rest.split([',', '}']).next()?.parse::<u64>().ok();
+    log.split("\"compared\":").skip(1).filter_map(number).sum()
 }

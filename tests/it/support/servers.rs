@@ -466,6 +466,24 @@ impl Kafka {
     /// Starts three brokers that are also controllers, so the cluster survives the loss of any one.
     /// Topics have three replicas, of which two must be in sync.
     pub fn cluster(properties: &[&str]) -> Vec<Arc<Self>> {
+        Self::cluster_in(&[SHORT_LIVED, CLUSTER_ID], properties)
+    }
+
+    /// Starts a cluster with the optimizing compiler enabled, and with timeouts that a saturated
+    /// machine does not reach.
+    pub fn cluster_for_load() -> Vec<Arc<Self>> {
+        let timeouts = [
+            LONG_SESSION,
+            "replica.lag.time.max.ms=30000",
+            "controller.quorum.fetch.timeout.ms=10000",
+        ];
+        Self::cluster_in(&[CLUSTER_ID], &timeouts)
+    }
+
+    fn cluster_in(
+        environment: &[(&'static str, &'static str)],
+        properties: &[&str],
+    ) -> Vec<Arc<Self>> {
         let nodes: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
         let list = |separator: &str, entry: &dyn Fn(usize) -> String| {
             (0..nodes.len())
@@ -499,7 +517,7 @@ impl Kafka {
                 port: nodes[n].0,
                 cluster: cluster.clone(),
                 properties: all,
-                environment: vec![SHORT_LIVED, CLUSTER_ID],
+                environment: environment.to_vec(),
             })
         };
         let brokers: Vec<Arc<Self>> = (0..nodes.len()).map(broker).collect();

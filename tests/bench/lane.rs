@@ -1,0 +1,210 @@
+//! A contender that keeps running on its own server and topic, so that short rounds of several
+//! contenders can alternate while all of them stay warm.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::{Duration, Instant};
+
+use rdkafka::Message as _;
+use rdkafka::consumer::BaseConsumer;
+
+use crate::arrivals;
+use crate::backlog::Workload;
+use crate::contenders::{Contender, Running};
+use crate::figures::{Figure, quantile};
+use crate::latency::{LIGHT, Load};
+use crate::processes;
+use crate::site::BenchEnv;
+use crate::steady::{Bench, KEYS, Route, Schedule};
+use crate::support::tally::{Counts, Tally};
+
+/// The number of events that a lane can write.
+const CAPACITY: u64 = 10_000_000;
+/// A round fails if no record arrives for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The start of a short round, which is not measured, because the writers' sessions are new.
+pub const LEAD_IN: Duration = Duration::from_millis(250);
+
+pub struct Lane {
+    pub contender: Contender,
+    load: Load,
+    process: Running,
+    consumer: BaseConsumer,
+    bench: Bench,
+    tally: Tally,
+    written: u64,
+    /// The events that did not arrive in their round, including those of the warm-up.
+    lost: u64,
+}
+
+/// The times of one event, in microseconds on its round's [`Schedule`].
+#[derive(Debug, Clone, Copy)]
+pub struct EventTimes {
+    pub sent: i64,
+    pub committed: i64,
+    pub appended: i64,
+    pub consumed: i64,
+}
+
+pub struct Round {
+    pub schedule: Schedule,
+    /// The events after the lead-in.
+    pub events: Vec<EventTimes>,
+    /// The counts, the rate and the contender's memory.
+    pub figure: Figure,
+}
+
+impl Round {
+    pub fn quantile_ms(&self, micros: fn(&EventTimes) -> i64, share: f64) -> Option<f64> {
+        let all = self.events.iter().map(|event| micros(event) as f64 / 1e3);
+        quantile(all.collect(), share)
+    }
+}
+
+impl Lane {
+    /// Starts a contender, and waits until it streams.
+    pub fn start(contender: Contender, load: Load, route: Route<'_>, site: &BenchEnv) -> Self {
+        let workload = Workload {
+            other_rows: load.other_rows,
+            ..Workload::single(load.name, CAPACITY)
+        };
+        let mut bench = Bench::with_route(workload, route);
+        let process = bench.start(contender, site);
+        bench.wait_until_streaming(contender, &process);
+        let topics = std::slice::from_ref(&bench.topic);
+        // Behind a proxy, only the append times count.
+        let consumer = match route.proxy {
+            Some(_) => arrivals::batching_consumer(topics),
+            None => arrivals::consumer(topics),
+        };
+        let _ = consumer.poll(Duration::from_millis(500)); // lets the consumer fetch its metadata
+        Lane {
+            contender,
+            load,
+            process,
+            consumer,
+            bench,
+            tally: Tally::new(CAPACITY, KEYS),
+            written: 0,
+            lost: 0,
+        }
+    }
+
+    /// Starts a contender for 1,000 events per second.
+    pub fn light(contender: Contender, route: Route<'_>, site: &BenchEnv) -> Self {
+        Self::start(contender, LIGHT, route, site)
+    }
+
+    /// Writes events for `lead_in` and then for `seconds`, and waits until all have been consumed.
+    pub fn round(&mut self, lead_in: Duration, seconds: u64) -> Round {
+        let rate_per_s = self.load.rate_per_s;
+        let skipped = rate_per_s * lead_in.as_millis() as u64 / 1_000;
+        let count = skipped + rate_per_s * seconds;
+        let numbers = self.written..self.written + count;
+        self.written = numbers.end;
+        let schedule = Schedule::of_numbers(numbers.clone(), rate_per_s);
+        let cpu_s = |process: &Running| processes::usage(process.pid()).map_or(0.0, |u| u.cpu_s);
+        let cpu_before = cpu_s(&self.process);
+        let arrived = std::thread::scope(|scope| {
+            schedule.write_and_announce(scope, &self.bench.backlog, self.process.input());
+            consume(&self.consumer, &mut self.tally, &schedule, numbers)
+        });
+
+        let time = |times: &[AtomicI64], at: usize| times[at].load(Ordering::Relaxed);
+        let times_of = |at: usize| {
+            arrived[at].map(|(appended, consumed)| EventTimes {
+                sent: time(&schedule.sent, at),
+                committed: time(&schedule.committed, at),
+                appended,
+                consumed,
+            })
+        };
+        let events: Vec<EventTimes> = (skipped as usize..count as usize)
+            .filter_map(times_of)
+            .collect();
+        let last_commit = events.iter().map(|event| event.committed).max();
+        let mut figure = Figure {
+            events: count,
+            rate_per_s: last_commit.map(|micros| count as f64 * 1e6 / micros as f64),
+            cpu_us_per_event: Some((cpu_s(&self.process) - cpu_before) * 1e6 / count as f64),
+            rss_peak_bytes: processes::rss_peak_bytes(self.process.pid()),
+            ..Figure::default()
+        };
+        if self.process.has_ended() {
+            figure.fail(&self.process.last_log_line());
+        }
+        self.lost += arrived.iter().filter(|times| times.is_none()).count() as u64;
+        figure.count(Counts {
+            lost: self.lost,
+            ..self.tally.counts()
+        });
+        Round {
+            schedule,
+            events,
+            figure,
+        }
+    }
+
+    /// Measures a short round, from sending the INSERT until the consumer has the record.
+    pub fn measure(&mut self, seconds: u64) -> Figure {
+        let round = self.round(LEAD_IN, seconds);
+        let latency = |event: &EventTimes| event.consumed - event.sent;
+        Figure {
+            p50_ms: round.quantile_ms(latency, 0.5),
+            p99_ms: round.quantile_ms(latency, 0.99),
+            max_ms: round.quantile_ms(latency, 1.0),
+            p99_commit_ms: round.quantile_ms(|event| event.committed - event.sent, 0.99),
+            ..round.figure
+        }
+    }
+
+    /// Stops the contender, and deletes its topic.
+    pub fn end(mut self, figure: &mut Figure) {
+        drop(self.consumer);
+        self.bench.end(self.process, figure);
+    }
+}
+
+/// Returns when each of the events was appended and consumed, or `None` if it did not arrive.
+fn consume(
+    consumer: &BaseConsumer,
+    tally: &mut Tally,
+    schedule: &Schedule,
+    numbers: Range<u64>,
+) -> Vec<Option<(i64, i64)>> {
+    let mut arrived = vec![None; schedule.sent.len()];
+    let mut open = arrived.len();
+    let mut last_progress = Instant::now();
+    while open > 0 && last_progress.elapsed() < STALL_TIMEOUT {
+        let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) else {
+            continue;
+        };
+        last_progress = Instant::now();
+        if let Some(n) = arrivals::take(tally, &message).filter(|n| numbers.contains(n))
+            && let times @ None = &mut arrived[(n - numbers.start) as usize]
+        {
+            let timestamp_ms = message.timestamp().to_millis().unwrap_or(0);
+            let appended = schedule.micros_of_timestamp(timestamp_ms);
+            *times = Some((appended, schedule.micros(last_progress)));
+            open -= 1;
+        }
+    }
+    arrived
+}
+
+/// Loads the lanes for about `seconds`, so that the JIT compilers of the brokers and of Debezium do
+/// their work before the rounds. Debezium is loaded throughout, and the others take turns.
+pub fn warm_up(lanes: &mut [Lane], seconds: u64) {
+    let (debezium, others): (Vec<_>, Vec<_>) = lanes
+        .iter_mut()
+        .partition(|lane| lane.contender == Contender::Debezium);
+    std::thread::scope(|scope| {
+        for lane in debezium {
+            scope.spawn(move || drop(lane.round(Duration::ZERO, seconds)));
+        }
+        let turn = seconds.div_ceil(others.len().max(1) as u64);
+        for lane in others {
+            lane.round(Duration::ZERO, turn);
+        }
+    });
+}

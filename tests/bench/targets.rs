@@ -1,0 +1,134 @@
+//! Compares the results with the project's targets for speed and memory. A missed target is
+//! reported, but does not fail the benchmark.
+
+use self::Limit::{AtLeast, AtMost, Below};
+use crate::figures::Figure;
+use crate::model;
+use crate::report::{Results, format_ratio};
+use crate::side_by_side::MANY_PARTITIONS;
+
+/// Ratios in this range show no difference.
+const NOISE: (f64, f64) = (0.8, 1.2);
+
+#[derive(Debug, Clone, Copy)]
+enum Limit {
+    Below(f64),
+    AtMost(f64),
+    AtLeast(f64),
+}
+
+/// Returns a line for each target for which the run has the figures.
+pub fn lines(figures: &[Figure]) -> Vec<String> {
+    let mut targets = Targets {
+        results: Results(figures),
+        lines: Vec::new(),
+    };
+    targets.cluster();
+    targets.model();
+    targets.one_broker();
+    targets.formats();
+    targets.lines
+}
+
+struct Targets<'a> {
+    results: Results<'a>,
+    lines: Vec<String>,
+}
+
+impl Targets<'_> {
+    fn cluster(&mut self) {
+        let many = format!("cluster/tls/{MANY_PARTITIONS}_partitions");
+        let p50 = self.ratio(&many, "debezium", |f| f.p50_ms);
+        self.add(&many, "p50, × Debezium's", p50, Below(1.0));
+        let p99 = self.ratio(&many, "debezium", |f| f.p99_ms);
+        self.add(&many, "p99, × Debezium's", p99, AtMost(1.5));
+        self.rate("cluster/tls/batched", "", AtLeast(1.0));
+    }
+
+    fn model(&mut self) {
+        for partitions in model::PARTITIONS {
+            for round_trip_ms in model::ROUND_TRIPS_MS {
+                let path = format!("model/tls/{}", model::workload(partitions, round_trip_ms));
+                let own = self.number(&path, "outbox-tailer", |f| f.round_trips);
+                if let Some(java) = self.number(&path, "java-producer", |f| f.round_trips) {
+                    self.add(&path, "round trips", own, AtMost(2.0 * java + 1.0));
+                }
+            }
+        }
+        let (partitions, round_trip_ms) = model::EXACTLY_ONCE;
+        let path = format!("model/tls/{}", model::workload(partitions, round_trip_ms));
+        let once = "outbox-tailer-exactly-once";
+        let share = self.number(&path, once, |f| f.within_two_transactions_share);
+        let what = "exactly_once, % of the events within two Kafka transactions";
+        self.add(&path, what, share.map(|s| s * 100.0), AtLeast(99.0));
+        let serial = self.number(&path, once, |f| f.serial_round_trips_max);
+        let what = "exactly_once, most serial round trips in a Kafka transaction";
+        self.add(&path, what, serial, AtMost(8.0));
+    }
+
+    fn one_broker(&mut self) {
+        let (lower, upper) = NOISE;
+        let path = "baseline/tls/1000_per_s";
+        let p50 = self.ratio(path, "baseline", |f| f.p50_ms);
+        self.add(path, "p50, × the baseline's", p50, AtMost(upper));
+        let p99 = self.ratio(path, "baseline", |f| f.p99_ms);
+        self.add(path, "p99, × the baseline's", p99, AtMost(upper));
+        for path in ["baseline/tls/batched", "baseline/tls/single"] {
+            self.rate(path, "", AtLeast(lower));
+            let memory = self.ratio(path, "baseline", megabytes);
+            self.add(path, "memory, × the baseline's", memory, AtMost(upper));
+        }
+        self.rate("baseline/tls/retention", "-pruning", AtLeast(lower));
+        let path = "pool/remote/batched";
+        let memory = self.number(path, "outbox-tailer-pool", megabytes);
+        self.add(path, "MB with the largest pool", memory, Below(128.0));
+    }
+
+    fn formats(&mut self) {
+        let figures = self.results.0;
+        for figure in figures.iter().filter(|f| f.experiment == "formats") {
+            let limit = match figure.contender.as_str() {
+                "outbox-tailer-messages" => 1.0,
+                "outbox-tailer-avro" => 0.7,
+                _ => continue,
+            };
+            let ratio = format_ratio(figures, figure);
+            let what = "rate, × that of rows as text";
+            self.add(&figure.key(), what, ratio, AtLeast(limit));
+        }
+    }
+
+    /// Adds a target for the worker's rate, relative to the baseline's. `variant` ends both names.
+    fn rate(&mut self, path: &str, variant: &str, limit: Limit) {
+        let [own, baseline] = ["outbox-tailer", "baseline"]
+            .map(|name| self.results.get(&format!("{path}/{name}{variant}")));
+        let ratio = own.zip(baseline).and_then(|(own, b)| own.ratio_to(b));
+        self.add(path, "rate, × the baseline's", ratio, limit);
+    }
+
+    fn number(&self, path: &str, contender: &str, get: fn(&Figure) -> Option<f64>) -> Option<f64> {
+        get(self.results.get(&format!("{path}/{contender}"))?)
+    }
+
+    /// Returns a figure of the worker, divided by that of `other`.
+    fn ratio(&self, path: &str, other: &str, get: fn(&Figure) -> Option<f64>) -> Option<f64> {
+        Some(self.number(path, "outbox-tailer", get)? / self.number(path, other, get)?)
+    }
+
+    fn add(&mut self, path: &str, what: &str, figure: Option<f64>, limit: Limit) {
+        let Some(figure) = figure else { return };
+        let (is_met, relation, limit) = match limit {
+            Below(limit) => (figure < limit, "below", limit),
+            AtMost(limit) => (figure <= limit, "at most", limit),
+            AtLeast(limit) => (figure >= limit, "at least", limit),
+        };
+        let verdict = if is_met { "met" } else { "MISSED" };
+        let line =
+            format!("{verdict:<6}  {path}: {what}: {figure:.2} (target: {relation} {limit:.2})");
+        self.lines.push(line);
+    }
+}
+
+fn megabytes(figure: &Figure) -> Option<f64> {
+    figure.rss_peak_bytes.map(|bytes| bytes as f64 / 1e6)
+}
