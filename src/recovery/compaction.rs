@@ -6,11 +6,10 @@ use std::collections::{BTreeMap, HashMap};
 use tokio_postgres::Transaction;
 
 use crate::error::Result;
-use crate::kafka::cluster;
 use crate::outbox::reading::{self, Scan};
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::{order::EventOrder, rows::StoredTable, unproven::PassedWatermark};
-use crate::recovery::{deliveries::Delivery, rows::OutboxRows};
+use crate::recovery::{deliveries::Delivery, rows::OutboxRows, topics::TopicSearch};
 use crate::state::standing::Standing;
 
 /// The missing events whose key has a later record.
@@ -33,25 +32,19 @@ struct KeyRows {
 }
 
 impl Superseded {
-    /// Searches among the events of `topics`, which are not known to be uncompacted.
+    /// Searches among the events of the topics that might be compacted.
     pub(super) async fn find(
         rows: &mut OutboxRows<'_>,
         transaction: &Transaction<'_>,
-        topics: &[String],
+        topics: &BTreeMap<String, TopicSearch>,
     ) -> Result<Self> {
         let mut found = Self::default();
-        if topics.is_empty() || rows.events.missing() == 0 {
+        // What a poller has not published cannot have been compacted.
+        if rows.plan.backlog.is_some() || rows.events.missing() == 0 {
             return Ok(found);
         }
-        let policies = cluster::retention(&rows.config.kafka, topics).await?;
-        // The value is false if the policy cannot be read.
-        let mut compacted = HashMap::new();
-        for topic in topics {
-            let policy = policies.get(topic);
-            if policy.is_none_or(|policy| policy.is_compacted) {
-                compacted.insert(topic.clone(), policy.is_some());
-            }
-        }
+        let mut compacted = HashMap::<_, _>::from_iter(topics);
+        compacted.retain(|_, topic| topic.is_compacted != Some(false));
         for (at, table) in rows.tables.iter().enumerate() {
             if !(compacted.keys()).any(|topic| table.topic.may_route_to(topic)) {
                 continue;
@@ -62,7 +55,8 @@ impl Superseded {
             );
             let mut judge = |by_topic: HashMap<String, KeyRows>| {
                 for (topic, of_key) in by_topic {
-                    found.add(&topic, of_key, is_ordered && compacted[&topic]);
+                    let is_known = is_ordered && topics[&topic].is_compacted.is_some();
+                    found.add(&topic, of_key, is_known);
                 }
             };
             let sql = select(rows, table, &rows.labels[at].select_list());

@@ -260,9 +260,12 @@ impl Search<'_, '_> {
         }
         let with_losses = self.rows.topics_of(&with_losses);
         let in_doubt = self.found.topics.iter().filter(|(name, topic)| {
-            let mut rewritten_or_updated = topic.rewritten.iter().chain(&topic.updated);
-            let may_be_old = rewritten_or_updated
-                .any(|event| self.rows.events.of(*event) == Some(Delivery::NoRecord));
+            let has_no_record =
+                |event: &Digest| self.rows.events.of(*event) == Some(Delivery::NoRecord);
+            // Repeating an updated row would break `exactly_once`, or roll a compacted key back.
+            let is_strict = self.rows.config.kafka.exactly_once || topic.is_compacted == Some(true);
+            let may_be_old = topic.rewritten.iter().any(has_no_record)
+                || is_strict && topic.updated.iter().any(has_no_record);
             topic.is_incomplete && (with_losses.contains(*name) || may_be_old)
         });
         self.compare(in_doubt.map(|(name, _)| name.clone()).collect(), None)
@@ -446,7 +449,7 @@ fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable) -> [String; 3] {
     // counted none of its primary's.
     let is_updated = format!(
         "({} AND ({} OR {} OR {}))",
-        exactly_once && table.standings.owner_column.is_none(),
+        table.standings.owner_column.is_none(),
         rows.was_promoted,
         rows.passed
             .as_ref()

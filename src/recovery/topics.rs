@@ -34,13 +34,13 @@ pub(super) struct TopicSearch {
     pub is_incomplete: bool,
     /// Whether retention might have removed records from the time that was searched.
     pub is_cut: bool,
-    /// Whether the topic is known not to be compacted, or does not exist.
-    pub is_uncompacted: bool,
+    /// `None` if the topic's cleanup policy cannot be read.
+    pub is_compacted: Option<bool>,
     /// With `exactly_once`, the events that the stream might have passed.
     pub passed: Vec<Digest>,
     /// The events whose rows a table rewrite might have given a newer `xmin`.
     pub rewritten: Vec<Digest>,
-    /// With `exactly_once`, the events whose rows might have been updated.
+    /// The events whose rows might have been updated.
     pub updated: Vec<Digest>,
     /// The events whose timestamp precedes `oldest_ms`, if the topic is incomplete.
     pub expired: Vec<Digest>,
@@ -76,6 +76,13 @@ impl Findings {
     ) -> Result<Self> {
         let kafka = &rows.config.kafka;
         let facts = kafka::existing_topics(kafka, topics.iter().cloned().collect()).await?;
+        // These topics are compacted, or their policy is unknown.
+        let others = (facts.topics.iter()).filter(|(_, facts)| !facts.is_uncompacted);
+        let others = Vec::from_iter(others.map(|(name, _)| name.clone()));
+        let mut policies = BTreeMap::new();
+        if !others.is_empty() {
+            policies = kafka::cluster::retention(kafka, &others).await?;
+        }
         let (mut starts, mut scans) = (BTreeMap::new(), BTreeMap::new());
         for topic in topics {
             // Timestamps from a column can have any value, so they cannot limit the scan.
@@ -135,10 +142,12 @@ impl Findings {
                     note(&format!("topic {name} does not exist"));
                     (scan.was_used, scan.was_used)
                 };
-                let is_uncompacted =
-                    (facts.topics.get(&name)).is_none_or(|facts| facts.is_uncompacted);
+                let is_compacted = match others.binary_search(&name).is_ok() {
+                    true => policies.get(&name).map(|policy| policy.is_compacted),
+                    false => Some(false),
+                };
                 let topic = self.topics.entry(name).or_default();
-                topic.is_uncompacted = is_uncompacted;
+                topic.is_compacted = is_compacted;
                 topic.is_incomplete = is_incomplete;
                 topic.is_cut |= is_cut;
             }

@@ -33,12 +33,7 @@ impl Decision<'_, '_> {
     /// Returns [`Self::listed`].
     pub(super) async fn make(mut self, transaction: &Transaction<'_>) -> Result<Vec<Digest>> {
         self.check_avro_keys()?;
-        // What a poller has not published cannot have been compacted.
-        let topics = self.found.topics.iter();
-        let topics =
-            topics.filter(|(_, topic)| !topic.is_uncompacted && self.rows.plan.backlog.is_none());
-        let topics = Vec::from_iter(topics.map(|(name, _)| name.clone()));
-        let superseded = Superseded::find(self.rows, transaction, &topics).await?;
+        let superseded = Superseded::find(self.rows, transaction, &self.found.topics).await?;
         self.report.superseded = self.omit(&superseded.certain);
         self.apply_bound(transaction).await?;
         self.ask_about_expired();

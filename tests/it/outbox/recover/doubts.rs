@@ -14,6 +14,7 @@ use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 
 const COMPACT: &[(&str, &str)] = &[("cleanup.policy", "compact")];
+const RETENTION: &[(&str, &str)] = &[("retention.ms", "604800000")];
 
 /// The column `n` numbers the events of all keys.
 const MORE_COLUMNS: &str = "ALTER TABLE outbox_event ADD n bigserial, ADD created_at timestamptz DEFAULT clock_timestamp()";
@@ -42,6 +43,7 @@ fn environment(topic: &[(&str, &str)]) -> TestEnv {
 fn deliver_and_lose_slot(env: &mut TestEnv, write: impl FnOnce(&mut TestEnv)) {
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let mut worker = env.start_streaming();
+    watermark_passed(env);
     write(env);
     watermark_passed(env);
     worker.stop();
@@ -67,7 +69,7 @@ fn partition(env: &mut TestEnv, fill: &str) {
 
 /// Five delivered events have expired, two were missed, and a migration has copied all seven.
 fn after_a_copy() -> TestEnv {
-    let mut env = environment(&[]);
+    let mut env = environment(RETENTION);
     deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
     delete_records(&env, 0);
     env.insert(1, 2);
@@ -80,6 +82,8 @@ fn rows_after_pruning(env: &mut TestEnv) -> i64 {
     let mut worker = env.start_streaming();
     watermark_passed(env);
     worker.stop();
+    // Retention explains absent records only if the stream is old enough.
+    env.sql("UPDATE outbox_tailer.audit SET at = at - interval '1 year'");
     prune(env, &[]);
     env.value("SELECT count(*) FROM outbox_event")
 }
@@ -158,6 +162,8 @@ fn a_key_of_a_compacted_topic_is_not_rolled_back() {
     let mut env = compacted();
     // A watermark proves the last event of key 1, and only the topic that of key 2.
     env.sql("UPDATE outbox_event SET payload = payload WHERE order_id = 2");
+    // The search starts after the existing records.
+    env.sql("SELECT pg_stat_force_next_flush(); UPDATE outbox_tailer.watermark SET taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark)");
     env.insert(2, 1);
     env.insert(3, 2);
     let expected = json!({ "published": 3, "superseded": 4, "keys_out_of_order": 0, "doubts": [] });
@@ -265,7 +271,7 @@ fn an_upgrade_without_the_slot_is_recovered_from_a_time_on() {
 
 #[apply(test)]
 fn a_table_that_has_become_a_partition_keeps_its_proof() {
-    let mut env = environment(&[]);
+    let mut env = environment(RETENTION);
     env.insert(9, 1); // it precedes the slot
     deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
     delete_records(&env, 0);
