@@ -4,6 +4,7 @@
 //!
 //! - `producer`: the idempotent producer.
 //! - `batcher`, `pause`: keep at most one unacknowledged batch per partition.
+//! - `pool`: spreads the partitions over several librdkafka producers.
 //! - `polled_producer`: librdkafka's producer, and the callback that turns its answers into reports.
 //! - `rejections`: classifies failed deliveries.
 //! - [`witness`]: the copy of the position that is stored outside the database.
@@ -22,6 +23,7 @@
 //! - [`client`]: the configuration and callbacks that all clients share.
 //! - [`broker_errors`]: reduces librdkafka's connection errors to one cause and a hint.
 //! - [`cluster`]: the handle for metadata and administration. [`metadata`]: its blocking requests.
+//!   `overview`: many topics in one request.
 //! - [`topics`]: what the brokers report about topics. `topic_creation`: creates them.
 //! - [`reader`]: reads topics from given offsets, and the offsets of consumer groups.
 //! - [`registry`]: the client of the schema registry, and the parser of its Avro schemas.
@@ -38,8 +40,10 @@ mod fenced;
 mod health;
 pub(crate) mod metadata;
 pub(crate) mod offsets;
+mod overview;
 mod pause;
 pub(crate) mod polled_producer;
+mod pool;
 pub(crate) mod previous_prefix;
 mod producer;
 mod producer_setup;
@@ -56,6 +60,7 @@ pub(crate) mod witness;
 pub(crate) use client::check_properties;
 pub(crate) use cluster::{Cluster, existing_topics, exists, preflight};
 pub(crate) use health::{KafkaHealth, WatchedTopics};
+pub(crate) use pool::Leaders;
 pub(crate) use producer::Producer;
 pub(crate) use producer_setup::{max_message_bytes, window};
 pub(crate) use reader::{PartitionReader, consumer, current_consumer};

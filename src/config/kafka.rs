@@ -46,6 +46,8 @@ pub struct KafkaConfig {
     /// guarantees depend on.
     #[serde(deserialize_with = "scalars")]
     pub properties: Properties,
+    /// The number of librdkafka producers in a streaming session. With `None`, it follows from the partitions per broker.
+    pub producers: Option<usize>,
     /// The maximum number of discovered topics, in addition to those that the configuration names. The
     /// default is far more than an application needs, and far fewer than routing by an ID column would create.
     pub topics_max: usize,
@@ -115,6 +117,9 @@ fn scalars<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Properties, D::E
 impl KafkaConfig {
     /// The default of `transactional_id_prefix`.
     pub const DEFAULT_PREFIX: &str = "outbox-tailer";
+
+    /// The size of the largest pool. Each producer has its own threads and its own copy of the metadata.
+    pub const PRODUCERS_MAX: usize = 8;
 
     /// Returns the prefix that this worker's witness records name. They omit the default.
     pub fn recorded_prefix(&self) -> Option<String> {
@@ -190,6 +195,18 @@ impl KafkaConfig {
             format!("write 1 to {PREFIX_MAX_BYTES} visible ASCII characters, without spaces"),
         )?;
         self.exactly_once = self.delivery == Delivery::ExactlyOnce;
+        if let Some(producers) = self.producers {
+            let most = KafkaConfig::PRODUCERS_MAX;
+            reject_if(
+                !(1..=most).contains(&producers),
+                format!("kafka.producers ({producers}) must be between 1 and {most}"),
+            )?;
+            reject_with_hint(
+                producers > 1 && self.exactly_once,
+                format!("kafka.producers is {producers}, but a Kafka transaction has one producer"),
+                "remove kafka.producers, or set kafka.delivery to \"at_least_once\"",
+            )?;
+        }
         self.brokers_report_limits = true;
         Ok(self)
     }

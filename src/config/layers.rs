@@ -93,7 +93,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     (
         "kafka",
         "brokers delivery partitioner transactional_id_prefix sasl_password sasl_password_file oauth_token_file",
-        "oauth_token_command properties topics_max new_topics",
+        "oauth_token_command properties producers topics_max new_topics",
     ),
 ];
 

@@ -7,7 +7,8 @@
 //! sent only after the previous batch of its partition has been acknowledged.
 //!
 //! The driver calls [`Batches::push`] for each record and [`Batches::acknowledged`] for each acknowledgement, and then
-//! sends what [`Batches::next_batch`] returns, each as a single request, until it returns `None`.
+//! sends what [`Batches::next_batch`] returns, each as a single request, until it returns `None`. If it knows
+//! which connection carries a partition, it says so with [`Batches::assign`].
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use crate::core::progress::Seq;
 
 /// A batch that is unresolved for this long no longer counts against [`BatchLimits::in_flight`], so that an unreachable
-/// broker does not block the partitions of the others.
+/// broker does not block the partitions of the others while their leaders are unknown or out of date.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns whether a delivery report without an error proves that the broker has appended the record.
@@ -30,8 +31,8 @@ pub fn is_acknowledgement(offset: i64) -> bool {
 pub struct BatchLimits {
     pub records: usize,
     pub bytes: usize,
-    /// The maximum number of unacknowledged batches across all partitions. Batches beyond what the
-    /// connections can carry would only wait in the client, where they can no longer grow.
+    /// The maximum number of unacknowledged batches across all partitions that are not [assigned](Batches::assign).
+    /// Batches beyond what the connections can carry would only wait in the client, where they can no longer grow.
     pub in_flight: usize,
     /// How long a batch that is not full waits for more records.
     pub linger: Duration,
@@ -65,10 +66,10 @@ pub struct Batches<T, B = ()> {
     /// The topic of the previous record, which saves a lookup.
     last_topic: usize,
     queues: Vec<PartitionQueue<T, B>>,
-    /// The queues that have records and no unacknowledged batch, longest waiting first.
-    ready: VecDeque<usize>,
-    /// For the last record of each unacknowledged batch: its queue, and when the batch was sent.
-    unresolved: BTreeMap<Seq, (usize, Duration)>,
+    /// The first one stands for all connections that carry unassigned partitions.
+    connections: Vec<ConnectionQueue>,
+    /// For the last record of each unacknowledged batch: its queue, and the connection that it was sent on.
+    unresolved: BTreeMap<Seq, (usize, usize)>,
     /// A record that the broker may reject for its size, and its queue. It is sent after all earlier records are
     /// acknowledged, because a rejection ends the producer with everything that is still queued.
     oversized: Option<(usize, Queued<T>)>,
@@ -82,9 +83,39 @@ struct TopicQueues {
     queues: Vec<Option<usize>>,
 }
 
+/// The partitions that share one producer's connection to one broker.
+struct ConnectionQueue {
+    /// The producer and the broker.
+    id: Option<(usize, i32)>,
+    in_flight_max: usize,
+    /// The queues that have records and no unacknowledged batch, longest waiting first.
+    ready: VecDeque<usize>,
+    /// When each unacknowledged batch was sent, by its last record.
+    sent: BTreeMap<Seq, Duration>,
+}
+
+impl ConnectionQueue {
+    fn new(id: Option<(usize, i32)>, in_flight_max: usize) -> Self {
+        ConnectionQueue {
+            id,
+            in_flight_max,
+            ready: VecDeque::new(),
+            sent: BTreeMap::new(),
+        }
+    }
+
+    fn is_saturated(&self, now: Duration) -> bool {
+        let newest_first = self.sent.values().rev();
+        let recent = newest_first.filter(|sent| now < **sent + STALLED_AFTER);
+        recent.take(self.in_flight_max).count() >= self.in_flight_max
+    }
+}
+
 struct PartitionQueue<T, B> {
     topic: usize,
     partition: i32,
+    /// An index into `Batches::connections`.
+    connection: usize,
     records: VecDeque<Queued<T>>,
     bytes: usize,
     buffer: B,
@@ -102,7 +133,7 @@ impl<T, B: Default> Batches<T, B> {
             topic_indexes: HashMap::new(),
             last_topic: 0,
             queues: Vec::new(),
-            ready: VecDeque::new(),
+            connections: vec![ConnectionQueue::new(None, limits.in_flight)],
             unresolved: BTreeMap::new(),
             oversized: None,
             closed: false,
@@ -113,6 +144,31 @@ impl<T, B: Default> Batches<T, B> {
     pub fn limit_topic(&mut self, topic: &str, bytes: usize) {
         let topic = self.topic(topic);
         self.topics[topic].batch_bytes = bytes.min(self.limits.bytes);
+    }
+
+    /// Assigns a partition to the connection between a producer and a broker, which takes `in_flight` unacknowledged
+    /// batches whatever the other connections do. Call it again when the partition's leader changes.
+    pub fn assign(
+        &mut self,
+        topic: &str,
+        partition: i32,
+        producer: usize,
+        broker: i32,
+        in_flight: usize,
+    ) {
+        let id = Some((producer, broker));
+        let known = self.connections.iter().position(|known| known.id == id);
+        let new = known.unwrap_or_else(|| {
+            self.connections.push(ConnectionQueue::new(id, in_flight));
+            self.connections.len() - 1
+        });
+        let index = self.queue(topic, partition);
+        let old = std::mem::replace(&mut self.queues[index].connection, new);
+        let ready = &mut self.connections[old].ready;
+        if let Some(at) = ready.iter().position(|queue| *queue == index) {
+            ready.remove(at);
+            self.connections[new].ready.push_back(index);
+        }
     }
 
     /// Returns a partition's buffer and the size of its queued records. The buffer is dropped when the partition is idle.
@@ -138,22 +194,26 @@ impl<T, B: Default> Batches<T, B> {
 
     /// Returns the next batch that may be sent now. It is unresolved until its last record is acknowledged.
     pub fn next_batch(&mut self, now: Duration) -> Option<PartitionBatch<T>> {
-        if self.is_saturated(now) {
-            None
-        } else {
-            self.next_batch_of_burst(now)
-        }
+        self.take_batch(now, |connection| !connection.is_saturated(now))
     }
 
-    /// Returns the next batch like [`Batches::next_batch`], but ignores [`BatchLimits::in_flight`].
+    /// Returns the next batch like [`Batches::next_batch`], but ignores the limits on batches in flight.
     pub fn next_batch_of_burst(&mut self, now: Duration) -> Option<PartitionBatch<T>> {
-        if self.ready.is_empty() && self.unresolved.is_empty() {
+        self.take_batch(now, |_| true)
+    }
+
+    fn take_batch(
+        &mut self,
+        now: Duration,
+        has_room: impl Fn(&ConnectionQueue) -> bool,
+    ) -> Option<PartitionBatch<T>> {
+        if self.unresolved.is_empty() && self.due().is_none() {
             self.enqueue_oversized();
         }
-        if self.due()? > now {
-            return None;
-        }
-        let index = self.ready.pop_front()?;
+        let connection = self.connections.iter().position(|connection| {
+            self.due_on(connection).is_some_and(|due| due <= now) && has_room(connection)
+        })?;
+        let index = self.connections[connection].ready.pop_front()?;
         let queue = &mut self.queues[index];
         let topic = &self.topics[queue.topic];
         let max_records = if queue.was_acknowledged {
@@ -172,7 +232,9 @@ impl<T, B: Default> Batches<T, B> {
         // Otherwise every partition would keep a buffer for the longest queue that it has ever had.
         queue.records.shrink_to(2 * (queue.records.len() + count));
         queue.has_unresolved = true;
-        self.unresolved.insert(records[count - 1].seq, (index, now));
+        let last = records[count - 1].seq;
+        self.unresolved.insert(last, (index, connection));
+        self.connections[connection].sent.insert(last, now);
         Some(PartitionBatch {
             topic: topic.name.clone(),
             partition: queue.partition,
@@ -183,7 +245,21 @@ impl<T, B: Default> Batches<T, B> {
     /// Returns the time at which the next batch's linger ends, or `None` if every queue is empty or
     /// waits for an acknowledgement.
     pub fn due(&self) -> Option<Duration> {
-        let queue = &self.queues[*self.ready.front()?];
+        self.due_times().min()
+    }
+
+    /// Returns the first time after `now` at which the linger of a connection's next batch ends.
+    pub fn due_after(&self, now: Duration) -> Option<Duration> {
+        self.due_times().filter(|due| *due > now).min()
+    }
+
+    fn due_times(&self) -> impl Iterator<Item = Duration> {
+        let connections = self.connections.iter();
+        connections.filter_map(|connection| self.due_on(connection))
+    }
+
+    fn due_on(&self, connection: &ConnectionQueue) -> Option<Duration> {
+        let queue = &self.queues[*connection.ready.front()?];
         let is_full = !queue.was_acknowledged
             || queue.records.len() >= self.limits.records
             || queue.bytes >= self.topics[queue.topic].batch_bytes;
@@ -197,16 +273,17 @@ impl<T, B: Default> Batches<T, B> {
     /// Notes the broker's acknowledgement of a record. The last record of a batch unblocks its
     /// partition, because a broker appends a batch whole or not at all.
     pub fn acknowledged(&mut self, seq: Seq) {
-        let Some((index, _)) = self.unresolved.remove(&seq) else {
+        let Some((index, sent_on)) = self.unresolved.remove(&seq) else {
             return;
         };
+        self.connections[sent_on].sent.remove(&seq);
         let queue = &mut self.queues[index];
         (queue.has_unresolved, queue.was_acknowledged) = (false, true);
         if queue.records.is_empty() {
             queue.records = VecDeque::new();
             queue.buffer = B::default();
         } else {
-            self.ready.push_back(index);
+            self.connections[queue.connection].ready.push_back(index);
         }
     }
 
@@ -232,15 +309,6 @@ impl<T, B: Default> Batches<T, B> {
         };
     }
 
-    fn is_saturated(&self, now: Duration) -> bool {
-        let recent = self
-            .unresolved
-            .values()
-            .rev()
-            .filter(|(_, sent)| now < *sent + STALLED_AFTER);
-        recent.take(self.limits.in_flight).count() >= self.limits.in_flight
-    }
-
     fn enqueue_oversized(&mut self) {
         if let Some((queue, record)) = self.oversized.take() {
             self.enqueue(queue, record);
@@ -250,7 +318,7 @@ impl<T, B: Default> Batches<T, B> {
     fn enqueue(&mut self, index: usize, record: Queued<T>) {
         let queue = &mut self.queues[index];
         if queue.records.is_empty() && !queue.has_unresolved {
-            self.ready.push_back(index);
+            self.connections[queue.connection].ready.push_back(index);
         }
         queue.bytes += record.bytes;
         queue.records.push_back(record);
@@ -289,6 +357,7 @@ impl<T, B: Default> Batches<T, B> {
             self.queues.push(PartitionQueue {
                 topic,
                 partition,
+                connection: 0,
                 records,
                 bytes: 0,
                 buffer: B::default(),

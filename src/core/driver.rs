@@ -11,6 +11,7 @@
 //!                          producer
 //! ```
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ use crate::core::routing::{Partition, Router, RoutingDecision, Scratch, Unpublis
 use crate::core::row::Event;
 use crate::core::schemas::{SchemaRequest, UnfitSchema};
 use crate::core::window::{Window, WindowLimits};
+
+static NO_PARTITIONS: BTreeSet<Partition> = BTreeSet::new();
 
 /// The result of submitting an event to the [`Driver`].
 #[derive(Debug)]
@@ -190,6 +193,10 @@ pub struct Driver {
     pub hazards: Hazards,
     /// The time of publication in milliseconds since 1970, which the caller keeps up to date.
     pub clock_ms: i64,
+    /// Whether an event is [`Outcome::Blocked`] until the first record of its partition is acknowledged, which is the
+    /// default. A caller that sends through [`Batches`](super::batches::Batches) may turn this off, because that
+    /// sends the first record alone and holds back only its partition.
+    pub waits_for_first_records: bool,
     scratch: Scratch,
     /// The partition for which the last event was [`Outcome::Blocked`].
     pub(crate) blocked_on: Option<Partition>,
@@ -210,6 +217,7 @@ impl Driver {
             ambiguous_objects: 0,
             hazards: Hazards::default(),
             clock_ms: 0,
+            waits_for_first_records: true,
             scratch: Scratch::default(),
             blocked_on: None,
             has_failed: false,
@@ -275,7 +283,12 @@ impl Driver {
             ..
         } = self;
         let router = &*router;
-        let decision = router.route(event, asides, &window.blocked, &mut self.scratch);
+        let blocked = if self.waits_for_first_records {
+            &window.blocked
+        } else {
+            &NO_PARTITIONS
+        };
+        let decision = router.route(event, asides, blocked, &mut self.scratch);
         self.blocked_on = None;
         let (quarantined, dead_letter) = match decision {
             RoutingDecision::Publish(routed) => {

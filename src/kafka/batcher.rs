@@ -1,5 +1,6 @@
 //! Passes records to librdkafka one batch per partition at a time; [`crate::core::batches`] explains why.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
@@ -11,6 +12,7 @@ use rdkafka::producer::BaseRecord;
 use super::delivery_errors::{not_accepted, too_large};
 use super::pause::PausedPartitions;
 use super::polled_producer::PolledProducer;
+use super::pool::Pool;
 use super::rejections::TimestampAge;
 use crate::core::batches::{BatchLimits, Batches, PartitionBatch, Queued};
 use crate::core::progress::Seq;
@@ -99,8 +101,7 @@ impl Batcher {
     /// Returns the time at which a batch that lingered at the last dispatch is due.
     pub(super) fn lingers_until(&self) -> Option<Instant> {
         self.batches
-            .due()
-            .filter(|due| *due > self.dispatched)
+            .due_after(self.dispatched)
             .map(|due| self.began + due)
     }
 
@@ -109,7 +110,7 @@ impl Batcher {
     /// While `more_follow` is set, the first batches of a transaction are held back and then sent
     /// together: each new partition costs an AddPartitionsToTxn request, unless librdkafka can
     /// combine them.
-    pub(super) fn dispatch(&mut self, producer: &PolledProducer, more_follow: bool) {
+    pub(super) fn dispatch(&mut self, first: &PolledProducer, pool: &Pool, more_follow: bool) {
         if self.is_opening && more_follow {
             return;
         }
@@ -120,9 +121,19 @@ impl Batcher {
         };
         let now = self.began.elapsed();
         self.dispatched = now;
-        let batches: Vec<_> = std::iter::from_fn(|| next(&mut self.batches, now)).collect();
-        self.is_opening &= batches.is_empty();
-        if let Err((seq, why)) = send(producer, batches) {
+        let mut by_producer: BTreeMap<usize, Vec<_>> = BTreeMap::new();
+        while let Some(batch) = next(&mut self.batches, now) {
+            let producer = pool.producer_of(&batch.topic, batch.partition);
+            by_producer.entry(producer).or_default().push(batch);
+        }
+        self.is_opening &= by_producer.is_empty();
+        let sent = by_producer
+            .into_iter()
+            .try_for_each(|(producer, batches)| match producer {
+                0 => send(first, batches),
+                other => send(&pool.others[other - 1], batches),
+            });
+        if let Err((seq, why)) = sent {
             self.batches.close();
             let is_cause = matches!(why, DeliveryError::TooLarge { .. });
             let report = Report::Failed {
@@ -130,9 +141,9 @@ impl Batcher {
                 why: Box::new(why),
             };
             if is_cause {
-                producer.queue().push(report);
+                first.queue().push(report);
             } else {
-                producer.queue().push_consequence(report);
+                first.queue().push_consequence(report);
             }
         }
     }

@@ -12,6 +12,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 
 use super::client::{Detached, REQUEST_TIMEOUT, with_properties};
 use super::metadata;
+use super::overview::Overview;
 use super::polled_producer::PolledProducer;
 use super::topics::{ClusterMetadata, Retention, TopicDescription};
 use crate::config::KafkaConfig;
@@ -34,10 +35,10 @@ pub(crate) async fn existing_topics(
 /// Returns whether a topic exists.
 pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
     let topic = topic.to_owned();
-    let count = metadata::with_client(kafka, &[], move |client| {
-        metadata::partition_count(client, &topic, &mut BTreeSet::new(), REQUEST_TIMEOUT)
+    let leaders = metadata::with_client(kafka, &[], move |client| {
+        metadata::partition_leaders(client, &topic, &mut BTreeSet::new(), REQUEST_TIMEOUT)
     });
-    Ok(count.await??.is_some())
+    Ok(leaders.await??.is_some())
 }
 
 /// Returns the current settings of the topics, or nothing if the brokers do not report them now.
@@ -178,28 +179,35 @@ impl Cluster {
         names.dedup();
         let client = get_or_create(&self.client, || metadata::connect(&self.kafka))?.clone();
         let (topics, timeout) = (names.clone(), self.timeout);
-        let counts = blocking("reads Kafka metadata", move || {
+        let existing = blocking("reads Kafka metadata", move || {
             if topics.is_empty() {
                 metadata::fetch(&client, None, timeout)
                     .map_err(|cause| metadata::no_answer(&client, cause))?;
             }
-            let (mut probed, mut counts) = (BTreeSet::new(), Vec::new());
+            let (mut probed, mut existing) = (BTreeSet::new(), Vec::new());
+            let overview = Overview::fetch(&client, topics.len(), timeout);
             for topic in topics {
-                match metadata::partition_count(&client, &topic, &mut probed, timeout)? {
-                    Some(count) => counts.push((topic, count)),
+                if let Some(found) = overview.find(&topic) {
+                    metadata::probe_leaders(&client, found, &mut probed, timeout)
+                        .map_err(|cause| metadata::no_answer(&client, cause))?;
+                    existing.push((topic, metadata::leaders(found)));
+                    continue;
+                }
+                match metadata::partition_leaders(&client, &topic, &mut probed, timeout)? {
+                    Some(leaders) => existing.push((topic, leaders)),
                     None => on_missing(&client.kafka, &topic)?,
                 }
             }
             // The cluster id arrives with the topic metadata, so a retry would not yield one.
-            Ok::<_, Error>((client.client().fetch_cluster_id(timeout), counts))
+            Ok::<_, Error>((client.client().fetch_cluster_id(timeout), existing))
         });
-        let (counts, settings) = tokio::join!(counts, self.settings(&names));
+        let (existing, settings) = tokio::join!(existing, self.settings(&names));
         // A metadata error is reported first, because it is more informative than a failed
         // DescribeConfigs.
-        let (cluster, counts) = counts??;
+        let (cluster, existing) = existing??;
         let settings = settings?;
         let mut topics = BTreeMap::new();
-        for (topic, partitions) in counts {
+        for (topic, leaders) in existing {
             let found = settings.get(&topic);
             if found.is_some_and(|found| found.entries.is_empty()) {
                 tracing::warn!(
@@ -208,7 +216,8 @@ impl Cluster {
                 );
             }
             let mut description = found.map(TopicDescription::parse).unwrap_or_default();
-            description.partitions = partitions;
+            description.partitions = leaders.len() as i32;
+            description.leaders = leaders;
             topics.insert(topic, description);
         }
         Ok(ClusterMetadata {

@@ -8,14 +8,16 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rdkafka::error::RDKafkaErrorCode::UnknownTopicOrPartition;
+use rdkafka::producer::Producer as _;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::broker_loss::client_lost;
-use super::client::REQUEST_TIMEOUT;
+use super::client::{RECOVERY_STRATEGY, REQUEST_TIMEOUT};
 use super::fenced;
 use super::metadata::{self, find_topic, probe_leaders};
 use super::polled_producer::PolledProducer;
+use super::pool::Leaders;
 use super::producer::Producer;
 use super::statistics::ProducerStatistics;
 use crate::core::Diagnostic;
@@ -50,6 +52,7 @@ pub(crate) struct KafkaHealth {
     is_unreachable: bool,
     /// The partition count of each topic whose metadata was received.
     pub partitions: Vec<(String, i32)>,
+    pub leaders: Leaders,
     /// Deleted topics that are not needed until the next event is routed to them.
     pub deleted: Vec<String>,
     /// Required topics that do not exist.
@@ -86,6 +89,9 @@ impl KafkaHealth {
             checked.extend(brokers.filter(|id| !errors.has_recent_error(*id)));
             match find_topic(&metadata, &topic) {
                 Ok(found) => {
+                    health
+                        .leaders
+                        .insert(topic.clone(), metadata::leaders(found));
                     health
                         .partitions
                         .push((topic, found.partitions().len() as i32));
@@ -157,10 +163,13 @@ impl Producer {
         receiver
     }
 
-    /// Returns a transient error if the client has permanently lost its brokers and must be
+    /// Returns a transient error if a client has permanently lost its brokers and must be
     /// replaced.
     pub(crate) fn check(&self) -> Result<()> {
-        if self.statistics().has_no_brokers || self.client.is_lost.load(Ordering::Relaxed) {
+        let is_lost = |client: &Arc<PolledProducer>| {
+            client.statistics().has_no_brokers || client.is_lost.load(Ordering::Relaxed)
+        };
+        if self.clients().any(is_lost) {
             return Err(client_lost());
         }
         Ok(())
@@ -184,17 +193,22 @@ impl Producer {
     /// Finds out in the background whether the client follows a fenced broker, which would never
     /// acknowledge a record. [`Producer::check`] then fails.
     pub(crate) fn suspect_fenced_broker(&self, topic: Option<String>) {
-        let client = self.client.clone();
-        spawn_blocking(move || {
-            if fenced::is_misled(
-                client.client(),
-                &client.kafka,
-                topic.as_deref(),
-                fenced::TIMEOUT,
-            ) {
-                client.is_lost.store(true, Ordering::Relaxed);
-            }
-        });
+        // Each client has its own metadata.
+        let others = self.pool.others.iter();
+        let waiting = others.filter(|client| client.inner.in_flight_count() > 0);
+        for client in waiting.chain([&self.client]).cloned() {
+            let topic = topic.clone();
+            spawn_blocking(move || {
+                if fenced::is_misled(
+                    client.client(),
+                    &client.kafka,
+                    topic.as_deref(),
+                    fenced::TIMEOUT,
+                ) {
+                    client.is_lost.store(true, Ordering::Relaxed);
+                }
+            });
+        }
     }
 
     /// Watches the client for as long as it lives, and marks it as [lost](super::broker_loss) once only
@@ -205,8 +219,13 @@ impl Producer {
     /// (librdkafka, `rd_kafka_txn_coord_set`), and a decommissioned broker stays listed until its last
     /// reference is gone (`rd_kafka_broker_terminating`). That looks like an outage, except that a new
     /// client gets an answer.
-    pub(super) fn watch_for_stranding(&self) {
-        let client = Arc::downgrade(&self.client);
+    pub(super) fn watch_for_stranding(&self, client: &Arc<PolledProducer>) {
+        if self.config.get("transactional.id").is_none()
+            && self.config.get(RECOVERY_STRATEGY) != Some("none")
+        {
+            return;
+        }
+        let client = Arc::downgrade(client);
         let watch = move || {
             loop {
                 std::thread::sleep(STRANDED_INTERVAL);
@@ -227,9 +246,10 @@ impl Producer {
         }
     }
 
-    /// Returns librdkafka's latest statistics, which are a few seconds old.
+    /// Returns the totals of the clients' latest statistics, which are a few seconds old.
     pub(crate) fn statistics(&self) -> ProducerStatistics {
-        self.client.statistics()
+        let others = self.pool.others.iter().map(|client| client.statistics());
+        others.fold(self.client.statistics(), ProducerStatistics::plus)
     }
 
     /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the

@@ -65,19 +65,29 @@ pub(crate) fn find_topic<'a>(
     }
 }
 
-/// Returns a topic's partition count, or `None` if it does not exist. `probed` is as in
+/// Returns the leader of each partition, in the order of their ids, or -1 for one that has none.
+pub(super) fn leaders(topic: &MetadataTopic) -> Vec<i32> {
+    let mut partitions = Vec::from_iter(topic.partitions());
+    partitions.sort_unstable_by_key(|partition| partition.id());
+    partitions
+        .iter()
+        .map(|partition| partition.leader())
+        .collect()
+}
+
+/// Returns the [`leaders`] of a topic, or `None` if it does not exist. `probed` is as in
 /// [`probe_leaders`].
-pub(super) fn partition_count(
+pub(super) fn partition_leaders(
     client: &PolledProducer,
     topic: &str,
     probed: &mut BTreeSet<i32>,
     timeout: Duration,
-) -> Result<Option<i32>> {
+) -> Result<Option<Vec<i32>>> {
     let failed = |cause| no_answer(client, cause);
     match find_topic(&fetch(client, Some(topic), timeout).map_err(failed)?, topic) {
         Ok(found) => {
             probe_leaders(client, found, probed, timeout).map_err(failed)?;
-            Ok(Some(found.partitions().len() as i32))
+            Ok(Some(leaders(found)))
         }
         Err(UnknownTopicOrPartition) => Ok(None),
         Err(TopicAuthorizationFailed) => {

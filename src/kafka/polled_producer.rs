@@ -32,7 +32,7 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 const CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 
-type ProducerCallbacks = ErrorContext<ReportQueue>;
+type ProducerCallbacks = ErrorContext<Arc<ReportQueue>>;
 type ProducerRecord<'a> = BaseRecord<'a, [u8], [u8], usize>;
 
 /// librdkafka's producer, with a background thread that polls it to run its callbacks.
@@ -55,9 +55,24 @@ pub(crate) struct PolledProducer {
 
 impl PolledProducer {
     pub(super) fn start(config: &ClientConfig, kafka: &KafkaConfig) -> Result<Arc<Self>> {
+        Self::reporting_to(Arc::default(), config, kafka)
+    }
+
+    /// Starts another producer, whose delivery reports go to this one's queue.
+    pub(super) fn start_beside(&self, config: &ClientConfig) -> Result<Arc<Self>> {
+        Self::reporting_to(self.context().deliveries.clone(), config, &self.kafka)
+    }
+
+    fn reporting_to(
+        queue: Arc<ReportQueue>,
+        config: &ClientConfig,
+        kafka: &KafkaConfig,
+    ) -> Result<Arc<Self>> {
+        let mut context = ProducerCallbacks::new(kafka);
+        context.deliveries = queue;
         let producer = Arc::new(PolledProducer {
             created: Instant::now(),
-            inner: Detached::new(config.create_with_context(ErrorContext::new(kafka)))?,
+            inner: Detached::new(config.create_with_context(context))?,
             kafka: kafka.clone(),
             caller_polls: false.into(),
             has_sent: false.into(),
@@ -139,16 +154,15 @@ impl PolledProducer {
         }
     }
 
-    /// Appends the delivery reports that have arrived to `into`.
-    pub(super) fn take_reports(&self, into: &mut Vec<Report>) {
+    /// Queues the delivery reports of one Produce response, unless the background thread does that.
+    pub(super) fn poll_as_caller(&self) {
         if self.caller_polls.load(Ordering::Relaxed) {
-            self.inner.poll(Duration::ZERO); // handles the reports of one Produce response
+            self.inner.poll(Duration::ZERO);
         }
-        into.append(&mut self.queue().reports.lock());
     }
 }
 
-/// Carries delivery reports from librdkafka's callback to the streaming session.
+/// Carries delivery reports from the callbacks of all its producers to the streaming session.
 #[derive(Default)]
 pub(crate) struct ReportQueue {
     reports: Mutex<Vec<Report>>,
@@ -168,6 +182,11 @@ impl ReportQueue {
         if reports.len() == 1 {
             self.ready.notify_one();
         }
+    }
+
+    /// Appends the delivery reports that have arrived to `into`.
+    pub(super) fn take(&self, into: &mut Vec<Report>) {
+        into.append(&mut self.reports.lock());
     }
 
     /// Holds back a failure, so that the failure which caused it is reported first. When a batch

@@ -10,6 +10,7 @@ use rdkafka::producer::{Producer as _, PurgeConfig};
 
 use super::batcher::Batcher;
 use super::polled_producer::PolledProducer;
+use super::pool::Pool;
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 use crate::core::session_state::Report;
@@ -34,7 +35,9 @@ pub(super) const FIXED_PROPERTIES: [(&str, &str); 5] = [
 /// queued records, and a new one resumes from the stored position. A single record is never retried
 /// on its own. [`super::producer_setup`] creates it.
 pub(crate) struct Producer {
+    /// The first librdkafka producer. It also runs the transactions, metadata requests and probes.
     pub(super) client: Arc<PolledProducer>,
+    pub(super) pool: Pool,
     pub(super) config: ClientConfig,
     pub(super) batcher: Mutex<Batcher>,
     /// The effective value of librdkafka's `message.max.bytes`.
@@ -48,6 +51,11 @@ pub(crate) struct Producer {
 }
 
 impl Producer {
+    /// Returns all librdkafka producers, in the pool's order.
+    pub(super) fn clients(&self) -> impl Iterator<Item = &Arc<PolledProducer>> {
+        std::iter::once(&self.client).chain(&self.pool.others)
+    }
+
     /// Queues a copy of a record for [`Producer::dispatch`]. Its outcome arrives as a report.
     pub(crate) fn send(&self, seq: Seq, record: &Record<'_>) {
         let is_oversized = record.batch_bytes > self.batch_limit(record.topic);
@@ -64,14 +72,17 @@ impl Producer {
     /// Passes queued records to librdkafka. Call it after [`Producer::send`] and [`Producer::take_reports`], before
     /// waiting for anything. `more_follow`: the caller is about to send more records and to call this again.
     pub(crate) fn dispatch(&self, more_follow: bool) {
-        self.batcher.lock().dispatch(&self.client, more_follow);
+        self.batcher
+            .lock()
+            .dispatch(&self.client, &self.pool, more_follow);
     }
 
     /// Chooses who polls librdkafka. If `enabled`, the caller does, by calling
     /// [`Producer::take_reports`] often. Otherwise a background thread polls, and the caller waits
     /// on [`Producer::reported`].
     pub(crate) fn set_caller_polls(&self, enabled: bool) {
-        self.client.set_caller_polls(enabled);
+        self.clients()
+            .for_each(|client| client.set_caller_polls(enabled));
     }
 
     /// Waits until there are delivery reports, or a lingering batch is due for
@@ -89,7 +100,8 @@ impl Producer {
     pub(crate) fn take_reports(&self, into: &mut Vec<Report>) {
         loop {
             let before = into.len();
-            self.client.take_reports(into);
+            self.clients().for_each(|client| client.poll_as_caller());
+            self.client.queue().take(into);
             if into.len() == before {
                 return;
             }
@@ -108,17 +120,20 @@ impl Producer {
     /// thread sends nothing meanwhile.
     pub(crate) fn purge(&self) {
         self.batcher.lock().batches.close();
-        let (client, (done, purged)) = (self.client.clone(), mpsc::channel());
-        // If no thread can be spawned, the channel is closed, and the records are discarded when
-        // the session drops the producer.
-        let _ = std::thread::Builder::new()
-            .name("kafka purge".to_owned())
-            .spawn(move || {
-                client
-                    .inner
-                    .purge(PurgeConfig::default().queue().inflight());
-                done.send(())
-            });
-        let _ = purged.recv_timeout(PURGE_TIMEOUT);
+        let (done, purged) = mpsc::channel::<()>();
+        for client in self.clients().cloned() {
+            let done = done.clone();
+            // If no thread can be spawned, the records are discarded when the session drops the producer.
+            let _ = std::thread::Builder::new()
+                .name("kafka purge".to_owned())
+                .spawn(move || {
+                    client
+                        .inner
+                        .purge(PurgeConfig::default().queue().inflight());
+                    drop(done);
+                });
+        }
+        drop(done);
+        let _ = purged.recv_timeout(PURGE_TIMEOUT); // returns when every sender is dropped
     }
 }

@@ -7,11 +7,12 @@ use rdkafka::config::ClientConfig;
 
 use super::batcher::Batcher;
 use super::broker_loss::STATISTICS_INTERVAL_MS;
-use super::client::{RECOVERY_STRATEGY, REQUEST_TIMEOUT, with_properties};
+use super::client::{REQUEST_TIMEOUT, with_properties};
 use super::cluster::Cluster;
 use super::delivery_errors::RejectionContext;
 use super::offsets::HIGH_WATERMARK;
 use super::polled_producer::PolledProducer;
+use super::pool::{Leaders, Pool};
 use super::producer::{FIXED_PROPERTIES, Producer};
 use super::topics::{ClusterMetadata, DEFAULT_LIMIT_BYTES, TopicDescription};
 use super::{end_txn, metadata, statistics, tools};
@@ -26,7 +27,10 @@ const TRANSACTION_TIMEOUT_MS: usize = 30_000;
 /// Bytes reserved for a Produce request's fixed fields and topic name, which librdkafka counts
 /// against `batch.size`.
 const REQUEST_OVERHEAD_BYTES: usize = 512;
-/// Batches queued per broker beyond `max.in.flight`, so that a connection never waits for the next
+const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
+/// The most that an idempotent producer allows.
+const IN_FLIGHT_REQUESTS: usize = 5;
+/// Batches queued per connection beyond `max.in.flight`, so that a connection never waits for the next
 /// one.
 const SPARE_BATCHES: usize = 4;
 
@@ -122,6 +126,7 @@ impl Producer {
         );
         let producer = Producer {
             client,
+            pool: Pool::default(),
             batcher: batcher.into(),
             max_message_bytes: client_limit_bytes(&config),
             alone_over_bytes: limits.smallest,
@@ -133,7 +138,41 @@ impl Producer {
         Ok((producer, cluster))
     }
 
-    /// Replaces the client of a producer that has nothing in flight. Call [`Producer::fence`] again
+    /// Spreads the partitions of these topics over the [pool](super::pool). Call it before their first
+    /// record is sent. Without it, one librdkafka producer sends everything.
+    pub(crate) fn spread(&mut self, topics: &Leaders) {
+        let before = self.pool.others.len();
+        self.pool.deal(topics, &self.client, &self.config);
+        self.assign_connections(topics.keys());
+        for client in &self.pool.others[before..] {
+            self.watch_for_stranding(client);
+        }
+        if self.pool.others.len() > before {
+            let producers = self.clients().count();
+            tracing::info!(
+                producers,
+                "spreading the partitions over several Kafka producers"
+            );
+        }
+    }
+
+    /// Takes note of the partitions' current leaders.
+    pub(crate) fn follow_leaders(&mut self, topics: &Leaders) {
+        let changed = self.pool.follow(topics);
+        self.assign_connections(changed);
+    }
+
+    fn assign_connections<'a>(&mut self, topics: impl IntoIterator<Item = &'a String>) {
+        let in_flight = batches_per_connection(&self.client.kafka);
+        let batches = &mut self.batcher.get_mut().batches;
+        for topic in topics {
+            for (partition, bound) in (0..).zip(self.pool.bindings(topic)) {
+                batches.assign(topic, partition, bound.producer, bound.leader, in_flight);
+            }
+        }
+    }
+
+    /// Replaces the client of a producer that has no pool and nothing in flight. Call [`Producer::fence`] again
     /// before the next transaction.
     pub(crate) fn replace_client(&mut self) -> Result<()> {
         let topics = self.client.queue().rejections().topics.clone();
@@ -150,9 +189,7 @@ impl Producer {
             allow: tools::allow(&self.client.kafka, &["Write"]),
             ..Default::default()
         });
-        if self.transactional_id().is_some() || self.config.get(RECOVERY_STRATEGY) == Some("none") {
-            self.watch_for_stranding();
-        }
+        self.watch_for_stranding(&self.client);
     }
 
     pub(crate) fn transactional_id(&self) -> Option<String> {
@@ -247,7 +284,7 @@ fn producer_config(
             "queue.buffering.max.kbytes",
             (worker.window_bytes / 1024 * 2 + 1_048_576).min(2_097_151),
         ),
-        ("max.in.flight.requests.per.connection", 5),
+        (IN_FLIGHT, IN_FLIGHT_REQUESTS),
     ];
     let transaction =
         transactional_id.and(Some(("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS)));
@@ -269,6 +306,10 @@ fn producer_config(
     Ok(config)
 }
 
+fn batches_per_connection(kafka: &KafkaConfig) -> usize {
+    property(kafka, IN_FLIGHT).unwrap_or(IN_FLIGHT_REQUESTS) + SPARE_BATCHES
+}
+
 /// Returns the limits of batches that librdkafka, with this configuration, never has to split
 /// (`rd_kafka_msgset_writer_write_msgq`).
 fn batch_limits(config: &ClientConfig, brokers: usize, kafka: &KafkaConfig) -> BatchLimits {
@@ -287,8 +328,7 @@ fn batch_limits(config: &ClientConfig, brokers: usize, kafka: &KafkaConfig) -> B
         bytes: number("batch.size")
             .min(number("message.max.bytes"))
             .saturating_sub(overhead),
-        in_flight: (number("max.in.flight.requests.per.connection") + SPARE_BATCHES)
-            * brokers.max(1),
+        in_flight: batches_per_connection(kafka) * brokers.max(1),
         linger: linger.unwrap_or_default(),
     }
 }

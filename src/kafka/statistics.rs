@@ -33,6 +33,28 @@ pub(crate) struct ProducerStatistics {
 }
 
 impl ProducerStatistics {
+    /// Adds the figures that the metrics show for another producer.
+    pub(super) fn plus(self, other: Self) -> Self {
+        ProducerStatistics {
+            queue_messages: self.queue_messages + other.queue_messages,
+            request_errors: self.request_errors + other.request_errors,
+            retries: self.retries + other.retries,
+            round_trip_micros: self.round_trip_micros.max(other.round_trip_micros),
+            ..self
+        }
+    }
+
+    /// Updates these totals from two successive readings. The counters never fall, although
+    /// librdkafka's do when it forgets a broker, and begin at 0 in each session.
+    pub(crate) fn advance(&mut self, before: Self, now: Self) {
+        *self = ProducerStatistics {
+            request_errors: self.request_errors
+                + now.request_errors.saturating_sub(before.request_errors),
+            retries: self.retries + now.retries.saturating_sub(before.retries),
+            ..now
+        };
+    }
+
     pub(super) fn of(statistics: &Statistics) -> Self {
         let all = || statistics.brokers.values();
         let brokers = || all().filter(|broker| broker.nodeid >= 0);

@@ -19,6 +19,8 @@ pub(crate) const DEFAULT_LIMIT_BYTES: usize = 1_048_588;
 pub(crate) struct TopicDescription {
     /// The partition count, or 0 if only the settings were requested.
     pub partitions: i32,
+    /// The leader of each partition, or -1 if it has none. Empty if only the settings were requested.
+    pub leaders: Vec<i32>,
     pub max_message_bytes: Option<usize>,
     pub segment_bytes: Option<usize>,
     pub before_max_ms: Option<i64>,
@@ -64,6 +66,7 @@ impl TopicDescription {
         let retention = Retention::parse(resource).unwrap_or_default();
         TopicDescription {
             partitions: 0,
+            leaders: Vec::new(),
             max_message_bytes: setting(resource, "max.message.bytes"),
             segment_bytes: setting(resource, "segment.bytes"),
             before_max_ms: setting(resource, "message.timestamp.before.max.ms"),
@@ -73,6 +76,12 @@ impl TopicDescription {
                 .max_age_ms
                 .filter(|_| !is("message.timestamp.type", "LogAppendTime")),
         }
+    }
+
+    /// Returns the leaders of the first `count` partitions, which are those that the partitioner uses.
+    pub(crate) fn leaders_of(&self, count: i32) -> Vec<i32> {
+        let leaders = self.leaders.iter().copied();
+        leaders.take(count.unsigned_abs() as usize).collect()
     }
 
     /// Returns the largest batch size that the topic accepts. A batch must also fit into one log

@@ -30,6 +30,8 @@ pub(super) struct CarryOver {
     pub batch_limits: BTreeMap<String, usize>,
     /// Whether the last session ended because the witness record could not be written.
     pub witness_failed: bool,
+    /// Whether the last session ended with a failed delivery.
+    pub delivery_failed: bool,
     /// The last event that was published.
     pub published: Option<EventPosition>,
     /// The number of sessions that have ended with a silent server since the position last moved.
@@ -57,6 +59,7 @@ impl CarryOver {
             suspects_until: None,
             batch_limits: BTreeMap::new(),
             witness_failed: false,
+            delivery_failed: false,
             published: None,
             silences: 0,
             uses_database_encoding: false,

@@ -10,7 +10,7 @@ use super::task::{AbortOnDrop, spawn};
 use crate::config::Config;
 use crate::core::Sources;
 use crate::error::Result;
-use crate::kafka::{ClusterMetadata, Producer, WatchedTopics};
+use crate::kafka::{ClusterMetadata, Leaders, Producer, WatchedTopics};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{add_unstored, tables};
 use crate::state::position;
@@ -41,7 +41,7 @@ impl Destination {
         config: &Config,
         row: &position::PositionRow,
     ) -> Result<Self> {
-        let (producer, mut kafka) = connecting.join().await?;
+        let (mut producer, mut kafka) = connecting.join().await?;
         let discovered = row.discovered_topics(config);
         if !discovered.is_empty() {
             kafka
@@ -71,6 +71,14 @@ impl Destination {
             position::record_kafka(client, &config.postgres.slot, &kafka.cluster, &placement)
                 .await?;
         }
+        let mut leaders = Leaders::new();
+        for (name, topic) in &kafka.topics {
+            // Dead letters are too rare to need more producers.
+            let is_rare = config.dead_letter_topics().any(|other| other == name);
+            let used = placement.get(name).filter(|_| !is_rare);
+            leaders.insert(name.clone(), topic.leaders_of(*used.unwrap_or(&0)));
+        }
+        producer.spread(&leaders);
         Ok(Destination {
             producer,
             kafka,

@@ -162,6 +162,10 @@ impl TopicResolver {
     ) {
         match resolution {
             TopicResolution::Topics(topics) => {
+                let leaders = topics.iter().map(|(topic, description)| {
+                    (topic.name.clone(), description.leaders_of(topic.partitions))
+                });
+                producer.spread(&leaders.collect());
                 for (topic, description) in topics {
                     let name = || topic.name.clone();
                     self.watched.add(name(), false);

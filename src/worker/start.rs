@@ -103,6 +103,8 @@ pub(super) async fn start(
     let (position, timeline) = (start.from, system.timeline);
     in_time(note_start(&sql.client, config, &found, position)).await?;
     relay.driver.router.schemas = carry.schemas.lock().clone();
+    // A topic may reject every record. Each attempt would then duplicate a window of other events.
+    relay.driver.waits_for_first_records = carry.delivery_failed;
     if let Some(passing) = &start.passing {
         tracing::info!(
             event_id = passing.published.event_id,

@@ -6,6 +6,7 @@
     reason = "the released entry points are adapters over the driver, so these tests cover both"
 )]
 
+mod batches;
 mod driver;
 mod fallback;
 mod golden;

@@ -15,6 +15,7 @@ pub mod owed;
 pub mod parked;
 pub mod partitioners;
 pub mod patterns;
+pub mod pool;
 pub mod quarantine;
 pub mod record_bytes;
 pub mod sharding;

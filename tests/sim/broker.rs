@@ -38,6 +38,8 @@ pub struct Broker {
     pub has_raised_limits: bool,
     /// Whether large events share batches with other events.
     pub mixes: bool,
+    /// The number of producers in each session, if the sessions assign partitions to connections.
+    pub pool: Option<usize>,
     pub transactions: Transactions,
 }
 
@@ -69,6 +71,8 @@ pub struct Producer {
     waiting: usize,
     /// The open Kafka transaction, if any.
     pub transaction: Option<usize>,
+    /// The number of librdkafka producers that this one stands for. The partitions are dealt to them in turn.
+    pool: usize,
     queues: [PartitionQueue; PARTITIONS],
     reports: Vec<Report>,
     /// Whether the producer has failed fatally and accepts no more records.
@@ -88,6 +92,8 @@ struct PartitionQueue {
     queue: VecDeque<Vec<(Seq, Event)>>,
     batches: VecDeque<Batch>,
     next_base: u32,
+    /// Whether its member of the pool has failed, which the others do not notice.
+    has_given_up: bool,
 }
 
 struct Batch {
@@ -127,6 +133,7 @@ impl Broker {
             batches: Batches::new(limits),
             waiting: 0,
             transaction: None,
+            pool: self.pool.unwrap_or(1),
             queues: Default::default(),
             reports: Vec::new(),
             fatal: false,
@@ -162,6 +169,10 @@ impl Broker {
             record,
             fills && !event.is_dead_letter(),
         );
+        if self.pool.is_some() {
+            let leader = (seq / 5 % 2) as i32; // changes while batches are queued or in flight
+            (producer.batches).assign("t", partition as i32, partition % producer.pool, leader, 1);
+        }
         producer.waiting += 1;
         producer.dispatch();
         Ok(())
@@ -240,6 +251,7 @@ impl Broker {
         let producer = &mut self.producers[producer];
         let partition_queue = &mut producer.queues[partition];
         if producer.fatal
+            || partition_queue.has_given_up
             || partition_queue.queue.is_empty()
             || partition_queue.batches.len() >= IN_FLIGHT
         {
@@ -288,6 +300,7 @@ impl Broker {
     ) -> bool {
         let id = producer;
         let producer = &mut self.producers[producer];
+        let is_gone = producer.is_gone(partition);
         let batches = &mut producer.queues[partition].batches;
         let Some(at) = batches.iter().position(|b| b.state == State::Sent) else {
             return false;
@@ -305,7 +318,7 @@ impl Broker {
             }
             None => self.partitions[partition].append(id, transaction, batch, now),
         };
-        if producer.gone {
+        if is_gone {
             batches.remove(at);
         }
         true
@@ -474,8 +487,9 @@ impl Broker {
                 self.receive(producer, partition, None, now);
             }
             let producer = &mut self.producers[producer];
+            let is_gone = producer.is_gone(partition);
             let partition_queue = &mut producer.queues[partition];
-            if producer.gone {
+            if is_gone {
                 partition_queue.batches.clear();
             }
             partition_queue
@@ -502,7 +516,7 @@ impl Broker {
     /// Makes the producer report its first batch as failed, whether or not the broker appended it.
     fn time_out(&mut self, producer: usize, partition: usize) {
         let producer = &mut self.producers[producer];
-        if !producer.gone && !producer.queues[partition].batches.is_empty() {
+        if !producer.is_gone(partition) && !producer.queues[partition].batches.is_empty() {
             producer.give_up(partition);
         }
     }
@@ -604,11 +618,14 @@ impl Producer {
         self.fatal || self.failed_locally || self.gone
     }
 
-    /// Fails the partition's first batch, and with it everything that is not acknowledged.
+    /// Fails the partition's first batch, and with it everything that its member of the pool has not had acknowledged.
     fn give_up(&mut self, partition: usize) {
-        self.fatal = true;
-        for at in 0..PARTITIONS {
-            let partition_queue = &mut self.queues[(partition + at) % PARTITIONS];
+        for at in (partition..partition + PARTITIONS).map(|at| at % PARTITIONS) {
+            if at % self.pool != partition % self.pool {
+                continue;
+            }
+            let partition_queue = &mut self.queues[at];
+            partition_queue.has_given_up = true;
             for batch in &mut partition_queue.batches {
                 self.reports
                     .extend(batch.records.iter().map(|(seq, _)| failed(*seq)));
@@ -625,7 +642,13 @@ impl Producer {
                 .batches
                 .retain(|batch| batch.state == State::Sent);
         }
-        self.gone = true;
+        if self.queues.iter().all(|queue| queue.has_given_up) {
+            (self.fatal, self.gone) = (true, true);
+        }
+    }
+
+    fn is_gone(&self, partition: usize) -> bool {
+        self.gone || self.queues[partition].has_given_up
     }
 }
 

@@ -71,6 +71,7 @@ enum Variant {
     Streaming,
     Messages,
     Recovery,
+    Pool,
 }
 
 fn history(
@@ -85,6 +86,7 @@ fn history(
         Variant::Streaming => world.enable_streaming(),
         Variant::Messages => world.enable_messages(),
         Variant::Recovery => world.enable_recovery(),
+        Variant::Pool => world.enable_pool(),
     }
     catch_unwind(AssertUnwindSafe(|| world.run()))
         .map_err(|_| LAST_PANIC.with_borrow(String::clone))
@@ -164,6 +166,16 @@ fn every_history_with_messages_satisfies_the_invariants() {
     for exactly_once in [false, true] {
         let seeds = variable("SEEDS", 5_000).div_ceil(10);
         run_histories(seeds, exactly_once, Variant::Messages);
+    }
+}
+
+/// Partitions have their own connections and changing leaders, and the stream does not wait for their first records.
+/// Without Kafka transactions, a session also has two producers.
+#[test]
+fn every_history_with_a_pool_satisfies_the_invariants() {
+    for exactly_once in [false, true] {
+        let seeds = variable("SEEDS", 5_000).div_ceil(4);
+        run_histories(seeds, exactly_once, Variant::Pool);
     }
 }
 

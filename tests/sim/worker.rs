@@ -480,6 +480,7 @@ impl Start {
             },
             false,
         );
+        relay.driver.waits_for_first_records = env.broker.pool.is_none();
         relay.set_quarantine(self.quarantine.take().expect("the quarantine was loaded"));
         note!(env, "replay filter: {:?}", opening.start().passing);
         if let Some(passing) = &opening.start().passing {

@@ -872,6 +872,10 @@ impl World {
         self.env.servers[0].wal.as_mut().unwrap().is_message = Some(is_message);
     }
 
+    pub fn enable_pool(&mut self) {
+        self.env.broker.pool = Some(if self.env.settings.exactly_once { 1 } else { 2 });
+    }
+
     /// Runs the history to its end, and panics if an invariant is violated.
     pub fn run(mut self) -> HistoryStats {
         let steps = self.env.settings.steps;

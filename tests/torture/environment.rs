@@ -181,8 +181,11 @@ impl<'a> TortureEnv<'a> {
                 &[Invariant::PositionBehindTopic],
                 "committed records become visible after a short delay",
             );
-            env.write_config();
+        } else {
+            // The topic has too few partitions to get a pool by default.
+            env.settings.kafka = "producers = 3".to_owned();
         }
+        env.write_config();
         env.exempt(
             &[Invariant::SlotForward],
             "a crash rewinds a slot to its last saved state",

@@ -18,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::kafka::cluster::existing_topics;
 use crate::kafka::fenced::newer_brokers;
 use crate::kafka::metadata::with_client;
+use crate::kafka::overview::Overview;
 use crate::kafka::polled_producer::PolledProducer;
 use crate::kafka::producer::Producer;
 use crate::kafka::topics::is_other_cluster;
@@ -50,7 +51,13 @@ impl Producer {
     pub(crate) async fn compare_offsets(&self, stored: &PartitionOffsets) {
         let (client, offsets) = (Arc::downgrade(&self.client), self.offsets());
         offsets.load(stored);
-        let poll = tokio::task::spawn_blocking(move || offsets.poll(&client, &BTreeSet::new()));
+        let stored = stored.clone();
+        let poll = tokio::task::spawn_blocking(move || {
+            let intact = client
+                .upgrade()
+                .map(|client| intact_topics(&client, &stored));
+            offsets.poll(&client, &intact.unwrap_or_default(), &BTreeSet::new())
+        });
         let _ = tokio::time::timeout(FIRST_POLL_WAIT, poll).await;
     }
 
@@ -62,7 +69,9 @@ impl Producer {
             while client.strong_count() > 0 {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let (client, offsets) = (client.clone(), offsets.clone());
-                let poll = tokio::task::spawn_blocking(move || offsets.poll(&client, &missing));
+                let poll = tokio::task::spawn_blocking(move || {
+                    offsets.poll(&client, &BTreeSet::new(), &missing)
+                });
                 missing = poll.await.unwrap_or_default();
             }
         });
@@ -71,12 +80,13 @@ impl Producer {
 
 impl AcknowledgedOffsets {
     /// Compares every partition's end offset with the known one, and returns the topics that do
-    /// not exist. Blocks.
+    /// not exist. Skips the `intact` ones. Blocks.
     ///
     /// A broker may learn of a new topic late, so a topic counts as deleted only if it was also in `missing_before`.
     fn poll(
         &self,
         client: &Weak<PolledProducer>,
+        intact: &BTreeSet<String>,
         missing_before: &BTreeSet<String>,
     ) -> BTreeSet<String> {
         // Read the known offsets first: one that is acknowledged after the broker's answer would be
@@ -84,7 +94,7 @@ impl AcknowledgedOffsets {
         let (mut known, mut resets) = (PartitionOffsets::new(), BTreeMap::new());
         for topic in &self.0.lock().all {
             let ends = topic.ends(|known| known.acknowledged.max(known.stored));
-            if !ends.is_empty() {
+            if !ends.is_empty() && !intact.contains(&topic.name) {
                 known.insert(topic.name.clone(), ends);
                 resets.insert(topic.name.clone(), topic.resets);
             }
@@ -107,6 +117,23 @@ impl AcknowledgedOffsets {
         }
         missing
     }
+}
+
+/// Returns topics that reach their `known` end offsets, without a request for each of them. It proves
+/// nothing about the others. Blocks.
+fn intact_topics(client: &PolledProducer, known: &PartitionOffsets) -> BTreeSet<String> {
+    let overview = Overview::fetch(client, known.len(), POLL_TIMEOUT);
+    let mut partitions = PartitionsByLeader::default();
+    for found in known.keys().filter_map(|topic| overview.find(topic)) {
+        for partition in found.partitions() {
+            partitions.add(found.name(), partition);
+        }
+    }
+    let now = partitions.offsets(client.client(), Offset::End, POLL_TIMEOUT);
+    let intact = known.iter().filter(|(topic, ends)| {
+        (ends.iter()).all(|(partition, end)| offset_of(&now, topic, *partition) >= Some(*end))
+    });
+    intact.map(|(topic, _)| topic.clone()).collect()
 }
 
 /// Compares the topics' end offsets with the `known` ones, and omits the topics for which no broker

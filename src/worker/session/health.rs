@@ -8,6 +8,7 @@ use crate::core::{Diagnostic, Lsn};
 use crate::error::Result;
 use crate::kafka::KafkaHealth;
 use crate::kafka::broker_errors::describe_throttling;
+use crate::kafka::statistics::ProducerStatistics;
 use crate::output::Throttle;
 use crate::state::notes::BlockedEvent;
 use crate::worker::carry_over::CarryOver;
@@ -39,6 +40,8 @@ pub(crate) struct Health {
     /// The confirmed LSN, and the time for which it has not advanced although events wait.
     stalled: Option<(Lsn, Stopwatch)>,
     is_stall_logged: bool,
+    /// The producer's statistics at the last tick.
+    statistics: ProducerStatistics,
 }
 
 impl Health {
@@ -143,15 +146,17 @@ impl Health {
         }
     }
 
-    /// Fails if the producer cannot deliver any more.
+    /// Passes the latest probe's findings to the producer, and fails if it cannot deliver any more.
     pub(super) fn check_producer(
         &mut self,
         state: &SessionState,
-        pipeline: &Pipeline,
+        pipeline: &mut Pipeline,
     ) -> Result<()> {
-        let (producer, kafka) = (&pipeline.producer, pipeline.kafka.borrow());
+        let stuck = state.stuck(pipeline.now());
+        let (producer, kafka) = (&mut pipeline.producer, pipeline.kafka.borrow());
+        producer.follow_leaders(&kafka.leaders);
         producer.check()?;
-        if state.stuck(pipeline.now()) >= MISSING_TOPIC_AFTER {
+        if stuck >= MISSING_TOPIC_AFTER {
             producer.check_topics(&kafka)?;
         }
         if self.is_stuck && self.fence_checked.elapsed() >= STUCK_AFTER {
@@ -164,7 +169,9 @@ impl Health {
     pub(super) fn tick(&mut self, state: &SessionState, pipeline: &Pipeline, carry: &CarryOver) {
         let mut status = carry.status.lock();
         status.lost_topics = pipeline.counters.notes.lock().lost.len();
-        status.kafka = pipeline.producer.statistics();
+        let statistics = pipeline.producer.statistics();
+        status.kafka.advance(self.statistics, statistics);
+        self.statistics = statistics;
         for (topic, count) in &pipeline.kafka.borrow().partitions {
             if let Some(partitions) = status.topics.get_mut(topic) {
                 partitions.current = *count;

@@ -173,6 +173,7 @@ impl SessionOutcome {
             .max(carry.suspects_until)
             .filter(|_| state.untaken);
         carry.blocked_reason = error.filter(|_| state.untaken).map(Error::diagnostic);
+        carry.delivery_failed = state.relay.driver.has_failed();
         carry.published = counters.last_published();
         carry.uses_database_encoding |= error.is_some_and(is_untranslatable);
         if self.advanced {

@@ -17,7 +17,7 @@ use crate::support::timeouts::fail_timed_out;
 const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
 
 /// Returns a test environment whose topics are named `PREFIX.AGGREGATETYPE`, and the unique prefix.
-fn routed_env(kafka: &str) -> (TestEnv, String) {
+pub fn routed_env(kafka: &str) -> (TestEnv, String) {
     let mut env = TestEnv::new();
     let prefix = unique();
     env.sql(TABLE);
@@ -31,7 +31,7 @@ fn routed_env(kafka: &str) -> (TestEnv, String) {
     (env, prefix)
 }
 
-fn insert(env: &mut TestEnv, kind: &str, keys: std::ops::Range<u32>) {
+pub fn insert(env: &mut TestEnv, kind: &str, keys: std::ops::Range<u32>) {
     env.sql(&format!(
         "INSERT INTO outbox (aggregatetype, aggregateid, payload) SELECT '{kind}', k, k FROM generate_series({}, {}) k",
         keys.start,

@@ -1,0 +1,215 @@
+//! Many partitions and topics: the pool of producers, and the requests that a start needs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+
+use crate::delivery::topics::{insert, routed_env};
+use crate::faults::producers::{Flag, WITNESS, behind_proxy};
+use crate::support::eventually;
+use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION};
+use crate::support::oracle::Topic;
+use crate::support::settings::set;
+use crate::support::test_env::TestEnv;
+
+const METADATA: i16 = 3;
+
+/// Producer ids by topic and partition.
+type ProducerIds = BTreeMap<(String, i32), BTreeSet<i64>>;
+
+/// The producers that have sent events.
+#[derive(Clone, Default)]
+struct Senders(Arc<Mutex<ProducerIds>>);
+
+impl Senders {
+    fn watch(proxy: &KafkaProxy) -> Self {
+        let senders = Senders::default();
+        let seen = senders.clone();
+        proxy.set_rule(move |request| {
+            if let Some(batch) = request
+                .batch
+                .as_ref()
+                .filter(|batch| batch.topic != WITNESS)
+            {
+                let mut seen = seen.0.lock().unwrap();
+                let ids = seen.entry((batch.topic.clone(), batch.partition));
+                ids.or_default().insert(batch.producer_id);
+            }
+            Action::Forward
+        });
+        senders
+    }
+
+    /// Returns how many partitions each producer has, after asserting that none has changed its producer.
+    fn shares(&self) -> Vec<usize> {
+        let mut shares: BTreeMap<i64, usize> = BTreeMap::new();
+        for (partition, ids) in self.0.lock().unwrap().iter() {
+            assert_eq!(ids.len(), 1, "{partition:?}");
+            *shares.entry(*ids.first().unwrap()).or_default() += 1;
+        }
+        let mut shares = Vec::from_iter(shares.into_values());
+        shares.sort_unstable();
+        shares
+    }
+}
+
+fn with_partitions(partitions: i32, kafka: &str, exactly_once: bool) -> (TestEnv, KafkaProxy) {
+    let mut env = TestEnv::new();
+    if partitions > env.topic.partitions {
+        env.topic.grow(partitions);
+    }
+    kafka.clone_into(&mut env.settings.kafka);
+    behind_proxy(env, exactly_once)
+}
+
+fn shares_of(partitions: i32, kafka: &str, exactly_once: bool) -> Vec<usize> {
+    let (mut env, proxy) = with_partitions(partitions, kafka, exactly_once);
+    let senders = Senders::watch(&proxy);
+    let mut worker = env.start_streaming();
+    env.insert_many(1, 3000);
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+    worker.stop();
+    assert_eq!(proxy.overlaps(), 0);
+    senders.shares()
+}
+
+#[apply(test)]
+fn many_partitions_are_dealt_to_at_most_eight_producers() {
+    assert_eq!(shares_of(40, "", false), [5; 8]);
+}
+
+#[apply(test)]
+fn six_partitions_keep_one_producer() {
+    assert_eq!(shares_of(6, "", false), [6]);
+}
+
+#[apply(test)]
+fn the_setting_fixes_the_number_of_producers() {
+    assert_eq!(shares_of(6, "producers = 2", false), [3, 3]);
+    assert_eq!(shares_of(12, "producers = 1", false), [12]);
+}
+
+#[apply(test)]
+#[before_release]
+fn kafka_transactions_keep_one_producer() {
+    assert_eq!(shares_of(12, "", true), [12]);
+}
+
+#[apply(test)]
+fn an_impossible_number_of_producers_is_a_usage_error() {
+    let mut env = TestEnv::new();
+    for (kafka, says) in [
+        ("producers = 0", "between 1 and 8"),
+        ("producers = 9", "between 1 and 8"),
+        (
+            "producers = 2\ndelivery = 'exactly_once'",
+            "has one producer",
+        ),
+    ] {
+        env.configure(set().kafka(kafka));
+        env.assert_usage_error(&["init"], &[says]);
+    }
+}
+
+#[apply(test)]
+fn the_pool_grows_for_a_new_topic_and_moves_no_partition() {
+    let (mut env, prefix) = routed_env("");
+    let proxy = KafkaProxy::start(&env.brokers);
+    env.brokers = proxy.brokers();
+    env.write_config();
+    let senders = Senders::watch(&proxy);
+    let [first, second] = ["a", "b"]
+        .map(|kind| Topic::create(&env.topic.brokers, &format!("{prefix}.{kind}"), 6, &[]));
+    let mut worker = env.start_streaming();
+    insert(&mut env, "a", 0..200);
+    first.wait_for_count(200);
+    assert_eq!(senders.shares(), [6]);
+    insert(&mut env, "b", 0..200);
+    insert(&mut env, "a", 0..200);
+    second.wait_for_count(200);
+    first.wait_for_count(400);
+    assert_eq!(senders.shares(), [2, 2, 2, 6]);
+    worker.stop();
+}
+
+#[apply(test)]
+fn the_failure_of_one_producer_replaces_all_and_loses_nothing() {
+    let (mut env, proxy) = with_partitions(12, "", false);
+    let before = Senders::watch(&proxy);
+    let mut worker = env.start_streaming();
+    env.insert_many(1, 1000);
+    env.wait_delivered();
+    env.wait_confirmed();
+    let (topic, rejected) = (env.topic.name.clone(), Flag::default());
+    proxy.set_rule(move |request| match request.batch_for(&topic) {
+        Some(batch) if batch.partition == 2 && rejected.raise() => Action::Reject(POLICY_VIOLATION),
+        _ => Action::Forward,
+    });
+    env.insert_many(2, 1000);
+    worker.wait_for_log("POLICY_VIOLATION");
+    env.wait_delivered();
+    let after = Senders::watch(&proxy);
+    env.insert_many(3, 1000);
+    env.wait_delivered();
+    assert_eq!(after.shares(), [3; 4]);
+    let [before, after] = [before, after].map(|senders| senders.0.lock().unwrap().clone());
+    assert!(before.iter().all(|(at, ids)| ids.is_disjoint(&after[at])));
+    worker.stop();
+}
+
+#[apply(test)]
+fn the_first_record_of_a_partition_holds_back_no_other_partition() {
+    let (mut env, proxy) = with_partitions(6, "", false);
+    let mut worker = env.start_streaming();
+    let (topic, release) = (env.topic.name.clone(), Flag::default());
+    let (released, batches) = (release.clone(), Arc::new(Mutex::new(Vec::new())));
+    let sizes = batches.clone();
+    proxy.set_rule(move |request| {
+        if let Some(batch) = request.batch_for(&topic) {
+            released.wait("the test releases the batches");
+            sizes.lock().unwrap().push(batch.records);
+        }
+        Action::Forward
+    });
+    env.insert(1, 3);
+    env.insert(2, 3);
+    eventually("the worker has read all events", || {
+        let metrics = worker.get("/metrics").1;
+        metrics
+            .contains("outbox_tailer_in_flight_events 6.0\n")
+            .then_some(())
+    });
+    release.raise();
+    env.wait_delivered();
+    assert_eq!(*batches.lock().unwrap(), [1, 1, 2, 2]);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_restart_does_not_request_each_topic() {
+    const TOPICS: usize = 60;
+    // A pool would look up its topics in the background.
+    let (mut env, prefix) = routed_env("producers = 1");
+    let kinds = Vec::from_iter((0..TOPICS).map(|n| format!("t{n}")));
+    let names = Vec::from_iter(kinds.iter().map(|kind| format!("{prefix}.{kind}")));
+    let topics = Topic::create_all(&env.topic.brokers, &names, 1, &[]);
+    kinds.iter().for_each(|kind| insert(&mut env, kind, 0..1));
+    let mut worker = env.start_streaming();
+    topics[TOPICS - 1].wait_for_count(1);
+    env.wait_confirmed();
+    worker.stop();
+
+    let proxy = KafkaProxy::start(&env.brokers);
+    env.brokers = proxy.brokers();
+    env.write_config();
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = requests.clone();
+    proxy.set_rule(move |request| {
+        counter.fetch_add(usize::from(request.api_key == METADATA), SeqCst);
+        Action::Forward
+    });
+    let mut worker = env.start_streaming();
+    let requests = requests.load(SeqCst);
+    assert!(requests < TOPICS, "{requests} Metadata requests");
+    worker.stop();
+}
