@@ -42,6 +42,7 @@ mod automatic;
 mod compaction;
 mod deliveries;
 mod evidence;
+mod filters;
 mod missing;
 mod old_slot;
 mod omissions;
@@ -53,6 +54,7 @@ mod sightings;
 mod skips;
 mod topics;
 mod uncertain;
+mod withheld;
 
 use assessment::{Assessment, Doubt, declined};
 use evidence::Examination;

@@ -199,15 +199,17 @@ pub(super) async fn rows(server: &Server, now: &Descriptor, purpose: Purpose) ->
                 "set header_format = \"text\" in [[outbox]], or use an id column of another type",
             );
         }
-        if purpose == Purpose::Recover
+        if matches!(purpose, Purpose::Recover | Purpose::Run | Purpose::Init)
             && table.has_key()
             && let Ok(order) = order_of(client, table, oid).await
         {
+            let is_unknown = matches!(order, EventOrder::Unknown | EventOrder::Unreliable(..));
+            let is_for_recover = purpose == Purpose::Recover;
+            if !is_for_recover && !is_unknown && order != EventOrder::CommitTimes {
+                continue;
+            }
             findings.add(
-                Warning::Order.note_if(!matches!(
-                    order,
-                    EventOrder::Unknown | EventOrder::Unreliable(..)
-                )),
+                Warning::Order.note_if(!(is_for_recover && is_unknown)),
                 format!("table {name}: {order}"),
                 "a way to sort the stored events of each key, for `outbox-tailer recover`",
                 "set `order` in [[outbox]] to a column that increases with each event of a key",

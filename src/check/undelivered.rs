@@ -11,9 +11,10 @@ use crate::config::WitnessConfig;
 use crate::core::plural::counted_as;
 use crate::error::{ErrorKind, Result, blocking};
 use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
+use crate::outbox::reused_ids::numbered_tables;
 use crate::outbox::topic::{ReadStart, TopicReader};
-use crate::outbox::{gaps::unexplained_deletes, reused_ids::numbered_tables};
 use crate::postgres::catalog::descriptor::Descriptor;
+use crate::state::deletes::unexplained_deletes;
 use crate::state::verification::{self, VerificationMode};
 use crate::state::{not_streamed, position::PositionRow, quarantine, recovery::RecoveryFacts};
 

@@ -1,20 +1,18 @@
 //! Detects events that were deleted from the outbox table before they were published.
 //!
 //! Such events cannot be recovered. If each key's events are numbered consecutively, they show as
-//! gaps in the numbers. The server's statistics also show that something other than `prune` deletes rows.
+//! gaps in the numbers.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::Serialize;
 
-use crate::core::plural::counted;
 use crate::error::Result;
 use crate::outbox::reading::{READ_TABLE, text};
 use crate::outbox::rows::StoredTable;
 use crate::output::note;
-use crate::postgres::{Query, apply, from_row};
+use crate::postgres::Query;
 use crate::state::standing::Standing;
 
 /// An inclusive range of one key's event numbers that are neither in the table nor in the topic.
@@ -186,41 +184,6 @@ pub(crate) fn range_text(from: i64, to: i64) -> String {
     } else {
         format!("{from} to {to}")
     }
-}
-
-/// A table or partition from which rows were deleted, according to the server's statistics.
-#[apply(from_row)]
-pub(crate) struct CountedDeletes {
-    pub oid: u32,
-    /// The relation's name, quoted for SQL.
-    name: String,
-    rows: i64,
-}
-
-impl fmt::Display for CountedDeletes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "PostgreSQL has counted {} in table {}, none of them by prune (the count can include cutover's rolled-back test deletes)",
-            counted(self.rows, "deleted row"),
-            self.name
-        )
-    }
-}
-
-/// Returns the deletes from these tables and their partitions. It is meaningful only where `prune`
-/// has deleted nothing. A crash or a failover resets the statistics, so an empty result proves nothing.
-pub(crate) async fn unexplained_deletes(
-    client: &impl Query,
-    tables: &[u32],
-) -> Result<Vec<CountedDeletes>> {
-    let sql = "SELECT oid, oid::regclass::text AS name, pg_stat_get_tuples_deleted(oid) AS rows
-               FROM (SELECT t FROM unnest($1::oid[]) t
-                     UNION SELECT relid::oid FROM unnest($1::oid[]) t, pg_partition_tree(t::regclass)) tree(oid)
-               WHERE pg_stat_get_tuples_deleted(oid) > 0 ORDER BY 2";
-    client
-        .rows("read the statistics of the outbox tables", sql, &[&tables])
-        .await
 }
 
 /// Returns whether the `order` column counts each key's events, so that a missing number is a

@@ -28,6 +28,8 @@ pub(crate) enum EventOrder {
     /// Commit timestamps. They require `pageinspect` to show that a row was never updated;
     /// otherwise the timestamp would be that of the update.
     CommitTimes,
+    /// The order of the rows' transactions, which an operator has chosen for one recovery.
+    Chosen(TransactionOrder),
     /// Nothing orders the events, so at most one event per key can be republished.
     Unknown,
 }
@@ -53,7 +55,7 @@ impl EventOrder {
             | EventOrder::Unreliable(column, _)
             | EventOrder::Column(column) => std::slice::from_ref(column),
             EventOrder::PrimaryKey(columns) => columns,
-            EventOrder::CommitTimes | EventOrder::Unknown => &[],
+            EventOrder::CommitTimes | EventOrder::Chosen(_) | EventOrder::Unknown => &[],
         }
     }
 }
@@ -81,11 +83,70 @@ impl fmt::Display for EventOrder {
                 f,
                 "commit timestamps order the events of each key, but only if no row is updated and no two events of a key are written in one transaction; {ORDER_HINT}"
             ),
+            EventOrder::Chosen(order) => write!(
+                f,
+                "where no column orders the events of a key, they are ordered by {order}"
+            ),
             EventOrder::Unknown => write!(
                 f,
-                "no column orders the events of each key, so at most one missing event per key can be republished; {ORDER_HINT}"
+                "no column orders the events of each key, so several missing events of a key need `outbox-tailer recover --order-by`, whose order is not certain; {ORDER_HINT}"
             ),
         }
+    }
+}
+
+/// An order that follows from the transactions that wrote the rows. It is commit order only under
+/// conditions that the rows do not show, so it is never inferred.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum TransactionOrder {
+    /// Right if no row was updated or rewritten; needs track_commit_timestamp
+    CommitTime,
+    /// Right if no row was updated or rewritten, no savepoint was used, and each transaction locked
+    /// its key before any other write
+    TransactionId,
+}
+
+impl TransactionOrder {
+    /// Returns the SQL expressions that sort rows `r`. Within a transaction, the command id orders
+    /// the statements, and the rows of one statement are usually stored in order.
+    pub(crate) fn sort_keys(self) -> [String; 3] {
+        let transaction = match self {
+            TransactionOrder::CommitTime => "pg_xact_commit_timestamp(r.xmin)",
+            TransactionOrder::TransactionId => "-age(r.xmin)::bigint",
+        };
+        [transaction, "r.cmin::text::bigint", "r.ctid"].map(String::from)
+    }
+
+    /// Returns the orders that the server offers, the best first.
+    pub(crate) async fn available(client: &impl Query) -> Result<&'static [Self]> {
+        let sql = "SELECT current_setting('track_commit_timestamp')::boolean";
+        Ok(
+            match client.one("read the server settings", sql, &[]).await? {
+                true => &[Self::CommitTime, Self::TransactionId],
+                false => &[Self::TransactionId],
+            },
+        )
+    }
+
+    pub(crate) fn option(self) -> &'static str {
+        match self {
+            TransactionOrder::CommitTime => "--order-by commit-time",
+            TransactionOrder::TransactionId => "--order-by transaction-id",
+        }
+    }
+}
+
+/// Names the order, and says when it is right.
+impl fmt::Display for TransactionOrder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            TransactionOrder::CommitTime => {
+                "commit timestamp, which is right if no row was updated or rewritten"
+            }
+            TransactionOrder::TransactionId => {
+                "transaction id, which is right if no row was updated or rewritten, no savepoint was used, and each transaction locked its key before any other write"
+            }
+        })
     }
 }
 

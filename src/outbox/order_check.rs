@@ -2,7 +2,7 @@
 
 use tokio_postgres::Transaction;
 
-use super::order::{EventOrder, ORDER_HINT};
+use super::order::{EventOrder, ORDER_HINT, TransactionOrder};
 use super::reading::{self, READ_TABLE, Scan, text};
 use super::records::{Digest, digest_of};
 use super::rows::StoredTable;
@@ -21,6 +21,23 @@ const COMMIT_TIME_SQL: &str = "CASE WHEN (SELECT i.t_infomask & 8192 = 0
 const KEYS_SHOWN: usize = 5;
 
 impl StoredTable {
+    /// Sorts the events by their transactions wherever the columns leave their order open. Returns
+    /// false, and changes nothing, if a reliable `order` column is configured.
+    pub(crate) fn choose_order(&mut self, order: TransactionOrder) -> bool {
+        self.order = match self.order_source {
+            EventOrder::Configured { .. } => return false,
+            // A row without a value is older than the column.
+            EventOrder::Column(_) | EventOrder::PrimaryKey(_) => {
+                let sort_keys = |column: &String| [format!("{column} IS NOT NULL"), column.clone()];
+                self.order.iter().flat_map(sort_keys).collect()
+            }
+            _ => Vec::new(),
+        };
+        self.order.extend(order.sort_keys());
+        self.order_source = EventOrder::Chosen(order);
+        true
+    }
+
     /// Checks that [`StoredTable::scan`] returns each key's events in order. Only rows that match
     /// `condition`, and whose [digest](crate::postgres::catalog::event::EventSql::digest) `is_wanted` accepts, are considered. The error lists keys
     /// that have several events in an unknown order.
@@ -32,7 +49,16 @@ impl StoredTable {
         is_wanted: impl Fn(Digest) -> bool,
     ) -> Result<()> {
         match &self.order_source {
-            EventOrder::Configured { .. } => Ok(()),
+            EventOrder::Configured { .. } | EventOrder::Chosen(TransactionOrder::TransactionId) => {
+                Ok(())
+            }
+            // A transaction has no commit timestamp if it is very old, or if the setting was off.
+            EventOrder::Chosen(TransactionOrder::CommitTime) => {
+                let sort_key =
+                    "pg_xact_commit_timestamp(r.xmin)::text || r.tableoid::text || r.ctid::text";
+                self.check_sort_key(transaction, sort_key, condition, is_wanted)
+                    .await
+            }
             // Only a warning: the application may supply better values than the default.
             EventOrder::Unreliable(..) => {
                 tracing::warn!("table {}: {}", self.name, self.order_source);

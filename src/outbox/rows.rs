@@ -231,10 +231,17 @@ impl StoredTable {
         if self.unconvertible.is_empty() {
             return condition.to_owned();
         }
+        format!(
+            "{condition} AND NOT {}",
+            self.has_digest(&self.unconvertible)
+        )
+    }
+
+    /// Returns the SQL condition that row `r` has one of these digests, of which there must be some.
+    pub(crate) fn has_digest<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) -> String {
         let hex = |digest: &Digest| format!("'\\x{:032x}'", u128::from_be_bytes(*digest));
-        let digests = Vec::from_iter(self.unconvertible.iter().map(hex)).join(", ");
-        let digest = self.standings.event.digest();
-        format!("{condition} AND {digest} NOT IN ({digests})")
+        let digests = Vec::from_iter(digests.into_iter().map(hex)).join(", ");
+        format!("({} IN ({digests}))", self.standings.event.digest())
     }
 
     /// Returns a query for `columns` of the rows that match `condition`, grouped by key and in

@@ -49,6 +49,10 @@ impl PassedWatermark {
         }))
     }
 
+    pub(crate) fn lsn(&self) -> Lsn {
+        self.watermark.lsn
+    }
+
     /// Returns the SQL condition that the server's statistics were reset after the watermark was
     /// taken. A crash resets them all, including the archiver's.
     pub(crate) fn precedes_statistics(&self) -> String {

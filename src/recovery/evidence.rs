@@ -7,14 +7,16 @@ use crate::core::recovery::{Decline, Evidence, approve};
 use crate::core::{Diagnostic, fork::HistoryLoss, plural::counted_as, quote};
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::registry::RegistryErrorKind;
-use crate::outbox::gaps::{numbers_consecutively, unexplained_deletes};
+use crate::outbox::gaps::numbers_consecutively;
 use crate::outbox::reused_ids::{NumberedTable, ReusedIds, numbered_tables};
 use crate::outbox::{reading::READ_TABLE, schemas::SchemaFetcher};
 use crate::output::note;
 use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, slot::database};
 use crate::recovery::assessment::{Assessment, Doubt};
+use crate::recovery::filters::updated_out_of_filter;
 use crate::recovery::{report::RecoveryReport, rows::OutboxRows};
+use crate::state::deletes::unexplained_deletes;
 use crate::state::recovery::{RecoveryFacts, rewritten_since_position};
 use crate::state::{audit::AuditAction, ownership::Ownership};
 
@@ -51,6 +53,10 @@ impl Examination<'_, '_> {
                 assessment.add(Doubt::new(Decline::DeletedRows, found));
             }
             self.check_bypassed_rows(assessment).await?;
+            let filtered = updated_out_of_filter(self.rows, client, self.transaction).await?;
+            for found in self.rows.withheld.doubts.iter().cloned().chain(filtered) {
+                assessment.add(Doubt::new(Decline::UnknownDelivery, found));
+            }
             self.recall_decline(assessment);
         }
         let warnings = self.report.reused_ids.iter().map(ReusedIds::warning);

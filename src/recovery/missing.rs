@@ -43,6 +43,7 @@ pub(super) async fn find_missing(
     report: &mut RecoveryReport,
     assessment: &mut Assessment,
 ) -> Result<Vec<Digest>> {
+    rows.assign_withheld(transaction).await?;
     let plan = rows.plan;
     let sealed = plan.row.as_ref().and_then(|row| {
         Some(UNIX_EPOCH + Duration::from_secs_f64(row.seal.as_ref()?.at) - CLOCK_SKEW)
@@ -73,6 +74,8 @@ pub(super) async fn find_missing(
     report.left_out = search.rows.skips.check()?;
     if search.rows.events.missing() > 0 {
         search.run().await?;
+        let rows = &mut *search.rows;
+        rows.withheld.settle(&mut rows.events, &mut rows.skips);
         search.find_expired().await?;
         search.found = std::mem::take(&mut search.found)
             .read_dead_letters(search.rows)

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use crate::core::{Diagnostic, Lsn, fork::HistoryLoss, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result, with_refreshed_copy_hint};
 use crate::kafka::witness::WitnessRecord;
+use crate::outbox::order::TransactionOrder;
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
 use crate::recovery::omissions::UnprovenOptions;
 use crate::state::consistent_point;
@@ -41,6 +42,9 @@ pub struct RecoverOptions {
     /// Replace the slot although the logical decoding messages in the gap cannot be recovered
     #[arg(long, hide_short_help = true)]
     pub abandon_messages: bool,
+    /// Order the events of a key by their transactions where no column orders them
+    #[arg(long, value_name = "ORDER", hide_short_help = true)]
+    pub order_by: Option<TransactionOrder>,
     /// Seconds to wait for locks and for older transactions
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,

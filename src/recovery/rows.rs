@@ -7,21 +7,24 @@ use tokio_postgres::{Client, Transaction};
 
 use crate::config::{Config, qualified};
 use crate::core::Sources;
-use crate::error::{Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
+use crate::outbox::order::TransactionOrder;
 use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
 use crate::outbox::{
     fingerprints::Fingerprinter, order::EventOrder, rows::StoredTable, topic::high_watermarks,
     unproven::PassedWatermark,
 };
+use crate::output::note;
 use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, row_filters::RowFilters};
 use crate::recovery::deliveries::{Deliveries, Delivery};
+use crate::recovery::withheld::{EntryMatcher, WithheldRows};
 use crate::recovery::{plan::RecoveryPlan, skips::Skips};
 use crate::state::context::Context;
 use crate::state::forks::Forks;
-use crate::state::snapshot;
 use crate::state::standing::Standing;
+use crate::state::{quarantine, snapshot, withheld};
 
 pub(super) struct OutboxRows<'a> {
     pub config: &'a Config,
@@ -39,6 +42,7 @@ pub(super) struct OutboxRows<'a> {
     pub was_promoted: bool,
     pub events: Deliveries,
     pub skips: Skips<'a>,
+    pub withheld: WithheldRows,
     /// The topics to which the unproven events are routed.
     pub topics: BTreeSet<String>,
     /// The partition count that the partitioner has used so far, by topic.
@@ -63,6 +67,9 @@ impl<'a> OutboxRows<'a> {
             labels.push(Fingerprinter::new(source, &table));
             tables.push(table);
         }
+        if let Some(order) = plan.args.order_by {
+            choose_order(client, &mut tables, order).await?;
+        }
         let passed = match plan.position {
             Some(position) => {
                 PassedWatermark::find(client, slot, position, plan.unproven_relations(now)).await?
@@ -80,6 +87,7 @@ impl<'a> OutboxRows<'a> {
             was_promoted: false,
             events: Deliveries::default(),
             skips: Skips::new(&plan.args.skip, config.tables.len()),
+            withheld: WithheldRows::default(),
             topics: BTreeSet::new(),
             recorded_partitions: plan
                 .row
@@ -87,6 +95,27 @@ impl<'a> OutboxRows<'a> {
                 .map(|row| row.partitions.clone())
                 .unwrap_or_default(),
         })
+    }
+
+    /// Determines which rows are the skipped and quarantined events.
+    pub(super) async fn assign_withheld(&mut self, transaction: &Transaction<'_>) -> Result<()> {
+        let slot = &self.config.postgres.slot;
+        let successors = quarantine::replaced_tables(transaction, slot).await?;
+        for (table, settings) in self.tables.iter().zip(&self.config.tables) {
+            let replaced = successors
+                .iter()
+                .find_map(|(old, new)| (*new == table.oid).then_some(*old));
+            let entries =
+                withheld::read(transaction, slot, &table.name, table.oid, replaced).await?;
+            let matcher = EntryMatcher {
+                transaction,
+                table,
+                settings,
+                passed: self.passed.as_ref(),
+            };
+            self.withheld.assign(&matcher, entries).await?;
+        }
+        Ok(())
     }
 
     /// Returns the SQL condition for the rows that must be published unless Kafka has them.
@@ -105,6 +134,7 @@ impl<'a> OutboxRows<'a> {
             | Standing::Disputed
             | Standing::Acknowledged => false,
         });
+        let unproven = self.withheld.correct(table, unproven, &is_covered);
         match &self.plan.backlog {
             Some(backlog) => format!("{unproven} AND {}", backlog.condition),
             None => unproven,
@@ -124,11 +154,42 @@ impl<'a> OutboxRows<'a> {
                 !self.skips.events.contains(&event)
                     && self.events.of(event) != Some(Delivery::Delivered)
             };
-            table
-                .check_order(self.config, transaction, &self.condition(table), is_missing)
-                .await?;
+            let condition = self.condition(table);
+            match table
+                .check_order(self.config, transaction, &condition, is_missing)
+                .await
+            {
+                Err(e) if e.kind == ErrorKind::Usage && e.sqlstate().is_none() => {
+                    return Err(self.offer_orders(transaction, table, e).await?);
+                }
+                checked => checked?,
+            }
         }
         Ok(())
+    }
+
+    /// Adds the options that would order the table's events to `error`.
+    async fn offer_orders(
+        &self,
+        transaction: &Transaction<'_>,
+        table: &StoredTable,
+        mut error: Error,
+    ) -> Result<Error> {
+        let has_order_column = (self.config.tables.iter())
+            .any(|settings| settings.name() == table.name && settings.order.is_some());
+        // `cutover` has no such option.
+        if has_order_column || self.plan.backlog.is_some() {
+            return Ok(error);
+        }
+        for order in TransactionOrder::available(transaction).await? {
+            if self.plan.args.order_by != Some(*order) {
+                let option = order.option();
+                error = error.with_hint(format!(
+                    "or run `outbox-tailer recover {option}` to order them by {order}"
+                ));
+            }
+        }
+        Ok(error)
     }
 
     /// Makes the order check stricter than for an operator, who vouches for the `order` column.
@@ -267,4 +328,33 @@ impl<'a> OutboxRows<'a> {
         }
         Ok(())
     }
+}
+
+/// Applies `--order-by`. Fails if the server does not offer that order.
+async fn choose_order(
+    client: &Client,
+    tables: &mut [StoredTable],
+    order: TransactionOrder,
+) -> Result<()> {
+    let option = order.option();
+    if !TransactionOrder::available(client).await?.contains(&order) {
+        let other = TransactionOrder::TransactionId;
+        return Err(Error::usage(format!("{option} is not possible"))
+            .because(
+                "track_commit_timestamp is off, and turning it on affects only later transactions",
+            )
+            .with_hint(format!(
+                "use {} to order the events by {other}",
+                other.option()
+            )));
+    }
+    for table in tables {
+        let is_chosen = table.choose_order(order);
+        let (name, source) = (&table.name, &table.order_source);
+        note(&match is_chosen {
+            true => format!("table {name}: {source}"),
+            false => format!("{option} does not apply to table {name}: {source}"),
+        });
+    }
+    Ok(())
 }

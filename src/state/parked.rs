@@ -163,6 +163,17 @@ impl ParkedStore<'_> {
         self.client.rows(READ, sql, &[&self.slot]).await
     }
 
+    /// Returns the schema and the name that the key's table had when its first event was parked.
+    pub(crate) async fn former_name(&self, key: &ParkedKey) -> Result<Option<(String, String)>> {
+        let sql = "SELECT relation FROM outbox_tailer.set_aside WHERE id = $1";
+        let relation: Option<Vec<u8>> =
+            self.client.optional(READ, sql, &[&key.ids.first()]).await?;
+        Ok(match relation.as_deref().map(decode) {
+            Some(Ok(Message::Relation(relation))) => Some((relation.schema, relation.name)),
+            _ => None,
+        })
+    }
+
     /// Reads the events in `ids` that still exist and were not skipped, adapted to the table's
     /// current columns.
     pub(crate) async fn read(

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Client, types::Json};
 
-use super::{audit, refusal::LastRefusal, schema::SlotRows};
+use super::{audit, quarantine, refusal::LastRefusal, schema::SlotRows};
 use crate::config::Config;
 use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result};
@@ -203,7 +203,8 @@ pub(crate) async fn unseal(client: &impl Query, slot: &str) -> Result<()> {
 }
 
 /// Increments the epoch and moves the position past an accepted gap, to `resume` on `timeline`.
-/// Returns false if the row no longer matches `read`.
+/// Quarantined events follow a table that was replaced. Returns false if the row no longer matches
+/// `read`, and the caller must then roll back.
 pub(crate) async fn skip_gap(
     client: &impl Query,
     slot: &str,
@@ -212,6 +213,7 @@ pub(crate) async fn skip_gap(
     timeline: u32,
     accepted: &Descriptor,
 ) -> Result<bool> {
+    quarantine::follow_replaced_tables(client, slot).await?;
     let sql = format!(
         "{INCREMENT_EPOCH}, confirmed_lsn = $2, descriptor = $3, timeline = $6, refusal = NULL, updated_at = now()
          WHERE slot = $1 AND epoch = $4 AND confirmed_lsn = $5"
@@ -241,8 +243,10 @@ pub(crate) fn delete_sql(slot: &str) -> String {
     )
 }
 
-/// Deletes the position row. The caller inserts a new one in the same transaction.
+/// Deletes the position row. The caller inserts a new one in the same transaction, so quarantined
+/// events follow a table that was replaced.
 pub(crate) async fn delete(client: &impl Query, slot: &str) -> Result<()> {
+    quarantine::follow_replaced_tables(client, slot).await?;
     client
         .write("delete the position row", &delete_sql(slot), &[])
         .await

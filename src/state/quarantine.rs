@@ -1,6 +1,6 @@
 //! Stores quarantined events (parked events and dead letters) in table `outbox_tailer.set_aside`.
 
-use std::{sync::Arc, time::SystemTime};
+use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 
 use tokio_postgres::Row;
 
@@ -47,6 +47,16 @@ pub(super) async fn select<T: FromRow>(
 /// Loads the slot's quarantine before a session streams. No other process may move the position
 /// meanwhile.
 pub(crate) async fn read(client: &impl Query, slot: &str, limit: Limit) -> Result<Quarantine> {
+    read_replacing(client, slot, limit, &BTreeMap::new()).await
+}
+
+/// Works like [`read`], but attributes the events of [`replaced_tables`] to their successors.
+pub(crate) async fn read_replacing(
+    client: &impl Query,
+    slot: &str,
+    limit: Limit,
+    successors: &BTreeMap<u32, u32>,
+) -> Result<Quarantine> {
     let mut quarantine = Quarantine::new(limit);
     let sql = "SELECT table_oid::oid, way, key, bytes, commit_lsn, ordinal, event_id, coalesce(why, '') AS why, committed_at
                FROM outbox_tailer.set_aside
@@ -55,7 +65,9 @@ pub(crate) async fn read(client: &impl Query, slot: &str, limit: Limit) -> Resul
         let number = |column| i64::unsigned_abs(row.get(column));
         match row.get("way") {
             "parked" => {
-                quarantine.record_parked(row.get("table_oid"), row.get("key"), number("bytes"))
+                let table: u32 = row.get("table_oid");
+                let table = successors.get(&table).copied().unwrap_or(table);
+                quarantine.record_parked(table, row.get("key"), number("bytes"))
             }
             // The broker has rejected the event, and no session has reached it since.
             "refused" => {
@@ -70,6 +82,34 @@ pub(crate) async fn read(client: &impl Query, slot: &str, limit: Limit) -> Resul
         }
     }
     Ok(quarantine)
+}
+
+/// Returns the OID of each recorded table that has quarantined events and whose name another table has
+/// taken, with that table's OID.
+pub(crate) async fn replaced_tables(client: &impl Query, slot: &str) -> Result<BTreeMap<u32, u32>> {
+    // A restored dump has the tables' new OIDs in its events, and one can equal the recorded OID of another table.
+    let sql = "WITH named AS MATERIALIZED (
+                 SELECT (t.value->>'oid')::oid AS recorded, c.oid AS successor
+                 FROM outbox_tailer.position p, jsonb_each(p.descriptor->'tables') t, pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+                 WHERE p.slot = $1 AND t.key = n.nspname || '.' || c.relname AND c.relkind IN ('r', 'p'))
+               SELECT recorded, successor FROM named
+               WHERE recorded NOT IN (SELECT successor FROM named)
+                 AND recorded IN (SELECT table_oid::oid FROM outbox_tailer.set_aside WHERE slot = $1)";
+    Ok(BTreeMap::from_iter(
+        select::<(u32, u32)>(client, sql, &[&slot]).await?,
+    ))
+}
+
+/// Assigns the events of [`replaced_tables`] to their successors. Call it in the transaction that
+/// replaces the recorded publication definition, before it does so.
+pub(super) async fn follow_replaced_tables(client: &impl Query, slot: &str) -> Result<()> {
+    let sql = "UPDATE outbox_tailer.set_aside SET table_oid = $3::oid WHERE slot = $1 AND table_oid = $2::oid";
+    for (replaced, successor) in replaced_tables(client, slot).await? {
+        client
+            .write(WRITE, sql, &[&slot, &replaced, &successor])
+            .await?;
+    }
+    Ok(())
 }
 
 /// Returns the commit LSN of the last event before `position` whose content is stored in the

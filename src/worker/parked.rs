@@ -100,7 +100,8 @@ impl ParkedRetry<'_> {
             self.output = Some(self.connect().await?);
         }
         self.store.delete_skipped().await?;
-        for key in self.store.requested().await? {
+        for mut key in self.store.requested().await? {
+            key.table = self.current_table(&key).await?;
             let key_text = key.key.as_deref().map(texts::display);
             match self.publish_key(&key).await? {
                 None => tracing::info!(
@@ -119,6 +120,21 @@ impl ParkedRetry<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the OID of the key's table or, if that is not configured, of the table that has its name
+    /// now. Earlier releases left the parked events with a table that was replaced.
+    async fn current_table(&self, key: &ParkedKey) -> Result<u32> {
+        let tables = &self.sources.tables;
+        if tables.iter().any(|table| table.oid == key.table) {
+            return Ok(key.table);
+        }
+        let name = self.store.former_name(key).await?;
+        let successor = name.and_then(|(schema, name)| {
+            (tables.iter())
+                .find(|table| table.outbox.schema == schema && table.outbox.table == name)
+        });
+        Ok(successor.map_or(key.table, |table| table.oid))
     }
 
     /// Publishes the events of a key. If one fails, returns its index and the reason.

@@ -45,7 +45,7 @@ use crate::signals::interruptible;
 use crate::state::audit::{AuditAction, CutoverDetail};
 use crate::state::context::{Context, Lock};
 use crate::state::ownership::{self, Ownership, OwnershipPhase};
-use crate::state::{position, snapshot::StateSnapshot};
+use crate::state::{deletes, position, snapshot::StateSnapshot};
 
 /// If the pollers deliver nothing for this long, the command warns that they might not be running.
 const IDLE_POLLERS: Duration = Duration::from_secs(30);
@@ -262,12 +262,14 @@ async fn install_trigger(
     lock_out_writers(client, &ctx.config.tables, ctx.wait).await?;
     // The table may have changed since the rehearsal.
     trial::create_triggers(client, tables).await?;
+    let oids = Vec::from_iter(tables.iter().map(|table| table.oid));
+    let counted_deletes = deletes::baseline(client, slot, &oids).await?;
     let lsn = ownership::set_cutover_lsn(client, slot).await?;
     let lsn = lsn.ok_or_else(|| Error::bug(NO_OWNERSHIP))?;
     // A worker that uses an older cutover LSN must reread it. The row at which it halted precedes
     // the new LSN.
     position::clear_fence_refusal(client, slot).await?;
-    let detail = json!(CutoverDetail {
+    let mut detail = json!(CutoverDetail {
         column: Some(column),
         fence: lsn.to_string(),
         flag: tables
@@ -275,6 +277,7 @@ async fn install_trigger(
             .find_map(|table| Some(table.flag.as_ref()?.options())),
         keys_move,
     });
+    detail[deletes::BASELINE_KEY] = counted_deletes;
     AuditAction::Cutover.record(client, slot, &detail).await?;
     client.script(what, "COMMIT").await?;
     outln!(

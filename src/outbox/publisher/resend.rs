@@ -253,12 +253,13 @@ impl Publisher {
             return Ok(());
         };
         let sql = postgres::connect(&self.config.postgres).await?;
-        let mut quarantine = quarantine::read(
-            &sql.client,
+        let (slot, limit) = (
             &self.config.postgres.slot,
             self.config.worker.quarantine_limit,
-        )
-        .await?;
+        );
+        let successors = quarantine::replaced_tables(&sql.client, slot).await?;
+        let mut quarantine =
+            quarantine::read_replacing(&sql.client, slot, limit, &successors).await?;
         for event in staging.events() {
             match event.way {
                 Disposition::Parked => {

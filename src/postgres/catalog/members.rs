@@ -122,7 +122,7 @@ impl MemberSql {
             .iter()
             .map(|(name, sql)| format!(", {sql} AS {}", escape_identifier(name)));
         format!(
-            "(SELECT r.xmin, r.tableoid, r.ctid, r.*{} FROM {table} r WHERE {}) r",
+            "(SELECT r.xmin, r.cmin, r.tableoid, r.ctid, r.*{} FROM {table} r WHERE {}) r",
             String::from_iter(members),
             condition.unwrap_or("true")
         )

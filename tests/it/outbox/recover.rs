@@ -26,8 +26,11 @@ use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{env_number, eventually};
 
 mod automatic;
+mod deletes;
 mod doubts;
+mod filters;
 mod maintenance;
+mod order;
 mod rewrites;
 mod scale;
 mod unpublishable;

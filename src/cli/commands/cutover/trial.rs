@@ -1,7 +1,8 @@
 //! Tests that the application can still insert once the cutover trigger exists.
 //!
 //! A stored event is deleted and inserted again as a pending one, first without the trigger and then with it, each time in
-//! a subtransaction that is rolled back. If only the second INSERT fails, the trigger is the cause.
+//! a subtransaction that is rolled back. If only the second INSERT fails, the trigger is the cause. The server's
+//! statistics count these deletes all the same: see [`crate::state::deletes`].
 
 use std::time::Duration;
 

@@ -14,6 +14,8 @@ use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::{eventually, worker};
 
+mod withheld;
+
 const LZ4: &str = "'compression.type' = 'lz4'";
 const EXACTLY_ONCE: &str = "delivery = 'exactly_once'";
 const MESSAGE_TOO_LARGE: i16 = 10;

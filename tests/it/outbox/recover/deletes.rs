@@ -1,0 +1,104 @@
+//! The rolled-back deletes with which `cutover` tests its trigger do not disable automatic recovery.
+
+use std::sync::Arc;
+
+use super::drop_slot;
+use crate::setup::check::{findings, names};
+use crate::support::eventually;
+use crate::support::servers::{self, Postgres};
+use crate::support::settings::set;
+use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
+
+const CUTOVER: &[&str] = &["cutover", "--drain", "--wait", "100"];
+const DELETE_ONE: &str = "DELETE FROM outbox_event WHERE order_id = 1 AND revision = 1; SELECT pg_stat_force_next_flush()";
+
+/// Returns a polled outbox after a dry run and a cutover.
+fn cut_over(postgres: Arc<Postgres>, table: &str) -> TestEnv {
+    let table = format!("{table}; ALTER TABLE outbox_event ADD published_at timestamptz");
+    let mut env = TestEnv::with(postgres, servers::shared_kafka(), &table, &[]);
+    env.exempt(EVENTS, "the test counts the events");
+    env.exempt(POSITIONS, "the slot is replaced");
+    env.insert(1, 2);
+    env.run_ok(&[CUTOVER, &["--dry-run"]].concat());
+    eventually("the dry run's deletes are counted", || {
+        (counted(&mut env) > 0).then_some(())
+    });
+    env.run_ok(CUTOVER);
+    eventually("the command's sessions have ended", || {
+        let others = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
+        (env.value::<i64>(others) == 0).then_some(())
+    });
+    env.configure(set().worker("[recover]\nautomatic = true"));
+    env
+}
+
+fn counted(env: &mut TestEnv) -> i64 {
+    env.value("SELECT sum(n_tup_del)::bigint FROM pg_stat_user_tables WHERE schemaname = 'public'")
+}
+
+fn warns(env: &TestEnv) -> bool {
+    names(&findings(env, &[])).contains("recovery_deletes")
+}
+
+fn check_only_later_deletes_count(table: &str) {
+    let mut env = cut_over(servers::short_transaction_postgres(), table);
+    assert!(!warns(&env));
+    drop_slot(&mut env);
+    env.insert(2, 3);
+    let mut worker = env.start();
+    assert_eq!(
+        worker.wait_for_log("recovered automatically")["published"],
+        3
+    );
+    worker.wait_until_streaming();
+    worker.stop();
+
+    drop_slot(&mut env);
+    env.sql(DELETE_ONE);
+    let message = env.start().wait_for_refusal("gap");
+    assert!(message.contains("counted 1 deleted row"), "{message}");
+}
+
+#[apply(test)]
+fn only_the_deletes_after_a_cutover_count() {
+    check_only_later_deletes_count(OUTBOX);
+}
+
+#[apply(test)]
+#[before_release]
+fn only_the_deletes_after_a_cutover_count_in_a_partition() {
+    check_only_later_deletes_count(
+        "CREATE TABLE outbox_event (event_id uuid NOT NULL DEFAULT gen_random_uuid(), order_id bigint, revision bigint,
+           event_type text NOT NULL, payload jsonb NOT NULL, PRIMARY KEY (order_id, revision)) PARTITION BY RANGE (order_id);
+         CREATE TABLE part PARTITION OF outbox_event FOR VALUES FROM (0) TO (100)",
+    );
+}
+
+#[apply(test)]
+#[before_release]
+fn all_deletes_count_after_a_reset_or_a_cutover_by_an_earlier_release() {
+    for change in [
+        "SELECT pg_stat_reset_single_table_counters('outbox_event'::regclass)",
+        "UPDATE outbox_tailer.audit SET detail = detail - 'counted_deletes'",
+    ] {
+        let mut env = cut_over(servers::short_transaction_postgres(), OUTBOX);
+        env.sql(change);
+        env.sql(DELETE_ONE);
+        assert!(warns(&env), "{change}");
+    }
+}
+
+#[apply(test)]
+#[before_release]
+fn the_recorded_deletes_survive_a_restart_but_not_a_crash() {
+    let postgres = Arc::new(Postgres::start(&[]));
+    let mut env = cut_over(postgres.clone(), OUTBOX);
+    postgres.stop("fast");
+    postgres.start_again();
+    assert!(!warns(&env));
+    postgres.stop("immediate");
+    postgres.start_again();
+    env.client = env.connect();
+    env.sql(DELETE_ONE);
+    assert!(warns(&env));
+}
