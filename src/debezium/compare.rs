@@ -151,7 +151,7 @@ async fn read_newest_rows(
     let mut tables = Vec::new();
     for table in &config.tables {
         let columns = read_columns(client, table).await?;
-        let transaction = reading::snapshot(client).await?;
+        let transaction = reading::snapshot_of(client, std::slice::from_ref(table)).await?;
         let values = reading::select_list(columns.iter().map(|column| &*column.name));
         let sql = format!(
             "SELECT {values} FROM {} r ORDER BY age(r.xmin), r.ctid DESC LIMIT {ROWS}",

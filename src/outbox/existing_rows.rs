@@ -56,12 +56,10 @@ pub(crate) async fn check(config: &Config, any_order: bool) -> Result<Vec<Error>
     let now = describe(&sql.client, config).await?;
     let encoding = Utf8Converter::of(&config.postgres).await?;
     let mut faults = Vec::new();
-    for table in describe_tables(&sql.client, config, &now).await? {
-        let snapshot = reading::snapshot(&mut sql.client).await?;
-        let condition = unpublished(&snapshot, config, &table, None).await?;
-        if !has_rows(&snapshot, &table, &condition).await? {
-            continue;
-        }
+    let stored = describe_tables(&sql.client, config, &now).await?;
+    for (table, configured) in stored.iter().zip(config.tables.chunks(1)) {
+        let condition = unpublished(&sql.client, config, table, None).await?;
+        // This uses another session, so it runs before the table is locked.
         if let Some(encoding) = &encoding
             && let [event, ..] = &*table
                 .find_unconvertible(config, encoding, &condition)
@@ -72,9 +70,12 @@ pub(crate) async fn check(config: &Config, any_order: bool) -> Result<Vec<Error>
                 .with_hint("correct the row; deleting it loses the event");
             faults.push(about_table(refusal, &table.name));
         } else if !any_order {
-            match check_order(config, &snapshot, &table, &condition).await {
-                Err(e) if faulty_table(&e).is_some() => faults.push(e),
-                checked => checked?,
+            let snapshot = reading::snapshot_of(&mut sql.client, configured).await?;
+            if has_rows(&snapshot, table, &condition).await? {
+                match check_order(config, &snapshot, table, &condition).await {
+                    Err(e) if faulty_table(&e).is_some() => faults.push(e),
+                    checked => checked?,
+                }
             }
         }
     }
@@ -167,8 +168,9 @@ impl ExistingRows {
         published_rows::forget_all(client, slot).await
     }
 
-    /// Returns the output, after connecting to Kafka if there is none yet.
-    async fn connect(&mut self) -> Result<&mut Output> {
+    /// Returns the output, after connecting to Kafka if there is none yet. `holder` is the session
+    /// that has locked the tables, if any: reading a column's default needs a lock too.
+    async fn connect(&mut self, holder: Option<&Client>) -> Result<&mut Output> {
         if let Some(output) = self.output.take() {
             return Ok(self.output.insert(output));
         }
@@ -178,7 +180,7 @@ impl ExistingRows {
         // A separate transactional id keeps this producer from fencing the running worker.
         let (mut publisher, cluster, partition_counts) = Box::pin(Publisher::open(
             config,
-            client,
+            holder.unwrap_or(client),
             "/init",
             row.as_ref(),
             &self.descriptor,
@@ -213,7 +215,7 @@ impl ExistingRows {
         if sent.is_empty() {
             return Ok(());
         }
-        let output = self.connect().await?;
+        let output = self.connect(None).await?;
         output.publisher.fence().await?; // the mark cannot change after this
         let mut mark = CommitMark::default();
         if let Some((_, key)) = &output.mark
@@ -249,11 +251,13 @@ impl ExistingRows {
         Ok(())
     }
 
-    /// Publishes the unpublished rows that are committed now.
+    /// Publishes the unpublished rows that are committed now. After an error that
+    /// [`reading::Restarts`] accepts, open the rows again, because the columns can have changed.
     pub(crate) async fn catch_up(&mut self, client: &mut Client) -> Result<()> {
         self.observe(&describe(&*client, &self.config).await?)?;
         let (xid, lsn) = watermark::observe(client).await?;
         let transaction = reading::snapshot(client).await?;
+        reading::lock_tables(&transaction, &self.config.tables).await?;
         self.publish(&transaction).await?;
         transaction.rollback().await.could_not(READ_TABLE)?;
         self.passed = Some(Watermark {
@@ -279,7 +283,8 @@ impl ExistingRows {
                 topics_of_matching_rows(transaction, config, &table.topic, &table.from, &condition)
                     .await?;
             let sql = select(table, &condition);
-            self.connect().await?.publisher.add_topics(topics).await?;
+            let output = self.connect(Some(transaction.client())).await?;
+            output.publisher.add_topics(topics).await?;
             let mut rows = Scan::start(transaction, &sql).await?;
             while let Some(row) = rows.next().await? {
                 if self.add_to_batch(at, row) {
@@ -461,14 +466,13 @@ fn select(table: &StoredTable, condition: &str) -> String {
 
 /// Returns the SQL condition for the rows that are not published yet.
 async fn unpublished(
-    transaction: &Transaction<'_>,
+    client: &impl Query,
     config: &Config,
     table: &StoredTable,
     passed: Option<&Watermark>,
 ) -> Result<String> {
     let slot = &config.postgres.slot;
-    let is_new =
-        published_rows::is_unpublished(transaction, slot, table.oid, &digest(table)).await?;
+    let is_new = published_rows::is_unpublished(client, slot, table.oid, &digest(table)).await?;
     Ok(match (is_new, passed) {
         (None, _) => "true".to_owned(),
         (Some(is_new), None) => is_new,

@@ -90,8 +90,8 @@ impl StoredTable {
                 let sql = "SELECT extnamespace::regnamespace::text FROM pg_extension WHERE extname = 'pageinspect'";
                 let schema: String = inspection.one(READ_TABLE, sql, &[]).await?;
                 let sort_key = COMMIT_TIME_SQL.replace("$SCHEMA", &schema);
-                self.check_sort_key(&inspection, &sort_key, condition, is_wanted)
-                    .await
+                let checked = self.check_sort_key(&inspection, &sort_key, condition, is_wanted);
+                reading::yield_to_migrations(transaction, checked).await
             }
         }
     }

@@ -2,16 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use postgres_protocol::escape::escape_identifier;
 use serde_json::{Value, json};
+use tokio::time::sleep;
 use tokio_postgres::types::{FromSql, Type};
 use tokio_postgres::{Client, IsolationLevel, Portal, Row, RowStream, Transaction};
 
 use crate::config::{TableConfig, qualified};
 use crate::error::{Error, Result};
 use crate::output::note;
+use crate::postgres::catalog::descriptor::table_parameters;
 use crate::postgres::{CouldNot, Query, rows_as_streamed};
 
 /// The purpose of most statements on an outbox table, for [`Query`].
@@ -49,7 +52,8 @@ pub(crate) async fn estimate(client: &Transaction<'_>, sql: &str) -> Result<u64>
     Ok(plan[0]["Plan"]["Plan Rows"].as_f64().unwrap_or(0.0) as u64)
 }
 
-/// Begins a read-only transaction with one snapshot and no timeouts.
+/// Begins a read-only transaction with one snapshot and no timeouts. Its reads of an outbox table
+/// count only after [`lock_tables`].
 pub(crate) async fn snapshot(client: &mut Client) -> Result<Transaction<'_>> {
     let builder = client
         .build_transaction()
@@ -79,11 +83,11 @@ pub(crate) async fn snapshot_of<'c>(
 }
 
 /// Keeps these tables and their partitions from being rewritten until the transaction ends. Fails,
-/// with an error that [`Restarts`] accepts, if one was rewritten since the snapshot was taken: it
-/// would appear empty (PostgreSQL's manual, "Caveats" under concurrency control).
+/// with an error that [`Restarts`] accepts, if one was rewritten, replaced or detached since the snapshot
+/// was taken: it would appear empty (PostgreSQL's manual, "Caveats" under concurrency control).
 ///
-/// Another session that reads the tables afterwards waits behind any queued `ALTER TABLE`, and so do
-/// the application's writes, until that session's `lock_timeout` ends the command.
+/// Another session that reads the tables afterwards would wait behind a queued `ALTER TABLE`, and so
+/// would the application's writes. Use the transaction's own session, or [`yield_to_migrations`].
 pub(crate) async fn lock_tables(
     transaction: &Transaction<'_>,
     tables: &[TableConfig],
@@ -92,61 +96,110 @@ pub(crate) async fn lock_tables(
     let lock = |table| format!("SELECT FROM {} LIMIT 0;", qualified(table));
     let locks = String::from_iter(tables.iter().map(lock));
     transaction.script(READ_TABLE, &locks).await?;
-    let seen = DataFiles::query(transaction, tables, "relfilenode").await?;
-    let current = DataFiles::read(transaction, tables).await?;
+    let seen = DataFiles::read(transaction, tables).await?;
+    let current = DataFiles::current(transaction, tables).await?;
     seen.check_unchanged(&current)?;
     Ok(current)
 }
 
+/// Runs `work`, which reads the tables in another session than `holder`, the one that has locked
+/// them. If a statement waits for those locks meanwhile, it abandons `work` and fails with an error
+/// that [`Restarts`] accepts. PostgreSQL cannot detect that deadlock.
+pub(crate) async fn yield_to_migrations<T>(
+    holder: &Transaction<'_>,
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let sql = "SELECT relation::regclass::text FROM pg_locks
+               WHERE CASE WHEN locktype = 'relation' AND NOT granted THEN pg_backend_pid() = ANY (pg_blocking_pids(pid)) END LIMIT 1";
+    let migration = async {
+        loop {
+            sleep(MIGRATION_POLL_INTERVAL).await;
+            if let Some(table) = holder.optional::<String>(READ_TABLE, sql, &[]).await? {
+                return Err(changed(&table, "was about to be altered"));
+            }
+        }
+    };
+    tokio::select! {
+        done = Box::pin(work) => done,
+        failed = migration => failed,
+    }
+}
+
 /// The name and the filenode of tables and partitions, by OID. A rewrite changes the filenode.
-pub(crate) struct DataFiles(BTreeMap<u32, (String, Option<u32>)>);
+pub(crate) struct DataFiles(BTreeMap<u32, (String, u32)>);
 
 impl DataFiles {
+    /// Reads the catalogs as the client's snapshot shows them.
     pub(crate) async fn read(client: &impl Query, tables: &[TableConfig]) -> Result<Self> {
-        Self::query(client, tables, "pg_relation_filenode(oid)").await
+        let sql = "WITH RECURSIVE tree (oid, kind) AS (
+                     SELECT c.oid, c.relkind FROM unnest($1::text[], $2::text[]) w (schema, name)
+                     JOIN pg_namespace n ON nspname = w.schema,
+                     LATERAL (SELECT oid, relkind FROM pg_class WHERE relname = w.name AND relnamespace = n.oid LIMIT 1) c
+                     UNION ALL
+                     SELECT c.oid, c.relkind FROM tree JOIN pg_inherits ON inhparent = tree.oid AND NOT inhdetachpending
+                     JOIN pg_class c ON c.oid = inhrelid WHERE kind = 'p')
+                   SELECT oid, format('%s.%I', relnamespace::regnamespace, relname), relfilenode
+                   FROM tree JOIN pg_class USING (oid) WHERE kind = 'r'";
+        Self::query(client, sql, tables).await
     }
 
-    async fn query(client: &impl Query, tables: &[TableConfig], filenode: &str) -> Result<Self> {
-        let sql = format!(
-            "SELECT oid, oid::regclass::text, {filenode} FROM pg_class WHERE relkind = 'r' AND oid IN (
-               SELECT coalesce(relid, to_regclass(name)) FROM unnest($1::text[]) name
-               LEFT JOIN pg_partition_tree(to_regclass(name)) ON true)"
-        );
-        let names = Vec::from_iter(tables.iter().map(qualified));
-        let rows: Vec<(_, _, _)> = client.rows(READ_TABLE, &sql, &[&names]).await?;
+    /// Reads the files that a query would scan, whatever its snapshot.
+    async fn current(client: &impl Query, tables: &[TableConfig]) -> Result<Self> {
+        let sql = "SELECT member::oid, member::text, pg_relation_filenode(member)
+                   FROM unnest($1::text[], $2::text[]) w (schema, name), to_regclass(format('%I.%I', schema, name)) root
+                   LEFT JOIN pg_partition_tree(root) ON true, coalesce(relid, root) member
+                   WHERE pg_relation_filenode(member) IS NOT NULL";
+        Self::query(client, sql, tables).await
+    }
+
+    async fn query(client: &impl Query, sql: &str, tables: &[TableConfig]) -> Result<Self> {
+        let (schemas, names) = table_parameters(tables);
+        let rows: Vec<(_, _, _)> = client.rows(READ_TABLE, sql, &[&schemas, &names]).await?;
         let files = rows
             .into_iter()
             .map(|(oid, name, file)| (oid, (name, file)));
         Ok(DataFiles(files.collect()))
     }
 
-    /// Fails, with an error that [`Restarts`] accepts, if a relation has another file in `later`.
+    /// Fails, with an error that [`Restarts`] accepts, unless each relation has the same file in `later`.
     pub(crate) fn check_unchanged(&self, later: &Self) -> Result<()> {
         for (oid, (name, file)) in &self.0 {
-            if later.0.get(oid).is_some_and(|(_, later)| later != file) {
-                return Err(Error::transient(format!(
-                    "table {name} was rewritten or truncated while it was being read"
-                ))
-                .with_hint("try again when the migration has finished")
-                .with_detail(json!({ REWRITTEN: name })));
+            match later.0.get(oid) {
+                None => return Err(changed(name, "was detached, dropped or replaced")),
+                Some((_, later)) if later != file => {
+                    return Err(changed(name, "was rewritten or truncated"));
+                }
+                Some(_) => {}
             }
         }
         Ok(())
     }
 }
 
+fn changed(table: &str, how: &str) -> Error {
+    Error::transient(format!("table {table} {how} while it was being read"))
+        .with_hint("try again when the migration has finished")
+        .with_detail(json!({ REWRITTEN: table }))
+}
+
 /// The key in an error's detail that names a rewritten table.
 const REWRITTEN: &str = "rewritten_table";
 const RESTARTS_MAX: u32 = 3;
+const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Counts how often a read has started again because of a table rewrite.
 #[derive(Default)]
 pub(crate) struct Restarts(u32);
 
 impl Restarts {
+    /// Returns whether a new snapshot can avoid this error.
+    pub(crate) fn can_avoid(error: &Error) -> bool {
+        !error.detail[REWRITTEN].is_null()
+    }
+
     /// Returns the error, unless the caller should start again with a new snapshot.
     pub(crate) fn allow(&mut self, error: Error) -> Result<()> {
-        if error.detail[REWRITTEN].is_null() || self.0 == RESTARTS_MAX {
+        if !Self::can_avoid(&error) || self.0 == RESTARTS_MAX {
             return Err(error);
         }
         self.0 += 1;

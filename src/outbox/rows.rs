@@ -326,7 +326,9 @@ impl StoredTable {
         condition: &str,
     ) -> Result<Vec<UnconvertibleEvent>> {
         let mut sql = postgres::connect(&config.postgres).await?;
-        let snapshot = reading::snapshot(&mut sql.client).await?;
+        let mut tables = config.tables.clone();
+        tables.retain(|table| table.name() == self.name);
+        let snapshot = reading::snapshot_of(&mut sql.client, &tables).await?;
         // The statement is UTF-8, so it has to be parsed while the server still converts what it receives.
         let query = self.select_with(&format!(", {}", self.standings.event.digest()), condition);
         let portal = snapshot.bind(&query, &[]).await.could_not(READ_TABLE)?;

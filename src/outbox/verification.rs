@@ -34,14 +34,14 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::reading::{self, READ_TABLE};
+use super::reading::{self, READ_TABLE, Restarts};
 use super::record_schemas::RecordSchemas;
 use super::selection::Selection;
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
 use crate::error::{Result, blocking};
 use crate::postgres::encoding::Utf8Converter;
-use crate::postgres::{self, CouldNot};
+use crate::postgres::{self, CouldNot, Query};
 use avro_keys::AvroKeyMatcher;
 use fingerprint::RecordHasher;
 use history::StreamHistory;
@@ -89,10 +89,36 @@ pub(crate) async fn verify(
 }
 
 /// Gives every row in the scope one verdict.
-async fn compare(config: &Config, scope: Scope<'_>) -> Result<Summary> {
-    let Scope {
-        selection, wait, ..
-    } = scope;
+async fn compare(config: &Config, mut scope: Scope<'_>) -> Result<Summary> {
+    let mut restarts = Restarts::default();
+    loop {
+        match compare_snapshot(config, &mut scope).await {
+            Ok(summary) => return Ok(summary),
+            Err(error) => restarts.allow(error)?,
+        }
+    }
+}
+
+/// Reads a table like [`RowScan::read_table`], and fails if the snapshot could not see its rows.
+///
+/// The scan prepares each table in a second session, so the table is locked only from its first row
+/// to this check.
+async fn scan_table(
+    scan: &mut RowScan<'_>,
+    table: &TableConfig,
+    selection: Option<&Selection>,
+    condition: Option<RowCondition<'_>>,
+) -> Result<()> {
+    scan.snapshot.script(READ_TABLE, "SAVEPOINT locks").await?;
+    scan.read_table(table, selection, condition).await?;
+    reading::lock_tables(&scan.snapshot, std::slice::from_ref(table)).await?;
+    let unlock = "ROLLBACK TO locks; RELEASE locks";
+    scan.snapshot.script(READ_TABLE, unlock).await
+}
+
+/// Compares the rows of one snapshot. After an error that [`Restarts`] accepts, `scope` can be used again.
+async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summary> {
+    let (selection, wait) = (scope.selection.clone(), scope.wait);
     let all_tables = &config.tables;
     let uncovered = selection.uncovered(config);
     let config = &selection.restrict(config)?;
@@ -112,7 +138,7 @@ async fn compare(config: &Config, scope: Scope<'_>) -> Result<Summary> {
         scope.records.rate.is_none() && all_tables.iter().all(|table| table.key_schema.is_none());
     let reader = RecordReader {
         kafka: config.kafka.clone(),
-        scope: scope.records,
+        scope: std::mem::take(&mut scope.records),
         wait,
         hasher: hasher.clone(),
         is_scanning: Arc::downgrade(&is_scanning),
@@ -128,6 +154,7 @@ async fn compare(config: &Config, scope: Scope<'_>) -> Result<Summary> {
             _ => Ok(reader),
         }
     };
+    let condition = scope.condition;
     let scan =
         async {
             let mut scan = RowScan {
@@ -141,21 +168,34 @@ async fn compare(config: &Config, scope: Scope<'_>) -> Result<Summary> {
                 scanned: Default::default(),
             };
             for table in &config.tables {
-                scan.read_table(table, Some(&selection), scope.condition)
-                    .await?;
+                scan_table(&mut scan, table, Some(&selection), condition).await?;
             }
             for other in all_tables.iter().filter(|_| selection.table.is_some()) {
                 if config.tables.iter().any(|table| {
                     table.name() != other.name() && table.topic.may_overlap(&other.topic)
                 }) {
-                    scan.read_table(other, None, None).await?;
+                    scan_table(&mut scan, other, None, None).await?;
                 }
             }
             scan.snapshot.rollback().await.could_not(READ_TABLE)?;
             is_scanning.store(false, Ordering::Relaxed);
             Ok(scan.scanned)
         };
-    let (mut scanned, reader) = tokio::try_join!(scan, read_ahead)?;
+    // The reader has a part of the scope, so it must outlast a scan that is to start again.
+    let scan = async {
+        match scan.await {
+            Err(error) if !Restarts::can_avoid(&error) => Err(error),
+            scanned => Ok(scanned),
+        }
+    };
+    let (scanned, reader) = tokio::try_join!(scan, read_ahead)?;
+    let mut scanned = match scanned {
+        Ok(scanned) => scanned,
+        Err(error) => {
+            scope.records = reader.scope;
+            return Err(error);
+        }
+    };
     drop((sql, session));
     let RecordReader {
         mut records,

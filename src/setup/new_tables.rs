@@ -20,7 +20,7 @@ use crate::config::{Config, TableConfig};
 use crate::core::plural::counted;
 use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::existing_rows::{ExistingRows, about_table, faulty_table};
-use crate::outbox::reading::disable_timeouts;
+use crate::outbox::reading::{Restarts, disable_timeouts};
 use crate::output::{Waiter, out_sql, outln};
 use crate::postgres::catalog::columns::check_columns;
 use crate::postgres::catalog::descriptor::{Descriptor, describe};
@@ -121,11 +121,12 @@ pub(super) async fn add(
     let matched = matched.chunks(BATCH_TABLES).map(<[_]>::to_vec);
     for batch in [named].into_iter().chain(matched) {
         let mut config = restricted(ctx.config, batch);
+        let mut restarts = Restarts::default();
         while !config.tables.is_empty() {
             match Box::pin(add_batch(ctx, args, &config, outcome)).await {
                 Ok(()) => break,
                 Err(e) if leave_out(&mut config.tables, &e) => outcome.left_out.push(e),
-                Err(e) => return Err(e),
+                Err(e) => restarts.allow(e)?,
             }
         }
         outcome

@@ -20,6 +20,7 @@ use crate::core::start_check::consistent_point::{
 };
 use crate::core::{Lsn, plural::counted, quote::Command};
 use crate::error::{Error, Result};
+use crate::outbox::reading::{Restarts, lock_tables};
 use crate::outbox::slot_changes;
 use crate::output::print;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, is_recreated};
@@ -42,8 +43,14 @@ use crate::state::snapshot::StateSnapshot;
 pub(crate) async fn accept_gap(config: &Config, args: &AcceptGapArgs) -> Result<()> {
     // The worker can write its refusal into the position row after our snapshot, which causes a
     // serialization failure. Start over in that case.
-    while !try_accept(config, args).await? {}
-    Ok(())
+    let mut restarts = Restarts::default();
+    loop {
+        match try_accept(config, args).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => {}
+            Err(error) => restarts.allow(error)?,
+        }
+    }
 }
 
 async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
@@ -63,6 +70,8 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         .await?;
     let now = position::describe(&transaction, config).await?;
     reader.client.script(what, "ROLLBACK").await?;
+    // An earlier request would wait behind a migration that waits for the other session.
+    lock_tables(&transaction, &config.tables).await?;
     if let Some(ownership) = Ownership::read(&transaction, name).await?
         && ownership.phase == OwnershipPhase::Streaming
         && let pending @ 1.. = ownership.pending(&transaction).await?

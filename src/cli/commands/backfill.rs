@@ -22,7 +22,7 @@ use crate::error::Result;
 use crate::outbox::backfill::{BackfillCounts, Clearing, omission};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::publisher::Publisher;
-use crate::outbox::reading::{self, READ_TABLE, Scan};
+use crate::outbox::reading::{self, READ_TABLE, Restarts, Scan};
 use crate::outbox::records::REPUBLISHED_HEADER as HEADER;
 use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::{Selection, probe};
@@ -71,7 +71,7 @@ pub(crate) async fn backfill(
     let now = ctx.describe().await?;
     let mut selected = select(ctx, args, &now).await?;
     let mut reader = ctx.connect().await?;
-    let snapshot = reading::snapshot(&mut reader.client).await?;
+    let snapshot = reading::snapshot_of(&mut reader.client, &config.tables).await?;
     for part in &selected {
         part.stored
             .check_order(config, &snapshot, &part.condition, |_| true)
@@ -357,65 +357,85 @@ impl Backfill<'_> {
         reader: &mut Client,
         selected: &mut [TableSelection],
     ) -> Result<()> {
-        let Backfill { ctx, args, .. } = *self;
-        let client = ctx.client();
-        let mut at = 0;
-        // Tables share one snapshot, and one wait for the worker, until `SNAPSHOT_TIME` has passed.
-        while at < selected.len() {
+        let mut left = VecDeque::from_iter(selected);
+        let mut restarts = Restarts::default();
+        while !left.is_empty() {
             let snapshot = reading::snapshot(reader).await?;
-            // Read after the snapshot was taken, so every row in the snapshot committed before this
-            // LSN.
-            let end: Lsn = snapshot
-                .one(READ_TABLE, "SELECT pg_current_wal_insert_lsn()", &[])
-                .await?;
-            self.run.boundary.get_or_insert(end.to_string());
-            // The worker does not publish to a separate `--topic`, so there is no order to
-            // preserve.
-            if args.topic.is_none() {
-                // Publishing ahead of the worker could reorder the events of a key.
-                wait_until_published(client, ctx.slot_name(), end, ctx.wait).await?;
-            }
-            let taken = Instant::now();
-            while let Some(part) = selected.get_mut(at)
-                && taken.elapsed() <= SNAPSHOT_TIME
-            {
-                let table = &part.stored;
-                let condition = part.remaining(&part.condition);
-                table
-                    .check_order(ctx.config, &snapshot, &condition, |_| true)
-                    .await?; // also covers rows added since the first check
-                let mut entries = String::new();
-                if args.not_streamed {
-                    entries = self.clearing.begin(&snapshot, table).await?;
-                }
-                let portal = snapshot
-                    .bind(&table.select_with(&entries, &condition), &[])
-                    .await
-                    .could_not(READ_TABLE)?;
-                use_walsender_search_path(&snapshot, true)
-                    .await
-                    .could_not(READ_TABLE)?;
-                part.from = self.publish_snapshot(&snapshot, &portal, part).await?;
-                use_walsender_search_path(&snapshot, false)
-                    .await
-                    .could_not(READ_TABLE)?;
-                if part.from.is_some() {
-                    break;
-                }
-                self.publisher.flush().await?;
-                self.clearing
-                    .clear(client, table, self.publisher.acknowledged())
-                    .await?;
-                if args.include_skipped && args.topic.is_none() {
-                    self.undo_skips(part).await?;
-                }
-                self.keys.clear(); // the next table has its own keys
-                at += 1;
+            match self.publish_tables(&snapshot, &mut left).await {
+                Ok(()) => restarts = Restarts::default(),
+                Err(error) => restarts.allow(error)?,
             }
         }
         self.run
-            .finish(client, self.published(), self.expired())
+            .finish(self.ctx.client(), self.published(), self.expired())
             .await
+    }
+
+    /// Publishes tables, and removes them from `left`, until [`SNAPSHOT_TIME`] has passed. They share
+    /// one snapshot and one wait for the worker.
+    async fn publish_tables(
+        &mut self,
+        snapshot: &Transaction<'_>,
+        left: &mut VecDeque<&mut TableSelection>,
+    ) -> Result<()> {
+        let Backfill { ctx, args, .. } = *self;
+        let client = ctx.client();
+        // Read after the snapshot was taken, so every row in the snapshot committed before this
+        // LSN.
+        let end: Lsn = snapshot
+            .one(READ_TABLE, "SELECT pg_current_wal_insert_lsn()", &[])
+            .await?;
+        self.run.boundary.get_or_insert(end.to_string());
+        // The worker does not publish to a separate `--topic`, so there is no order to
+        // preserve.
+        if args.topic.is_none() {
+            // Publishing ahead of the worker could reorder the events of a key.
+            wait_until_published(client, ctx.slot_name(), end, ctx.wait).await?;
+        }
+        // No migration has to wait for the worker too.
+        reading::lock_tables(snapshot, &ctx.config.tables).await?;
+        let taken = Instant::now();
+        while let Some(part) = left.front_mut()
+            && taken.elapsed() <= SNAPSHOT_TIME
+        {
+            let table = &part.stored;
+            let condition = part.remaining(&part.condition);
+            table
+                .check_order(ctx.config, snapshot, &condition, |_| true)
+                .await?; // also covers rows added since the first check
+            let mut entries = String::new();
+            if args.not_streamed {
+                entries = self.clearing.begin(snapshot, table).await?;
+            }
+            let portal = snapshot
+                .bind(&table.select_with(&entries, &condition), &[])
+                .await
+                .could_not(READ_TABLE)?;
+            use_walsender_search_path(snapshot, true)
+                .await
+                .could_not(READ_TABLE)?;
+            part.from = self.publish_snapshot(snapshot, &portal, part).await?;
+            use_walsender_search_path(snapshot, false)
+                .await
+                .could_not(READ_TABLE)?;
+            if part.from.is_some() {
+                break;
+            }
+            self.publisher.flush().await?;
+            self.clearing
+                .clear(client, table, self.publisher.acknowledged())
+                .await?;
+            self.keys.clear(); // the next table has its own keys
+            if args.include_skipped && args.topic.is_none() {
+                // The other session reads the table, so this one must release its locks.
+                snapshot.script(READ_TABLE, "ROLLBACK AND CHAIN").await?;
+                self.undo_skips(part).await?;
+                left.pop_front();
+                break;
+            }
+            left.pop_front();
+        }
+        Ok(())
     }
 
     /// Publishes rows until the snapshot's time is up. Returns the key to resume from, or `None` if

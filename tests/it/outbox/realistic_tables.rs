@@ -203,7 +203,7 @@ fn a_partition_that_other_tables_refer_to_is_pruned() {
 }
 
 /// Creates Debezium's outbox table with an extra column. Its random id gives no order.
-fn with_uuids(server: Arc<Postgres>, column: &str) -> TestEnv {
+pub fn with_uuids(server: Arc<Postgres>, column: &str) -> TestEnv {
     let table = format!(
         "CREATE TABLE outbox_event (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text NOT NULL DEFAULT 'order',
          aggregateid text NOT NULL, type text NOT NULL, payload jsonb{column})"

@@ -1,11 +1,14 @@
 //! A table that is rewritten appears empty to an older snapshot, and all its rows appear new to a later one.
 
+use std::process::Child;
 use std::sync::Arc;
+use std::thread;
 
 use postgres::Client;
 
 use super::drop_slot;
 use crate::outbox::prune::{eager, watermark_passed};
+use crate::outbox::realistic_tables::with_uuids;
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
@@ -57,9 +60,7 @@ fn rewrite_after_snapshot(env: &mut TestEnv, arguments: &[&str]) -> CommandOutpu
     second.batch_execute("COMMIT").unwrap();
     wait_until_blocked(env, "locktype = 'relation'");
     migration.batch_execute("COMMIT").unwrap();
-    let output = worker::finish(command);
-    assert_eq!(output.code, Some(0), "{output:#?}");
-    output
+    finish_ok(command)
 }
 
 fn check_publish_existing(tables: &str) {
@@ -110,4 +111,131 @@ fn a_rewrite_between_the_passes_of_a_recovery_repeats_no_event() {
     let output = worker::finish(recover);
     assert_eq!(output.code, Some(0), "{output:#?}");
     assert_eq!(env.topic.count(), 8);
+}
+
+fn finish_ok(command: Child) -> CommandOutput {
+    let output = worker::finish(command);
+    assert_eq!(output.code, Some(0), "{output:#?}");
+    output
+}
+
+/// Holds up a command with the statement `obstacle`, until `migration` has committed or waits for
+/// the command.
+fn migrate_meanwhile(
+    env: &mut TestEnv,
+    obstacle: &str,
+    arguments: &[&str],
+    migration: &'static str,
+) -> CommandOutput {
+    let mut holder = env.connect();
+    holder.batch_execute(&format!("BEGIN; {obstacle}")).unwrap();
+    let command = worker::spawn(&env.config, arguments);
+    wait_until_blocked(env, "true");
+    let mut client = env.connect();
+    let migration = thread::spawn(move || client.batch_execute(migration).unwrap());
+    let waits =
+        "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock')";
+    eventually("the migration ends or waits", || {
+        (migration.is_finished() || env.value::<bool>(waits)).then_some(())
+    });
+    holder.batch_execute("ROLLBACK").unwrap();
+    let output = finish_ok(command);
+    migration.join().unwrap();
+    output
+}
+
+/// Returns an environment with three published events.
+fn delivered(tables: &str) -> (TestEnv, worker::Worker) {
+    let mut env = environment(tables);
+    env.run_ok(&["init", "--wait", "100"]);
+    let worker = env.start_streaming();
+    env.insert(1, 3);
+    watermark_passed(&mut env);
+    (env, worker)
+}
+
+/// Runs a command that waits for the worker after it has taken its snapshot, and migrates meanwhile.
+fn migrate_while_waiting(tables: &str, command: &str, migration: &str) -> CommandOutput {
+    let (mut env, mut worker) = delivered(tables);
+    worker.signal("STOP");
+    env.insert(2, 1);
+    let command = worker::spawn(&env.config, &[command, "--json", "--wait", "100"]);
+    let waits = "SELECT EXISTS (SELECT FROM pg_stat_activity
+                 WHERE state = 'idle in transaction' AND query LIKE 'SELECT pg_current_wal_insert_lsn()%')";
+    eventually("the command waits", || {
+        env.value::<bool>(waits).then_some(())
+    });
+    env.sql(migration);
+    worker.signal("CONT");
+    let output = finish_ok(command);
+    worker.stop();
+    output
+}
+
+#[apply(test)]
+fn backfill_publishes_the_rows_of_a_table_that_is_rewritten_meanwhile() {
+    let output = migrate_while_waiting(OUTBOX, "backfill", REWRITE);
+    assert_eq!(output.json()["published"], 4);
+}
+
+#[apply(test)]
+fn verify_compares_the_rows_of_a_table_that_is_rewritten_meanwhile() {
+    let output = migrate_while_waiting(OUTBOX, "verify", REWRITE);
+    assert_eq!(output.json()["verdicts"]["present"], 4);
+}
+
+#[apply(test)]
+#[before_release]
+fn verify_compares_the_rows_of_a_partition_that_is_replaced_meanwhile() {
+    let replace = "ALTER TABLE outbox_event DETACH PARTITION others;
+        CREATE TABLE copy (LIKE others INCLUDING ALL); INSERT INTO copy TABLE others;
+        ALTER TABLE outbox_event ATTACH PARTITION copy DEFAULT";
+    let output = migrate_while_waiting(PARTITIONED, "verify", replace);
+    assert_eq!(output.json()["verdicts"]["present"], 4);
+}
+
+#[apply(test)]
+fn accept_gap_records_the_rows_of_a_table_that_is_rewritten_meanwhile() {
+    let (mut env, mut worker) = delivered(OUTBOX);
+    worker.stop();
+    env.wait_slot_released();
+    env.insert(2, 2);
+    env.sql(&format!(
+        "SELECT pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())",
+        env.slot
+    ));
+    let arguments = ["accept-gap", "--reason", "test", "--json"];
+    let obstacle = "LOCK outbox_tailer.watermark";
+    let output = migrate_meanwhile(&mut env, obstacle, &arguments, REWRITE);
+    assert_eq!(output.json()["rows_not_streamed"], 2);
+}
+
+#[apply(test)]
+fn init_does_not_wait_behind_a_migration_that_waits_for_it() {
+    let mut env = environment(OUTBOX);
+    env.run_ok(&["init", "--wait", "100"]);
+    env.run_ok(&["drop"]);
+    env.insert(1, 3);
+    // This holds up the first write, when the table is locked.
+    let obstacle = "LOCK outbox_tailer.not_streamed IN SHARE MODE";
+    migrate_meanwhile(&mut env, obstacle, &["init", "--publish-existing"], REWRITE);
+    assert_eq!(env.topic.count(), 3);
+}
+
+#[apply(test)]
+#[before_release]
+fn the_check_of_commit_timestamps_gives_way_to_a_migration() {
+    let server = Arc::new(Postgres::start(&["track_commit_timestamp=on"]));
+    let mut env = with_uuids(server, "");
+    env.sql("INSERT INTO outbox_event (aggregateid, type, payload) VALUES ('a', 'x', '1')");
+    drop_slot(&mut env);
+    let migration = "ALTER TABLE outbox_event ADD note text";
+    let output = migrate_meanwhile(
+        &mut env,
+        "CREATE EXTENSION pageinspect",
+        &["recover"],
+        migration,
+    );
+    assert!(output.stderr.contains("starting again"), "{output:#?}");
+    assert_eq!(env.topic.count(), 1);
 }
