@@ -32,6 +32,8 @@ pub(crate) enum NoteKind {
     Expired,
     /// The result of the worker's last attempt to prune.
     Pruning,
+    /// The transaction that wrote a watermark: see [`crate::state::watermark`].
+    Origin,
 }
 
 impl NoteKind {
@@ -49,6 +51,7 @@ impl NoteKind {
             Self::KeySchema => "the recorded schemas of the keys",
             Self::Expired => "the count of events with expired timestamps",
             Self::Pruning => "the result of pruning",
+            Self::Origin => "the origin of the watermarks",
         };
         format!("{verb} {subject}")
     }

@@ -10,7 +10,7 @@ use tokio_postgres::types::Json;
 
 use super::lost_topics::{self, NoteAccess, TopicNotes};
 use super::owed::is_readable;
-use super::{not_streamed, quarantine, schema, unverified};
+use super::{not_streamed, quarantine, schema, unverified, verification};
 use crate::config::{TableConfig, qualified};
 use crate::core::pgoutput::{Message, Value, decode};
 use crate::error::Result;
@@ -172,10 +172,14 @@ impl Split<'_> {
                 continue;
             }
             let renamed = name.replacen(origin, copy, 1);
-            let sql = "INSERT INTO outbox_tailer.verification
-                       SELECT (jsonb_populate_record(v, jsonb_build_object('slot', $2::text))).*
-                       FROM outbox_tailer.verification v WHERE slot = $1 ON CONFLICT DO NOTHING";
-            client.write(CARRY, sql, &[&name, &renamed]).await?;
+            let sql = format!(
+                "INSERT INTO outbox_tailer.verification
+                 SELECT (jsonb_populate_record(v, jsonb_build_object('slot', $2::text, 'system_identifier', {}, 'tables', {}))).*
+                 FROM outbox_tailer.verification v WHERE slot = $1 ON CONFLICT DO NOTHING",
+                verification::origin_sql(),
+                verification::with_writer_sql("tables")
+            );
+            client.write(CARRY, &sql, &[&name, &renamed]).await?;
             if has_problems {
                 unverified::recount(client, &renamed).await?;
             }

@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Row;
 
-use super::{forks::full_xid, quarantine};
+use super::{forks::full_xid, quarantine, verification};
 use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::catalog::event::EventSql;
@@ -246,10 +246,11 @@ pub(crate) async fn delete(
 /// Copies the numbers of events that need an operator to the slot's row in `outbox_tailer.verification`.
 pub(crate) async fn recount(client: &impl Query, slot: &str) -> Result<()> {
     let sql = format!(
-        "UPDATE outbox_tailer.verification SET unverified_events = (
+        "UPDATE outbox_tailer.verification SET {}, unverified_events = (
            SELECT coalesce(jsonb_object_agg(verdict, count), '{{}}') FROM (
              SELECT u.verdict, count(*) FROM outbox_tailer.unverified u WHERE u.slot = $1 AND {IS_PROBLEM} GROUP BY 1) counts)
-         WHERE slot = $1"
+         WHERE slot = $1",
+        verification::keep_origin_sql()
     );
     client.write(ACCESS, &sql, &[&slot]).await
 }

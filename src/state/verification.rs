@@ -2,6 +2,10 @@
 //!
 //! Implicit verification has its rows under the name `<slot>/implicit`, in this table and in
 //! `outbox_tailer.unverified`. Earlier releases do not read those.
+//!
+//! The cursor consists of transaction ids, so it does not count once logical replication or a dump
+//! has copied the row. The first element of `tables` has the id of the row's last writer, which is
+//! then no longer its `xmin`.
 
 use std::{collections::BTreeMap, time::SystemTime};
 
@@ -9,7 +13,7 @@ use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::types::Json;
 
-use super::schema;
+use super::{forks::full_xid, schema};
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, plural::counted_as};
 use crate::error::{Error, Result};
@@ -280,18 +284,42 @@ pub(crate) fn not_prepared() -> Error {
         )
 }
 
+/// Returns SQL for a row's `system_identifier`, which is empty in a copy. Earlier releases did not
+/// record the writer, but it cannot be older than the transactions that it has verified.
+pub(super) fn origin_sql() -> String {
+    format!(
+        "CASE WHEN coalesce(tables->0->>'written_by' = xmin::text, {} >= verified_before) THEN system_identifier ELSE '' END",
+        full_xid("xmin")
+    )
+}
+
+/// Returns SQL for a value of the column `tables` that names this transaction as the writer.
+pub(super) fn with_writer_sql(tables: &str) -> String {
+    format!("jsonb_set({tables}, '{{0,written_by}}', to_jsonb(pg_current_xact_id()::xid::text))")
+}
+
+/// Returns the assignments that every UPDATE needs which leaves the cursor as it is.
+pub(super) fn keep_origin_sql() -> String {
+    let (origin, tables) = (origin_sql(), with_writer_sql("tables"));
+    format!("system_identifier = {origin}, tables = {tables}")
+}
+
 /// Returns the state of explicit verification, or else that of implicit verification, if there is any.
 pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<VerificationRow>> {
     if !schema::has_table(client, "verification").await? {
         return Ok(None);
     }
     // The fields of the cursor and of the status are named like their columns.
-    let sql = "SELECT to_jsonb(v), to_jsonb(v) || jsonb_build_object('mode', CASE slot WHEN $1 THEN 'explicit' ELSE 'implicit' END),
-                      extract(epoch FROM started_at)::float8, finished_at
-               FROM outbox_tailer.verification v WHERE slot IN ($1, $2) ORDER BY slot = $2 LIMIT 1";
+    let sql = format!(
+        "SELECT to_jsonb(v) || jsonb_build_object('system_identifier', {}),
+                to_jsonb(v) || jsonb_build_object('mode', CASE slot WHEN $1 THEN 'explicit' ELSE 'implicit' END),
+                extract(epoch FROM started_at)::float8, finished_at
+         FROM outbox_tailer.verification v WHERE slot IN ($1, $2) ORDER BY slot = $2 LIMIT 1",
+        origin_sql()
+    );
     let implicit = VerificationMode::Implicit.name(slot);
     let found = client
-        .optional("read outbox_tailer.verification", sql, &[&slot, &implicit])
+        .optional("read outbox_tailer.verification", &sql, &[&slot, &implicit])
         .await?;
     let Some((Json(cursor), Json(status), verified_until, finished_at)) = found else {
         return Ok(None);
@@ -344,18 +372,21 @@ pub(crate) async fn finish_pass(
     name: &str,
     pass: &FinishedPass,
 ) -> Result<()> {
-    let sql = "UPDATE outbox_tailer.verification
-               SET system_identifier = $2, timeline = $3, tables = $4, verified_before = $5, offsets = $6, started_at = $7,
-                   finished_at = now(), compared_events = compared_events + $8, last_pass_events = $8,
-                   nothing_to_compare = $8 = 0::bigint AND ($9 OR nothing_to_compare), failure = NULL
-               WHERE slot = $1";
+    let sql = format!(
+        "UPDATE outbox_tailer.verification
+         SET system_identifier = $2, timeline = $3, tables = {}, verified_before = $5, offsets = $6, started_at = $7,
+             finished_at = now(), compared_events = compared_events + $8, last_pass_events = $8,
+             nothing_to_compare = $8 = 0::bigint AND ($9 OR nothing_to_compare), failure = NULL
+         WHERE slot = $1",
+        with_writer_sql("$4::jsonb")
+    );
     let cursor = &pass.cursor;
     let timeline = i64::from(cursor.timeline);
     let compared = pass.compared_events.cast_signed();
     client
         .write(
             WRITE,
-            sql,
+            &sql,
             &[
                 &name,
                 &cursor.system_identifier,
@@ -373,6 +404,9 @@ pub(crate) async fn finish_pass(
 
 /// Records why the current pass has failed or is waiting.
 pub(crate) async fn record_failure(client: &impl Query, name: &str, failure: &str) -> Result<()> {
-    let sql = "UPDATE outbox_tailer.verification SET failure = $2 WHERE slot = $1 AND failure IS DISTINCT FROM $2";
-    client.write(WRITE, sql, &[&name, &failure]).await
+    let sql = format!(
+        "UPDATE outbox_tailer.verification SET failure = $2, {} WHERE slot = $1 AND failure IS DISTINCT FROM $2",
+        keep_origin_sql()
+    );
+    client.write(WRITE, &sql, &[&name, &failure]).await
 }

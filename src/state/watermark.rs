@@ -3,33 +3,78 @@
 //!
 //! `pg_visible_in_snapshot` cannot be used: a snapshot lists no subtransactions, so those of an
 //! open transaction would count as ended.
+//!
+//! Transaction ids mean something else on a server to which logical replication or a dump has copied
+//! the rows, even if it is a clone with the same system identifier. So each watermark has a note with
+//! the id of the transaction that wrote both. A failover and `pg_upgrade` keep that as the `xmin`.
 
 use std::time::{Duration, SystemTime};
 
+use super::{forks::full_xid, notes::NoteKind};
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
 
 const READ: &str = "read the watermarks";
 
-/// Records a watermark for slot `$1` and returns its LSN. The statement's snapshot is taken before
-/// the function reads the end of the WAL.
-///
-/// It also thins out old watermarks, so that the interval between two stays near a twentieth of
-/// their age.
-const TAKE_SQL: &str = "
-WITH thinned AS (
-  DELETE FROM outbox_tailer.watermark WHERE slot = $1 AND lsn IN (
-    SELECT lsn FROM (
-      SELECT lsn, lag(taken_at) OVER by_lsn AS before, lead(taken_at) OVER by_lsn AS after
-      FROM outbox_tailer.watermark WHERE slot = $1 WINDOW by_lsn AS (ORDER BY lsn)) neighbours
-    WHERE after - before < (now() - after) / 20 ORDER BY lsn LIMIT 1))
-INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
-VALUES ($1, pg_current_wal_insert_lsn(), pg_current_snapshot()) RETURNING lsn";
+/// The name of a watermark's [`NoteKind::Origin`] note.
+const NAME_SQL: &str = "(extract(epoch FROM taken_at) * 1000000)::bigint::text";
 
-/// Records a watermark and returns its LSN.
+/// Returns the SQL condition that row `w` is a watermark of slot `$1` and not a copy. `$2` is the
+/// prefix of the slot's [`NoteKind::Origin`] notes.
+///
+/// Earlier releases wrote no note, but no transaction is older than its own snapshot.
+fn is_own() -> String {
+    let notes = "FROM outbox_tailer.watermark n WHERE starts_with(n.slot, $2)";
+    format!(
+        "(w.slot = $1 AND {} >= pg_snapshot_xmax(w.snapshot)::text::bigint
+          AND ($2::text || {NAME_SQL} || '/' || w.xmin::text IN (SELECT n.slot {notes})
+               OR {NAME_SQL} NOT IN (SELECT split_part(n.slot, '/', 3) {notes})))",
+        full_xid("w.xmin")
+    )
+}
+
+/// Records a watermark and returns its LSN. The statement's snapshot is taken before the function
+/// reads the end of the WAL.
+///
+/// It also deletes copies, and thins out old watermarks, so that the interval between two stays near
+/// a twentieth of their age.
 pub(crate) async fn take(client: &impl Query, slot: &str) -> Result<Lsn> {
-    client.one("record a watermark", TAKE_SQL, &[&slot]).await
+    let sql = format!(
+        "WITH own AS (SELECT lsn, taken_at FROM outbox_tailer.watermark w WHERE {}),
+         kept AS (
+           SELECT * FROM own WHERE lsn NOT IN (
+             SELECT lsn FROM (
+               SELECT lsn, lag(taken_at) OVER by_lsn AS before, lead(taken_at) OVER by_lsn AS after
+               FROM own WINDOW by_lsn AS (ORDER BY lsn)) neighbours
+             WHERE after - before < (now() - after) / 20 ORDER BY lsn LIMIT 1)),
+         thinned AS (
+           DELETE FROM outbox_tailer.watermark
+           WHERE slot = $1 AND lsn NOT IN (SELECT lsn FROM kept)
+              OR starts_with(slot, $2) AND split_part(slot, '/', 3) NOT IN (SELECT {NAME_SQL} FROM kept)),
+         taken AS (
+           INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot)
+           VALUES ($1, pg_current_wal_insert_lsn(), pg_current_snapshot()) RETURNING lsn, taken_at),
+         noted AS (
+           INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
+           SELECT $2 || {NAME_SQL} || '/' || pg_current_xact_id()::xid::text, '0/0', '1:1:', 'epoch' FROM taken)
+         SELECT lsn FROM taken",
+        is_own()
+    );
+    let notes = NoteKind::Origin.prefix(slot);
+    client
+        .one("record a watermark", &sql, &[&slot, &notes])
+        .await
+}
+
+/// Returns whether some of the slot's watermarks are copies.
+pub(crate) async fn has_copies(client: &impl Query, slot: &str) -> Result<bool> {
+    let sql = format!(
+        "SELECT EXISTS (SELECT FROM outbox_tailer.watermark w WHERE slot = $1 AND NOT {})",
+        is_own()
+    );
+    let notes = NoteKind::Origin.prefix(slot);
+    client.one(READ, &sql, &[&slot, &notes]).await
 }
 
 /// Returns the `xmin` and the LSN of a watermark without recording it.
@@ -59,14 +104,22 @@ impl Watermark {
     ) -> Result<Option<Self>> {
         // A wrong clock might have stored times that are too old, so every watermark after a recent
         // one counts as recent.
-        let sql = "WITH mine AS (
-                     SELECT lsn, snapshot, taken_at, taken_at > now() - make_interval(secs => $3) AS young
-                     FROM outbox_tailer.watermark WHERE slot = $1 AND taken_at <= now())
-                   SELECT lsn, pg_snapshot_xmin(snapshot)::text::bigint AS xid, date_trunc('second', taken_at)::text AS taken_at
-                   FROM mine WHERE lsn <= $2 AND lsn < ALL (SELECT lsn FROM mine WHERE young)
-                   ORDER BY lsn DESC LIMIT 1";
+        let sql = format!(
+            "WITH mine AS (
+               SELECT lsn, snapshot, taken_at, taken_at > now() - make_interval(secs => $4) AS young
+               FROM outbox_tailer.watermark w WHERE {} AND taken_at <= now())
+             SELECT lsn, pg_snapshot_xmin(snapshot)::text::bigint AS xid, date_trunc('second', taken_at)::text AS taken_at
+             FROM mine WHERE lsn <= $3 AND lsn < ALL (SELECT lsn FROM mine WHERE young)
+             ORDER BY lsn DESC LIMIT 1",
+            is_own()
+        );
+        let notes = NoteKind::Origin.prefix(slot);
         client
-            .optional(READ, sql, &[&slot, &confirmed, &retention.as_secs_f64()])
+            .optional(
+                READ,
+                &sql,
+                &[&slot, &notes, &confirmed, &retention.as_secs_f64()],
+            )
             .await
     }
 
@@ -83,9 +136,13 @@ impl Watermark {
         client: &impl Query,
         slot: &str,
     ) -> Result<Option<SystemTime>> {
-        let sql = "SELECT max(taken_at) FROM outbox_tailer.watermark
-                   WHERE slot = $1 AND pg_snapshot_xmax(snapshot)::text::bigint <= $2";
-        client.one(READ, sql, &[&slot, &self.xid]).await
+        let sql = format!(
+            "SELECT max(taken_at) FROM outbox_tailer.watermark w
+             WHERE {} AND pg_snapshot_xmax(snapshot)::text::bigint <= $3",
+            is_own()
+        );
+        let notes = NoteKind::Origin.prefix(slot);
+        client.one(READ, &sql, &[&slot, &notes, &self.xid]).await
     }
 }
 
@@ -108,7 +165,11 @@ pub(crate) fn is_older(row: &str, xid: i64) -> String {
 
 /// Returns the `xmax` of each watermark with its time in milliseconds since 1970, in ascending order.
 pub(crate) async fn times(client: &impl Query, slot: &str) -> Result<Vec<(i64, i64)>> {
-    let sql = "SELECT pg_snapshot_xmax(snapshot)::text::bigint, floor(extract(epoch FROM taken_at) * 1000)::bigint
-               FROM outbox_tailer.watermark WHERE slot = $1 ORDER BY 1, 2";
-    client.rows(READ, sql, &[&slot]).await
+    let sql = format!(
+        "SELECT pg_snapshot_xmax(snapshot)::text::bigint, floor(extract(epoch FROM taken_at) * 1000)::bigint
+         FROM outbox_tailer.watermark w WHERE {} ORDER BY 1, 2",
+        is_own()
+    );
+    let notes = NoteKind::Origin.prefix(slot);
+    client.rows(READ, &sql, &[&slot, &notes]).await
 }
