@@ -28,7 +28,9 @@ use tokio_postgres::Client;
 use crate::core::recovery::Decline;
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{previous_prefix::PreviousPrefix, witness::record_move};
-use crate::outbox::reading::{DataFiles, READ_TABLE, Restarts, disable_timeouts, lock_tables};
+use crate::outbox::reading::{
+    DataFiles, READ_TABLE, Restarts, disable_timeouts, lock_tables, yield_to_migrations,
+};
 use crate::output::{Report, note};
 use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
@@ -46,6 +48,7 @@ mod filters;
 mod missing;
 mod old_slot;
 mod omissions;
+mod partitions;
 mod plan;
 mod publish;
 mod report;
@@ -175,7 +178,8 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     files.check_unchanged(&interruptible(lock_tables(&transaction, &config.tables)).await?)?;
     let search = missing::find_missing(rows, &transaction, &now, &mut report, &mut assessment);
     let omitted = interruptible(search).await?;
-    for found in interruptible(rows.search_reused_ids(client)).await? {
+    let search = yield_to_migrations(&transaction, rows.search_reused_ids(client));
+    for found in interruptible(search).await? {
         if found.is_suspected()
             || found.incomplete.is_some()
             || plan.is_caused_by(Refusal::Identity)

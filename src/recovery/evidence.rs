@@ -8,24 +8,24 @@ use crate::core::{Diagnostic, fork::HistoryLoss, plural::counted_as, quote};
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::registry::RegistryErrorKind;
 use crate::outbox::gaps::numbers_consecutively;
+use crate::outbox::reading::{READ_TABLE, yield_to_migrations};
 use crate::outbox::reused_ids::{NumberedTable, ReusedIds, numbered_tables};
-use crate::outbox::{reading::READ_TABLE, schemas::SchemaFetcher};
+use crate::outbox::schemas::SchemaFetcher;
 use crate::output::note;
 use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, slot::database};
 use crate::recovery::assessment::{Assessment, Doubt};
 use crate::recovery::filters::updated_out_of_filter;
-use crate::recovery::{report::RecoveryReport, rows::OutboxRows};
+use crate::recovery::{partitions::find_departed, report::RecoveryReport, rows::OutboxRows};
 use crate::state::deletes::unexplained_deletes;
 use crate::state::recovery::{RecoveryFacts, rewritten_since_position};
-use crate::state::{audit::AuditAction, ownership::Ownership};
+use crate::state::{audit::AuditAction, ownership::Ownership, watermark};
 
 /// Examines the rows that one transaction sees.
 pub(super) struct Examination<'a, 'r> {
     pub rows: &'a mut OutboxRows<'r>,
     pub report: &'a RecoveryReport,
     pub transaction: &'a Transaction<'a>,
-    #[expect(dead_code)]
     pub now: &'a Descriptor,
 }
 
@@ -45,11 +45,16 @@ impl Examination<'_, '_> {
             // The first search has read the rows before the sequences. An id that was issued again in
             // between shows only in a second one.
             if self.loss() == HistoryLoss::Possible {
-                again = self.rows.search_reused_ids(client).await?;
+                let search = self.rows.search_reused_ids(client);
+                again = yield_to_migrations(self.transaction, search).await?;
             }
             self.check_ids(client, &again, assessment).await?;
             self.check_database(assessment).await?;
+            self.check_watermarks(assessment).await?;
             if let Some(found) = self.deleted_rows().await? {
+                assessment.add(Doubt::new(Decline::DeletedRows, found));
+            }
+            if let Some(found) = find_departed(self.rows, self.transaction, self.now).await? {
                 assessment.add(Doubt::new(Decline::DeletedRows, found));
             }
             self.check_bypassed_rows(assessment).await?;
@@ -183,6 +188,23 @@ impl Examination<'_, '_> {
             && !self.rows.plan.args.accept_identity
         {
             assessment.add(Doubt::new(Decline::OtherDatabase, found));
+        }
+        Ok(())
+    }
+
+    /// Adds a doubt if the watermarks were copied, and no seal shows which rows were published.
+    async fn check_watermarks(&self, assessment: &mut Assessment) -> Result<()> {
+        let (plan, slot) = (self.rows.plan, &self.rows.config.postgres.slot);
+        if plan.position.is_some()
+            && plan.row.as_ref().is_some_and(|row| row.seal.is_none())
+            && watermark::has_copies(self.transaction, slot).await?
+        {
+            let found = Diagnostic::new("logical replication or a dump has copied the watermarks")
+                .with_detail("copied events whose records have expired are published again")
+                .with_hint(
+                    "to avoid that, run `outbox-tailer handover --seal` against the old server",
+                );
+            assessment.add(Doubt::new(Decline::UnknownDelivery, found));
         }
         Ok(())
     }

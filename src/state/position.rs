@@ -17,6 +17,7 @@ use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition};
 use crate::postgres::{CouldNot, Query, encoding::storable_json};
 
 pub(crate) mod destinations;
+pub(crate) mod partitions;
 mod row;
 
 pub(crate) use crate::postgres::catalog::descriptor::describe;

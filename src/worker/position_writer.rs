@@ -7,6 +7,7 @@ mod advance;
 mod connection;
 pub(super) mod notes;
 mod observed_row;
+mod partitions;
 mod publication_change;
 mod staging;
 pub(super) mod tables;
@@ -244,7 +245,7 @@ impl WriterTask {
             return Ok(Some(WriterEvent::Skipped));
         }
         let has_quarantine = store.has_quarantine();
-        let db = connection.to("forget a dropped outbox table");
+        let db = connection.to("forget a dropped outbox table or partition");
         match store
             .tables
             .forget_dropped(db, store.epoch, store.confirmed, has_quarantine)

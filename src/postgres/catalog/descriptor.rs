@@ -94,7 +94,7 @@ pub struct PublicationMember {
     pub excluded: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionDefinition {
     /// `pg_class.relkind`: `r`, or `p` if the partition is itself partitioned. A foreign table is
     /// not WAL-logged.
@@ -108,6 +108,16 @@ pub struct PartitionDefinition {
     /// this flag set.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub traced: bool,
+    /// The qualified name. A worker adds this and the fields below to the accepted descriptor, so
+    /// that they are known after the partition is dropped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// The latest Unix time at which the partition's time range can end, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ends_at: Option<i64>,
+    /// Whether the partition was detached, and the position has passed all of its events.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_former: bool,
 }
 
 /// An SQL expression that returns the [`Descriptor`] as jsonb. `$1` is the publication (text); `$2`
@@ -255,6 +265,23 @@ impl Descriptor {
         })
     }
 
+    /// Returns the partitions that have left their table according to `now`, and whose events the
+    /// position might not have passed, as (OID, map key, definition).
+    pub(crate) fn departed_partitions(
+        &self,
+        now: &Descriptor,
+    ) -> Vec<(u32, &str, &PartitionDefinition)> {
+        let tables: HashSet<u32> = HashSet::from_iter(now.table_oids());
+        let attached: HashSet<u32> = now.leaves.keys().filter_map(|key| oid_of(key)).collect();
+        let departed = self.leaves.iter().filter_map(|(key, leaf)| {
+            let (oid, root) = (oid_of(key)?, self.table(root_of(key))?);
+            let is_read = attached.contains(&oid) || tables.contains(&oid);
+            let has_left = tables.contains(&root.oid) && !is_read;
+            (has_left && !leaf.is_former).then_some((oid, key.as_str(), leaf))
+        });
+        departed.collect()
+    }
+
     /// Marks all partitions as accounted for: each row in them is published, still to be streamed,
     /// or recorded as not streamed.
     pub fn with_partitions_traced(mut self) -> Self {
@@ -311,6 +338,11 @@ impl PartitionDefinition {
 /// Returns the table's name in a key of [`Descriptor::leaves`].
 fn root_of(leaf: &str) -> &str {
     leaf.rsplit_once('/').map_or(leaf, |(table, _)| table)
+}
+
+/// Returns the partition's OID in a key of [`Descriptor::leaves`].
+fn oid_of(leaf: &str) -> Option<u32> {
+    leaf.rsplit_once('/')?.1.parse().ok()
 }
 
 /// Returns parameters `$2` and `$3` of [`DESCRIPTOR_SQL`]: the schema names and the table names.
@@ -386,6 +418,7 @@ mod tests {
             persistence: "p".into(),
             xmin: "690".into(),
             traced: true,
+            ..PartitionDefinition::default()
         };
         Descriptor {
             publication: Some(publication),

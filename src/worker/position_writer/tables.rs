@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tokio_postgres::types::ToSql;
 
 use super::connection::{Connection, Operation};
+use super::partitions::SessionPartitions;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Error, Result};
@@ -42,6 +43,7 @@ pub(super) struct SessionTables {
     schemas: Vec<String>,
     tables: Vec<String>,
     dropped: BTreeMap<String, Dropped>,
+    partitions: SessionPartitions,
 }
 
 struct Dropped {
@@ -75,6 +77,7 @@ impl SessionTables {
             schemas,
             tables,
             dropped,
+            partitions: SessionPartitions::default(),
         }
     }
 
@@ -83,12 +86,11 @@ impl SessionTables {
         vec![&self.publication, &self.schemas, &self.tables]
     }
 
-    /// Returns whether a dropped table waits for the position to move, which it otherwise does not
+    /// Returns whether a dropped table or partition waits for the position to move, which it otherwise does not
     /// on an idle server.
     pub(super) fn awaits(&self, position: Lsn) -> bool {
-        self.dropped
-            .values()
-            .any(|table| Some(position) < table.end)
+        self.partitions.awaits(position)
+            || (self.dropped.values()).any(|table| Some(position) < table.end)
     }
 
     /// Returns the entries that the dropped tables have in the current publication definition.
@@ -153,7 +155,7 @@ impl SessionTables {
     }
 
     /// Removes from the position row the dropped tables that have no event left, in the slot or
-    /// parked. Returns whether there were any.
+    /// parked. Returns whether there were any. It also keeps the list of partitions current.
     pub(super) async fn forget_dropped(
         &mut self,
         db: Operation<'_>,
@@ -161,6 +163,7 @@ impl SessionTables {
         confirmed: Lsn,
         has_quarantine: bool,
     ) -> Result<bool> {
+        (self.partitions.refresh(db, &self.config, epoch, confirmed)).await?;
         if self.dropped.values().any(|table| table.end.is_none()) {
             let end = db.one("SELECT pg_current_wal_insert_lsn()", &[]).await?;
             for table in self.dropped.values_mut() {

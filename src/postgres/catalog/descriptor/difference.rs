@@ -296,7 +296,7 @@ mod tests {
             kind: "r".into(),
             persistence: "p".into(),
             xmin: "705".into(),
-            traced: false,
+            ..PartitionDefinition::default()
         };
         let new = leaf.clone();
         assert_eq!(

@@ -31,7 +31,7 @@ fn turn_on(env: &mut TestEnv, more: &str) {
 }
 
 /// Logs in as a new role that has only the privileges which `check` asks for, and returns its name.
-fn log_in_as_worker(env: &mut TestEnv) -> String {
+pub(super) fn log_in_as_worker(env: &mut TestEnv) -> String {
     let role = format!("worker_{}", env.database);
     env.sql(&format!(
         "CREATE ROLE {role} LOGIN REPLICATION; REVOKE TEMPORARY ON DATABASE {} FROM PUBLIC",

@@ -13,6 +13,9 @@ use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 
+mod clones;
+mod partitions;
+
 /// Returns an outbox with text payloads, whose ids are the revisions of each key.
 fn environment() -> TestEnv {
     environment_on(servers::short_transaction_postgres())
