@@ -16,22 +16,27 @@
 //! - `producer_setup`: its configuration and size limits. `delivery_errors`: the wording of its failures.
 //! - `health`, [`statistics`]: probe its client. `broker_loss`: a client that has permanently
 //!   lost its brokers. `fenced`: detects a broker that is cut off from the controller.
+//!   `bootstrap`: keeps new clients away from it.
 //! - [`offsets`]: detects topics that have lost acknowledged records.
 //!
 //! Everything else:
 //!
-//! - [`client`]: the configuration and callbacks that all clients share.
+//! - [`client`]: the configuration and callbacks that all clients share. [`certificate`]: detects a
+//!   renewed client certificate.
 //! - [`broker_errors`]: reduces librdkafka's connection errors to one cause and a hint.
 //! - [`cluster`]: the handle for metadata and administration. [`metadata`]: its blocking requests.
 //!   `overview`: many topics in one request.
 //! - [`topics`]: what the brokers report about topics. `topic_creation`: creates them.
-//! - [`reader`]: reads topics from given offsets, and the offsets of consumer groups.
+//! - [`reader`]: reads topics from given offsets, and the offsets of consumer groups. [`watchdog`]:
+//!   abandons a consumer that has deadlocked.
 //! - [`registry`]: the client of the schema registry, and the parser of its Avro schemas.
 //! - [`tools`]: builds the commands for Kafka's own tools that hints suggest.
 
 mod batcher;
+mod bootstrap;
 pub(crate) mod broker_errors;
 mod broker_loss;
+pub(crate) mod certificate;
 pub(crate) mod client;
 pub(crate) mod cluster;
 mod delivery_errors;
@@ -55,6 +60,7 @@ pub(crate) mod tools;
 mod topic_creation;
 pub(crate) mod topics;
 pub(crate) mod transactions;
+pub(crate) mod watchdog;
 pub(crate) mod witness;
 
 pub(crate) use client::check_properties;
@@ -63,7 +69,7 @@ pub(crate) use health::{KafkaHealth, WatchedTopics};
 pub(crate) use pool::Leaders;
 pub(crate) use producer::Producer;
 pub(crate) use producer_setup::{max_message_bytes, window};
-pub(crate) use reader::{PartitionReader, consumer, current_consumer};
+pub(crate) use reader::consumer;
 pub(crate) use topic_creation::{
     collision, collisions, create_dead_letter_topic, create_topic, create_topics,
     validate_dead_letter_topic, validate_new_topics, validate_topic, wait_for_topic,

@@ -9,7 +9,7 @@ use rdkafka::error::{KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::producer::Producer as _;
 use rdkafka::{Offset, TopicPartitionList};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 
 use super::finding::{Finding, Findings};
 use super::kinds::{Fault, Warning};
@@ -20,6 +20,7 @@ use crate::kafka::broker_errors::ConnectionFailureKind::{Login, Protocol, Tls};
 use crate::kafka::client::REQUEST_TIMEOUT;
 use crate::kafka::metadata::{self, find_topic, probe_leaders, with_client};
 use crate::kafka::polled_producer::PolledProducer;
+use crate::kafka::watchdog::reading;
 use crate::kafka::{self, ClusterMetadata, TopicDescription, tools, witness};
 use crate::kafka::{previous_prefix::PreviousPrefix, transactions::transactional_id};
 use crate::postgres::{self, replication::ReplicationSession};
@@ -341,7 +342,8 @@ pub(super) async fn partitioning(
         }
         let (kafka, name) = (config.kafka.clone(), topic.clone());
         let sample = KeySample::new(placed, own.clone());
-        match spawn_blocking(move || sample.of_newest(&kafka, &name, partitions)).await {
+        let read = move || sample.of_newest(&kafka, &name, partitions);
+        match reading("samples the keys", read).await {
             Ok(Ok(Some((found, fix)))) => findings.add(
                 Warning::Partitioner,
                 format!("topic {topic} has records from a producer with a different partitioner: {found}"),
@@ -431,7 +433,6 @@ impl KeySample {
                 ControlFlow::Break(())
             }
         });
-        spawn_blocking(move || drop(reader)); // destroying a client blocks
         read.map(|_| self.disagreement())
     }
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use rdkafka::message::{BorrowedMessage, Message as _};
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::time::timeout;
 use tokio_postgres::{Client, error::SqlState};
 
 use super::finding::{Finding, Findings};
@@ -16,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::kafka::ClusterMetadata;
 use crate::kafka::registry::RegistryError;
 use crate::kafka::registry::RegistryErrorKind::{Denied, NotFound, Unavailable, Unusable};
+use crate::kafka::watchdog::reading;
 use crate::outbox::reading::{READ_TABLE, Scan};
 use crate::outbox::records::{RecordBuilder, unlimited_topic};
 use crate::outbox::schemas::{FetchError, SchemaFetcher, ambiguity, key_change, length_prefix};
@@ -263,7 +264,7 @@ impl SchemaCheck<'_> {
             .map(|topic| (topic.to_string(), ReadStart::Last(20)))
             .collect();
         let kafka = self.config.kafka.clone();
-        let read = spawn_blocking(move || {
+        let read = reading("reads the last keys", move || {
             let mut last_ids = BTreeMap::new();
             let take = |record: &BorrowedMessage<'_>| {
                 let partition = (record.topic().to_owned(), record.partition());

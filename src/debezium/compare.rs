@@ -8,7 +8,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::time::Duration;
 
-use rdkafka::consumer::Consumer as _;
 use rdkafka::message::Message as _;
 use serde_json::Value;
 use tokio::runtime::Handle;
@@ -26,8 +25,8 @@ use crate::core::router::{ID_HEADER, Record};
 use crate::core::row::EventOrigin;
 use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::{Outbox, RelayError};
-use crate::error::{Result, blocking};
-use crate::kafka::{self, metadata::find_topic};
+use crate::error::Result;
+use crate::kafka::{self, metadata::find_topic, watchdog::reading};
 use crate::outbox::reading::{self, Scan};
 use crate::outbox::records::{
     RecordBuilder, RecordHeader, headers_of, is_event_header, unlimited_topic,
@@ -131,7 +130,7 @@ pub(crate) async fn compare(
     let compared = async {
         let tables = read_newest_rows(config, client, plan).await?;
         let (kafka, fetcher) = (config.kafka.clone(), SchemaFetcher::new(config));
-        blocking("compares the records", move || {
+        reading("compares the records", move || {
             compare_with_topics(&kafka, &tables, fetcher)
         })
         .await?

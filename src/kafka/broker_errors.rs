@@ -301,6 +301,17 @@ impl BrokerErrors {
                 format!("broker {address} rejected the login"),
                 "correct sasl.* in [kafka.properties], and the password or token",
             )
+        } else if mentions(&[
+            "alert certificate",
+            "alert bad certificate",
+            "alert unknown ca",
+        ]) {
+            // An alert comes from the peer (RFC 8446, 6.2).
+            (
+                Tls,
+                format!("broker {address} rejected the client certificate"),
+                "correct ssl.* in [kafka.properties]; ssl.certificate.location must name a certificate that has not expired, from a CA that the broker trusts",
+            )
         } else if !is_timeout && mentions(&["SSL", "certificate"]) {
             (
                 Tls,

@@ -1,5 +1,6 @@
 //! The configuration and callbacks that all Kafka clients share.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, Statistics};
 
+use super::bootstrap;
 use super::broker_errors::{BrokerErrors, is_login_rejected};
 use super::statistics::ProducerStatistics;
 use crate::config::KafkaConfig;
@@ -32,6 +34,12 @@ pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
         .set("client.id", "outbox-tailer")
         .set("socket.keepalive.enable", "true")
         .set("allow.auto.create.topics", "false");
+    if let Some(healthy) = bootstrap::healthy(kafka) {
+        // This list becomes outdated, so a client that loses its brokers must be replaced.
+        config
+            .set("bootstrap.servers", healthy)
+            .set(RECOVERY_STRATEGY, "none");
+    }
     // librdkafka refuses to create a client whose linger.ms exceeds a nonzero message.timeout.ms.
     config.set("message.timeout.ms", "0");
     // Reconnect quickly at first, so that a broker's restart costs little.
@@ -97,12 +105,16 @@ pub(crate) fn property_error(e: KafkaError) -> Error {
     })
 }
 
+/// The ids of the brokers to which a client was connected at the time of its latest statistics.
+pub(super) type ConnectedBrokers = Arc<Mutex<BTreeSet<i32>>>;
+
 /// The context of a Kafka client: what its callbacks have learned from errors and statistics. `D`
 /// receives a producer's delivery reports.
 pub(crate) struct ErrorContext<D = ()> {
     pub broker_errors: BrokerErrors,
     /// The latest statistics. They are shared, because a `FutureProducer` does not expose its context.
     pub(super) statistics: Arc<Mutex<ProducerStatistics>>,
+    pub(super) connected: ConnectedBrokers,
     pub(super) deliveries: D,
     tokens: Option<Arc<TokenProvider>>,
 }
@@ -112,6 +124,7 @@ impl<D: Default> ErrorContext<D> {
         ErrorContext {
             broker_errors: BrokerErrors::new(kafka),
             statistics: Arc::default(),
+            connected: Arc::default(),
             deliveries: D::default(),
             tokens: kafka.tokens.clone(),
         }
@@ -128,6 +141,9 @@ impl<D: Send + Sync> ClientContext for ErrorContext<D> {
     fn stats(&self, statistics: Statistics) {
         self.broker_errors.statistics(&statistics);
         *self.statistics.lock() = ProducerStatistics::of(&statistics);
+        let brokers = statistics.brokers.values();
+        let connected = brokers.filter(|broker| broker.nodeid >= 0 && broker.state == "UP");
+        *self.connected.lock() = connected.map(|broker| broker.nodeid).collect();
     }
 
     fn error(&self, error: KafkaError, reason: &str) {

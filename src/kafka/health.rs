@@ -201,9 +201,9 @@ impl Producer {
             spawn_blocking(move || {
                 if fenced::is_misled(
                     client.client(),
+                    &client.context().connected,
                     &client.kafka,
                     topic.as_deref(),
-                    fenced::TIMEOUT,
                 ) {
                     client.is_lost.store(true, Ordering::Relaxed);
                 }

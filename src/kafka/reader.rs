@@ -1,21 +1,26 @@
 //! Reads topics from given offsets, and the offsets of consumer groups. It never commits an offset.
+//!
+//! Create, use and drop a consumer inside [`reading`](super::watchdog::reading), because it can deadlock.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{ControlFlow, Deref, Range};
+use std::ops::{ControlFlow, Range};
 use std::time::{Duration, Instant};
 
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
-use rdkafka::error::KafkaError;
 use rdkafka::error::RDKafkaErrorCode::{
     self, AllBrokersDown, BrokerTransportFailure, GroupAuthorizationFailed, OperationTimedOut,
     Resolve,
 };
+use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::message::{BorrowedMessage, Message as _};
+use rdkafka::metadata::Metadata;
 use rdkafka::{Offset, TopicPartitionList};
 
+use super::bootstrap;
 use super::broker_errors::ConnectionFailure;
-use super::client::{ErrorContext, property_error, with_properties};
-use super::fenced;
+use super::client::{ErrorContext, REQUEST_TIMEOUT, property_error, with_properties};
+use super::fenced::{self, Freshness};
+use super::watchdog::timed;
 use crate::config::KafkaConfig;
 use crate::core::quote;
 use crate::error::{Error, Result};
@@ -28,20 +33,61 @@ const IGNORED: [RDKafkaErrorCode; 5] = [
     Resolve,
 ];
 const GROUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time for a broker that is connected, but slow to send metadata, such as a list of all topics.
+const SLOW_METADATA_TIMEOUT: Duration = Duration::from_secs(20);
+/// A longer wait is divided, so that it does not look like a deadlock.
+const POLL_TIMEOUT_MAX: Duration = Duration::from_secs(1);
+/// How often a reader tries to rule out a fenced broker. The timeouts double each time.
+const FRESHNESS_ROUNDS: u32 = 3;
 const TIMED_OUT: KafkaError = KafkaError::MessageConsumption(OperationTimedOut);
 
 /// A Kafka consumer with manually assigned partitions. It returns errors instead of logging them.
-pub(crate) struct PartitionReader(BaseConsumer<ErrorContext>);
+pub(crate) struct PartitionReader(Option<BaseConsumer<ErrorContext>>);
 
-impl Deref for PartitionReader {
-    type Target = BaseConsumer<ErrorContext>;
-
-    fn deref(&self) -> &Self::Target {
-        &self.0
+impl Drop for PartitionReader {
+    fn drop(&mut self) {
+        timed(|| self.0 = None);
     }
 }
 
 impl PartitionReader {
+    /// Makes one call into the consumer. There is no other access to it, so the watchdog sees every call.
+    pub(crate) fn call<'a, T>(
+        &'a self,
+        call: impl FnOnce(&'a BaseConsumer<ErrorContext>) -> T,
+    ) -> T {
+        let consumer = self.0.as_ref().expect("only `drop` takes the consumer");
+        timed(|| call(consumer))
+    }
+
+    pub(crate) fn assign(&self, from: &TopicPartitionList) -> KafkaResult<()> {
+        self.call(|consumer| consumer.assign(from))
+    }
+
+    /// Stops fetching from a partition.
+    pub(crate) fn pause(&self, topic: &str, partition: i32) -> KafkaResult<()> {
+        let mut partitions = TopicPartitionList::new();
+        partitions.add_partition(topic, partition);
+        self.call(|consumer| consumer.pause(&partitions))
+    }
+
+    /// Returns the offset of the next record in each assigned partition.
+    pub(crate) fn position(&self) -> KafkaResult<TopicPartitionList> {
+        self.call(|consumer| consumer.position())
+    }
+
+    pub(crate) fn fetch_metadata(
+        &self,
+        topic: Option<&str>,
+        timeout: Duration,
+    ) -> KafkaResult<Metadata> {
+        self.call(|consumer| consumer.fetch_metadata(topic, timeout))
+    }
+
+    fn poll_once(&self, timeout: Duration) -> Option<KafkaResult<BorrowedMessage<'_>>> {
+        self.call(|consumer| consumer.poll(timeout.min(POLL_TIMEOUT_MAX)))
+    }
+
     /// Returns the next message or error, or `None` after `timeout`.
     ///
     /// librdkafka assigns partitions only with a `group.id`, looks up that group's coordinator, and
@@ -54,18 +100,18 @@ impl PartitionReader {
         timeout: Duration,
     ) -> Option<Result<BorrowedMessage<'_>, KafkaError>> {
         // A message is usually waiting, and reading the clock for each would slow a long read.
-        let mut next = self.0.poll(Duration::ZERO);
+        let mut next = self.poll_once(Duration::ZERO);
         let mut until = None;
         loop {
             match &next {
                 Some(Err(e))
                     if e.rdkafka_error_code()
                         .is_some_and(|code| IGNORED.contains(&code)) => {}
-                None if until.is_none() => {}
+                None if until.is_none_or(|until| Instant::now() < until) => {}
                 _ => return next,
             }
             let until = until.get_or_insert_with(|| Instant::now() + timeout);
-            next = self.0.poll(until.saturating_duration_since(Instant::now()));
+            next = self.poll_once(until.saturating_duration_since(Instant::now()));
         }
     }
 
@@ -144,9 +190,7 @@ impl PartitionReader {
             }
             if range.is_empty() {
                 open -= 1;
-                let mut finished = TopicPartitionList::new();
-                finished.add_partition(topic, partition);
-                self.pause(&finished)?;
+                self.pause(topic, partition)?;
             }
         }
         Ok(())
@@ -155,10 +199,10 @@ impl PartitionReader {
     /// Returns the most likely reason why a request to the brokers failed.
     pub(crate) fn cause(&self) -> ConnectionFailure {
         // Polling runs the callbacks for pending errors.
-        std::iter::from_fn(|| self.0.poll(Duration::ZERO))
+        std::iter::from_fn(|| self.poll_once(Duration::ZERO))
             .take(100)
             .for_each(drop);
-        self.0.context().broker_errors.cause(true)
+        self.call(|consumer| consumer.context().broker_errors.cause(true))
     }
 
     /// Describes a failed request. If it reached no broker, that is explained instead of quoting
@@ -173,19 +217,46 @@ impl PartitionReader {
     }
 }
 
+/// What a new reader does if it is unknown whether its metadata comes from a fenced broker.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum IfUnknown {
+    /// It reads anyway. The caller must be able to live with missing the newest records.
+    Read,
+    /// It asks again for about half a minute, and then fails with a transient error.
+    Retry,
+}
+
 /// Works like [`consumer`], but avoids a fenced broker, whose old end offsets would hide records.
-/// `topic` keeps the metadata responses small. Blocks.
+/// `topic` keeps the metadata responses small, and `failure` is the message of an error. Blocks.
 pub(crate) fn current_consumer(
     kafka: &KafkaConfig,
     settings: &[(&str, &str)],
     topic: Option<&str>,
+    if_unknown: IfUnknown,
+    failure: &str,
 ) -> Result<PartitionReader> {
-    let reader = consumer(kafka, settings)?;
-    let view = reader.fetch_metadata(topic, fenced::TIMEOUT).ok();
-    match view.and_then(|view| fenced::newer_brokers(&view, kafka, topic)) {
-        Some(kafka) => consumer(&kafka, settings),
-        None => Ok(reader),
+    for round in 0..FRESHNESS_ROUNDS {
+        let reader = consumer(kafka, settings)?;
+        let view = reader.fetch_metadata(topic, fenced::TIMEOUT).or_else(|e| {
+            let timeout = match e.rdkafka_error_code() {
+                Some(OperationTimedOut) if topic.is_none() => SLOW_METADATA_TIMEOUT,
+                _ => REQUEST_TIMEOUT,
+            };
+            reader.fetch_metadata(topic, timeout)
+        });
+        let view = view.map_err(|e| {
+            bootstrap::forget();
+            reader.failure(failure.to_owned(), e)
+        })?;
+        match fenced::check(&view, kafka, fenced::TIMEOUT * 2_u32.pow(round)) {
+            Freshness::Current => return Ok(reader),
+            Freshness::Unknown if if_unknown == IfUnknown::Read => return Ok(reader),
+            Freshness::Unknown | Freshness::Stale(_) => {}
+        }
     }
+    Err(Error::transient(failure)
+        .because("the broker that answers might be cut off from the controller and report old offsets, and the other brokers did not respond in time")
+        .with_hint("check that every broker is running, and reachable at its advertised address"))
 }
 
 /// Creates a reader with `[kafka.properties]` and `settings` applied. It reports the end of each
@@ -205,12 +276,11 @@ pub(crate) fn consumer(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result
     for (name, value) in settings {
         config.set(*name, *value);
     }
-    let consumer: BaseConsumer<ErrorContext> = config
-        .create_with_context(ErrorContext::new(kafka))
-        .map_err(property_error)?;
+    let created = timed(|| config.create_with_context(ErrorContext::new(kafka)));
+    let reader = PartitionReader(Some(created.map_err(property_error)?));
     // Polling runs the OAuth token callback; without a token, no request would be answered.
-    let _ = consumer.poll(Duration::ZERO);
-    Ok(PartitionReader(consumer))
+    let _ = reader.poll_once(Duration::ZERO);
+    Ok(reader)
 }
 
 /// The offset of the next record that a group will consume, by topic and partition.
@@ -244,10 +314,10 @@ pub(crate) fn committed_offsets(
     }
     let reader = consumer(kafka, &[("group.id", group)])?;
     let found = reader
-        .committed_offsets(wanted, GROUP_TIMEOUT)
+        .call(|consumer| consumer.committed_offsets(wanted, GROUP_TIMEOUT))
         .map_err(|e| {
             // librdkafka reports a denied FindCoordinator through the queue, and lets the request time out.
-            let queued = std::iter::from_fn(|| reader.0.poll(Duration::ZERO)?.err());
+            let queued = std::iter::from_fn(|| reader.poll_once(Duration::ZERO)?.err());
             failed(queued.take(100).find(is_denied).unwrap_or(e))
         })?;
     let mut offsets = CommittedOffsets::new();

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rdkafka::consumer::Consumer as _;
@@ -12,8 +13,10 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::records::headers_of;
 use crate::config::KafkaConfig;
 use crate::core::fork::RecordOrigin;
-use crate::error::{Error, Result, blocking};
-use crate::kafka::{self, client::REQUEST_TIMEOUT};
+use crate::error::{Error, Result};
+use crate::kafka::client::REQUEST_TIMEOUT;
+use crate::kafka::reader::{IfUnknown, PartitionReader, current_consumer};
+use crate::kafka::watchdog::reading;
 use crate::output::{ProgressMeter, Waiter};
 
 /// The number of topics in one request. With thousands of topics, a round trip and a fetch for each
@@ -74,7 +77,7 @@ pub(crate) type Offsets = BTreeMap<String, Vec<i64>>;
 type Partitioned<'a> = (&'a str, usize);
 
 /// Reads many topics with one client. All methods but `run` block.
-pub(crate) struct TopicReader(kafka::PartitionReader);
+pub(crate) struct TopicReader(PartitionReader);
 
 impl TopicReader {
     pub(crate) fn new(kafka: &KafkaConfig) -> Result<Self> {
@@ -87,16 +90,21 @@ impl TopicReader {
             ("queued.max.messages.kbytes", "16384"),
             ("fetch.queue.backoff.ms", "5"),
         ];
-        kafka::current_consumer(kafka, &settings, None).map(TopicReader)
+        Self::with_settings(kafka, &settings)
     }
 
-    /// Runs `work` with a new reader, on a thread that may block.
+    fn with_settings(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<Self> {
+        let failure = "could not read the Kafka topics";
+        current_consumer(kafka, settings, None, IfUnknown::Retry, failure).map(TopicReader)
+    }
+
+    /// Runs `work` with a new reader, on a thread that may block. Fails if the reader deadlocks.
     pub(crate) async fn run<T: Send + 'static>(
         kafka: &KafkaConfig,
         work: impl FnOnce(&Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let kafka = kafka.clone();
-        blocking("reads topics", move || work(&Self::new(&kafka)?)).await?
+        reading("reads topics", move || work(&Self::new(&kafka)?)).await?
     }
 
     /// Returns the offset up to which this reader can read each partition: the last stable offset, or the high watermark with
@@ -146,7 +154,7 @@ impl TopicReader {
             }
             for found in self
                 .0
-                .offsets_for_times(list, REQUEST_TIMEOUT)
+                .call(|consumer| consumer.offsets_for_times(list, REQUEST_TIMEOUT))
                 .map_err(failed)?
                 .elements()
             {
@@ -393,9 +401,9 @@ pub(crate) async fn high_watermarks(
     optional: BTreeSet<String>,
 ) -> Result<Offsets> {
     let kafka = kafka.clone();
-    blocking("reads end offsets", move || {
+    reading("reads end offsets", move || {
         let settings = [("isolation.level", "read_uncommitted")];
-        TopicReader(kafka::current_consumer(&kafka, &settings, None)?).end_offsets(
+        TopicReader::with_settings(&kafka, &settings)?.end_offsets(
             required.union(&optional),
             |topic, e| {
                 tracing::debug!("{}", e.line());
@@ -421,23 +429,22 @@ pub(crate) async fn wait_until_stable(
     limit: Duration,
 ) -> Result<Option<String>> {
     let mut waiting = Waiter::new(limit);
-    let mut reader = TopicReader::new(kafka)?;
-    let open = loop {
-        let poll = move || (first_unstable(&reader, &mut ends), reader, ends);
-        let open;
-        (open, reader, ends) = blocking("reads last stable offsets", poll).await?;
-        match open {
-            Ok(Some(open)) if !waiting.has_timed_out() => {
-                if waiting.needs_note(Duration::from_secs(2)) {
-                    waiting.note_once("transaction", || format!("waiting: {open}"));
+    let caller = Arc::new(());
+    let waiting_caller = Arc::downgrade(&caller);
+    TopicReader::run(kafka, move |reader| {
+        loop {
+            match first_unstable(reader, &mut ends)? {
+                Some(open) if !waiting.has_timed_out() && waiting_caller.strong_count() > 0 => {
+                    if waiting.needs_note(Duration::from_secs(2)) {
+                        waiting.note_once("transaction", || format!("waiting: {open}"));
+                    }
+                    std::thread::sleep(POLL_INTERVAL);
                 }
-                tokio::time::sleep(POLL_INTERVAL).await;
+                open => return Ok(open),
             }
-            open => break open,
         }
-    };
-    tokio::task::spawn_blocking(move || drop(reader)); // destroying a client blocks
-    open
+    })
+    .await
 }
 
 /// Removes the topics without open transactions from `ends`, and describes the first partition that

@@ -14,6 +14,7 @@ use super::notes::NoteKind;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, event::OnPoison};
 use crate::error::{Destructive, Result};
+use crate::kafka::client::REQUEST_TIMEOUT;
 use crate::kafka::existing_topics;
 use crate::kafka::offsets::checks::compare_all;
 use crate::kafka::offsets::last_records::{self, LastRecords};
@@ -67,14 +68,19 @@ impl TopicNotes {
     }
 
     /// Returns the recorded losses, and those that Kafka shows now although they are not recorded
-    /// yet. A last record that cannot be read, as without the Read ACL, does not count.
+    /// yet. A last record that cannot be read, as without the Read ACL, does not count. If the
+    /// whole read fails or hangs, its topics are unknown.
     pub(crate) async fn compare(self, config: &Config, limit: Duration) -> ComparedTopics {
         let began = Instant::now();
         let mut compared = self.compare_offsets(config, limit).await;
         let left = limit.saturating_sub(began.elapsed());
-        let records = last_records::compare(&config.kafka, self.to_read(&compared), left);
-        if let Ok(Ok(records)) = tokio::time::timeout(left, records).await {
-            compared.lost.extend(records.lost);
+        let known = self.to_read(&compared);
+        let topics = Vec::from_iter(known.keys().cloned());
+        let records = last_records::compare(&config.kafka, known, left);
+        // A read that works ends by itself, with the request that it has begun.
+        match tokio::time::timeout(left + REQUEST_TIMEOUT, records).await {
+            Ok(Ok(records)) => compared.lost.extend(records.lost),
+            _ => compared.unknown.extend(topics),
         }
         compared
     }

@@ -19,10 +19,18 @@ use crate::state::position;
 pub(crate) type PendingProducer = AbortOnDrop<Result<(Producer, ClusterMetadata)>>;
 
 /// Starts creating a producer. With a `transactional_id`, the producer publishes in Kafka
-/// transactions.
+/// transactions. It avoids a fenced broker, unless no other broker answers in time.
 pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> PendingProducer {
     let config = config.clone();
-    spawn(async move { Producer::connect(&config, transactional_id).await })
+    spawn(async move {
+        let (producer, cluster) = Producer::connect(&config, transactional_id.clone()).await?;
+        let topic = cluster.topics.keys().next().cloned();
+        let topic = topic.or_else(|| config.witness.topic().map(str::to_owned));
+        if producer.should_bootstrap_again(topic).await? {
+            return Producer::connect(&config, transactional_id).await;
+        }
+        Ok((producer, cluster))
+    })
 }
 
 pub(crate) struct Destination {

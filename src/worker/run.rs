@@ -17,12 +17,14 @@ use super::task::{back_off, spawn};
 use super::{observe, verifier};
 use crate::config::{Config, WitnessConfig};
 use crate::error::{ErrorKind, Refusal, Result};
+use crate::kafka::certificate::ClientCertificate;
 use crate::outbox::prune::background::keep_pruning;
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::signals;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const CERTIFICATE_RENEWED: &str = "reconnecting with the renewed Kafka client certificate";
 
 /// Runs the worker until `stop` becomes true.
 ///
@@ -177,6 +179,7 @@ async fn run_session(
     stop: &mut watch::Receiver<bool>,
 ) -> Result<Option<SessionOutcome>> {
     let mut hangups = signals::hangups();
+    let certificate = ClientCertificate::read(&config.kafka).await;
     let (session, size_limits) = tokio::select! {
         _ = stop.changed() => return Ok(None),
         started = Box::pin(start(config, carry)) => started?,
@@ -188,6 +191,10 @@ async fn run_session(
             biased;
             _ = stop.changed() => "",
             _ = hangups.changed() => "reconnecting after SIGHUP",
+            () = certificate.renewed(&config.kafka) => {
+                tracing::info!("{CERTIFICATE_RENEWED}");
+                CERTIFICATE_RENEWED
+            }
             () = may_grow => "reconnecting to send larger batches",
         }
     };

@@ -16,7 +16,7 @@ use super::{AcknowledgedOffsets, HIGH_WATERMARK, OffsetMark, PartitionOffsets, o
 use crate::config::KafkaConfig;
 use crate::error::{Error, Result};
 use crate::kafka::cluster::existing_topics;
-use crate::kafka::fenced::newer_brokers;
+use crate::kafka::fenced::{self, Freshness};
 use crate::kafka::metadata::with_client;
 use crate::kafka::overview::Overview;
 use crate::kafka::polled_producer::PolledProducer;
@@ -36,7 +36,7 @@ enum OffsetComparison {
     Intact,
     Missing,
     Shorter,
-    /// The broker answered with an error, for example during a leader election, or it is fenced.
+    /// The broker answered with an error, for example during a leader election, or it might be fenced.
     Unknown,
 }
 
@@ -165,6 +165,7 @@ fn compare<C: Deref<Target = PolledProducer>>(
     // A new leader answers with an error until its high watermark has caught up (KIP-207).
     let now = partitions.offsets(producer.client(), Offset::End, timeout);
     let mut compared = BTreeMap::new();
+    let mut is_in_doubt = false;
     for (topic, view) in views {
         let Some(found) = view.topics().iter().find(|found| found.name() == topic) else {
             continue;
@@ -186,9 +187,22 @@ fn compare<C: Deref<Target = PolledProducer>>(
             }
             _ => Unknown,
         };
-        let is_fenced = matches!(comparison, Missing | Shorter)
-            && newer_brokers(&view, &producer.kafka, Some(topic)).is_some();
-        compared.insert(topic, if is_fenced { Unknown } else { comparison });
+        let is_loss = matches!(comparison, Missing | Shorter);
+        // After one doubt the other topics are not checked, because that can take several timeouts.
+        is_in_doubt = is_in_doubt
+            || is_loss
+                && !matches!(
+                    fenced::check(&view, &producer.kafka, timeout),
+                    Freshness::Current
+                );
+        compared.insert(
+            topic,
+            if is_loss && is_in_doubt {
+                Unknown
+            } else {
+                comparison
+            },
+        );
     }
     compared
 }

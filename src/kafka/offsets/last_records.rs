@@ -14,11 +14,12 @@ use sha2::{Digest as _, Sha256};
 use super::list::PartitionsByLeader;
 use super::{ComparedTopics, PartitionOffsets, offset_of};
 use crate::config::KafkaConfig;
-use crate::error::{Error, Result, blocking};
+use crate::error::{Error, Result};
 use crate::kafka::client::REQUEST_TIMEOUT;
 use crate::kafka::cluster::existing_topics;
 use crate::kafka::metadata::find_topic;
-use crate::kafka::reader::{PartitionReader, current_consumer};
+use crate::kafka::reader::{IfUnknown, PartitionReader, current_consumer};
+use crate::kafka::watchdog::reading;
 
 /// How many offsets before its end a partition is searched, in successive attempts. Transaction
 /// markers and aborted records occupy offsets too.
@@ -26,6 +27,7 @@ const SEARCH_DEPTHS: [i64; 2] = [8, 4096];
 const POLL_TIMEOUT: Duration = Duration::from_millis(20);
 /// How long a read waits for other partitions after an error, such as a missing Read ACL.
 const WAIT_AFTER_ERROR: Duration = Duration::from_millis(300);
+const FAILURE: &str = "could not read the topics' last records";
 
 /// A committed record that was the last of its partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,7 +73,7 @@ pub(crate) async fn find_newer(
     limit: Duration,
 ) -> Result<LastRecords> {
     let (kafka, deadline) = (kafka.clone(), Instant::now() + limit);
-    blocking("reads the last records", move || {
+    reading("reads the last records", move || {
         let mut reader = Some(RangeReader::new(&kafka, &topics, deadline)?);
         let mut unsearched = reader.as_ref().map(RangeReader::logs).unwrap_or_default();
         for ((topic, partition), range) in &mut unsearched {
@@ -121,7 +123,7 @@ pub(crate) async fn compare(
     }
     let (config, deadline) = (kafka.clone(), Instant::now() + limit);
     let read = move || compare_records(&config, &known, deadline);
-    let (mut compared, with_gaps) = blocking("reads the last records", read).await??;
+    let (mut compared, with_gaps) = reading("reads the last records", read).await??;
     if !with_gaps.is_empty() {
         // Without compaction, a gap is a transaction marker or an aborted record in the record's place.
         let described = existing_topics(kafka, Vec::from_iter(with_gaps)).await?;
@@ -193,7 +195,8 @@ impl RangeReader {
             ("fetch.max.bytes", "8388608"),
             ("fetch.queue.backoff.ms", "5"),
         ];
-        let consumer = current_consumer(kafka, &settings, topics.first().map(String::as_str))?;
+        let first = topics.first().map(String::as_str);
+        let consumer = current_consumer(kafka, &settings, first, IfUnknown::Retry, FAILURE)?;
         let mut partitions = PartitionsByLeader::default();
         for topic in topics.iter().take_while(|_| Instant::now() < deadline) {
             let metadata = consumer.fetch_metadata(Some(topic), REQUEST_TIMEOUT);
@@ -212,7 +215,10 @@ impl RangeReader {
     }
 
     fn offsets(&self, which: Offset) -> PartitionOffsets {
-        (self.partitions).offsets(self.consumer.client(), which, REQUEST_TIMEOUT)
+        (self.consumer).call(|consumer| {
+            self.partitions
+                .offsets(consumer.client(), which, REQUEST_TIMEOUT)
+        })
     }
 
     /// Returns the offsets from each partition's start to its last stable offset, if its leader answers.
@@ -236,7 +242,7 @@ impl RangeReader {
         ranges: &mut OffsetRanges,
         mut take: impl FnMut(&BorrowedMessage<'_>),
     ) -> Result<()> {
-        let failed = |e| Error::transient("could not read the topics' last records").with_source(e);
+        let failed = |e| Error::transient(FAILURE).with_source(e);
         let mut from = TopicPartitionList::new();
         for ((topic, partition), range) in ranges.iter() {
             let mut element = from.add_partition(topic, *partition);
@@ -275,9 +281,7 @@ impl RangeReader {
             for (key, next) in positions {
                 if ranges.get(&key).is_some_and(|range| next >= range.end) {
                     ranges.remove(&key);
-                    let mut finished = TopicPartitionList::new();
-                    finished.add_partition(&key.0, key.1);
-                    self.consumer.pause(&finished).map_err(failed)?;
+                    self.consumer.pause(&key.0, key.1).map_err(failed)?;
                 }
             }
         }

@@ -12,7 +12,7 @@ use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::error::Error;
 use crate::kafka::broker_loss::client_lost;
-use crate::kafka::client::{Detached, ErrorContext};
+use crate::kafka::client::{ConnectedBrokers, Detached, ErrorContext};
 use crate::kafka::statistics::ProducerStatistics;
 use crate::kafka::{fenced, tools};
 
@@ -20,9 +20,6 @@ use crate::kafka::{fenced, tools};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a pending witness write asks whether its client follows a fenced broker.
 const SUSPICION_INTERVAL: Duration = Duration::from_secs(10);
-/// The client has one connection, on which that question waits until the broker has timed out the
-/// write (`request.timeout.ms`, 30 s).
-const SUSPICION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The client that writes to the witness topic.
 pub struct WitnessClient {
@@ -30,6 +27,9 @@ pub struct WitnessClient {
     pub(super) topic: String,
     pub(super) kafka: KafkaConfig,
     pub(super) statistics: Arc<Mutex<ProducerStatistics>>,
+    pub(super) connected: ConnectedBrokers,
+    /// Whether the client has started from other brokers than `kafka.brokers`, and so cannot return to those.
+    pub(super) avoids_bootstrap_servers: bool,
 }
 
 impl WitnessClient {
@@ -46,13 +46,16 @@ impl WitnessClient {
         let suspect = async {
             loop {
                 tokio::time::sleep(SUSPICION_INTERVAL).await;
+                if self.avoids_bootstrap_servers && self.statistics.lock().is_disconnected {
+                    return client_lost();
+                }
                 let this = self.clone();
                 let is_misled = tokio::task::spawn_blocking(move || {
                     fenced::is_misled(
                         this.producer.client(),
+                        &this.connected,
                         &this.kafka,
                         Some(&this.topic),
-                        SUSPICION_TIMEOUT,
                     )
                 });
                 if is_misled.await.unwrap_or(false) {

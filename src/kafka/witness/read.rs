@@ -16,10 +16,11 @@ use super::record::{WitnessRecord, newer_record};
 use crate::config::{Config, WitnessConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
-use crate::error::{Error, Refusal, Result, blocking, with_wrong_server_hint};
+use crate::error::{Error, Refusal, Result, with_wrong_server_hint};
 use crate::kafka::broker_errors::is_connection_error;
 use crate::kafka::client::REQUEST_TIMEOUT;
-use crate::kafka::reader::{PartitionReader, current_consumer};
+use crate::kafka::reader::{IfUnknown, PartitionReader, current_consumer};
+use crate::kafka::watchdog::reading;
 
 /// Reading the witness topic fails if nothing arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -94,10 +95,18 @@ async fn read_key(config: &Config, key: &str, open: OnOpenTransaction) -> Result
     let WitnessConfig::Kafka { topic } = &config.witness else {
         return Ok(None);
     };
+    // An outdated record would make `exactly_once` publish events again.
+    let if_unknown = if config.kafka.exactly_once {
+        IfUnknown::Retry
+    } else {
+        IfUnknown::Read
+    };
     let newest = |level: &'static str| {
         let (kafka, topic, key) = (config.kafka.clone(), topic.clone(), key.to_owned());
-        blocking("reads the witness record", move || {
-            let consumer = current_consumer(&kafka, &[("isolation.level", level)], Some(&topic))?;
+        reading("reads the witness record", move || {
+            let settings = [("isolation.level", level)];
+            let failure = format!("could not read witness topic {topic}");
+            let consumer = current_consumer(&kafka, &settings, Some(&topic), if_unknown, &failure)?;
             newest(&consumer, &topic, &key)
         })
     };
@@ -140,7 +149,7 @@ fn newest(consumer: &PartitionReader, topic: &str, key: &str) -> Result<NewestVa
             _ => Error::transient(message).with_source(e),
         }
     };
-    let watermarks = consumer.fetch_watermarks(topic, 0, REQUEST_TIMEOUT);
+    let watermarks = consumer.call(|consumer| consumer.fetch_watermarks(topic, 0, REQUEST_TIMEOUT));
     let (low, high) = watermarks.map_err(|e| match e.rdkafka_error_code() {
         Some(UnknownPartition | UnknownTopicOrPartition | UnknownTopic) => {
             let message = format!("witness topic {topic} does not exist, or this Kafka user lacks the Describe ACL on it");

@@ -47,6 +47,9 @@ impl WitnessSink {
         let context = ErrorContext::new(&config.kafka);
         Ok(Some(WitnessSink::Kafka(Arc::new(WitnessClient {
             statistics: context.statistics.clone(),
+            connected: context.connected.clone(),
+            avoids_bootstrap_servers: client.get("bootstrap.servers")
+                != Some(&config.kafka.brokers),
             producer: Detached::new(client.create_with_context(context))?,
             topic,
             kafka: config.kafka.clone(),

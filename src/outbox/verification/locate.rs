@@ -15,8 +15,9 @@ use super::records::{RecordScope, RecordSpan};
 use super::verdict::Verdict;
 use super::{Scope, compare};
 use crate::config::Config;
-use crate::error::{Error, Result, blocking};
+use crate::error::{Error, Result};
 use crate::kafka::reader::committed_offsets;
+use crate::kafka::watchdog::reading;
 use crate::outbox::record_schemas::RecordSchemas;
 use crate::outbox::selection::Selection;
 use crate::output::Report;
@@ -134,7 +135,7 @@ pub(crate) async fn locate(config: &Config, args: &LocateArgs) -> Result<u8> {
         let read = move || {
             committed_offsets(&config.kafka, &group, &partitions).map(|offsets| (group, offsets))
         };
-        story.group = Some(blocking("reads committed offsets", read).await??);
+        story.group = Some(reading("reads committed offsets", read).await??);
     }
     story.emit(args.json)
 }

@@ -22,7 +22,10 @@ use crate::check::worker::{Quantiles, StagePositions, WorkerStatus};
 use crate::config::Config;
 use crate::core::hazards::Hazard;
 use crate::core::{Lsn, quote};
+use crate::kafka::watchdog::stuck_threads;
 
+/// With this many deadlocked Kafka consumers, the worker asks for a restart.
+const STUCK_THREADS_MAX: usize = 3;
 /// The worker's thread never blocks, so it is considered hung after this long without a heartbeat.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
 /// The maximum number of open connections, so that HTTP clients cannot use up the file descriptors
@@ -109,16 +112,20 @@ async fn metrics(sampler: State<Arc<Sampler>>) -> impl IntoResponse {
 /// Fails only if a restart could help. A worker that is retrying, halted or on standby is alive.
 async fn healthz(sampler: State<Arc<Sampler>>) -> impl IntoResponse {
     let silent = sampler.status.lock().heartbeat.elapsed();
-    if silent < HANGS_AFTER {
-        return (StatusCode::OK, "alive\n".to_owned());
-    }
-    (
-        StatusCode::SERVICE_UNAVAILABLE,
+    let stuck = stuck_threads();
+    let problem = if silent >= HANGS_AFTER {
         format!(
             "the worker thread has been unresponsive for {} s\n",
             silent.as_secs()
-        ),
-    )
+        )
+    } else if stuck >= STUCK_THREADS_MAX {
+        format!(
+            "{stuck} abandoned Kafka consumers are deadlocked; only a restart frees their memory\n"
+        )
+    } else {
+        return (StatusCode::OK, "alive\n".to_owned());
+    };
+    (StatusCode::SERVICE_UNAVAILABLE, problem)
 }
 
 async fn readyz(sampler: State<Arc<Sampler>>, RawQuery(query): RawQuery) -> impl IntoResponse {

@@ -79,9 +79,11 @@ fn authenticating_broker() -> Arc<AuthenticatingBroker> {
     let folder = servers::folder("logins");
     let authority = TestCa::new(&folder, "ca");
     let (chain, key) = authority.certify("127.0.0.1");
-    let (client_chain, client_key) = authority.certify("tailer");
-    std::fs::write(folder.join("client.crt"), client_chain).unwrap();
-    std::fs::write(folder.join("client.key"), client_key).unwrap();
+    for name in ["client", "renewed"] {
+        let (chain, key) = authority.certify("tailer");
+        std::fs::write(folder.join(format!("{name}.crt")), chain).unwrap();
+        std::fs::write(folder.join(format!("{name}.key")), key).unwrap();
+    }
     let trusted = std::fs::read_to_string(&authority.file).unwrap();
     let line = |pem: &str| pem.replace('\n', "\\n");
     let [scram, certificate, bearer] = [(); 3].map(|()| servers::free_port());
@@ -210,6 +212,41 @@ fn client_certificate_authentication_works() {
     });
     env.settings.properties = format!("'security.protocol' = 'SSL'\n{shown}");
     assert_all_clients_authenticate(&mut env);
+}
+
+#[apply(test)]
+fn the_worker_reconnects_once_a_renewed_certificate_matches_its_key() {
+    let broker = authenticating_broker();
+    let used = |kind: &str| broker.folder.join(format!("used.{kind}"));
+    let install = |name: &str, kind: &str| {
+        std::fs::copy(broker.folder.join(format!("{name}.{kind}")), used(kind)).unwrap();
+    };
+    install("client", "crt");
+    install("client", "key");
+    let properties = format!(
+        "'ssl.ca.location' = '{}'\n'ssl.certificate.location' = '{}'\n'ssl.key.location' = '{}'",
+        broker.folder.join("ca.crt").display(),
+        used("crt").display(),
+        used("key").display()
+    );
+    let mut env = broker.env(broker.certificate, "SSL", &properties);
+    env.write_config();
+    env.init();
+    let mut worker = env.start_and_deliver(10);
+
+    install("renewed", "crt");
+    worker.wait_for_log("cannot be used yet");
+    env.insert(1, 10);
+    wait_until_confirmed(&mut env);
+    assert_eq!(worker.stream_starts().len(), 1);
+
+    install("renewed", "key");
+    worker.wait_for_log("reconnecting with the renewed Kafka client certificate");
+    worker.wait_for_session(2);
+    env.insert(1, 10);
+    assert_eq!(wait_until_confirmed(&mut env), 0, "duplicates");
+    assert_eq!(worker.stream_starts().len(), 2);
+    worker.stop();
 }
 
 /// Answers every request with a token, as an authorization server does (RFC 6749, 5.1).

@@ -14,12 +14,14 @@ use std::time::{Duration, Instant};
 use super::servers::free_port;
 
 pub const PRODUCE: i16 = 0;
+pub const FETCH: i16 = 1;
+pub const METADATA: i16 = 3;
 pub const API_VERSIONS: i16 = 18;
 pub const CREATE_TOPICS: i16 = 19;
 pub const END_TXN: i16 = 26;
 pub const DESCRIBE_CONFIGS: i16 = 32;
 /// Produce, Metadata, FindCoordinator and DescribeCluster: their responses contain broker addresses.
-const WITH_ADDRESSES: [i16; 4] = [PRODUCE, 3, 10, 60];
+const WITH_ADDRESSES: [i16; 4] = [PRODUCE, METADATA, 10, 60];
 
 /// The `client.id` that a Java producer must have.
 pub const JAVA_CLIENT_ID: &str = "java-producer";
@@ -36,6 +38,8 @@ pub const RETRIABLE: [i16; 11] = [2, 3, 5, 6, 7, 9, 13, 19, 20, 56, 89];
 
 pub struct Request {
     pub api_key: i16,
+    /// The proxy's port at which the request has arrived.
+    pub port: u16,
     /// librdkafka sends one batch in each Produce request. The Java producer's are not parsed.
     pub batch: Option<Batch>,
 }
@@ -63,6 +67,8 @@ pub enum Action {
     EditRequest(fn(&mut [u8])),
     /// Forwards the request, and changes the response, which includes its length.
     EditResponse(fn(&mut [u8])),
+    /// Forwards the request, and replaces the response, which includes its length.
+    Rewrite(Box<Rewrite>),
     /// Answers a Produce request with this error code; the broker never sees it.
     Reject(i16),
     /// Forwards a Produce request, and answers with this error code whatever the broker has done.
@@ -76,6 +82,7 @@ pub enum Action {
     },
 }
 
+type Rewrite = dyn FnOnce(&[u8]) -> Vec<u8>;
 type Rule = dyn Fn(&Request) -> Action + Send + Sync;
 type Observer = dyn Fn(i16, Instant) + Send + Sync;
 
@@ -161,11 +168,12 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
     let unanswered = Arc::new(Mutex::new(HashSet::new()));
     let (arrived, requests) = mpsc::channel();
     let mut reader = client.try_clone()?;
+    let port = client.local_addr()?.port();
     let counter = Arc::clone(shared);
     let pending = Arc::clone(&unanswered);
     thread::spawn(move || {
         while let Ok(frame) = read_frame(&mut reader) {
-            let request = parse(&frame);
+            let request = parse(&frame, port);
             if let Some(batch) = &request.batch
                 && !pending
                     .lock()
@@ -206,6 +214,7 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
                 edit(&mut response);
                 response
             }
+            Action::Rewrite(rewrite) => rewrite(&forward()?),
             Action::Reject(code) => failure(code),
             Action::FailAfterAppend(code) => forward().map(|_| failure(code))?,
             Action::DropResponse => return forward().map(drop),
@@ -280,7 +289,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-fn parse(frame: &[u8]) -> Request {
+fn parse(frame: &[u8], port: u16) -> Request {
     let mut fields = Fields(&frame[4..]);
     let api_key = i16::from_be_bytes(fields.array());
     let version = i16::from_be_bytes(fields.array());
@@ -289,6 +298,7 @@ fn parse(frame: &[u8]) -> Request {
     if api_key != PRODUCE || is_from_java {
         return Request {
             api_key,
+            port,
             batch: None,
         };
     }
@@ -311,6 +321,7 @@ fn parse(frame: &[u8]) -> Request {
     let records = i32::from_be_bytes(header.array());
     Request {
         api_key,
+        port,
         batch: Some(Batch {
             topic,
             partition,
@@ -319,6 +330,52 @@ fn parse(frame: &[u8]) -> Request {
             records,
         }),
     }
+}
+
+/// Makes a Metadata response (version 12 or later) list a broker at each of these ports, numbered
+/// from 1, and name `leader` as the controller and the leader of every partition.
+pub fn rewrite_metadata(response: &[u8], ports: &[u16], leader: i32) -> Vec<u8> {
+    let (header, rest) = response[4..].split_at(4 + 1 + 4); // correlation id, no tagged fields, throttle time
+    let mut fields = Fields(rest);
+    for _ in 1..fields.varint() {
+        fields.bytes(4); // id
+        fields.compact(); // host
+        fields.bytes(4); // port
+        fields.compact(); // rack
+        fields.bytes(1); // no tagged fields
+    }
+    let mut body = [header, &[u8::try_from(ports.len() + 1).unwrap()]].concat();
+    for (id, &port) in (1_i32..).zip(ports) {
+        body.extend(id.to_be_bytes());
+        body.extend(b"\x0a127.0.0.1");
+        body.extend(i32::from(port).to_be_bytes());
+        body.extend([0, 0]); // no rack or tagged fields
+    }
+    body.extend(fields.0);
+    let mut replace_broker_id = |fields: &mut Fields<'_>| {
+        let at = body.len() - fields.0.len();
+        body[at..at + 4].copy_from_slice(&leader.to_be_bytes());
+        fields.bytes(4);
+    };
+    fields.compact(); // cluster id
+    replace_broker_id(&mut fields);
+    for _ in 1..fields.varint() {
+        fields.bytes(2); // error code
+        fields.compact(); // name
+        fields.bytes(16 + 1); // id, whether it is internal
+        for _ in 1..fields.varint() {
+            fields.bytes(2 + 4); // error code, partition
+            replace_broker_id(&mut fields);
+            fields.bytes(4); // leader epoch
+            for _ in ["replicas", "in-sync replicas", "offline replicas"] {
+                let count = fields.varint().saturating_sub(1);
+                fields.bytes(4 * count);
+            }
+            fields.bytes(1); // no tagged fields
+        }
+        fields.bytes(4 + 1); // authorized operations, no tagged fields
+    }
+    [&u32::try_from(body.len()).unwrap().to_be_bytes()[..], &body].concat()
 }
 
 fn error_response(request: &[u8], batch: &Batch, code: i16) -> Vec<u8> {

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use rdkafka::admin::{AdminOptions, NewTopic, TopicReplication};
-use rdkafka::consumer::Consumer;
 use rdkafka::error::RDKafkaErrorCode::TopicAlreadyExists;
 use rdkafka::{Message, Offset, TopicPartitionList};
 use tokio::sync::mpsc;

@@ -1,0 +1,175 @@
+//! Tests the question whether a broker is cut off from the controller. A proxy presents one real
+//! broker as two, of which broker 2 claims to lead every partition.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use super::producers::{Flag, behind_proxy};
+use crate::support::eventually;
+use crate::support::kafka_proxy::{
+    Action, KafkaProxy, METADATA, NOT_LEADER_OR_FOLLOWER, rewrite_metadata,
+};
+use crate::support::oracle::Topic;
+use crate::support::settings::set;
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+
+const UNKNOWN: &str = "might be cut off from the controller";
+
+/// At first, broker 1 is listed but does not answer.
+#[derive(Clone, Default)]
+struct TwoBrokers {
+    /// Broker 1 answers, leads every partition and lists only itself. Broker 2 completes no Produce request.
+    has_fenced: Flag,
+    /// Releases the Produce requests that broker 2 holds.
+    has_ended: Flag,
+    /// The producer ids of the events that broker 2 has received since it was fenced.
+    misled: Arc<Mutex<BTreeSet<i64>>>,
+}
+
+impl TwoBrokers {
+    /// Configures broker 2 as the only bootstrap server, and also returns the list of both.
+    fn before(env: &mut TestEnv) -> (Self, String) {
+        let proxy = KafkaProxy::start(&format!("{0},{0}", env.kafka.brokers()));
+        let both = proxy.brokers();
+        let port = |address: &str| address.rsplit_once(':').unwrap().1.parse().unwrap();
+        let ports: Vec<u16> = both.split(',').map(port).collect();
+        env.brokers = format!("127.0.0.1:{}", ports[1]);
+        env.write_config();
+        let brokers = TwoBrokers::default();
+        let (shared, topic) = (brokers.clone(), env.topic.name.clone());
+        proxy.set_rule(move |request| {
+            let (is_first, has_fenced) = (request.port == ports[0], shared.has_fenced.is_raised());
+            if is_first && !has_fenced {
+                Action::DropResponse
+            } else if request.api_key == METADATA {
+                let listed = ports[..if is_first { 1 } else { 2 }].to_vec();
+                Action::Rewrite(Box::new(move |response| {
+                    rewrite_metadata(response, &listed, if is_first { 1 } else { 2 })
+                }))
+            } else if request.batch.is_some() && !is_first && has_fenced {
+                let producer = request.batch_for(&topic).map(|batch| batch.producer_id);
+                shared.misled.lock().unwrap().extend(producer);
+                while !shared.has_ended.is_raised() {
+                    thread::sleep(Duration::from_millis(100));
+                }
+                Action::Reject(NOT_LEADER_OR_FOLLOWER)
+            } else {
+                Action::Forward
+            }
+        });
+        (brokers, both)
+    }
+}
+
+/// The producer's only connection is blocked by its Produce request.
+#[apply(test)]
+fn a_producer_leaves_a_fenced_broker_that_holds_its_request_and_does_not_return() {
+    let mut env = TestEnv::new();
+    env.settings.witness = "kind = 'none'".to_owned();
+    env.write_config();
+    env.init();
+    let (brokers, both) = TwoBrokers::before(&mut env);
+    let mut worker = env.start_and_deliver(5);
+    brokers.has_fenced.raise();
+    env.insert(1, 5);
+    worker.wait_for_log("follows one that the controller has fenced");
+    env.wait_confirmed();
+    worker.stop();
+
+    for list in [env.brokers.clone(), both] {
+        env.brokers = list;
+        env.write_config();
+        env.start_and_deliver(5).stop();
+    }
+    assert_eq!(brokers.misled.lock().unwrap().len(), 1);
+    brokers.has_ended.raise();
+}
+
+#[apply(test)]
+#[before_release]
+fn at_least_once_streams_without_a_second_opinion_and_its_witness_leaves_a_fenced_broker() {
+    let mut env = TestEnv::new();
+    env.settings.worker = "idle_interval_ms = 100".to_owned();
+    env.write_config();
+    env.init();
+    let (brokers, _) = TwoBrokers::before(&mut env);
+    let mut worker = env.start_and_deliver(5);
+    brokers.has_fenced.raise();
+    // WAL without events advances the position, so only the witness record is sent.
+    env.sql("CREATE TABLE other AS SELECT generate_series(1, 10000)");
+    worker.wait_for_log("its broker is cut off from the controller");
+    env.insert(1, 5);
+    env.wait_confirmed();
+    assert!(brokers.misled.lock().unwrap().is_empty());
+    worker.stop();
+    brokers.has_ended.raise();
+}
+
+#[apply(test)]
+fn exactly_once_and_verify_wait_for_a_second_opinion() {
+    let (mut env, _) = behind_proxy(TestEnv::new(), true);
+    env.start_and_deliver(5).stop();
+    let (brokers, _) = TwoBrokers::before(&mut env);
+    let mut worker = env.start();
+    let output = env.run(&["verify"]);
+    assert!(
+        output.code == Some(4) && output.stderr.contains(UNKNOWN),
+        "{output:#?}"
+    );
+    worker.wait_for_log(UNKNOWN);
+    assert!(worker.stream_starts().is_empty());
+
+    brokers.has_fenced.raise();
+    env.insert(1, 5);
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+    env.run_ok(&["verify"]);
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn recover_publishes_nothing_without_a_second_opinion() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the test counts the records");
+    env.exempt(POSITIONS, "the new slot is there before the new position");
+    env.init();
+    env.start_and_deliver(5).stop();
+    env.drop_slot();
+    env.insert(1, 5);
+    let (brokers, _) = TwoBrokers::before(&mut env);
+    let output = env.run(&["recover"]);
+    assert!(
+        output.code == Some(4) && output.stderr.contains(UNKNOWN),
+        "{output:#?}"
+    );
+    assert_eq!(env.topic.read().len(), 5);
+    brokers.has_fenced.raise();
+    env.run_ok(&["recover"]);
+    assert_eq!(env.topic.read().len(), 10);
+}
+
+/// A recreated topic looks like a fenced broker's old end offsets.
+#[apply(test)]
+#[before_release]
+fn a_topic_counts_as_lost_only_with_a_second_opinion() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the events are deleted with their topic");
+    env.exempt(POSITIONS, "the events are deleted with their topic");
+    env.configure(set().witness("kind = 'none'"));
+    env.init();
+    env.start_and_deliver(5).stop();
+    env.topic.delete();
+    eventually("the topic is gone", || (!env.topic.exists()).then_some(()));
+    env.topic = Topic::create(&env.topic.brokers, &env.topic.name, 6, &[]);
+    let (brokers, _) = TwoBrokers::before(&mut env);
+    let is_lost = || {
+        env.run(&["check"])
+            .stdout
+            .contains("was deleted, recreated")
+    };
+    assert!(!is_lost());
+    brokers.has_fenced.raise();
+    eventually("the loss is reported", || is_lost().then_some(()));
+}
