@@ -35,9 +35,11 @@ pub(crate) fn output(value: &str) -> String {
 
 /// Returns the SQL condition that the server has counted updates in a table or its partitions.
 pub(crate) fn has_updates(oid: &str) -> String {
+    // `pg_partition_tree` would lock the partitions.
     format!(
-        "EXISTS (SELECT FROM (SELECT {oid} UNION SELECT relid::oid FROM pg_partition_tree({oid})) t (oid)
-                 WHERE pg_stat_get_tuples_updated(t.oid) > 0)"
+        "EXISTS (WITH RECURSIVE tree (member) AS (
+                   SELECT ({oid})::oid UNION ALL SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = member)
+                 SELECT FROM tree WHERE pg_stat_get_tuples_updated(member) > 0)"
     )
 }
 
