@@ -46,7 +46,8 @@ use avro_keys::AvroKeyMatcher;
 use fingerprint::RecordHasher;
 use history::StreamHistory;
 use records::{RecordReader, RecordScope, TopicLog};
-use rows::{RowCondition, RowScan};
+use rows::{RowCondition, RowScan, ScannedRows};
+use sorter::Sorter;
 use summary::Summary;
 use verdict::Verdict;
 
@@ -136,13 +137,18 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
     // A reader with a rate limit is in no hurry. Avro keys are compared under the schemas that the scan finds.
     let may_read_ahead =
         scope.records.rate.is_none() && all_tables.iter().all(|table| table.key_schema.is_none());
+    // A pass runs within the worker's memory limit.
+    let sort_bytes = match scope.records.rate {
+        Some(_) => sorter::SMALL_RUN_BYTES,
+        None => sorter::RUN_BYTES,
+    };
     let reader = RecordReader {
         kafka: config.kafka.clone(),
         scope: std::mem::take(&mut scope.records),
         wait,
         hasher: hasher.clone(),
         is_scanning: Arc::downgrade(&is_scanning),
-        records: Default::default(),
+        records: Sorter::with_memory(sort_bytes),
         logs: Vec::new(),
         avro_keys: AvroKeyMatcher::new(config, hasher.clone(), history.clone()),
     };
@@ -165,7 +171,7 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
                 hasher: &hasher,
                 encoding: Utf8Converter::of(&config.postgres).await?,
                 on_spill: Some(on_spill),
-                scanned: Default::default(),
+                scanned: ScannedRows::with_memory(sort_bytes),
             };
             for table in &config.tables {
                 scan_table(&mut scan, table, Some(&selection), condition).await?;

@@ -93,7 +93,7 @@ impl Recheck {
 }
 
 /// Returns the SQL expression for the `id_hash` or `key_hash` of a column.
-pub(crate) fn hash(column: &str) -> String {
+fn hash(column: &str) -> String {
     format!("hashtextextended(format('%s', {column}) COLLATE \"default\", 0)")
 }
 

@@ -27,6 +27,8 @@ const NICENESS: i32 = 10;
 /// The interval of implicit verification is half the retention period, within these limits.
 const IMPLICIT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const IMPLICIT_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// An implicit pass starts early after this many events, so that it keeps up with a fast stream.
+const EVENTS_PER_PASS: u64 = pass::ROWS_MAX / 4;
 
 /// Starts the verifier if the worker verifies, explicitly or because it prunes. It has a thread of
 /// its own, because hashing and sorting would delay the stream.
@@ -59,8 +61,7 @@ async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStat
     let mut session = 0;
     let mut due = Instant::now();
     let mut is_first = true;
-    // When the next pass may start early, because that many events have been acknowledged.
-    let mut early = None;
+    let mut acknowledged_at_last_pass = 0;
     loop {
         sleep(TICK).await;
         let snapshot = status.snapshot();
@@ -69,9 +70,6 @@ async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStat
         }
         if snapshot.sessions != session {
             session = snapshot.sessions;
-            if is_first && config.verify.is_none() {
-                early = Some((Instant::now(), pass::SLICE_ROWS / 2));
-            }
             due = Instant::now()
                 + time_to_next_pass(config, interval)
                     .await
@@ -79,13 +77,13 @@ async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStat
         }
         let acknowledged = snapshot.counts.acknowledged;
         let is_early =
-            early.is_some_and(|(at, events)| Instant::now() >= at && acknowledged >= events);
+            config.verify.is_none() && acknowledged >= acknowledged_at_last_pass + EVENTS_PER_PASS;
         if Instant::now() < due && !is_early {
             continue;
         }
         let began = Instant::now();
         let mut pause = interval.min(RETRY_AFTER);
-        early = None;
+        acknowledged_at_last_pass = acknowledged;
         let run = async |config: &Config| pass::run(config, is_first).await;
         match tables::with_expanded(config, Scope::Streamed, run).await {
             Ok(report) => {
@@ -93,10 +91,6 @@ async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStat
                 failures.reset();
                 is_first = false;
                 pause = pause_after(interval, began.elapsed(), report.scan_time);
-                // An implicit pass keeps up with a fast stream by staying small.
-                let rest = pause_after(Duration::ZERO, began.elapsed(), report.scan_time);
-                early = (config.verify.is_none())
-                    .then_some((Instant::now() + rest, acknowledged + pass::SLICE_ROWS / 2));
             }
             Err(e) if e.kind != ErrorKind::Standby && failures.allows(&e.line()) => {
                 tracing::warn!("could not verify the published events: {}", e.line());

@@ -22,9 +22,9 @@ pub(super) fn match_records(
     hasher: &RecordHasher,
     summary: &mut Summary,
 ) -> Result<()> {
+    let mut results = Sorter::<OrderEntry>::with_memory(rows.memory());
     let mut rows = rows.into_sorted()?;
     let mut records = records.into_sorted()?;
-    let mut results = Sorter::<OrderEntry>::default();
     let mut same_rows = Vec::new();
     let mut same_records = Vec::new();
     let mut copies = Vec::new();

@@ -39,10 +39,9 @@ use comparison::{Pass, PassTable};
 
 /// The time after which an implicit comparison is abandoned.
 const IMPLICIT_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The number of rows that an implicit pass compares at once, which bounds its temporary files.
-pub(crate) const SLICE_ROWS: u64 = 250_000;
-/// An implicit pass with more rows or more new records than this is left out.
-const ROWS_MAX: u64 = 16 * SLICE_ROWS;
+/// An implicit pass with more rows or more new records than this is left out, which bounds its
+/// temporary files.
+pub(crate) const ROWS_MAX: u64 = 4_000_000;
 const RECORDS_MAX: u64 = 10_000_000;
 /// An implicit pass reads at least this many records per second, and all new ones within `READ_SECONDS`.
 const RATE_MIN: u64 = 10_000;
@@ -211,8 +210,8 @@ async fn run_locked(
         .map(|xid| format!("(SELECT age('{}'::xid))", xid as u32));
     let new_rows = format!("age(r.xmin) > {newest} AND age(r.xmin) <= {oldest}");
 
-    let (rate, slices) = match config.verify {
-        Some(verify) => (verify.rate, 1),
+    let rate = match config.verify {
+        Some(verify) => verify.rate,
         None => {
             let rows = count_rows(config, client, &new_rows).await?;
             let records = start.records_since(&previous.offsets);
@@ -223,10 +222,7 @@ async fn run_locked(
                 )));
             }
             let rate = RATE_MIN.max(records / READ_SECONDS);
-            (
-                rate.try_into().unwrap_or(u32::MAX),
-                rows.div_ceil(SLICE_ROWS),
-            )
+            rate.try_into().unwrap_or(u32::MAX)
         }
     };
     let mut pass = Pass {
@@ -245,23 +241,17 @@ async fn run_locked(
         report: PassReport::default(),
     };
     pass.recheck(is_first).await?;
-    for slice in 0..slices {
-        let rows = |stored: &StoredTable| {
-            let is_this = |table: &&PassTable| table.verified.oid == stored.oid;
-            match tables.iter().find(is_this) {
-                // The age of a row that was frozen long ago can be negative.
-                Some(table) if table.compares_all_rows => {
-                    format!("age(r.xmin) NOT BETWEEN 0 AND {newest}")
-                }
-                _ if slices == 1 => new_rows.clone(),
-                _ => format!(
-                    "{new_rows} AND abs({} % {slices}) = {slice}",
-                    unverified::hash(&stored.id)
-                ),
+    let rows = |stored: &StoredTable| {
+        let is_this = |table: &&PassTable| table.verified.oid == stored.oid;
+        match tables.iter().find(is_this) {
+            // The age of a row that was frozen long ago can be negative.
+            Some(table) if table.compares_all_rows => {
+                format!("age(r.xmin) NOT BETWEEN 0 AND {newest}")
             }
-        };
-        pass.verify(&rows, true).await?;
-    }
+            _ => new_rows.clone(),
+        }
+    };
+    pass.verify(&rows, true).await?;
 
     let report = pass.report;
     for (table, PassTable { verified, .. }) in config.tables.iter().zip(&tables) {

@@ -130,6 +130,15 @@ pub(super) struct ScannedRows {
     pub scan_time: Duration,
 }
 
+impl ScannedRows {
+    pub(super) fn with_memory(sort_bytes: usize) -> Self {
+        ScannedRows {
+            rows: Sorter::with_memory(sort_bytes),
+            ..Self::default()
+        }
+    }
+}
+
 pub(super) struct RowScan<'a> {
     pub config: &'a Config,
     pub client: &'a Client,

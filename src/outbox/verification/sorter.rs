@@ -11,7 +11,8 @@ use bytemuck::Pod;
 use crate::error::{Error, Result};
 
 /// The memory that one sorter fills before it writes a sorted run to a temporary file.
-const RUN_BYTES: usize = 32 << 20;
+pub(super) const RUN_BYTES: usize = 32 << 20;
+pub(super) const SMALL_RUN_BYTES: usize = RUN_BYTES / 4;
 
 pub(super) fn temporary_file_error(e: io::Error) -> Error {
     let message = format!(
@@ -32,15 +33,25 @@ pub(super) struct Sorter<T, const BYTES: usize = RUN_BYTES> {
 }
 
 /// An auxiliary sorter, which uses a quarter of the memory.
-pub(super) type SmallSorter<T> = Sorter<T, { RUN_BYTES / 4 }>;
+pub(super) type SmallSorter<T> = Sorter<T, SMALL_RUN_BYTES>;
 
 impl<T, const BYTES: usize> Default for Sorter<T, BYTES> {
     fn default() -> Self {
+        Self::with_memory(BYTES)
+    }
+}
+
+impl<T, const BYTES: usize> Sorter<T, BYTES> {
+    pub(super) fn with_memory(bytes: usize) -> Self {
         Sorter {
             entries: Vec::new(),
-            run_len: BYTES / size_of::<T>(),
+            run_len: bytes / size_of::<T>(),
             runs: Vec::new(),
         }
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        self.run_len * size_of::<T>()
     }
 }
 

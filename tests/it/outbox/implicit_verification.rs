@@ -1,5 +1,7 @@
 //! Wherever rows are pruned, they are compared with Kafka first, even without `[verify]`.
 
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 
 use crate::monitoring::metrics::wait_for_metric;
@@ -9,8 +11,11 @@ use crate::outbox::prune::{EAGER, calm, partitioned, prune, stored, watermark_pa
 use crate::outbox::recover::delete_records;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
+use crate::support::released::{self, missing as no_release};
+use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::worker::with_program;
 
 /// More records than a pass looks back.
 const LONG_PARTITION: i64 = 1_200;
@@ -242,6 +247,49 @@ fn the_worker_prunes_when_its_passes_keep_failing() {
     wait_pruned_to(&mut env, 0);
     worker.wait_for_log("makes no progress");
     worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn a_backlog_beyond_the_limit_is_left_out_and_the_passes_go_on() {
+    let postgres = Arc::new(Postgres::start(&[]));
+    let mut env = unjudged(TestEnv::on(postgres, servers::shared_kafka()));
+    prune_in_worker(&mut env);
+    env.sql("ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_pkey");
+    env.init();
+    // The stream misses these rows, which is much faster than publishing them.
+    env.sql(
+        "INSERT INTO outbox_event SELECT gen_random_uuid(), 1, n, 'T', '1' FROM generate_series(1, 4000000) n",
+    );
+    miss_event(&mut env);
+    let mut worker = env.start_streaming();
+    worker.wait_for_log("4000001 new rows and 0 new records are too many for one pass");
+    assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+#[unless(no_release)]
+fn the_last_release_ignores_what_implicit_verification_has_stored() {
+    let mut env = unjudged(calm());
+    prune_in_worker(&mut env);
+    let role = init_worker_role(&mut env);
+    let stream_and_prune = |env: &mut TestEnv, key| {
+        env.run_ok(&["init", "--worker-role", &role]);
+        let mut worker = env.start_streaming();
+        let before = env.topic.end_offsets().iter().sum::<i64>();
+        env.insert(key, 5);
+        wait_pruned_to(env, 0);
+        assert_eq!(env.topic.end_offsets().iter().sum::<i64>(), before + 5);
+        let status = env.run_ok(&["status"]).stdout;
+        assert!(status.starts_with("FINE"), "{status}");
+        worker.stop();
+    };
+    stream_and_prune(&mut env, 1);
+    let release = released::program("5ee84c2c").unwrap();
+    with_program(release, || stream_and_prune(&mut env, 2));
+    stream_and_prune(&mut env, 3);
 }
 
 #[apply(test)]
