@@ -28,8 +28,10 @@ fi
 # The advisory database is not on the registry's host, so ordinary test runs do not contact it.
 if [ "${1:-}" != release ]; then
     echo "advisories are checked only before a release"
+elif [ "${ADVISORIES:-}" = unchecked ]; then
+    echo "advisories were not checked, as ADVISORIES=unchecked asks: do not release this build"
 elif ! cargo-deny --log-level off fetch db 2>/dev/null; then
-    echo "advisories were not checked: the advisory database is unreachable"
+    doubt "the advisory database is unreachable; for a build that is not released, set ADVISORIES=unchecked"
 elif ! cargo-deny --locked --log-level error check --hide-inclusion-graph advisories; then
     doubt "advisories: see above"
 fi

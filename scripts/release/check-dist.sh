@@ -42,11 +42,11 @@ said=$(chroot "$tree" outbox-tailer check 2>&1 || true)
 grep -q "using configuration file /etc/outbox-tailer/outbox-tailer.toml" <<<"$said" || die "the package's configuration is not found: $said"
 # Create the password files as the manual does, and check that only the worker's group can read them.
 sed -n 's#^sudo \(install .* /dev/null /etc/outbox-tailer/\)#\1#p' docs/setup.md | chroot "$tree" /bin/bash -e
-for file in postgres kafka; do
+for file in outbox-tailer.toml postgres kafka; do
     made=$(chroot "$tree" stat --format '%U:%G %a' "/etc/outbox-tailer/$file")
     [ "$made" = "root:outbox-tailer 640" ] || die "/etc/outbox-tailer/$file has owner and mode $made"
-    rm "$tree/etc/outbox-tailer/$file"
 done
+rm "$tree"/etc/outbox-tailer/{postgres,kafka}
 bash -n "$tree/usr/share/bash-completion/completions/outbox-tailer.bash"
 MANWIDTH=80 man --local-file --warnings "$tree"/usr/share/man/man1/outbox-tailer*.1.gz 2>&1 >/dev/null | (! grep .)
 # TLS with a password, SCRAM, client certificates, OAUTHBEARER and OIDC to Kafka; TLS to PostgreSQL.
