@@ -11,6 +11,7 @@ pub(crate) mod hazards;
 pub(crate) mod kinds;
 pub(crate) mod publication;
 pub(crate) mod schemas;
+mod security;
 mod server;
 pub(crate) mod slot;
 pub(crate) mod tables;
@@ -36,6 +37,7 @@ use crate::state::ownership::{self, OwnershipPhase};
 use crate::state::position::{self, PositionRow, destinations};
 use crate::state::snapshot::{SnapshotScope, StateSnapshot};
 use crate::state::tables::{Scope, expand_connecting, expand_for_check};
+use crate::state::twins;
 use brokers::KafkaCheck;
 use finding::{Findings, error_text};
 use grants::RolePrivileges;
@@ -223,6 +225,7 @@ async fn try_postgres(
         Purpose::Init
     };
     let purpose = args.purpose.unwrap_or(next);
+    security::check(server, purpose).await?;
     slot::settings(server).await?;
     slot::check_failover(server, &standbys, has_slot).await?;
     slot::open_transactions(server, Duration::from_secs(args.old_transaction), purpose).await?;
@@ -329,6 +332,16 @@ async fn try_postgres(
             0..0,
             problems.filter_map(|problem| start_finding(problem, purpose, recovers)),
         );
+    }
+    // The role might not be allowed to read the worker's tables, if they exist at all.
+    if let Ok(Some(twin)) = twins::find(client, config, now).await {
+        let kind = Warning::SecondSlot.note_if(row.is_some());
+        let twin = Finding::of(kind, &twin, "one slot for each table and topic");
+        let mut list = findings.list();
+        if let Some(not_set_up) = list.iter_mut().find(|found| found.name == NOT_SET_UP) {
+            not_set_up.fix = format!("{}; for a second slot, {}", twin.fix, not_set_up.fix);
+        }
+        list.insert(0, twin);
     }
     if row.is_none() {
         publication::before_init(server, now, has_slot, purpose).await?;

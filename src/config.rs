@@ -8,6 +8,7 @@ mod connection;
 mod kafka;
 mod layers;
 mod logs;
+mod memory;
 mod outbox;
 mod patterns;
 mod postgres;
@@ -21,6 +22,7 @@ mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::sync::Arc;
 
 use serde::Deserialize;
 
@@ -43,6 +45,16 @@ pub(crate) use tls::TlsConfig;
 pub use tls::TlsMode;
 pub(crate) use validation::{is_listed, reject_if, reject_with_hint};
 pub(crate) use worker::{VerifyConfig, WitnessConfig, WorkerConfig, duration};
+
+/// Kafka's own topics (`org.apache.kafka.common.internals.Topic`), and the witness topic that other
+/// services are likely to use.
+const SYSTEM_TOPICS: [&str; 5] = [
+    "__cluster_metadata",
+    "__consumer_offsets",
+    "__share_group_state",
+    "__transaction_state",
+    worker::WITNESS_TOPIC,
+];
 
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -139,6 +151,11 @@ impl Config {
         })
     }
 
+    /// Returns the topics to which neither events nor dead letters may go.
+    fn system_topics(&self) -> impl Iterator<Item = &str> {
+        SYSTEM_TOPICS.into_iter().chain(self.witness.topic())
+    }
+
     /// Returns whether any key or payload is encoded as Avro.
     pub(crate) fn uses_avro(&self) -> bool {
         self.entries().any(|table| table.uses_avro())
@@ -199,12 +216,19 @@ impl Config {
         )?;
         for topic in self.dead_letter_topics() {
             reject_with_hint(
-                witness_topic == Some(topic)
+                self.system_topics().any(|system| system == topic)
                     || self
                         .entries()
                         .any(|table| table.topic.fixed() == Some(topic)),
                 format!("dead_letter_topic {topic} is already used for events or witness records"),
                 "choose a different topic",
+            )?;
+        }
+        for topic in self.entries().filter_map(|table| table.topic.fixed()) {
+            reject_with_hint(
+                self.system_topics().any(|system| system == topic),
+                format!("topic {topic} is reserved for witness records or for Kafka itself"),
+                "choose a different topic in [[outbox]]",
             )?;
         }
         let mut names = BTreeSet::new();
@@ -252,8 +276,20 @@ impl Sections {
         if self.outbox.is_empty() {
             config.add("", sample_table()?);
         }
+        let mut entries = Vec::new();
         for entry in self.outbox {
-            config.add(&entry.table.clone(), entry.validate()?);
+            entries.push((entry.table.clone(), entry.validate()?));
+        }
+        let mut reserved = BTreeSet::from_iter(config.system_topics().map(str::to_owned));
+        for (_, table) in &entries {
+            if let OnPoison::DeadLetter(topic) = &table.on_poison {
+                reserved.insert(topic.clone());
+            }
+        }
+        let reserved = Arc::new(reserved);
+        for (name, mut table) in entries {
+            table.outbox.topic.reserve(Arc::clone(&reserved));
+            config.add(&name, table);
         }
         config.check_combinations()?;
         Ok(config)

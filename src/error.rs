@@ -327,6 +327,12 @@ pub(crate) const RENAMED_AT: &str = "renamed_at";
 /// A key in a refusal's detail: the last published event did not reappear in the stream.
 pub(crate) const LAST_EVENT_NOT_REPLAYED: &str = "unmet";
 
+/// A key in a refusal's detail: a row lacks the ownership column, so the cutover trigger has not marked it.
+pub(crate) const UNMARKED: &str = "unmarked";
+
+/// The advice after a column that the cutover trigger writes has been renamed.
+pub(crate) const AFTER_RENAME: &str = "rename it back and run `outbox-tailer cutover` again; or stop the pollers permanently and run `outbox-tailer cutover --for-good`";
+
 /// Keys in a refusal's detail: the name of the reason why automatic recovery has declined, and its
 /// description.
 pub(crate) const DECLINED: &str = "declined";
@@ -338,12 +344,11 @@ pub(crate) fn from_relay_error(error: RelayError) -> Error {
     let recover = Command::tailer("recover");
     match error {
         RelayError::Decode { .. } | RelayError::Protocol(_) => Error::transient(problem),
-        RelayError::Columns { source: BindError::NoOwner(_), .. } => {
-            let cutover = Command::tailer("cutover --for-good");
-            Error::refusal(Refusal::Columns, problem)
-                .with_hint(format!("stop the pollers permanently and run `{cutover}`"))
-                .suggesting(cutover)
-        }
+        RelayError::Columns { source: BindError::NoOwner(_), .. } => Error::refusal(Refusal::Columns, problem)
+            .with_hint(format!("if it was renamed, {AFTER_RENAME}"))
+            .suggesting(Command::tailer("cutover"))
+            .suggesting(Command::tailer("cutover --for-good"))
+            .with_detail(json!({ UNMARKED: true })),
         RelayError::Columns { .. } => Error::refusal(Refusal::Columns, problem)
             .with_hint("if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker; or revert the change to the table and run `outbox-tailer recover`")
             .suggesting(recover),

@@ -1,6 +1,7 @@
 //! All connections to PostgreSQL, for SQL and for replication, and the queries of its system catalogs.
 
 pub(crate) mod catalog;
+pub(crate) mod copy;
 pub(crate) mod encoding;
 pub(crate) mod endpoint;
 pub(crate) mod errors;

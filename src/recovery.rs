@@ -27,7 +27,8 @@ use tokio_postgres::Client;
 
 use crate::core::recovery::Decline;
 use crate::error::{Error, Refusal, Result};
-use crate::kafka::{previous_prefix::PreviousPrefix, witness::record_move};
+use crate::kafka::previous_prefix::PreviousPrefix;
+use crate::kafka::witness::{EPOCHS, record_move};
 use crate::outbox::reading::{
     DataFiles, READ_TABLE, Restarts, disable_timeouts, lock_tables, yield_to_migrations,
 };
@@ -292,11 +293,17 @@ async fn write_position(
     );
     let transaction = client.transaction().await.could_not(what)?;
     // A worker might have tried to start, and raised the epoch, during the recovery.
-    let newest = (position::read(&transaction, slot)
-        .await?
-        .map(|row| row.epoch))
-    .max(old.map(|row| row.epoch))
-    .max(plan.witness.as_ref().map(|witness| witness.epoch));
+    let current = position::read(&transaction, slot).await?;
+    let epochs = [
+        current.map(|row| row.epoch),
+        old.map(|row| row.epoch),
+        plan.witness.as_ref().map(|witness| witness.epoch),
+    ];
+    let newest = epochs
+        .into_iter()
+        .flatten()
+        .filter(|epoch| EPOCHS.contains(epoch))
+        .max();
     let mut first_epoch = 0;
     if let Some(backlog) = &plan.backlog {
         first_epoch = backlog.epoch;

@@ -25,6 +25,7 @@ pub(crate) mod snapshot;
 pub(crate) mod split;
 pub(crate) mod standing;
 pub(crate) mod tables;
+pub(crate) mod twins;
 pub(crate) mod unverified;
 pub(crate) mod verification;
 pub(crate) mod watermark;

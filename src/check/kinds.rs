@@ -259,6 +259,8 @@ pub(crate) enum Warning {
     RowsUnfit,
     /// A schema that is in use has been deleted from the registry.
     SchemaDeleted,
+    /// Another slot already streams the table to the same topic.
+    SecondSlot,
     /// The replication slot lacks the failover option.
     SlotFailover,
     /// A failover to one of the standby servers would lose the replication slot.
@@ -321,14 +323,20 @@ pub(crate) enum Note {
     AutomaticRecovery,
     /// CloudNativePG does not synchronize the replication slot, but `recover.automatic` is set.
     CloudnativepgSlot,
+    /// A password or token is configured for a connection without TLS.
+    CredentialsWithoutTls,
     /// The database encoding is not UTF-8.
     Encoding,
+    /// An Avro schema has encryption rules, which the worker does not execute.
+    EncryptionRules,
     /// A key subject has a newer version than the one that keys stay with.
     KeySchema,
     /// Logical decoding messages cannot be recovered or verified.
     MessagesUnrecoverable,
     /// Events were left out of the stream, and are recorded in `outbox_tailer.not_streamed`.
     NotStreamed,
+    /// An earlier release created the cutover trigger.
+    OldTrigger,
     /// This is how `recover` sorts the stored events of a key.
     Order,
     /// Stored rows match no slot's row filter, as `other_rows` declares.
@@ -337,12 +345,18 @@ pub(crate) enum Note {
     PatroniSlot,
     /// The worker's role cannot log in, so its members need REPLICATION themselves.
     RoleLogin,
+    /// `~/.postgresql/root.crt` exists, but is not used.
+    RootCertificateIgnored,
     /// Every inserted row has been deleted, so there are none to republish.
     RowsDeleted,
     /// The stored rows could not all be tried against the configuration.
     RowsUntried,
+    /// Another slot streams the table to the same topic.
+    SecondSlot,
     /// Some standby servers cannot be reached through `postgres.url`.
     StandbysNotAsked,
+    /// The worker's role is a superuser.
+    Superuser,
     /// Any certificate of a public CA is accepted for the server.
     TlsVerifyCa,
     /// `topic` has changed, and `init` has not recorded that.
@@ -353,6 +367,8 @@ pub(crate) enum Note {
     TransactionsHidden,
     /// `prune` deletes rows without continuous verification.
     VerificationOff,
+    /// A certificate of the PostgreSQL server has a weak key.
+    WeakKey,
 }
 
 #[cfg(test)]

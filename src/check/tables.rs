@@ -9,14 +9,14 @@ use crate::config::qualified;
 use crate::core::event::{NullKey, OnPoison};
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, quoted_identifier};
-use crate::error::{ErrorKind, Result};
+use crate::error::{AFTER_RENAME, ErrorKind, Result};
 use crate::outbox::order::{EventOrder, order_of};
 use crate::outbox::reused_ids::numbered_tables;
 use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_all_columns};
 use crate::postgres::catalog::{delayed, descriptor::Descriptor};
 use crate::setup::trigger::{
-    check_ownership_column, has_cutover_trigger, overwritten_delayed_values,
+    check_ownership_column, has_cutover_trigger, is_outdated, overwritten_delayed_values,
 };
 use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
 use crate::state::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN};
@@ -348,8 +348,8 @@ pub(super) async fn cutover_trigger(
                 Warning::Unfenceable.fault_if(expects_trigger || (has_column && is_cutover)),
                 format!("table {name}: {obstacle}"),
                 "a timestamp column that the trigger of `outbox-tailer cutover` can set, to hide new rows from the pollers",
-                if shared.is_some() && !has_column {
-                    "stop the pollers permanently, stop the worker, run `outbox-tailer cutover --for-good`, then restart the worker"
+                if shared.is_some() && (!has_column || obstacle.contains(AFTER_RENAME)) {
+                    "unless you rename the column back: stop the pollers permanently, stop the worker, run `outbox-tailer cutover --for-good`, then restart the worker"
                 } else {
                     "correct --column and --flag, or alter the table; alternatively, let the pollers deliver every row, stop them, and run `outbox-tailer init --from-now`"
                 },
@@ -360,6 +360,13 @@ pub(super) async fn cutover_trigger(
                 format!("the cutover trigger on table {name} is missing or disabled"),
                 "the cutover trigger, until `outbox-tailer handback` or `outbox-tailer cutover --for-good` removes it",
                 "run `outbox-tailer cutover`",
+            );
+        } else if expects_trigger && is_outdated(client, oid).await? {
+            server.report(
+                Note::OldTrigger,
+                format!("an earlier release created the cutover trigger on table {name}: renaming a column that it sets would make every INSERT fail"),
+                "the current cutover trigger",
+                "run `outbox-tailer cutover` again, while the worker keeps running",
             );
         }
         let can_read = "SELECT has_schema_privilege(relnamespace, 'USAGE') AND has_column_privilege(oid, $2::text, 'SELECT')

@@ -50,6 +50,11 @@ pub(crate) async fn fetch_status(config: &Config, is_frozen: &mut bool) -> Resul
             "the worker's status is unavailable because observe.listen is off",
         ));
     };
+    if !config.observe.status_page {
+        return Err(Error::transient(
+            "the worker's status is unavailable because observe.status_page is false",
+        ));
+    }
     let no_worker =
         || Error::transient(format!("no worker responds at {address} (observe.listen)"));
     let failed = |e: std::io::Error| no_worker().with_source(e);

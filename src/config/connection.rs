@@ -131,6 +131,15 @@ impl ConnectionParameters {
         let file = Some(value.into());
         match name {
             "host" | "hostaddr" | "port" => {} // handled together in `apply_hosts`
+            // The server would repeat the name, and with it the password, in its error.
+            "user" | "username" | "dbname" | "database"
+                if value.to_lowercase().contains("password=") =>
+            {
+                return Err(usage_error(
+                    format!("the value of {name} contains a password parameter"),
+                    "begin the parameters of a URL with ?, and separate them with &",
+                ));
+            }
             "user" | "username" => _ = self.url.user(value),
             "dbname" | "database" => _ = self.url.dbname(value),
             "options" => _ = self.url.options(value),

@@ -11,6 +11,9 @@ use crate::error::Result;
 const TARGETS: &str = "axum hyper hyper_util librdkafka mio outbox_tailer rdkafka refinery_core
                        rustls tokio tokio_postgres tokio_util";
 
+/// These modules log each statement with its parameters, which can be payloads.
+const NO_PAYLOADS: &str = ",tokio_postgres::query=off,tokio_postgres::simple_query=off";
+
 /// Parses a log filter. Rejects a filter that `tracing` would accept but that is probably a typo.
 pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
     let invalid = usage_error(
@@ -31,7 +34,7 @@ pub(crate) fn log_filter(given: &str) -> Result<EnvFilter> {
     if directives.is_empty() || !directives.iter().all(is_known) {
         return Err(invalid);
     }
-    EnvFilter::try_new(directives.join(",")).map_err(|e| invalid.with_source(e))
+    EnvFilter::try_new(directives.join(",") + NO_PAYLOADS).map_err(|e| invalid.with_source(e))
 }
 
 fn directive(given: &str) -> String {
@@ -73,7 +76,8 @@ mod tests {
             ("librdkafka=debug,warn", "librdkafka=debug,warn"),
             ("outbox_tailer::session", "outbox_tailer::session=trace"),
         ] {
-            assert_eq!(log_filter(given).unwrap().to_string(), means, "{given}");
+            let meant = EnvFilter::new(means.to_owned() + NO_PAYLOADS).to_string();
+            assert_eq!(log_filter(given).unwrap().to_string(), meant, "{given}");
         }
     }
 

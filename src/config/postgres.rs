@@ -258,6 +258,11 @@ impl PostgresConfig {
         })
     }
 
+    /// Returns whether any source provides a password.
+    pub(crate) fn has_password(&self) -> bool {
+        self.password_command.is_some() || matches!(self.password(), Ok(Some(_)))
+    }
+
     /// Returns `password_file` if that file is empty.
     pub fn empty_password_file(&self) -> Option<&Path> {
         if_empty(&self.password_file)

@@ -117,6 +117,10 @@ impl RegistryConfig {
         })
     }
 
+    pub(crate) fn has_credentials(&self) -> bool {
+        self.user.is_some() || self.token.is_some() || self.token_file.is_some()
+    }
+
     /// Returns the value of the `Authorization` header. Each call reads the secret's file again.
     pub(crate) fn authorization(&self) -> Result<Option<Secret>> {
         let Some(user) = &self.user else {

@@ -108,16 +108,21 @@ impl SecretCommand {
     ///
     /// A program that does not exist or is not executable is a configuration error. Every other failure is transient.
     pub(super) fn output(&self, variables: &[(&str, &str)], key: &str) -> Result<Vec<u8>> {
-        let program = &self.0[0];
+        // Errors are served without authentication. Arguments can be secret, also if they were written
+        // into the program's name by mistake, and so can the command's output.
+        let program = self.0[0].split_whitespace().next().unwrap_or_default();
         let failed = |e: std::io::Error| {
             let message = format!("{key}: could not run {program}");
             match e.kind() {
+                ErrorKind::NotFound if program != self.0[0] => {
+                    Error::usage(message).with_hint("write each argument as a string of its own")
+                }
                 ErrorKind::NotFound | ErrorKind::PermissionDenied => Error::usage(message),
                 _ => Error::transient(message),
             }
             .with_source(e)
         };
-        let mut child = Command::new(program)
+        let mut child = Command::new(&self.0[0])
             .args(&self.0[1..])
             .envs(variables.iter().copied())
             .stdin(Stdio::null())
@@ -147,9 +152,11 @@ impl SecretCommand {
         }
         let stderr = String::from_utf8_lossy(&stderr()).into_owned();
         let last = stderr.trim().lines().last().unwrap_or_default();
-        Err(Error::transient(format!(
-            "{key}: {program} failed with {status}: {last}"
-        )))
+        tracing::debug!("{key} printed: {last}");
+        Err(
+            Error::transient(format!("{key}: {program} failed with {status}"))
+                .with_hint("--log debug shows its message"),
+        )
     }
 }
 
@@ -457,7 +464,7 @@ mod tests {
         );
         assert!(
             error_line(command(&["ls", "/nowhere"]))
-                .contains("ls failed with exit status: 2: ls: ")
+                .contains("ls failed with exit status: 2; --log debug")
         );
         assert!(error_line(command(&["true"])).contains("valid bearer token (got 0 bytes)"));
         assert!(

@@ -10,6 +10,9 @@ use super::validation::{check_topic_name, from_text, millis, reject_if, reject_z
 use crate::core::quarantine::Limit;
 use crate::error::{Error, Result};
 
+/// The default of `witness.topic`.
+pub(super) const WITNESS_TOPIC: &str = "outbox-tailer.witness";
+
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct WorkerConfig {
@@ -40,6 +43,8 @@ pub struct WorkerConfig {
     /// The minimum time between two watermarks, from which `prune` determines the age of rows.
     #[serde(rename = "watermark_interval_ms", deserialize_with = "millis")]
     pub watermark_interval: Duration,
+    /// The size above which a row halts the worker instead of being held in memory.
+    pub row_bytes_max: Option<usize>,
     set_aside_max_events: u64,
     set_aside_max_bytes: u64,
     /// The limit on parked and dead-lettered events, above which the worker halts.
@@ -53,6 +58,14 @@ impl WorkerConfig {
         reject_zero(self.window_bytes, "worker.window_bytes")?;
         reject_zero(self.streaming_buffer_bytes, "worker.streaming_buffer_bytes")?;
         reject_zero(self.reconnect_max, "worker.reconnect_max_ms")?;
+        reject_if(
+            self.row_bytes_max == Some(0),
+            "worker.row_bytes_max = 0: must be at least 1",
+        )?;
+        // A row is in memory twice while it is quarantined, and once more if it is converted.
+        self.row_bytes_max = self
+            .row_bytes_max
+            .or_else(|| Some(super::memory::limit()? / 4));
         self.window_events = self.window_events.min(1_000_000);
         self.quarantine_limit = Limit::new(self.set_aside_max_events, self.set_aside_max_bytes);
         Ok(self)
@@ -115,7 +128,7 @@ impl WitnessKeys {
     pub(super) fn validate(self) -> Result<WitnessConfig> {
         let problem = match (self.kind, self.topic, self.file) {
             (WitnessKind::Kafka, topic, None) => {
-                let topic = topic.unwrap_or("outbox-tailer.witness".to_owned());
+                let topic = topic.unwrap_or(WITNESS_TOPIC.to_owned());
                 check_topic_name(&topic, "witness.topic")?;
                 return Ok(WitnessConfig::Kafka { topic });
             }
@@ -138,6 +151,8 @@ pub struct ObserveConfig {
     /// HTTP server.
     #[serde(deserialize_with = "listen")]
     pub listen: Option<String>,
+    /// Whether to serve more than metrics and probes, which can show the ids and keys of events.
+    pub status_page: bool,
     /// The amount of WAL that the slot is allowed to retain, for monitoring when the server sets no
     /// limit.
     pub wal_budget_bytes: Option<u64>,

@@ -39,7 +39,6 @@ pub use write::{is_blank, write, write_envelope};
 
 #[allow(deprecated)]
 pub use crate::compat::names::Form;
-pub(super) use format::excerpt;
 pub(super) use headers::{base64_header, spread_base64};
 pub(super) use object::{JsonObject, JsonValue};
 pub(super) use text::{base64, bytea};

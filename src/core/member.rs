@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::core::bytes::{self, count_digits};
-use crate::core::convert::{self, ConvertError, JsonObject, JsonValue};
+use crate::core::convert::{ConvertError, JsonObject, JsonValue};
 use crate::core::outbox::{BYTEA_OID, BindError, ColumnName};
 use crate::core::pgoutput::{Column, Relation};
 use crate::core::quote;
@@ -102,7 +102,7 @@ impl Member {
         });
         let (json, text) = values.find_map(|json| Some((json, json.text()?)))?;
         let mut invalid = |what: &str| {
-            problem.get_or_insert(format!("{what}: {}", convert::excerpt(json.0)));
+            problem.get_or_insert(what.to_owned());
             None
         };
         match self.kind {

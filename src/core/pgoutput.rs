@@ -269,6 +269,11 @@ impl<'a> Tuple<'a> {
         self.columns == 0
     }
 
+    /// Returns the size of the values, with their lengths.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
     /// Returns the values in column order.
     pub fn values(&self) -> impl Iterator<Item = Value<'a>> + use<'a> {
         let mut r = Cursor(self.bytes);

@@ -126,7 +126,7 @@ struct WalTransaction {
 impl WalTransaction {
     #[inline]
     fn has_events(&self) -> bool {
-        self.events | self.messages > 0
+        self.events > 0 || self.messages > 0
     }
 
     /// Returns the origin of the last insert, or of the message at this LSN that follows it.
@@ -261,6 +261,12 @@ impl Relay {
     /// Returns whether the stream is between a Begin and a Commit message.
     pub(crate) fn is_in_transaction(&self) -> bool {
         self.transaction.is_some()
+    }
+
+    /// Returns the Begin message of the transaction that is being read, which has committed.
+    #[doc(hidden)]
+    pub fn transaction(&self) -> Option<Begin> {
+        self.transaction.as_ref().map(|open| open.begin)
     }
 
     /// Returns whether the inserts into this table are ignored.
@@ -446,6 +452,10 @@ impl Relay {
                 return Ok(Outcome::Ignored(IgnoreReason::AlreadyPublished));
             }
             origin.has_dead_letter = earlier == EarlierOutcome::DeadLetter;
+        }
+        if described.is_left_to_pollers(begin.commit_lsn) {
+            self.ignored.pollers += 1;
+            return Ok(Outcome::Ignored(IgnoreReason::Pollers));
         }
         let Some(format) = described.format(begin.commit_lsn)? else {
             self.ignored.other_tables += 1;

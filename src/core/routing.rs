@@ -119,6 +119,9 @@ pub struct Router {
     pub schemas: SchemaCache,
     /// See [`Sources::retention_ms`].
     pub retention_ms: BTreeMap<String, Option<i64>>,
+    /// A larger row from the WAL might have been shortened, so it can only be skipped.
+    #[doc(hidden)]
+    pub row_bytes_max: usize,
     /// Topics that cannot be created, each with the reason.
     rejected_topics: BTreeMap<String, String>,
     options: RouterOptions,
@@ -140,6 +143,7 @@ impl Router {
             topics,
             schemas: SchemaCache::default(),
             retention_ms: sources.retention_ms,
+            row_bytes_max: usize::MAX,
             rejected_topics: BTreeMap::new(),
             options,
         }
@@ -224,6 +228,9 @@ impl Router {
         blocked: &BTreeSet<Partition>,
         scratch: &'a mut Scratch,
     ) -> RoutingDecision<'a> {
+        if event.tuple_bytes() > self.row_bytes_max {
+            return self.oversized(event);
+        }
         let plan = self.plan(event.table());
         let members = event.members(&mut scratch.members);
         // Building a record consumes its fields, so the rare cases extract them again.
@@ -292,6 +299,18 @@ impl Router {
             Ok(routed) => RoutingDecision::DeadLetter(routed, quarantined),
             Err(problem) => self.without_record(event, problem),
         }
+    }
+
+    #[cold]
+    fn oversized(&self, event: &Event<'_>) -> RoutingDecision<'static> {
+        if self.is_skipped(event) {
+            return RoutingDecision::Skip;
+        }
+        let why = Unpublishable::Refused(format!(
+            "its row has more than {} bytes (worker.row_bytes_max, by default a quarter of the memory limit)",
+            self.row_bytes_max
+        ));
+        RoutingDecision::Unpublishable(self.unpublishable_event(event, why))
     }
 
     #[inline(never)]

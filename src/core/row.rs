@@ -108,6 +108,15 @@ impl<'a> Event<'a> {
         })
     }
 
+    /// Returns the size of a row from the WAL, and zero for a scanned one.
+    #[inline(always)]
+    pub(super) fn tuple_bytes(&self) -> usize {
+        match self.row {
+            RawRow::Tuple(tuple) => tuple.bytes(),
+            RawRow::Values(_) => 0,
+        }
+    }
+
     #[inline(always)]
     pub(super) fn values(&self) -> impl Iterator<Item = Option<&'a [u8]>> + use<'a> {
         let (tuple, values) = match self.row {

@@ -87,6 +87,8 @@ pub struct TopicPattern {
     rewrite: Option<RegexRouter>,
     /// The only topics that events may go to.
     allowed: Option<Arc<BTreeSet<String>>>,
+    /// The topics that no event may go to, because they have another purpose.
+    reserved: Arc<BTreeSet<String>>,
     /// The topic name, if it is the same for all events.
     fixed: Option<String>,
 }
@@ -98,6 +100,7 @@ impl TopicPattern {
             template,
             rewrite: None,
             allowed: None,
+            reserved: Arc::default(),
         }
     }
 
@@ -137,6 +140,12 @@ impl TopicPattern {
         }
     }
 
+    /// Makes an event unpublishable if its columns name one of these topics.
+    #[doc(hidden)]
+    pub fn reserve(&mut self, topics: Arc<BTreeSet<String>>) {
+        self.reserved = topics;
+    }
+
     /// Checks that the constant text can be part of a Kafka topic name. With a rewrite, only the
     /// replacement's text is checked, because it may remove any part of the template.
     #[doc(hidden)]
@@ -161,6 +170,7 @@ impl TopicPattern {
     pub fn may_route_to(&self, topic: &str) -> bool {
         match (&self.fixed, &self.allowed) {
             (Some(fixed), _) => fixed == topic,
+            _ if self.reserved.contains(topic) => false,
             (None, Some(allowed)) => allowed.contains(topic),
             (None, None) => {
                 let texts = &self.template.texts;
@@ -253,6 +263,10 @@ impl TopicPattern {
         };
         match &self.allowed {
             _ if !is_legal(&topic) => illegal(topic, "is not a valid Kafka topic name"),
+            _ if self.reserved.contains(&topic) => illegal(
+                topic,
+                "is reserved for witness records, dead letters or Kafka itself",
+            ),
             Some(allowed) if !allowed.contains(&topic) => {
                 illegal(topic, "is not one of the configured topics")
             }

@@ -17,6 +17,7 @@ mod write;
 use crate::config::Config;
 
 pub(crate) use read::{read, read_final, read_value};
+pub(crate) use record::EPOCHS;
 pub use record::{WitnessRecord, newer_record};
 pub(crate) use topic::{creation_error, prepare, validate_creation};
 pub(crate) use write::write_once;

@@ -138,9 +138,9 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
     let may_read_ahead =
         scope.records.rate.is_none() && all_tables.iter().all(|table| table.key_schema.is_none());
     // A pass runs within the worker's memory limit.
-    let sort_bytes = match scope.records.rate {
-        Some(_) => sorter::SMALL_RUN_BYTES,
-        None => sorter::RUN_BYTES,
+    let (sort_bytes, value_bytes_max) = match scope.records.rate {
+        Some(_) => (sorter::SMALL_RUN_BYTES, config.worker.row_bytes_max),
+        None => (sorter::RUN_BYTES, None),
     };
     let reader = RecordReader {
         kafka: config.kafka.clone(),
@@ -171,6 +171,7 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
                 hasher: &hasher,
                 encoding: Utf8Converter::of(&config.postgres).await?,
                 on_spill: Some(on_spill),
+                value_bytes_max,
                 scanned: ScannedRows::with_memory(sort_bytes),
             };
             for table in &config.tables {

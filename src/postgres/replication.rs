@@ -9,6 +9,7 @@
 
 mod messages;
 mod stream;
+mod trim;
 
 use std::time::Duration;
 

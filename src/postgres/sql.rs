@@ -31,6 +31,8 @@ pub(crate) struct SqlSession {
     pub endpoint: Endpoint,
     /// The server's `server_version_num`.
     pub version: i32,
+    /// The strength of the weakest key in the server's certificate chain, or `None` without TLS.
+    pub security_bits: Option<u32>,
     driver: tokio::task::JoinHandle<SqlResult<()>>,
 }
 
@@ -146,21 +148,23 @@ async fn open(
     let connecting = async {
         if *tls_mode == TlsMode::Disable {
             let (client, connection) = config.connect(NoTls).await.map_err(failed)?;
-            Ok((client, tokio::spawn(connection)))
+            Ok((client, tokio::spawn(connection), None))
         } else {
             let tls = tls::connector(&settings.tls, *tls_mode, endpoint)?;
-            let (client, connection) = config.connect(tls).await.map_err(failed)?;
-            Ok((client, tokio::spawn(connection)))
+            let (client, connection) = config.connect(tls.clone()).await.map_err(failed)?;
+            let security_bits = tls.security_bits.get().copied();
+            Ok((client, tokio::spawn(connection), security_bits))
         }
     };
     // connect_timeout covers the TCP handshake only.
-    let (client, driver) = timeout(settings.connect_timeout, connecting)
+    let (client, driver, security_bits) = timeout(settings.connect_timeout, connecting)
         .await
         .map_err(timed_out)??;
     let mut sql = SqlSession {
         client,
         endpoint: endpoint.clone(),
         version: 0,
+        security_bits,
         driver,
     };
     let asking = async {

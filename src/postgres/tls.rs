@@ -1,5 +1,6 @@
 //! TLS for both kinds of PostgreSQL session, with libpq's meaning of the modes. Like libpq and librdkafka, it uses OpenSSL.
 
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::{convert::Infallible, io, net::IpAddr, path::Path, pin::Pin};
 
@@ -63,6 +64,7 @@ pub(crate) fn connector(
         context: client_context(trusted_cas, identity)?,
         host: endpoint.host_name(),
         checks_name: mode == TlsMode::VerifyFull,
+        security_bits: Arc::default(),
     })
 }
 
@@ -99,6 +101,8 @@ pub(crate) struct TlsConnector {
     context: SslContext,
     host: String,
     checks_name: bool,
+    /// The strength of the weakest key in the server's certificate chain, after the handshake.
+    pub security_bits: Arc<OnceLock<u32>>,
 }
 
 impl TlsConnector {
@@ -145,6 +149,11 @@ impl TlsConnector {
                 names.list()
             ))));
         }
+        let chain = stream.ssl().verified_chain().into_iter().flatten();
+        let chain = chain.chain(stream.ssl().peer_cert_chain().into_iter().flatten());
+        let keys = chain.filter_map(|certificate| certificate.public_key().ok());
+        let weakest = keys.map(|key| key.security_bits()).min();
+        let _ = self.security_bits.set(weakest.unwrap_or(u32::MAX));
         Ok(BufferedTlsStream(stream))
     }
 }

@@ -116,9 +116,10 @@ impl RecoveryPlan {
             .as_ref()
             .and_then(|row| diagnosis::seal(name, row));
         let is_sealed = seal.is_some();
+        let mut unusable_witness = None;
         if args.accept_identity {
-            // A witness record that cannot be parsed is overwritten.
-            snapshot
+            // A witness record that cannot be parsed is overwritten, even if nothing else is wrong.
+            unusable_witness = snapshot
                 .witness_error
                 .take_if(|e| matches!(e.kind, ErrorKind::Refusal(_)));
         } else if let Some(seal) = seal {
@@ -168,7 +169,7 @@ impl RecoveryPlan {
             row.system_identifier == snapshot.server.system.identifier
                 || row.seal.as_ref().is_some_and(|seal| seal.same_files)
         });
-        let plan = Self::new(snapshot, args.clone(), cause);
+        let plan = Self::new(snapshot, args.clone(), cause.or(unusable_witness));
         Ok(RecoveryPlan {
             position: plan.position.filter(|_| is_same_wal && !is_modified),
             is_slot_intact,

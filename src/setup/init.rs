@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::core::{plural::counted, start_check::Slot};
 use crate::error::{Error, Result};
-use crate::output::{out_sql, outln};
+use crate::output::{note, out_sql, outln};
 use crate::postgres::catalog::{
     columns::check_columns, descriptor::check_table_kinds, row_filters,
 };
@@ -22,8 +22,8 @@ use crate::state::audit::{self, AuditAction};
 use crate::state::context::Context;
 use crate::state::not_streamed::published_rows;
 use crate::state::position::{self, PositionRow};
-use crate::state::schema;
 use crate::state::schema::SlotRows;
+use crate::state::{schema, twins};
 
 /// The position row and the slot that exist before a setup.
 pub(crate) struct ExistingSetup {
@@ -44,6 +44,11 @@ pub(crate) async fn validate(ctx: &Context<'_>, args: &InitOptions) -> Result<Ex
     let row = ctx.row().await?;
     if schema::exists(client).await? {
         position::check_unshared(client, ctx.slot_name(), &config.prefix_ids()).await?;
+        if row.is_none()
+            && let Some(twin) = twins::find(client, config, &ctx.describe().await?).await?
+        {
+            note(&format!("warning: {twin}"));
+        }
     }
     let slot = ctx.slot().await?;
     preconditions::check(ctx, args, row.as_ref(), slot.as_ref()).await?;

@@ -2,6 +2,7 @@
 //! table can have it.
 
 pub(crate) mod dependents;
+mod function;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde::{Deserialize, Serialize};
@@ -9,11 +10,13 @@ use serde_json::json;
 use tokio_postgres::error::SqlState;
 
 use self::dependents::{Dependency, Dependent, dependents};
+pub(crate) use self::function::TriggerMode;
+use self::function::{Equality, HANDLER};
 use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
 use crate::core::{Diagnostic, quote};
-use crate::error::{Error, Result};
-use crate::postgres::catalog::{delayed::DELAYED_STATUS, descriptor::Descriptor};
+use crate::error::{AFTER_RENAME, Error, Result};
+use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::{CouldNot, Query, apply, from_row};
 use crate::state::ownership::{OwnerColumn, midnight};
 
@@ -27,18 +30,6 @@ const READ_CONSTRAINTS: &str = "read the constraints of the outbox table";
 /// The trigger's name. PostgreSQL fires triggers in name order, so the `~` makes this one fire
 /// last.
 const TRIGGER: &str = "~outbox_tailer";
-
-/// The value that the cutover trigger writes into the ownership column of new rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TriggerMode {
-    StreamOwned,
-    Held,
-    /// New rows keep the value that the application supplies.
-    PassThrough,
-    /// New rows keep the application's value, and an UPDATE cannot make a streamed row pending
-    /// again.
-    KeepDelivered,
-}
 
 /// A flag or status column by which pollers distinguish pending from delivered rows. The cutover
 /// trigger keeps it consistent with the ownership column. It is stored as JSON in the comment on
@@ -154,10 +145,10 @@ pub(crate) struct CutoverTable {
     /// The table's qualified name, quoted for SQL.
     pub table: String,
     pub column: OwnerColumn,
-    type_name: String,
     /// The name of the trigger function, quoted for SQL.
     pub function: String,
     pub flag: Option<FlagColumn>,
+    flag_equality: Equality,
     /// The values of the flag with which a new row is left to the pollers. If the configuration
     /// names none, the existing trigger keeps its values, as it keeps its flag.
     pub delayed: Vec<String>,
@@ -182,7 +173,7 @@ impl CutoverTable {
         for table in tables {
             let name = table.name();
             let oid = now.require_oid(&name)?;
-            let type_name = check_ownership_column(client, table, oid, column, given)
+            check_ownership_column(client, table, oid, column, given)
                 .await?
                 .map_err(|obstacle| {
                     Error::usage(format!("cannot use the cutover trigger on table {name}"))
@@ -198,6 +189,10 @@ impl CutoverTable {
                 .map(|flag| flag.delayed_values(table))
                 .filter(|values| !values.is_empty())
                 .unwrap_or_else(|| installed_delayed.clone());
+            let flag_equality = match &flag {
+                Some(flag) => Equality::of(client, oid, &flag.column).await?,
+                None => Equality::default(),
+            };
             let is_constrained = !delayed.is_empty()
                 && !CheckConstraint::on(client, oid, &[column])
                     .await?
@@ -207,9 +202,9 @@ impl CutoverTable {
                 oid,
                 table: qualified(table),
                 column: OwnerColumn(column.to_owned()),
-                type_name,
                 function,
                 flag,
+                flag_equality,
                 delayed,
                 installed_delayed,
                 is_constrained,
@@ -251,7 +246,10 @@ impl CutoverTable {
         let flag = escape_identifier(&self.flag.as_ref()?.column);
         let values = self.values_left_to_pollers().iter();
         let values = Vec::from_iter(values.map(|value| escape_literal(value.trim_end())));
-        (!values.is_empty()).then(|| format!("({row}.{flag}::text IN ({}))", values.join(", ")))
+        (!values.is_empty()).then(|| {
+            let values = values.join(", ");
+            format!("({row}.{flag}::pg_catalog.text OPERATOR(pg_catalog.=) ANY (ARRAY[{values}]))")
+        })
     }
 
     /// Returns the UPDATE that leaves the existing delayed rows to the pollers, so that the cutover
@@ -277,99 +275,24 @@ impl CutoverTable {
         }
     }
 
-    /// Returns the part of the trigger that runs first if there is a flag.
-    ///
-    /// It leaves a new or pending row to the pollers if it has one of the `delayed` values. The row
-    /// keeps its flag, and has the marker `held` until a poller delivers it. That distinguishes it
-    /// from a row that a handback holds, whose flag is the delivered value. In other rows, it
-    /// converts a delivered flag into a timestamp, even one set before the trigger existed.
-    fn read_flag_sql(&self, flag: &FlagColumn, mode: TriggerMode, held: &str) -> String {
-        let column = self.column.quoted();
-        let [flag, pending, delivered] = flag.quoted();
-        let marks = matches!(mode, TriggerMode::StreamOwned | TriggerMode::Held);
-        let waiting = if marks { held } else { "NULL" };
-        let inserted = match self.is_delayed("NEW") {
-            Some(is_delayed) if marks => format!(
-                "{is_delayed} AND (TG_OP = 'INSERT' OR OLD.{column} IS NULL AND (NEW.{column} IS NULL OR NEW.{column} = {held}))\n     OR "
-            ),
-            _ => String::new(),
-        };
-        // The trigger overwrites the flag, so the worker cannot notice such a value.
-        let warning = if mode == TriggerMode::StreamOwned {
-            format!(
-                "
-  IF TG_OP = 'INSERT' AND NEW.{flag} NOT IN ({pending}, {delivered}) AND NEW.{flag}::text COLLATE \"C\" ~* '{DELAYED_STATUS}' THEN
-    RAISE WARNING 'outbox-tailer publishes this row of % immediately, although its status is %', TG_TABLE_NAME, NEW.{flag}
-      USING HINT = 'Set delayed in [[outbox]], and repeat the cutover.';
-  END IF;"
-            )
-        } else {
-            String::new()
-        };
-        format!(
-            "
-  IF {inserted}OLD.{column} = {held} AND OLD.{flag} IS DISTINCT FROM {delivered} THEN
-    NEW.{column} := {waiting};
-    IF NEW.{flag} = {delivered} THEN
-      NEW.{column} := now();
-    END IF;
-    RETURN NEW;
-  END IF;{warning}
-  IF NEW.{flag} = {delivered} AND NEW.{column} IS NULL AND (OLD.{column} IS NULL OR OLD.{flag} IS DISTINCT FROM {delivered}) THEN
-    NEW.{column} := now();
-  END IF;"
-        )
+    fn function_parts(&self) -> function::Parts<'_> {
+        function::Parts {
+            column: self.column.quoted(),
+            flag: self.flag.as_ref().map(FlagColumn::quoted),
+            flag_equality: &self.flag_equality,
+            is_delayed: self.is_delayed("NEW"),
+        }
     }
 
     /// Returns the SQL that creates or replaces the cutover trigger in the given mode. The trigger
     /// also fires in sessions that apply logical replication. The caller must lock the table
     /// against writers.
-    ///
-    /// An UPDATE can change the ownership column only from NULL to a poller's delivery time,
-    /// because ORMs write back whole rows as they read them.
     pub(crate) fn create_trigger_sql(&self, mode: TriggerMode) -> String {
         let column = self.column.quoted();
-        let day = |day| format!("{}::{}", escape_literal(&midnight(day)), self.type_name);
-        let ours = day(STREAM_OWNED);
-        let held = day(HELD_FOR_POLLERS);
         let (function, table, trigger) = (&self.function, &self.table, escape_identifier(TRIGGER));
-        let mut steps = match mode {
-            // An ORM can write back an ownership marker that it read earlier.
-            TriggerMode::PassThrough => format!(
-                "
-  IF TG_OP = 'UPDATE' AND NEW.{column} IN ({ours}, {held}) THEN
-    NEW.{column} := OLD.{column};
-  END IF;"
-            ),
-            TriggerMode::KeepDelivered => format!(
-                "
-  IF TG_OP = 'UPDATE' THEN
-    NEW.{column} := coalesce(nullif(nullif(NEW.{column}, {ours}), {held}), nullif(OLD.{column}, {held}));
-  END IF;"
-            ),
-            TriggerMode::StreamOwned | TriggerMode::Held => format!(
-                "
-  IF TG_OP = 'INSERT' THEN
-    NEW.{column} := {owner};
-  ELSIF OLD.{column} IS NOT NULL OR NEW.{column} IN ({ours}, {held}) THEN
-    NEW.{column} := OLD.{column};
-  END IF;",
-                owner = if mode == TriggerMode::StreamOwned { &ours } else { &held }
-            ),
-        };
         let (mut used, mut comment) = (String::new(), String::new());
         if let Some(flag) = &self.flag {
-            let [name, pending, delivered] = flag.quoted();
-            // The last step makes the flag match the ownership column.
-            steps = format!(
-                "{}{steps}
-  IF NEW.{column} IS NOT NULL THEN
-    NEW.{name} := {delivered};
-  ELSIF NEW.{name} = {delivered} THEN
-    NEW.{name} := {pending};
-  END IF;",
-                self.read_flag_sql(flag, mode, &held)
-            );
+            let name = escape_identifier(&flag.column);
             used = format!(" OR NEW.{name} IS NULL");
             let mut stored = json!(flag);
             if !self.values_left_to_pollers().is_empty() {
@@ -380,9 +303,9 @@ impl CutoverTable {
                 escape_literal(&stored.to_string())
             );
         }
-        let body = escape_literal(&format!("\nBEGIN{steps}\n  RETURN NEW;\nEND"));
+        let body = escape_literal(&function::body(self.function_parts(), mode));
         // The WHEN condition is always true. It creates a dependency on the columns, so that they
-        // cannot be dropped without the trigger, which would make every INSERT fail.
+        // cannot be dropped without the trigger.
         format!(
             "CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS {body};
 CREATE OR REPLACE TRIGGER {trigger} BEFORE INSERT OR UPDATE ON {table} FOR EACH ROW
@@ -479,6 +402,16 @@ pub(crate) async fn has_cutover_trigger(client: &impl Query, table: u32) -> Resu
     client.one(READ_TRIGGERS, &sql, &[&table, &TRIGGER]).await
 }
 
+/// Returns whether an earlier release has created a table's cutover trigger, so that renaming one of
+/// its columns would make every INSERT fail.
+pub(crate) async fn is_outdated(client: &impl Query, table: u32) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM pg_trigger JOIN pg_proc f ON f.oid = tgfoid
+                              WHERE tgrelid = $1 AND tgname = $2::text::name AND strpos(f.prosrc, $3) = 0)";
+    client
+        .one(READ_TRIGGERS, sql, &[&table, &TRIGGER, &HANDLER])
+        .await
+}
+
 #[apply(from_row)]
 struct ColumnFacts {
     type_name: String,
@@ -508,16 +441,20 @@ impl ColumnFacts {
     }
 }
 
-/// Returns the type of the ownership column, or the reason why the cutover trigger could not mark
-/// every row of the table.
+/// The inner error is the reason why the cutover trigger could not mark every row of the table.
 pub(crate) async fn check_ownership_column(
     client: &impl Query,
     table: &TableConfig,
     oid: u32,
     column: &str,
     given: Option<&FlagColumn>,
-) -> Result<Result<String, String>> {
+) -> Result<Result<(), String>> {
     let Some(found) = ColumnFacts::read(client, oid, column).await? else {
+        if has_cutover_trigger(client, oid).await? {
+            return Ok(Err(format!(
+                "the table has a cutover trigger, but no column {column:?}; if it was renamed, {AFTER_RENAME}"
+            )));
+        }
         return Ok(Err(format!(
             "the table has no column {column:?} in which pollers mark delivered rows; use --column to name another column, or \
              --after-id if the pollers track the highest published id; if they set a flag or a status, add the column \
@@ -542,6 +479,10 @@ pub(crate) async fn check_ownership_column(
         )
     } else if found.row_security_active {
         "row-level security hides some of the table's rows from this role; run ALTER ROLE ... BYPASSRLS".to_owned()
+    } else if let Some(FlagColumn { column: flag, .. }) = known
+        && ColumnFacts::read(client, oid, flag).await?.is_none()
+    {
+        format!("the cutover trigger sets column {flag:?}, which has been renamed; {AFTER_RENAME}")
     } else if let Some(flag) = given
         && let Some(obstacle) = flag.obstacle(client, oid, known).await?
     {
@@ -552,7 +493,7 @@ pub(crate) async fn check_ownership_column(
     {
         obstacle
     } else {
-        return Ok(Ok(type_name));
+        return Ok(Ok(()));
     };
     Ok(Err(obstacle))
 }

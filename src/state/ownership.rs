@@ -29,7 +29,8 @@ use crate::config::TableConfig;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED, SharedOwnership};
 use crate::core::{Lsn, Source, plural::counted};
 use crate::error::{Error, ErrorKind, Result};
-use crate::postgres::{Query, apply, catalog::descriptor::table_parameters, from_row};
+use crate::postgres::catalog::descriptor::{Descriptor, table_parameters};
+use crate::postgres::{Query, apply, from_row};
 
 const READ: &str = "read the cutover state from outbox_tailer.ownership";
 
@@ -166,6 +167,36 @@ impl Ownership {
             }
         }
         Ok(all)
+    }
+
+    /// Returns the tables that have replaced one of the cutover under its name, and that have its
+    /// ownership column: each name, with the OIDs of the old and the new table.
+    pub(crate) async fn replacements(
+        &self,
+        client: &impl Query,
+        recorded: &Descriptor,
+        now: &Descriptor,
+    ) -> Result<Vec<(String, [u32; 2])>> {
+        let sql = "SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = $1 AND attname = $2::text::name AND NOT attisdropped)";
+        let mut replacements = Vec::new();
+        for name in recorded.tables.keys() {
+            if let Some((old, new)) = recorded.table(name).zip(now.table(name))
+                && now.by_oid(old.oid).is_none()
+                && !self.columns.contains_key(&new.oid)
+                && let Some(column) = self.columns.get(&old.oid)
+                && client.one(READ, sql, &[&new.oid, &column.0]).await?
+            {
+                replacements.push((name.clone(), [old.oid, new.oid]));
+            }
+        }
+        Ok(replacements)
+    }
+
+    /// Lets the cutover apply to the table that has replaced another.
+    pub(crate) async fn transfer(&self, client: &impl Query, [old, new]: [u32; 2]) -> Result<()> {
+        let sql = "UPDATE outbox_tailer.ownership SET table_oid = $3::oid WHERE slot = $1 AND table_oid = $2::oid";
+        let what = "record the new table in outbox_tailer.ownership";
+        client.write(what, sql, &[&self.slot, &old, &new]).await
     }
 
     /// Enters the streaming phase. Call it once no row is pending; the cutover trigger prevents new

@@ -12,7 +12,7 @@ use tokio_postgres::{Client, types::Json};
 use super::{audit, quarantine, refusal::LastRefusal, schema::SlotRows};
 use crate::config::Config;
 use crate::core::{Lsn, start_check::System};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, UNMARKED};
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition};
 use crate::postgres::{CouldNot, Query, encoding::storable_json};
 
@@ -182,7 +182,8 @@ pub(crate) async fn increment_epoch(client: &impl Query, slot: &str) -> Result<(
 /// precedes the cutover LSN.
 pub(crate) async fn clear_fence_refusal(client: &impl Query, slot: &str) -> Result<()> {
     let sql = format!(
-        "{INCREMENT_EPOCH}, refusal = CASE WHEN refusal->>'kind' <> 'fence' THEN refusal END WHERE slot = $1"
+        "{INCREMENT_EPOCH}, refusal = CASE WHEN refusal->>'kind' <> 'fence' AND refusal->'detail'->'{UNMARKED}' IS NULL THEN refusal END
+         WHERE slot = $1"
     );
     client
         .write("record the cutover in the position row", &sql, &[&slot])

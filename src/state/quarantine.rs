@@ -10,8 +10,8 @@ use crate::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
 use crate::core::{EventPosition, Lsn, UnpublishableEvent};
 use crate::error::Result;
 use crate::postgres::encoding::{is_untranslatable, storable};
-use crate::postgres::time::{postgres_micros, system_time};
-use crate::postgres::{FromRow, Query, query::Params};
+use crate::postgres::time::postgres_micros;
+use crate::postgres::{CouldNot, FromRow, Query, copy::BinaryCopy, query::Params};
 
 const WRITE: &str = "write to outbox_tailer.set_aside";
 const BATCH_BYTES: u64 = 4 << 20;
@@ -192,49 +192,42 @@ fn text(text: &str) -> String {
     text.replace('\0', "\u{fffd}")
 }
 
+/// Uses COPY, which can send a large row in pieces. As a parameter, it would be copied twice more.
 async fn insert_all(
     client: &impl Query,
     slot: &str,
     batch: &[Arc<QuarantinedEvent>],
 ) -> Result<usize> {
-    fn column<'a, T>(
-        batch: &'a [Arc<QuarantinedEvent>],
-        value: fn(&'a Arc<QuarantinedEvent>) -> T,
-    ) -> Vec<T> {
-        batch.iter().map(value).collect()
-    }
-    let sql = "INSERT INTO outbox_tailer.set_aside
+    let sql = "COPY outbox_tailer.set_aside
                  (slot, table_oid, event_id, key, commit_lsn, ordinal, committed_at, way, why, bytes, relation, message)
-               SELECT $1, oid::regclass, id, key, lsn, ordinal, at, way, why, bytes, relation, message
-               FROM unnest($2::oid[], $3::text[], $4::bytea[], $5::pg_lsn[], $6::bigint[], $7::timestamptz[], $8::text[],
-                           $9::text[], $10::bigint[], $11::bytea[], $12::bytea[])
-                 WITH ORDINALITY AS a (oid, id, key, lsn, ordinal, at, way, why, bytes, relation, message, n)
-               ORDER BY a.n";
-    let parameters: Params<'_> = &[
-        &slot,
-        &column(batch, |event| event.table),
-        &column(batch, |event| text(&event.event_id)),
-        &column(batch, |event| &event.key),
-        &column(batch, |event| event.place.commit_lsn),
-        &column(batch, |event| event.place.ordinal as i64),
-        &column(batch, |event| system_time(event.commit_time_micros)),
-        &column(batch, |event| match event.way {
+               FROM STDIN (FORMAT binary)";
+    let mut copy = BinaryCopy::start(client, sql).await.could_not(WRITE)?;
+    for event in batch {
+        let (id, why) = (text(&event.event_id), event.why.as_deref().map(text));
+        let way = match event.way {
             Disposition::Parked => "parked",
             Disposition::DeadLetter => "dead_letter",
-        }),
-        &column(batch, |event| event.why.as_deref().map(text)),
-        &column(batch, |event| event.bytes as i64),
-        &column(batch, |event| {
-            event.messages.as_ref().map(|(relation, _)| relation)
-        }),
-        &column(batch, |event| {
-            event.messages.as_ref().map(|(_, message)| message)
-        }),
-    ];
-    client
-        .run(WRITE, sql, parameters)
+        };
+        let messages = event.messages.as_ref();
+        copy.write(&[
+            Some(slot.as_bytes()),
+            Some(&event.table.to_be_bytes()),
+            Some(id.as_bytes()),
+            event.key.as_deref(),
+            Some(&u64::from(event.place.commit_lsn).to_be_bytes()),
+            Some(&event.place.ordinal.to_be_bytes()),
+            Some(&event.commit_time_micros.to_be_bytes()),
+            Some(way.as_bytes()),
+            why.as_deref().map(str::as_bytes),
+            Some(&event.bytes.to_be_bytes()),
+            messages.map(|(relation, _)| &relation[..]),
+            messages.map(|(_, message)| &message[..]),
+        ])
         .await
-        .and(Ok(batch.len()))
+        .could_not(WRITE)?;
+    }
+    copy.finish().await.could_not(WRITE)?;
+    Ok(batch.len())
 }
 
 /// Returns the value of column `slot` in the rows that a session has staged.

@@ -10,7 +10,7 @@ use crate::core::router::Unpublishable;
 use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent};
 use crate::error::{
     DECLINE_REASON, DECLINED, Error, LAST_EVENT_NOT_REPLAYED, RENAMED_AT, Refusal, Result,
-    halted_at,
+    UNMARKED, halted_at,
 };
 use crate::state::audit;
 
@@ -131,6 +131,11 @@ impl LastRefusal {
     /// cause again.
     pub(crate) fn is_persistent(&self) -> bool {
         self.detail["lasting"] == true
+    }
+
+    /// Returns whether the worker has halted at a row that the cutover trigger has not marked.
+    pub(crate) fn is_unmarked_row(&self) -> bool {
+        self.is(Refusal::Fence) || self.detail[UNMARKED] == true
     }
 
     /// Returns whether the stream lacked the last published event. Checking the slot and the

@@ -105,6 +105,7 @@ pub(super) async fn start(
     relay.driver.router.schemas = carry.schemas.lock().clone();
     // A topic may reject every record. Each attempt would then duplicate a window of other events.
     relay.driver.waits_for_first_records = carry.delivery_failed;
+    relay.driver.router.row_bytes_max = config.worker.row_bytes_max.unwrap_or(usize::MAX);
     if let Some(passing) = &start.passing {
         tracing::info!(
             event_id = passing.published.event_id,

@@ -103,6 +103,34 @@ fn finding(env: &TestEnv, name: &str) -> Option<String> {
 }
 
 #[apply(test)]
+fn encryption_rules_are_noted_and_a_value_that_does_not_fit_is_never_shown() {
+    const PRIVATE: &str = "4111 private note";
+    let (mut env, registry) = environment_with(Registry::start(), "payload_format = 'avro'");
+    register(&env, &registry, "value", V1);
+    env.init();
+    assert_eq!(finding(&env, "encryption_rules"), None);
+    let rules =
+        json!({ "domainRules": [{ "kind": "TRANSFORM", "type": "ENCRYPT", "tags": ["PII"] }] });
+    registry.register_with_rules(&format!("{}-value", env.topic.name), V1, rules);
+    assert!(finding(&env, "encryption_rules").is_some());
+
+    let mut worker = env.start_streaming();
+    let id = insert(&mut env, 1, "Paid", &json!({ "n": PRIVATE }).to_string());
+    let message = worker.wait_for_refusal("poison");
+    assert!(
+        message.contains("$.n: expected a long, found a string"),
+        "{message}"
+    );
+    env.wait_refusal_recorded();
+    let pages = ["/readyz", "/status.json"].map(|path| worker.get(path).1);
+    env.run_ok(&["skip", &id]);
+    let audit: String = env.value("SELECT string_agg(detail::text, '') FROM outbox_tailer.audit");
+    let shown = format!("{pages:?} {audit} {:?}", worker.log());
+    assert!(!shown.contains(PRIVATE), "{shown}");
+    worker.stop();
+}
+
+#[apply(test)]
 fn the_stream_follows_the_registry_through_new_versions_and_outages() {
     let (mut env, registry) = environment_with(
         Registry::start(),

@@ -48,6 +48,12 @@ defaults:
     fsGroup: 65532 # allows reading the Secrets
     seccompProfile: { type: RuntimeDefault }
 
+# Port 9464 has no authentication, and its status page shows the ids and keys of events. This admits only the peers in
+# `from`, such as your Prometheus, written as in a NetworkPolicy. Probes come from the node, and are always admitted.
+networkPolicy:
+  enabled: false
+  from: []
+
 # These two need the Prometheus Operator. `labels` are those by which your Prometheus selects the objects.
 serviceMonitor:
   enabled: false

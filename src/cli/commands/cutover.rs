@@ -123,6 +123,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     let needs_slot = triggered_before.is_none();
     if needs_slot {
         flag_values::check(ctx, tables, args.flag.flag.is_none() && !args.no_flag).await?;
+    } else if !args.no_flag && tables.iter().any(|table| table.flag.is_none()) {
+        // The flag is stored with the trigger, and is lost with it.
+        flag_values::require_previous_flag(ctx).await?;
     } else if args.no_flag && has_flag {
         note(
             "warning: --no-flag has no effect, because the cutover trigger keeps the flag that it was created with",

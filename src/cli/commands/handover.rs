@@ -359,7 +359,9 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
         return Ok(None);
     };
     check_columns(client, &config.tables).await?;
-    let epoch = prepare_witness(ctx, false).await?.max(row.epoch + 1);
+    let epoch = prepare_witness(ctx, false)
+        .await?
+        .max(row.epoch.saturating_add(1));
     let history = replication.timeline_history(system.timeline).await?;
     let reader = &mut ctx.connect().await?.client;
     let sealed = SlotState {

@@ -5,7 +5,7 @@ use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::Config;
 use crate::error::Result;
 use crate::output::{note, print};
-use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::{columns::check_columns, descriptor::Descriptor};
 use crate::recovery::{RecoverOptions, RecoveryPlan, run_recovery};
 use crate::setup::preconditions::refuse_after_handback;
 use crate::state::context::{Context, Lock};
@@ -42,7 +42,29 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     } else {
         require_privileges(config, Purpose::Recover).await?;
     }
+    if let Some((ownership, row)) = ownership.as_ref().zip(plan.row.as_ref()) {
+        follow_replaced_tables(&ctx, ownership, &row.descriptor).await?;
+    }
     plan.includes_bypassed =
         ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Streaming);
     run_recovery(&mut ctx, &plan).await
+}
+
+/// Keeps the cutover in force for a table that was replaced by a copy. The copy lacks the cutover
+/// trigger, so the worker and a surviving poller would otherwise both publish its rows.
+async fn follow_replaced_tables(
+    ctx: &Context<'_>,
+    ownership: &Ownership,
+    recorded: &Descriptor,
+) -> Result<()> {
+    let (client, now) = (ctx.client(), ctx.describe().await?);
+    for (name, oids) in ownership.replacements(client, recorded, &now).await? {
+        if !ctx.dry_run {
+            ownership.transfer(client, oids).await?;
+        }
+        note(&format!(
+            "warning: table {name} was replaced by one without the cutover trigger, so pollers see its new rows, and the worker will halt at the first; after the recovery, run `outbox-tailer cutover`, or `outbox-tailer cutover --for-good` if the pollers are gone"
+        ));
+    }
+    Ok(())
 }

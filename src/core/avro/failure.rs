@@ -60,17 +60,20 @@ impl EncodeFailure {
     pub(super) fn explain(self, nodes: &[TypeNode], text: &[u8], is_plain: bool) -> String {
         let mut path = path_at(text, self.at);
         let expected = describe(self.of_type, nodes);
+        // The message reaches logs and HTTP responses, so it never contains the value.
         let found = match JsonScanner::new(text, self.at).token() {
-            _ if is_plain => quoted(text),
-            Some((JsonKind::String, raw)) => quoted(&unescaped(raw)),
-            Some((JsonKind::Array, _)) => "an array".to_owned(),
-            Some((JsonKind::Object, _)) => "an object".to_owned(),
-            token => shortened(token.map_or(&b"null"[..], |(_, text)| text)),
+            _ if is_plain => "a text",
+            Some((JsonKind::String, _)) => "a string",
+            Some((JsonKind::Array, _)) => "an array",
+            Some((JsonKind::Object, _)) => "an object",
+            Some((_, b"true" | b"false")) => "a boolean",
+            Some((_, b"null")) | None => "null",
+            Some(_) => "a number",
         };
         let problem = match self.misfit {
             Misfit::Type => format!("expected {expected}, found {found}"),
-            Misfit::Range => format!("{found} is out of range for {expected}"),
-            Misfit::Inexact => format!("{found} would have to be rounded to fit {expected}"),
+            Misfit::Range => format!("the value is out of range for {expected}"),
+            Misfit::Inexact => format!("the value would have to be rounded to fit {expected}"),
             Misfit::UnknownMember => format!("{expected} has no such field"),
             Misfit::DuplicateMember => "the member appears more than once".to_owned(),
             Misfit::MissingMember(at) => {

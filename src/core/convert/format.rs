@@ -163,23 +163,14 @@ impl ConvertError {
         ConvertError(quote::text(&reason.into()).into_owned())
     }
 
-    /// Returns the error for a value that is not `expected`, such as "a valid number".
-    pub(super) fn invalid(expected: &str, value: &[u8]) -> Self {
-        ConvertError::new(format!("does not contain {expected}: {}", excerpt(value)))
+    /// Returns the error for a value that is not `expected`, such as "a valid number". Messages reach
+    /// logs and HTTP responses, so they never contain a value.
+    pub(super) fn invalid(expected: &str) -> Self {
+        ConvertError::new(format!("does not contain {expected}"))
     }
 
     /// Prefixes the message with the column's name.
     pub(super) fn in_column(self, column: &str) -> Self {
         ConvertError(format!("column {column:?} {}", self.0))
     }
-}
-
-/// Returns the beginning of a value, quoted for use in an error message.
-pub(in crate::core) fn excerpt(value: &[u8]) -> String {
-    const MAX_BYTES: usize = 60;
-    let text = String::from_utf8_lossy(&value[..value.len().min(MAX_BYTES)]);
-    format!(
-        "{text:?}{}",
-        if value.len() > MAX_BYTES { " …" } else { "" }
-    )
 }

@@ -1,7 +1,7 @@
 //! Reads several record headers from a single column.
 
 use super::document::JsonDocument;
-use super::format::{ConvertError, Result, excerpt};
+use super::format::{ConvertError, Result};
 use super::object::JsonObject;
 use super::text::decode_base64;
 
@@ -15,9 +15,7 @@ const BLANK: [char; 3] = [' ', '\t', '\x0c'];
 /// an error.
 pub fn spread(object: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)) -> Result {
     if object.trim_ascii() != b"null" {
-        for (name, value) in
-            JsonObject::of(JsonDocument::parse(object, false).ok(), object)?.members()
-        {
+        for (name, value) in JsonObject::of(JsonDocument::parse(object, false).ok())?.members() {
             each(&String::from_utf8_lossy(&name), value.text().as_deref());
         }
     }
@@ -33,9 +31,8 @@ pub(in crate::core) fn spread_base64(
         for (name, value) in JsonObject::parse(object, false)?.members() {
             let (name, bytes) = (String::from_utf8_lossy(&name), value.base64());
             if bytes.is_none() && value.0 != b"null" {
-                let [name, value] = [name.as_bytes(), value.0].map(excerpt);
                 return Err(ConvertError::new(format!(
-                    "member {name} is not a base64 string: {value}"
+                    "member {name:.60} is not a base64 string"
                 )));
             }
             each(&name, bytes.as_deref());
@@ -46,15 +43,14 @@ pub(in crate::core) fn spread_base64(
 
 /// Decodes a header value that is stored in base64.
 pub(in crate::core) fn base64_header(text: &[u8]) -> Result<Vec<u8>> {
-    decode_base64(text)
-        .ok_or_else(|| ConvertError::new(format!("{} is not valid base64", excerpt(text))))
+    decode_base64(text).ok_or_else(|| ConvertError::new("it is not valid base64"))
 }
 
 /// Calls `each` for every entry of a serialized `java.util.Properties`, the format in which
 /// Debezium's outbox extension for Quarkus stores `traceparent` and similar headers. Invalid UTF-8
 /// or a malformed escape is an error.
 pub fn span_context(properties: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)) -> Result {
-    let invalid = || ConvertError::invalid("valid Java properties", properties);
+    let invalid = || ConvertError::invalid("valid Java properties");
     let text = str::from_utf8(properties).map_err(|_| invalid())?;
     let mut entries: Vec<(String, String)> = Vec::new();
     for line in lines(text) {

@@ -11,7 +11,7 @@ use super::text::base64;
 use crate::core::bytes::{self, count_digits, split_at_any};
 
 pub(super) fn parse<T: FromStr>(text: &[u8]) -> Result<T> {
-    bytes::parse(text).ok_or_else(|| ConvertError::invalid("a valid number", text))
+    bytes::parse(text).ok_or_else(|| ConvertError::invalid("a valid number"))
 }
 
 /// Parses a number, and appends it like `Double.toString()` or `Float.toString()` in Java 19 and

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::document::JsonDocument;
-use super::format::{ConvertError, Result, excerpt};
+use super::format::{ConvertError, Result};
 use super::text::decode_base64;
 use super::unexpanded::UnexpandedReason::{TooDeep, TooLong};
 use crate::core::json::{JsonKind, JsonScanner, unescaped};
@@ -28,7 +28,7 @@ pub(super) fn parse_strictly(source: &[u8], keeps_duplicates: bool) -> Result<Js
         }
         _ => "does not contain valid JSON",
     };
-    Err(ConvertError::new(format!("{problem}: {}", excerpt(source))))
+    Err(ConvertError::new(problem))
 }
 
 /// A parsed JSON object. As in PostgreSQL's `jsonb`, a duplicate name has its last value.
@@ -40,15 +40,15 @@ impl<'a> JsonObject<'a> {
     ///
     /// The error continues a sentence whose subject is the source, such as a column.
     pub(in crate::core) fn parse(source: &'a [u8], keeps_duplicates: bool) -> Result<Self> {
-        Self::of(Some(parse_strictly(source, keeps_duplicates)?), source)
+        Self::of(Some(parse_strictly(source, keeps_duplicates)?))
     }
 
-    /// Fails unless `source` was parsed, and is an object.
-    pub(super) fn of(document: Option<JsonDocument<'a>>, source: &[u8]) -> Result<Self> {
+    /// Fails unless there is a document, and it is an object.
+    pub(super) fn of(document: Option<JsonDocument<'a>>) -> Result<Self> {
         let object = document.filter(|document| document.kind(0) == JsonKind::Object);
         object
             .map(JsonObject)
-            .ok_or_else(|| ConvertError::invalid("a JSON object", source))
+            .ok_or_else(|| ConvertError::invalid("a JSON object"))
     }
 
     /// Returns the decoded name and the value of each member, in source order.

@@ -8,7 +8,7 @@ use crate::core::bytes::split_at_any;
 
 /// Calls `each` for every element of an array such as `{a,"b c",NULL}`, with `None` for NULL.
 pub(super) fn elements(text: &[u8], mut each: impl FnMut(Option<&[u8]>) -> Result) -> Result {
-    let invalid = || ConvertError::invalid("a valid array", text);
+    let invalid = || ConvertError::invalid("a valid array");
     // An array whose lower bound is not 1 is printed as `[0:1]={a,b}`.
     let body = match text {
         [b'[', ..] => text.splitn(2, |&byte| byte == b'=').nth(1),

@@ -39,7 +39,7 @@ pub fn time_ms(column: &Column, unit: Unit, value: &[u8]) -> Result<i64> {
             "is not of type timestamptz, timestamp or a numeric type",
         )),
     };
-    let invalid = || ConvertError::invalid("a valid Kafka record timestamp", value);
+    let invalid = || ConvertError::invalid("a valid Kafka record timestamp");
     milliseconds
         .and_then(|time| time.filter(|time| *time >= 0).ok_or_else(invalid))
         .map_err(|error| error.in_column(&column.name))
@@ -58,7 +58,7 @@ pub(super) fn timestamp(text: &[u8]) -> Result<i64> {
     match text {
         b"infinity" => Ok(INFINITY),
         b"-infinity" => Ok(MINUS_INFINITY),
-        _ => finite().ok_or_else(|| ConvertError::invalid("a timestamp in DateStyle ISO", text)),
+        _ => finite().ok_or_else(|| ConvertError::invalid("a timestamp in DateStyle ISO")),
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) fn date(text: &[u8]) -> Result<i64> {
     match text {
         b"infinity" => Ok(-2_147_472_692),
         b"-infinity" => Ok(-2_147_472_691),
-        _ => day(date, is_bc).ok_or_else(|| ConvertError::invalid("a date in DateStyle ISO", text)),
+        _ => day(date, is_bc).ok_or_else(|| ConvertError::invalid("a date in DateStyle ISO")),
     }
 }
 
@@ -87,7 +87,7 @@ pub(super) fn time(text: &[u8]) -> Result<i64> {
     match clock(text) {
         Some((time, 0)) => Ok(time),
         Some((time, zone)) => Ok((time - zone).rem_euclid(MICROS_PER_DAY)),
-        None => Err(ConvertError::invalid("a valid time of day", text)),
+        None => Err(ConvertError::invalid("a valid time of day")),
     }
 }
 

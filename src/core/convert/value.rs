@@ -165,8 +165,7 @@ impl ValueWriter<'_> {
                 self.quoted(|out| time::iso_timestamp(micros, Some(digits), out))
             }
             ScalarType::Interval => {
-                let invalid =
-                    || ConvertError::invalid("an interval in IntervalStyle postgres", value);
+                let invalid = || ConvertError::invalid("an interval in IntervalStyle postgres");
                 self.literal(time::interval(value).ok_or_else(invalid)?)
             }
             ScalarType::Bits(_) if is_java => only_an_address("a bit string"),
@@ -229,7 +228,6 @@ impl ValueWriter<'_> {
             None => self.literal("null"),
             Some(number) if number.fraction.len() != scale as usize => Err(ConvertError::invalid(
                 &format!("a number with scale {scale}"),
-                value,
             )),
             Some(number) if self.style == Style::Json => self.string(number.base64().as_bytes()),
             Some(number) => {

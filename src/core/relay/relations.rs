@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::error::RelayError;
 use crate::core::event_position::Lsn;
+use crate::core::outbox::BindError;
 use crate::core::pgoutput::Relation;
 use crate::core::routing::Router;
 use crate::core::row::RowFormat;
@@ -21,6 +22,8 @@ pub(super) enum RelationState {
     Other,
     /// A mismatch only becomes an error once a row is inserted into the table, so it has no LSN yet.
     Mismatch(RelayError),
+    /// The table lacks its ownership column. That is an error from the cutover LSN on.
+    Unmarked(RelayError, Lsn),
 }
 
 impl Relations {
@@ -52,11 +55,17 @@ impl Relations {
             }
             (Some((table, plan)), _) => match plan.bind(table, relation) {
                 Ok(format) => Ok(RelationState::Outbox(format.into())),
-                Err(source) => Err(RelayError::Columns {
-                    table: plan.name(),
-                    at,
-                    source,
-                }),
+                Err(source) => {
+                    let lacks_owner = matches!(source, BindError::NoOwner(_));
+                    let table = plan.name();
+                    let error = RelayError::Columns { table, at, source };
+                    match &plan.mapping.shared {
+                        Some(shared) if lacks_owner => {
+                            Ok(RelationState::Unmarked(error, shared.fence))
+                        }
+                        _ => Err(error),
+                    }
+                }
             },
             (None, Some(plan)) => Err(RelayError::Swapped {
                 table: plan.name(),
@@ -81,8 +90,15 @@ impl RelationState {
     pub(super) fn is_outbox(&self) -> bool {
         matches!(
             self,
-            Self::Outbox(_) | Self::Mismatch(RelayError::Columns { .. })
+            Self::Outbox(_) | Self::Unmarked(..) | Self::Mismatch(RelayError::Columns { .. })
         )
+    }
+
+    /// Returns whether a later cutover has left the rows of this transaction to the pollers, although
+    /// they lack the ownership column.
+    #[inline]
+    pub(super) fn is_left_to_pollers(&self, commit_lsn: Lsn) -> bool {
+        matches!(self, Self::Unmarked(_, cutover_lsn) if commit_lsn < *cutover_lsn)
     }
 
     /// Returns the row format of an outbox table, `None` for any other table, or the stored
@@ -92,7 +108,7 @@ impl RelationState {
         match self {
             RelationState::Outbox(format) => Ok(Some(format)),
             RelationState::Other => Ok(None),
-            RelationState::Mismatch(error) => {
+            RelationState::Mismatch(error) | RelationState::Unmarked(error, _) => {
                 let mut error = error.clone();
                 if let RelayError::Columns { at, .. } | RelayError::Renamed { at, .. } = &mut error
                 {

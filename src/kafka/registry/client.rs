@@ -39,6 +39,9 @@ struct SchemaResponse {
     schema_type: Option<String>,
     schema: String,
     references: Option<Vec<SchemaReference>>,
+    /// Lists of rules by phase, such as `domainRules`.
+    #[serde(default)]
+    rule_set: serde_json::Value,
 }
 
 /// A version of a subject.
@@ -120,6 +123,21 @@ impl RegistryClient {
         fetch
             .await
             .map_err(|error| error.within(format!("could not load {}", wanted.name())))
+    }
+
+    /// Returns whether a version of a subject has rules by which Confluent's serializers encrypt.
+    pub(crate) async fn has_encryption_rules(&self, subject: &str, version: u32) -> Result<bool> {
+        let wanted = SchemaReference {
+            subject: subject.to_owned(),
+            version: version.into(),
+        };
+        let rule_set = self.get(&wanted.resource(), subject).await?.rule_set;
+        let phases = rule_set
+            .as_object()
+            .into_iter()
+            .flat_map(|set| set.values());
+        let mut rules = phases.filter_map(|rules| rules.as_array()).flatten();
+        Ok(rules.any(|rule| matches!(rule["type"].as_str(), Some("ENCRYPT" | "ENCRYPT_PAYLOAD"))))
     }
 
     /// Fetches the schema that has this id in the context of `subject`. Each context has its own ids.

@@ -19,7 +19,7 @@ pub(super) fn read_file(path: &Path) -> Result<Option<Vec<u8>>> {
 pub(super) fn write_file(path: &Path, slot: &str, bytes: &[u8]) -> Result<()> {
     let temporary = temporary_path(path, slot);
     let replace = || {
-        let mut file = File::create(&temporary)?;
+        let mut file = create_anew(&temporary)?;
         file.write_all(bytes)?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;
@@ -31,8 +31,17 @@ pub(super) fn write_file(path: &Path, slot: &str, bytes: &[u8]) -> Result<()> {
 
 pub(super) fn check_writable(path: &Path, slot: &str) -> Result<()> {
     let temporary = temporary_path(path, slot);
-    let tried = File::create(&temporary).and_then(|_| fs::remove_file(&temporary));
+    let tried = create_anew(&temporary).and_then(|_| fs::remove_file(&temporary));
     tried.map_err(|e| could_not("write", path, e))
+}
+
+/// Creates a file without following a link of that name, which the owner of the directory might have
+/// left for a command that runs as root.
+fn create_anew(path: &Path) -> io::Result<File> {
+    match fs::remove_file(path) {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        _ => File::create_new(path),
+    }
 }
 
 /// Returns the path of the temporary file. It includes the slot name, so that two workers never

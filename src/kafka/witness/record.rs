@@ -1,11 +1,25 @@
 //! The witness record and its JSON format. The field names are a stored format and must not change.
 
-use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::json;
 use crate::core::Lsn;
 use crate::core::published::LastPublished;
 use crate::core::start_check::Checkpoint;
+
+/// The epochs that workers can have reached. A record with another one is treated like an unparsable
+/// one: the worker halts, and `recover` replaces it. That keeps the next epoch from overflowing.
+pub(crate) const EPOCHS: RangeInclusive<i64> = 0..=1 << 48;
+
+fn plausible_epoch<'de, D: Deserializer<'de>>(from: D) -> Result<i64, D::Error> {
+    match i64::deserialize(from)? {
+        epoch if EPOCHS.contains(&epoch) => Ok(epoch),
+        epoch => Err(D::Error::custom(format!("epoch {epoch} is implausible"))),
+    }
+}
 
 /// The witness record of one replication slot: its position and server identity, stored outside the
 /// database.
@@ -20,6 +34,7 @@ pub struct WitnessRecord {
     /// An LSN that was committed to the position row. Kafka has acknowledged every event up to it.
     #[serde(with = "json")]
     pub position: Lsn,
+    #[serde(deserialize_with = "plausible_epoch")]
     pub epoch: i64,
     /// The worker instance that acquired the slot in this epoch, as in the position row.
     pub instance: String,

@@ -149,6 +149,8 @@ pub(super) struct RowScan<'a> {
     pub encoding: Option<Utf8Converter>,
     /// Receives the topics that are known when the rows no longer fit in memory.
     pub on_spill: Option<oneshot::Sender<Vec<String>>>,
+    /// The size at which values are cut off. The worker has not published a row with a larger one.
+    pub value_bytes_max: Option<usize>,
     pub scanned: ScannedRows,
 }
 
@@ -242,7 +244,13 @@ impl RowScan<'_> {
             Some(list) => Recheck::Missing.rows(list, oid, &stored.id, &stored.key),
             None => "false".to_owned(),
         };
-        let query = RowQuery::new(&stored, &order_types, &condition, was_missing);
+        let query = RowQuery::new(
+            &stored,
+            &order_types,
+            &condition,
+            was_missing,
+            self.value_bytes_max,
+        );
         let mut buffers = vec![[0; _]; stored.columns.len()];
         let estimate = reading::estimate(snapshot, &query.sql).await?;
         let mut progress =
@@ -430,6 +438,7 @@ impl RowQuery {
         order_types: &[Type],
         condition: &str,
         was_missing: String,
+        value_bytes_max: Option<usize>,
     ) -> Self {
         let mut items = Vec::new();
         let mut select = |item: String| {
@@ -456,7 +465,7 @@ impl RowQuery {
             columns: table
                 .columns
                 .iter()
-                .map(|column| select(column_sql(&column.name, column.type_oid)))
+                .map(|column| select(column_sql(&column.name, column.type_oid, value_bytes_max)))
                 .collect(),
             xmin: select("r.xmin".to_owned()),
             order: order.into_iter().map(&mut select).collect(),
@@ -497,14 +506,18 @@ impl RowQuery {
 }
 
 /// Returns the cheapest expression from which [`to_text`] gets the text of a column.
-fn column_sql(name: &str, type_oid: u32) -> String {
+fn column_sql(name: &str, type_oid: u32, bytes_max: Option<usize>) -> String {
     let column = reading::column(name);
-    match Type::from_oid(type_oid) {
-        Some(Type::TEXT | Type::VARCHAR | Type::JSON | Type::JSONB | Type::UUID) => column,
-        Some(kind) if is_integer(&kind) => column,
+    let text = match Type::from_oid(type_oid) {
+        Some(kind) if kind == Type::UUID || is_integer(&kind) => return column,
         // These casts call the output function: pg_cast.dat has no function for them.
-        Some(Type::TIMESTAMP | Type::TIMESTAMPTZ) => format!("{column}::text"),
+        Some(Type::TIMESTAMP | Type::TIMESTAMPTZ) => return format!("{column}::text"),
+        Some(Type::TEXT | Type::VARCHAR | Type::JSON | Type::JSONB) => column,
         _ => reading::text(&column),
+    };
+    match bytes_max.and_then(|bytes| i32::try_from(bytes).ok()) {
+        Some(bytes) => format!("substr(textsend(({text})::text), 1, {bytes})"),
+        None => text,
     }
 }
 

@@ -9,6 +9,7 @@ use postgres_protocol::message::frontend;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::messages::{self, server_error, take_message};
+use super::trim::Trimmer;
 use crate::core::{Lsn, start_check::consistent_point::Signal};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::socket::{ReadCounts, Socket};
@@ -44,6 +45,8 @@ pub(crate) struct ReplicationStream {
     taken_messages: usize,
     /// The number of bytes to drop from the start of the buffer, as they arrive.
     unwanted_bytes: usize,
+    /// It is set while the message at the start of the buffer is being shortened.
+    trimmer: Option<Trimmer>,
     /// The process id of the walsender.
     pub walsender: i32,
     /// The slot's `restart_lsn`; `None` if the server did not report it.
@@ -86,6 +89,7 @@ impl ReplicationStream {
             coalesce_until: None,
             taken_messages: 0,
             unwanted_bytes: 0,
+            trimmer: None,
             walsender,
             restart,
         }
@@ -212,7 +216,21 @@ impl ReplicationStream {
             self.buffer.advance(arrived);
             self.unwanted_bytes -= arrived;
         }
+        if let Some(trimmer) = &mut self.trimmer {
+            if trimmer.advance(&mut self.buffer).is_none() {
+                return Ok(None);
+            }
+            self.trimmer = None;
+        }
         take(&mut self.buffer)
+    }
+
+    /// Starts to [shorten](super::trim) the incomplete message in the buffer, if it exceeds `limit`.
+    /// Call this when [`Self::take_foreign`] has returned `None`.
+    pub(crate) fn trim_above(&mut self, limit: usize, has_xid: bool) {
+        if self.trimmer.is_none() && self.unwanted_bytes == 0 && self.coalesce_until.is_none() {
+            self.trimmer = Trimmer::start(&self.buffer, limit, has_xid);
+        }
     }
 
     /// Takes a large logical decoding message without its content, as soon as its prefix has arrived
@@ -229,7 +247,7 @@ impl ReplicationStream {
         let bytes = 1 + (&header[1..]).get_u32() as usize;
         let is_large_message = (header[0], header[5], message.first()) == (b'd', b'w', Some(&b'M'))
             && bytes > KEEP_BUFFER_BYTES;
-        if !is_large_message || self.unwanted_bytes > 0 {
+        if !is_large_message || self.unwanted_bytes > 0 || self.trimmer.is_some() {
             return None;
         }
         // The type byte, the xid, the flags and the LSN precede the prefix.

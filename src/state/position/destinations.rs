@@ -89,6 +89,12 @@ impl Destinations {
         }
     }
 
+    /// Returns whether a table's route is the accepted one, or `None` if its entry has none.
+    pub(crate) fn has_route(&self, table: &TableConfig) -> Option<bool> {
+        let accepted = self.routes.get(&table.entry())?;
+        Some(*accepted == table.topic.route())
+    }
+
     /// Returns the entries whose route is not the accepted one.
     pub(crate) async fn changed<'a>(
         &self,
@@ -99,10 +105,7 @@ impl Destinations {
         if self.routes.is_empty() {
             return changed_without_record(client, config, row).await;
         }
-        let is_changed = |table: &&TableConfig| {
-            let accepted = self.routes.get(&table.entry());
-            accepted.is_some_and(|route| *route != table.topic.route())
-        };
+        let is_changed = |table: &&TableConfig| self.has_route(table) == Some(false);
         Ok(config.entries().filter(is_changed).collect())
     }
 

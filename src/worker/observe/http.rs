@@ -1,5 +1,6 @@
 //! Serves `/metrics`, `/healthz`, `/readyz`, the status page and `/status.json`.
 
+use std::collections::VecDeque;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use serde_json::json;
-use tokio::sync::Semaphore;
+use socket2::SockRef;
+use tokio::task::JoinHandle;
 
 use super::latency::LatencyHistogram;
 use super::sampler::Sampler;
@@ -29,8 +31,12 @@ const STUCK_THREADS_MAX: usize = 3;
 /// The worker's thread never blocks, so it is considered hung after this long without a heartbeat.
 const HANGS_AFTER: Duration = Duration::from_secs(60);
 /// The maximum number of open connections, so that HTTP clients cannot use up the file descriptors
-/// that streaming needs.
+/// that streaming needs. Another one displaces the oldest, so that idle ones cannot keep a probe out.
 const CONNECTIONS_MAX: usize = 32;
+/// The pause after displacing a connection, in which the newer ones are answered.
+const DISPLACE_PAUSE: Duration = Duration::from_millis(1);
+/// The number of connections that can wait to be accepted.
+const BACKLOG: i32 = 1024;
 /// The timeout for receiving the request headers. `CONNECTION_TIMEOUT` limits the whole exchange.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,6 +52,7 @@ pub(super) fn run(
     status: SharedStatus,
 ) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
+    SockRef::from(&listener).listen(BACKLOG)?;
     let address = format!("http://{}/", listener.local_addr()?);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -56,13 +63,16 @@ pub(super) fn run(
         [(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)],
         Html(include_str!("page.html")),
     );
-    let router = Router::new()
-        .route("/", get(page))
+    let mut router = Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(healthz))
-        .route("/readyz", get(readyz))
-        .route("/status.json", get(status_json))
-        .with_state(sampler.clone());
+        .route("/readyz", get(readyz));
+    if sampler.config.observe.status_page {
+        router = router
+            .route("/", get(page))
+            .route("/status.json", get(status_json));
+    }
+    let router = router.with_state(sampler.clone());
     runtime.block_on(async {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         tokio::join!(
@@ -76,9 +86,8 @@ pub(super) fn run(
 
 /// Accepts connections, serves one request on each, and disconnects slow clients.
 async fn accept(listener: tokio::net::TcpListener, router: Router) {
-    let free = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let mut open = VecDeque::<JoinHandle<_>>::new();
     loop {
-        let permit = Arc::clone(&free).acquire_owned().await;
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await; // probably out of file descriptors
             continue;
@@ -91,10 +100,17 @@ async fn accept(listener: tokio::net::TcpListener, router: Router) {
                 TokioIo::new(stream),
                 TowerToHyperService::new(router.clone()),
             );
-        tokio::spawn(async move {
-            let _ = tokio::time::timeout(CONNECTION_TIMEOUT, answering).await;
-            drop(permit);
-        });
+        open.retain(|task| !task.is_finished());
+        open.push_back(tokio::spawn(tokio::time::timeout(
+            CONNECTION_TIMEOUT,
+            answering,
+        )));
+        if open.len() >= CONNECTIONS_MAX
+            && let Some(oldest) = open.pop_front()
+        {
+            oldest.abort();
+            tokio::time::sleep(DISPLACE_PAUSE).await;
+        }
     }
 }
 
@@ -139,9 +155,11 @@ async fn readyz(sampler: State<Arc<Sampler>>, RawQuery(query): RawQuery) -> impl
             StatusCode::SERVICE_UNAVAILABLE
         };
     let state = <&str>::from(status.state);
-    let text = match status.reason.message() {
-        "" => format!("{state}\n"),
-        _ => format!("{state}: {}\n", quote::visible(&status.reason.to_string())),
+    // The reason can name an event's id and key.
+    let text = if status.reason.message().is_empty() || !sampler.config.observe.status_page {
+        format!("{state}\n")
+    } else {
+        format!("{state}: {}\n", quote::visible(&status.reason.to_string()))
     };
     (code, text)
 }

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::counters::Counters;
 use super::outcome::{SessionOutcome, is_refusal};
-use super::streaming::{Input, Source, falls_back_after};
+use super::streaming::{Input, Source, falls_back_after, unsendable_row};
 use crate::config::{TableConfig, stream_error};
 use crate::core::driver::{Outcome, Report};
 use crate::core::session_state::SessionState;
@@ -76,6 +76,7 @@ impl Pipeline {
     ) -> Result<bool> {
         state.relay.driver.clock_ms = now_ms();
         let published = self.publish_buffered(state, writer).await;
+        let published = published.map_err(|error| unsendable_row(state, &error).unwrap_or(error));
         self.counters.take_hazards(state);
         let more = matches!(published, Ok(true));
         // Each dispatch costs a round trip to librdkafka's main thread, so it waits until no more can be decoded.
@@ -120,9 +121,11 @@ impl Pipeline {
                     Input::Handled => continue,
                     Input::Message(lsn, data) => (lsn, data),
                 };
+                // A conversion could make a shortened row seem to be within the limit.
+                let limit = state.relay.driver.router.row_bytes_max;
                 message = match &self.source.encoding {
-                    Some(encoding) => encoding.utf8(data).await?,
-                    None => data,
+                    Some(encoding) if data.len() <= limit => encoding.utf8(data).await?,
+                    _ => data,
                 };
                 let read = state.read(lsn, &message, now);
                 let Some(outcome) = read.map_err(|e| stream_error(&self.tables, e))? else {

@@ -2,6 +2,7 @@
 //! falls back to reading them afterwards if that is not possible.
 
 use bytes::Bytes;
+use tokio_postgres::error::SqlState;
 
 use crate::core::fallback::FallbackReason;
 use crate::core::session_state::{SessionState, StatusUpdate};
@@ -47,7 +48,11 @@ impl Source {
             Some(Replay::Message(lsn, data)) => return Ok(Input::Message(lsn, data.into())),
             Some(Replay::Verify(xids)) => writer.request(Request::Subtransactions(xids)),
             None => match self.stream.take()?.or_else(|| self.take_foreign(state)) {
-                None => return Ok(Input::Empty),
+                None => {
+                    let limit = state.relay.driver.router.row_bytes_max;
+                    self.stream.trim_above(limit, state.streams.is_in_block());
+                    return Ok(Input::Empty);
+                }
                 Some(StreamMessage::Wal { lsn, data }) => {
                     if !state.hold(&data).map_err(from_relay_error)? {
                         return Ok(Input::Message(lsn, data));
@@ -134,4 +139,22 @@ pub(super) fn falls_back_after(state: &mut SessionState, error: &Error) -> bool 
         );
     }
     falls_back
+}
+
+/// Returns a refusal if the server could not send a row of a committed transaction because of its
+/// size. No later session would get past that row either.
+pub(super) fn unsendable_row(state: &SessionState, error: &Error) -> Option<Error> {
+    // A `bytea` value fails as an internal error, whose text is not translated.
+    let is_too_large = error.sqlstate() == Some(SqlState::PROGRAM_LIMIT_EXCEEDED.code())
+        || error.line().contains("invalid memory alloc request size");
+    let begin = state.relay.transaction().filter(|_| is_too_large)?;
+    let problem = format!(
+        "PostgreSQL cannot send a row of transaction {} (commit LSN {}), because its text exceeds 1 GB",
+        begin.xid, begin.commit_lsn
+    );
+    Some(Error::refusal(Refusal::Poison, problem)
+        .because("no later event is published until the slot is replaced")
+        .with_hint(format!("find the row with WHERE xmin = '{}', copy it into another table, and delete it", begin.xid))
+        .with_hint("then drop the slot and run `outbox-tailer recover`, which gives up the slot's logical decoding messages and the events whose rows are deleted")
+        .with_hint("see docs/operations.md#a-row-that-postgresql-cannot-send"))
 }

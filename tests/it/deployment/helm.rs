@@ -134,6 +134,24 @@ impl Pod {
 }
 
 #[apply(test)]
+fn a_network_policy_admits_only_the_listed_peers() {
+    let mut values = example();
+    let is_policy = |object: &Value| object["kind"] == "NetworkPolicy";
+    assert!(!render(&values).unwrap().iter().any(is_policy));
+    let peers = json!([{ "podSelector": { "matchLabels": { "app": "prometheus" } } }]);
+    let rules = json!([{ "ports": [{ "port": 9464 }], "from": peers }]);
+    for (from, ingress) in [(peers, rules), (json!([]), Value::Null)] {
+        values["networkPolicy"] = json!({ "enabled": true, "from": from });
+        let objects = render(&values).unwrap();
+        let policy = &object(&objects, "NetworkPolicy", "outbox-orders")["spec"];
+        let workers = &object(&objects, "Deployment", "outbox-orders")["spec"];
+        assert_eq!(policy["podSelector"], workers["selector"]);
+        assert_eq!(policy["policyTypes"], json!(["Ingress"]));
+        assert_eq!(policy["ingress"], ingress);
+    }
+}
+
+#[apply(test)]
 #[before_release]
 fn two_databases_on_one_server_are_installed_and_upgraded_from_the_values_alone() {
     let server = Postgres::stopped("18", &[]);

@@ -2,6 +2,7 @@
 //! per key.
 
 mod inserts;
+mod migrations;
 
 use std::collections::HashSet;
 use std::io::{BufRead as _, BufReader, Read, Write as _};

@@ -216,8 +216,10 @@ impl RecipeEnv {
     fn new(recipes: &[Recipe]) -> Self {
         let mut env = with_tables(TABLES);
         env.publication = "outbox_tailer".to_owned(); // the default
-        for (name, _) in recipes {
+        let names = Vec::from_iter((0..recipes.len()).map(|at| format!("{}_{at}", env.database)));
+        for ((name, _), topic) in recipes.iter().zip(&names) {
             let toml = printed(name, "```toml\n", "```").unwrap();
+            let toml = toml.replace(r#"topics = ["orders"]"#, &format!("topics = ['{topic}']"));
             let (sections, outbox) = toml.split_at(toml.find("[[outbox]]").unwrap());
             let (postgres, kafka) = sections.split_once("[kafka]").unwrap_or((sections, ""));
             env.settings.postgres += postgres.trim_start_matches("[postgres]");
@@ -226,7 +228,6 @@ impl RecipeEnv {
             env.sql(&printed(name, "```sql\n", "```").unwrap_or_default());
         }
         env.write_config();
-        let names = Vec::from_iter((0..recipes.len()).map(|at| format!("{}_{at}", env.database)));
         let topics = Topic::create_all(&env.brokers, &names, 1, &[]);
         let recipes = recipes.iter().zip(topics);
         RecipeEnv {

@@ -171,7 +171,8 @@ fn the_rds_recipe_gets_a_token_for_each_connection() {
     std::fs::write(folder.join("outage"), "").unwrap();
     env.sql("ALTER ROLE app PASSWORD 'S3cr3t-later'");
     env.terminate("walsender");
-    worker.wait_for_log("failed with exit status: 255: no credentials");
+    worker.wait_for_log("failed with exit status: 255");
+    assert!(worker.logged("no credentials").is_empty());
     std::fs::write(folder.join("password"), "S3cr3t-later\n").unwrap();
     std::fs::remove_file(folder.join("outage")).unwrap();
     worker.wait_for_session(2);

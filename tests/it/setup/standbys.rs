@@ -150,7 +150,11 @@ fn a_standby_that_is_not_in_the_url_causes_a_note_and_no_standby_causes_none() {
         let output = env.run(&["check", "--json"]);
         let found = output.json();
         assert_eq!(output.code, Some(6), "{found:#}"); // the test broker always causes the replication_factor warning
-        found["notes"].clone()
+        let notes = found["notes"].as_array().unwrap().iter();
+        notes
+            .filter(|note| note["name"] != "superuser")
+            .cloned()
+            .collect()
     };
     assert_eq!(notes(&env), serde_json::json!([]));
     env.sql("SELECT pg_create_physical_replication_slot('standby', true)");

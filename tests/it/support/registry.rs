@@ -171,6 +171,12 @@ impl Registry {
         id.expect(&response) as u32
     }
 
+    /// Registers an Avro schema with rules in the stand-in.
+    pub fn register_with_rules(&self, subject: &str, schema: &str, rule_set: Value) {
+        self.state()
+            .register(subject, &json!({ "schema": schema, "ruleSet": rule_set }));
+    }
+
     /// Deletes a subject permanently. Its ids stay readable, as if other subjects had the same schemas.
     pub fn delete(&self, subject: &str) {
         self.state().subjects.remove(subject);
@@ -308,7 +314,11 @@ type Answer<T = Value> = Result<T, (u16, &'static str)>;
 /// Returns the members of a request that identify a schema. Responses omit the default values.
 fn identity(body: &Value) -> Value {
     let mut schema = json!({ "schema": body["schema"] });
-    for (name, default) in [("schemaType", json!("AVRO")), ("references", json!([]))] {
+    for (name, default) in [
+        ("schemaType", json!("AVRO")),
+        ("references", json!([])),
+        ("ruleSet", Value::Null),
+    ] {
         if !body[name].is_null() && body[name] != default {
             schema[name] = body[name].clone();
         }

@@ -48,4 +48,27 @@ spec:
   selector:
     matchLabels:
       {{- include "outbox-tailer.selector" $context | nindent 6 }}
+{{- /* `helm upgrade --reuse-values` from an earlier chart lacks the key. */}}
+{{- if ($.Values.networkPolicy).enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $s.fullname }}
+  namespace: {{ $.Release.Namespace | quote }}
+  labels:
+    {{- include "outbox-tailer.labels" $context | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "outbox-tailer.selector" $context | nindent 6 }}
+  policyTypes: [Ingress]
+  {{- /* A rule without peers would admit everyone. */}}
+  {{- with $.Values.networkPolicy.from }}
+  ingress:
+    - ports: [{ port: 9464 }]
+      from:
+        {{- toYaml . | nindent 8 }}
+  {{- end }}
+{{- end }}
 {{- end }}

@@ -27,14 +27,7 @@ pub(super) async fn check(
 ) -> Result<()> {
     let client = ctx.client();
     if is_unspecified {
-        // Pollers that select by the flag would still see new rows, and every event would be
-        // published twice.
-        if ownership::table_exists(client).await?
-            && let Some(options) = audit::last_cutover(client, ctx.slot_name()).await?.flag
-        {
-            return Err(Error::usage(format!("the previous cutover used {options}"))
-                .with_hint("pass these options again, or --no-flag if the pollers now select rows by the timestamp column"));
-        }
+        require_previous_flag(ctx).await?;
         // The pollers' queries are unknown, so this is only a guess.
         let likely_flag = "SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = $1 AND attname::text <> $2
                AND attname ~* '(^|_|^is)(status|state|processed|published|sent|delivered|dispatched)$' ORDER BY attnum LIMIT 1";
@@ -55,6 +48,19 @@ pub(super) async fn check(
     }
     for values in FlagValues::of(ctx, tables) {
         values.check().await?;
+    }
+    Ok(())
+}
+
+/// Fails if the previous cutover used a flag. Without it, the pollers would still see new rows, and
+/// every event would be published twice.
+pub(super) async fn require_previous_flag(ctx: &Context<'_>) -> Result<()> {
+    let client = ctx.client();
+    if ownership::table_exists(client).await?
+        && let Some(options) = audit::last_cutover(client, ctx.slot_name()).await?.flag
+    {
+        return Err(Error::usage(format!("the previous cutover used {options}"))
+            .with_hint("pass these options again, or --no-flag if the pollers now select rows by the timestamp column"));
     }
     Ok(())
 }

@@ -3,11 +3,11 @@
 use super::preflight;
 use crate::core::quote::{self, Command};
 use crate::core::{Lsn, plural::counted};
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Error, Result};
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable, slot_changes};
 use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query};
-use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger};
+use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger, is_outdated};
 use crate::setup::{errors::handback_unfinished, locks::alter_tables};
 use crate::state::acknowledged::SlotState;
 use crate::state::context::Context;
@@ -93,7 +93,7 @@ pub(super) async fn earlier_cutover(
 
 /// Returns whether the worker has halted at a row that bypassed the trigger.
 fn was_bypassed(row: &PositionRow) -> bool {
-    row.refusal.iter().any(|refusal| refusal.is(Refusal::Fence))
+    row.refusal.iter().any(|refusal| refusal.is_unmarked_row())
 }
 
 /// Returns whether the cutover trigger is enabled on every table and no row is known to have
@@ -108,23 +108,24 @@ pub(super) async fn is_trigger_intact(ctx: &Context<'_>, tables: &[CutoverTable]
     Ok(is_intact)
 }
 
-/// Replaces the triggers that were created with other `delayed` values. No row bypasses the trigger
-/// meanwhile, so the cutover LSN stays.
+/// Replaces the triggers that were created by an earlier release, or with other `delayed` values. No
+/// row bypasses the trigger meanwhile, so the cutover LSN stays.
 pub(super) async fn update_triggers(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
-    for table in tables
-        .iter()
-        .filter(|table| table.installed_delayed != table.delayed)
-    {
+    for table in tables {
+        let why = if table.installed_delayed != table.delayed {
+            " with the values of delayed; keep a poller running for such rows"
+        } else if is_outdated(ctx.client(), table.oid).await? {
+            ", which an earlier release had created"
+        } else {
+            continue;
+        };
         preflight::privileges(ctx, true).await?;
         let sql = table.create_trigger_sql(TriggerMode::StreamOwned);
         if ctx.dry_run {
             out_sql!("{sql};");
         } else {
             alter_tables(ctx, &sql).await?;
-            outln!(
-                "updated the cutover trigger of {} with the values of delayed; keep a poller running for such rows",
-                table.table
-            );
+            outln!("updated the cutover trigger of {}{why}", table.table);
         }
     }
     Ok(())

@@ -91,18 +91,18 @@ fn integers_and_decimals_are_exact() {
     check(
         &json!("int"),
         r#"-2147483648 => -2147483648
-        2147483648 => $: 2147483648 is out of range for an int
+        2147483648 => $: the value is out of range for an int
         1.20e1 => 12
         -0.0e999999999999999999999 => 0
-        1.5 => $: 1.5 would have to be rounded to fit an int
-        1e-999999999999999999999 => $: 1e-999999999999999999999 would have to be rounded...
+        1.5 => $: the value would have to be rounded to fit an int
+        1e-999999999999999999999 => $: the value would have to be rounded...
         1e999999999999999999999 => $: 1e999999999999999999999 is out of range...
-        "1" => $: expected an int, found "1""#,
+        "1" => $: expected an int, found a string"#,
     );
     check(
         &json!("long"),
         "-9223372036854775808.0 => -9223372036854775808
-        9223372036854775808 => $: 9223372036854775808 is out of range for a long",
+        9223372036854775808 => $: the value is out of range for a long",
     );
     check(
         &decimal(5, 2),
@@ -110,9 +110,9 @@ fn integers_and_decimals_are_exact() {
         "-1.5" => -1.50
         0.0100 => 0.01
         0 => 0.00
-        1000 => $: 1000 is out of range for a decimal(5, 2)
-        1.005 => $: 1.005 would have to be rounded to fit a decimal(5, 2)
-        "1,5" => $: expected a decimal(5, 2), found "1,5""#,
+        1000 => $: the value is out of range for a decimal(5, 2)
+        1.005 => $: the value would have to be rounded to fit a decimal(5, 2)
+        "1,5" => $: expected a decimal(5, 2), found a string"#,
     );
     for (number, bytes) in [
         ("0", &[2, 0][..]),
@@ -145,15 +145,15 @@ fn floats_are_rounded_but_do_not_overflow() {
         &json!("float"),
         r#"0.1 => 0.1
         "-Infinity" => "-Infinity"
-        1e39 => $: 1e39 is out of range for a float
-        1e-46 => $: 1e-46 is out of range for a float"#,
+        1e39 => $: the value is out of range for a float
+        1e-46 => $: the value is out of range for a float"#,
     );
     check(
         &json!("double"),
         r#"-0 => -0.0
         "NaN" => "NaN"
-        1e309 => $: 1e309 is out of range for a double
-        "1" => $: expected a double, found "1""#,
+        1e309 => $: the value is out of range for a double
+        "1" => $: expected a double, found a string"#,
     );
 }
 
@@ -171,7 +171,7 @@ fn times_are_read_from_text_or_numbers() {
         "1969-12-31T23:59:59.9999Z" => "1969-12-31T23:59:59.999Z"
         "0001-01-01 00:00:00+00 BC" => "0000-01-01T00:00:00.000Z"
         "10000-01-01 00:00:00+00" => 253402300800000
-        "2026-03-01" => $: expected a timestamp, found "2026-03-01"
+        "2026-03-01" => $: expected a timestamp, found a string
         "2026-03-01T24:00:00Z" => $: expected a timestamp...
         "2026-03-01T08:30:00.Z" => $: expected a timestamp...
         "2026-03-01T08:30:00+01:" => $: expected a timestamp...
@@ -181,7 +181,7 @@ fn times_are_read_from_text_or_numbers() {
     check(
         &logical("long", "timestamp-nanos"),
         r#""1677-09-21T00:12:43.145224192Z" => "1677-09-21T00:12:43.145224192Z"
-        "2263-01-01T00:00:00Z" => $: "2263-01-01T00:00:00Z" is out of range for a timestamp"#,
+        "2263-01-01T00:00:00Z" => $: the value is out of range for a timestamp"#,
     );
     check(
         &logical("long", "local-timestamp-micros"),
@@ -197,7 +197,7 @@ fn times_are_read_from_text_or_numbers() {
         "2026-00-01" => $: expected a date...
         "2026-01-00" => $: expected a date...
         "26-01-01" => $: expected a date...
-        "9999999-01-01" => $: "9999999-01-01" is out of range for a date"#,
+        "9999999-01-01" => $: the value is out of range for a date"#,
     );
     check(
         &logical("int", "time-millis"),
@@ -215,7 +215,7 @@ fn strings_are_validated_for_their_type() {
         "\ud83d" => $: invalid JSON at byte 2
         "\ude00" => $: invalid JSON at byte 2
         "\x" => $: invalid JSON at byte 2
-        5 => $: expected a string, found 5"#,
+        5 => $: expected a string, found a number"#,
     );
     check(
         &json!("bytes"),
@@ -230,7 +230,7 @@ fn strings_are_validated_for_their_type() {
     );
     check(
         &json!({ "type": "fixed", "name": "F", "size": 2 }),
-        r#""AA==" => $: expected a fixed of size 2 in base64, found "AA==""#,
+        r#""AA==" => $: expected a fixed of size 2 in base64, found a string"#,
     );
     check(
         &logical("string", "uuid"),
@@ -240,7 +240,7 @@ fn strings_are_validated_for_their_type() {
     );
     check(
         &json!({ "type": "enum", "name": "E", "symbols": ["NEW", "OTHER"], "default": "OTHER" }),
-        r#""new" => $: expected a symbol of enum E, found "new""#,
+        r#""new" => $: expected a symbol of enum E, found a string"#,
     );
 }
 
@@ -252,13 +252,13 @@ fn an_error_has_the_path_of_its_value() {
     check(
         &order,
         r#"{"items": [], "id": 1} => {"id":1,"items":[],"tags":null}
-        {"items": [{"price": 1}, {"price": true}]} => $.items[1].price: expected a decimal(5, 2), found true
+        {"items": [{"price": 1}, {"price": true}]} => $.items[1].price: expected a decimal(5, 2), found a boolean
         {"items": [{"price": 1}, {}]} => $.items[1].price: the member is missing, and the field of record shop.Item has no default
         {"id": 1, "colour": 2} => $.colour: record shop.Order has no such field
         {"id": 1, "\u0069d": 1} => $.id: the member appears more than once
         {"id": null} => $.id: expected a long, found null
         {"tags": {"a,[\"": 1, "b": 2, "a,[\"": 3}} => $.tags["a,[\""]: the member appears more than once
-        {"tags": {"\u001b`": "\n"}} => $.tags["\u{1b}\u{60}"]: expected an int, found "\n"
+        {"tags": {"\u001b`": "\n"}} => $.tags["\u{1b}\u{60}"]: expected an int, found a string
         {"tags": []} => $.tags: expected null or a map, found an array
         {"id": 1,} => $: invalid JSON at byte 10
         {"id": 01} => $.id: invalid JSON at byte 9
@@ -268,7 +268,7 @@ fn an_error_has_the_path_of_its_value() {
     check(
         &array(json!("int")),
         "[999999999,0,2147483647] => [999999999,0,2147483647]
-        [1,2147483648] => $[1]: 2147483648 is out of range for an int",
+        [1,2147483648] => $[1]: the value is out of range for an int",
     );
     let keys = String::from_iter((0..40).map(|key| format!("\"k{key}\": 1,")));
     let cases = format!("{{{keys} \"k3\": 1}} => $.k3: the member appears more than once");
@@ -336,7 +336,7 @@ fn a_scalar_takes_the_branch_that_keeps_its_value() {
     }
     check(
         &json!(["int", "long"]),
-        "1.5 => $: expected an int or a long, found 1.5",
+        "1.5 => $: expected an int or a long, found a number",
     );
 }
 
@@ -364,8 +364,8 @@ fn an_object_takes_the_closest_record_and_is_never_guessed() {
     check(
         &events,
         r#"{"order": 1} => $: the object fits both record shop.Placed and record shop.Cancelled; wrap...
-        {"id": 1, "note": 2} => $.note: expected null or a string, found 2
-        {"shop.Paid": {"id": "x"}} => $["shop.Paid"].id: expected a long, found "x"
+        {"id": 1, "note": 2} => $.note: expected null or a string, found a number
+        {"shop.Paid": {"id": "x"}} => $["shop.Paid"].id: expected a long, found a string
         {"shop.Paid": {"id": 1}, "id": 1} => $: expected a map or record shop.Noted or..."#,
     );
 }
@@ -379,7 +379,7 @@ fn the_text_of_a_column_needs_no_quotes() {
     text(json!(["null", "string"]), r#"null => "null""#);
     text(
         json!("long"),
-        "-42 => -42\n4x => $: expected a long, found \"4x\"",
+        "-42 => -42\n4x => $: expected a long, found a text",
     );
     text(json!("boolean"), "t => true\nfalse => false");
     text(json!("bytes"), "\\x6162 => \"YWI=\"\nab => \"YWI=\"");
@@ -425,7 +425,7 @@ fn a_schema_may_use_any_type_of_its_references() {
     check_with(
         &compile(&order.to_string(), &references).unwrap(),
         AvroSchema::encode_json,
-        r#"{"from": {"currency": "EUR"}, "next": {"from": {"currency": "USD"}}} => $.next.from.currency: expected a symbol of enum base.Currency, found "USD""#,
+        r#"{"from": {"currency": "EUR"}, "next": {"from": {"currency": "USD"}}} => $.next.from.currency: expected a symbol of enum base.Currency, found a string"#,
     );
     check_with(
         &compile(r#"["string", "base.Money"]"#, &references).unwrap(),
@@ -720,7 +720,7 @@ fn nested_unions_of_similar_records_take_polynomial_time() {
     let (decoded, json) = run("null", MAX_DEPTH);
     assert_eq!(decoded, json);
     let error = run("5", MAX_DEPTH).0;
-    assert!(error.ends_with(".next: expected null or record A or record B, found 5"));
+    assert!(error.ends_with(".next: expected null or record A or record B, found a number"));
     for levels in [MAX_DEPTH + 1, 100_000] {
         let error = run("null", levels).0;
         assert!(error.ends_with(".next: the nesting exceeds 100 levels"));

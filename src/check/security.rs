@@ -1,0 +1,89 @@
+//! Notes what exposes the database or a credential, although the worker can run.
+
+use tokio_postgres::config::Host;
+
+use super::kinds::Note;
+use super::{grants::Purpose, server::Server};
+use crate::error::Result;
+
+/// What OpenSSL's security level 2 requires, such as RSA with 2048 bits.
+const SECURITY_BITS_MIN: u32 = 112;
+
+pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
+    let is_superuser = "current_setting('is_superuser')::boolean";
+    if purpose == Purpose::Run && server.is_true(is_superuser).await? {
+        server.report(
+            Note::Superuser,
+            format!(
+                "role {} is a superuser: a worker would run the triggers and casts of the table's owner with those rights",
+                server.role
+            ),
+            "a role with only REPLICATION and the worker's privileges",
+            "docs/setup.md",
+        );
+    }
+    certificates(server);
+    credentials(server);
+    Ok(())
+}
+
+/// Notes where the worker accepts a certificate that psql would reject.
+fn certificates(server: &Server) {
+    let Some(bits) = server.sql.security_bits else {
+        return;
+    };
+    if bits < SECURITY_BITS_MIN {
+        server.report(
+            Note::WeakKey,
+            format!(
+                "a certificate of the PostgreSQL server has a key with only {bits} bits of security"
+            ),
+            "RSA keys of at least 2048 bits, or elliptic curves",
+            "issue the certificate again with a stronger key",
+        );
+    }
+    if server.config.postgres.tls.ca_file.is_none()
+        && let Some(file) = std::env::home_dir().map(|home| home.join(".postgresql/root.crt"))
+        && file.exists()
+    {
+        server.report(
+            Note::RootCertificateIgnored,
+            format!(
+                "psql verifies the server against {}, but outbox-tailer does not read that file",
+                file.display()
+            ),
+            "the same trusted CAs as psql, if you rely on them",
+            "set postgres.tls_ca_file to that file",
+        );
+    }
+}
+
+fn credentials(server: &Server) {
+    let Server { config, sql, .. } = server;
+    let postgres = matches!(sql.endpoint.host, Host::Tcp(_))
+        && sql.security_bits.is_none()
+        && config.postgres.has_password();
+    let protocol = config.kafka.properties.get("security.protocol");
+    let kafka = protocol.is_some_and(|protocol| protocol.eq_ignore_ascii_case("SASL_PLAINTEXT"));
+    let registry = config.schema_registry.as_ref().is_some_and(|registry| {
+        registry.has_credentials() && registry.urls.iter().any(|url| !url.uses_tls)
+    });
+    let servers = [
+        (postgres, "PostgreSQL"),
+        (kafka, "Kafka"),
+        (registry, "the schema registry"),
+    ];
+    let exposed = servers.into_iter().filter(|(is_exposed, _)| *is_exposed);
+    let names = Vec::from_iter(exposed.map(|(_, name)| name));
+    if !names.is_empty() {
+        server.report(
+            Note::CredentialsWithoutTls,
+            format!(
+                "credentials are sent without TLS to {}",
+                names.join(" and ")
+            ),
+            "TLS, unless nobody else can read that network",
+            "docs/configuration.md",
+        );
+    }
+}
