@@ -9,7 +9,8 @@ use super::kinds::{Fault, Note, Warning};
 use super::{grants::Purpose, server::Server};
 use crate::config::WitnessConfig;
 use crate::core::plural::counted_as;
-use crate::error::{ErrorKind, Result, blocking};
+use crate::error::{ErrorKind, Result};
+use crate::kafka::watchdog::reading;
 use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
 use crate::outbox::reused_ids::numbered_tables;
 use crate::outbox::topic::{ReadStart, TopicReader};
@@ -231,7 +232,7 @@ pub(super) async fn automatic_recovery(
     let kafka = config.kafka.clone();
     let read = move || TopicReader::new(&kafka)?.read(&starts, |_| {}, |_, e| Err(e));
     if has_kafka
-        && let Ok(Ok(Err(e))) = timeout(READ_TIMEOUT, blocking("reads the topics", read)).await
+        && let Ok(Ok(Err(e))) = timeout(READ_TIMEOUT, reading("reads the topics", read)).await
         && e.kind == ErrorKind::Usage
     {
         findings.explain(Warning::RecoveryRead, &e.diagnostic(), needed);
