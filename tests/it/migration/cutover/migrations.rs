@@ -76,6 +76,7 @@ fn a_rename_halts_the_worker_but_not_the_application() {
         let mut worker = env.start_streaming();
         let other = name.replace(char::is_alphabetic, "x");
         env.sql(&format!("{rename} {name} TO {other}"));
+        env.client = env.connect(); // the old session has resolved the enum's labels already
         insert(&mut env, key..key + 2);
         worker.wait_for_refusal(refusal);
         env.wait_refusal_recorded();
