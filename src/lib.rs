@@ -13,8 +13,8 @@
 //!   slot confirmed. This also holds at shutdown.
 //! - Only [`core::progress`] yields an LSN that may be confirmed. It is the end of a commit, or a
 //!   keepalive's WAL end outside a transaction, and every event before it is acknowledged.
-//! - After a failed delivery, that producer sends nothing else. The stream restarts from the
-//!   persisted position; an event is never retried on its own.
+//! - After a failed delivery, the session's producers send nothing else. The stream restarts from
+//!   the persisted position; an event is never retried on its own.
 //! - A quarantined event is committed in the statement that moves the position past it, so a key is
 //!   never parked before the stream has reached its first parked event.
 //! - A streaming session owns its relay, producer, position writer and stream. Whatever is in flight
