@@ -5,7 +5,7 @@
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `OUTBOX_SEED` | the seed of the first history; each further one has the next number |
+//! | `OUTBOX_SEED` | the seed of the first history; each further one has the next number. From 100000 on, they include database work |
 //! | `OUTBOX_MODEL_SEEDS` | a list of seeds to run instead, separated by commas |
 //! | `OUTBOX_MODEL_STEPS` | the total number of steps, in histories of 40 |
 //! | `OUTBOX_MODEL_PARALLEL` | the number of histories that run at once |
@@ -17,6 +17,7 @@ mod application;
 mod faults;
 mod history;
 mod ledger;
+mod maintenance;
 mod operator;
 mod plan;
 mod regressions;
@@ -49,6 +50,12 @@ fn no_command_loses_an_event_in_many_histories() {
     let shard = shard.split('/').next().and_then(|k| k.parse().ok());
     // The seeds that follow the default ones. `OUTBOX_SEED` and `OUTBOX_MODEL_STEPS` select more.
     check_histories(4 + shard.unwrap_or(1), 40, 1);
+}
+
+#[apply(test)]
+#[before_release]
+fn no_recovery_loses_an_event_after_database_work() {
+    check_histories(plan::FIRST_MAINTENANCE_SEED, 160, 4);
 }
 
 /// Steps after which the stream has missed two events, although nothing says so.
@@ -95,6 +102,23 @@ fn no_command_loses_an_event_in_rare_histories() {
         ),
     ];
     check_plans(&plans, 4);
+}
+
+/// One history for each kind of database work.
+#[apply(test)]
+#[before_release]
+fn recoveries_handle_each_kind_of_database_work() {
+    let plans = [
+        "/ Write InitPublish:0:0:& RewriteBeside DropSlot Write Recover:0:0:& RewriteBeside Backfill:0:0:& RewriteBeside:0:1",
+        "ExactlyOnce / InitFromNow Write CatchUp DropSlot Write CopyWatermarks Recover",
+        "Partitions AutomaticRecovery / InitFromNow CatchUp DropSlot Write RemovePartition Resolve",
+        "Revisions TopicByColumn / InitFromNow WriteOversized Write:0:2 Skip DropSlot Recover",
+        "RowFilter AutomaticRecovery / InitFromNow CatchUp DropSlot Write Demote Resolve",
+        "ExactlyOnce / InitFromNow Write Write CatchUp Expire DropSlot Rewrite Write Recover",
+        "Compacted / InitFromNow Write Write CatchUp Expire DropSlot Rewrite Recover:0:2",
+        "Sequences ParkKey ExactlyOnce / InitFromNow WriteOversized CatchUp ReplaceTable Write Recover",
+    ];
+    check_plans(&plans.map(Plan::parse), 4);
 }
 
 /// The arguments are the defaults of the variables.

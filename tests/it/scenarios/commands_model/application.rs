@@ -163,6 +163,19 @@ impl History<'_> {
                 "UPDATE t{table} SET note = note + 1 WHERE key = '{key}'"
             )],
             Action::Promote => vec![format!("UPDATE t{table} SET draft = false WHERE draft")],
+            Action::Demote => vec![format!(
+                "UPDATE t{table} SET draft = true WHERE key = '{key}'"
+            )],
+            Action::RemovePartition => {
+                let partition = format!("t{table}_{}", self.period);
+                let remove = match step.is_variant() {
+                    true => format!("ALTER TABLE t{table} DETACH PARTITION {partition}"),
+                    false => format!("DROP TABLE {partition}"),
+                };
+                let rows = format!("SELECT rtrim(payload)::int FROM {partition}");
+                let next = TABLES.map(|t| create_partition(t, self.period + 1));
+                [next, [rows, remove]].concat()
+            }
             Action::AddPartitions => TABLES
                 .map(|t| create_partition(t, self.period + 1))
                 .to_vec(),
@@ -189,11 +202,21 @@ impl History<'_> {
         }
         transaction.commit().unwrap();
         self.change(|e| deleted.contains(&e.serial), |e| e.row = Row::Deleted);
+        if matches!(
+            step.action,
+            Action::Update | Action::Promote | Action::Demote
+        ) {
+            self.maintenance.rewritten_rows.clear();
+        }
         match step.action {
             Action::Promote => self.change(|e| e.table == table, |e| e.is_draft = false),
+            Action::Demote => self.change(
+                |e| (e.table, e.key, e.row) == (table, key, Row::Stored),
+                |e| (e.is_draft, e.was_draft, e.is_ordered) = (true, true, false),
+            ),
             Action::Truncate => self.revisions.retain(|(of, ..), _| *of != table),
-            Action::Rewrite => _ = self.rewritten.insert(table),
-            Action::AddPartitions => self.period += 1,
+            Action::Rewrite => self.note_rewrite(table),
+            Action::AddPartitions | Action::RemovePartition => self.period += 1,
             _ => {}
         }
         Ok(())

@@ -1,5 +1,7 @@
 //! The faults of PostgreSQL and Kafka, and their effect on the ledger.
 
+use std::time::Duration;
+
 use super::history::History;
 use super::ledger::{Backup, Event, Promise, Record, Row, Verdict};
 use super::plan::Action::{self, *};
@@ -7,6 +9,8 @@ use super::topics::LIMIT_BYTES;
 use crate::support::eventually;
 
 const ADVANCE: &str = "pg_replication_slot_advance(slot_name, pg_current_wal_lsn())";
+/// The time within which a running worker stores the offsets that Kafka has acknowledged.
+const OFFSET_PAUSE: Duration = Duration::from_millis(1500);
 
 impl History<'_> {
     pub fn drop_slot(&mut self) {
@@ -79,6 +83,9 @@ impl History<'_> {
 
     /// Takes the step `RecreateTopic` or `TruncateTopic`.
     pub fn lose_records(&mut self, action: Action, topic: usize) -> Verdict {
+        if self.has_worker() {
+            std::thread::sleep(OFFSET_PAUSE); // the manual excuses the records that are newer
+        }
         let was_running = self.stop_worker(Stop);
         self.read_topics(true)?;
         self.judge()?;
@@ -101,7 +108,7 @@ impl History<'_> {
                 Record::Forgotten
             } else if is_noticed {
                 Record::Erased
-            } else if followed.is_trimmed() {
+            } else if followed.explains_absence() {
                 Record::Expired
             } else {
                 Record::Unnoticed
@@ -118,8 +125,7 @@ impl History<'_> {
     pub fn discard_offsets(&mut self) {
         for event in &mut self.events {
             if event.record == Record::Erased {
-                let is_trimmed = self.topics[event.topic].is_trimmed();
-                event.record = if is_trimmed {
+                event.record = if self.topics[event.topic].explains_absence() {
                     Record::Expired
                 } else {
                     Record::Unnoticed

@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::application::Transaction;
 use super::ledger::{Event, FIRST_SERIAL, Verdict, Violation};
+use super::maintenance::Maintenance;
 use super::operator::Command;
 use super::plan::Action::{self, *};
 use super::plan::{Plan, Step};
@@ -66,6 +67,7 @@ pub struct History<'a> {
     pub period: usize,
     /// The tables that a migration has rewritten.
     pub rewritten: BTreeSet<usize>,
+    pub maintenance: Maintenance,
     /// The last revision of each table, topic and key.
     pub revisions: HashMap<(usize, usize, &'static str), u64>,
     pub open: Option<Transaction>,
@@ -147,6 +149,7 @@ impl<'a> History<'a> {
             arrivals: 0,
             period: 0,
             rewritten: BTreeSet::new(),
+            maintenance: Maintenance::default(),
             revisions: HashMap::new(),
             open: None,
             idle: Vec::new(),
@@ -161,6 +164,9 @@ impl<'a> History<'a> {
             without_record: 0,
             unproven: 0,
         };
+        if schema.has(Trait::Compacted) {
+            history.topics.iter_mut().for_each(FollowedTopic::compact);
+        }
         history.config = history.config_with(&history.configured);
         history
     }
@@ -191,15 +197,21 @@ impl<'a> History<'a> {
             self.finish_command()?;
         }
         self.log(&step.to_string());
+        self.excuse_superseded();
         let mut written = Ok(());
         let topic = step.table % self.topics.len();
         match step.action {
             Write | WriteOversized | WriteAndDelete | WriteDraft | Begin | Bypass => {
                 written = self.write(step);
             }
-            Update | Delete | DeleteOversized | Promote | Truncate | Rewrite | AddPartitions => {
+            Update | Delete | DeleteOversized | Promote | Demote | Truncate | Rewrite
+            | AddPartitions => {
                 written = self.modify(step);
             }
+            RewriteBeside => written = self.rewrite_beside(step),
+            RemovePartition => self.remove_partition(step)?,
+            ReplaceTable => self.replace_table(step.table),
+            CopyWatermarks => self.copy_watermarks(),
             Commit => self.commit(),
             Rollback => self.open = None,
             Poll => self.poll(),
@@ -262,6 +274,7 @@ impl<'a> History<'a> {
         self.outcome.attempts.push((CatchUp, has_caught_up));
         if has_caught_up {
             self.caught_up = start;
+            self.maintenance.known_period = self.period;
         } else {
             let last = self
                 .worker

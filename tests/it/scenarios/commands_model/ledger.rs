@@ -1,6 +1,6 @@
 //! The writers' record of each committed event, and the judge that compares it with the servers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::time::Duration;
 
@@ -106,6 +106,17 @@ impl Event {
         self.promise == Promise::Delivery && self.is_unpublished() && !is_excused
     }
 
+    /// Returns whether the event is undelivered, and only its row has it.
+    pub fn is_in_gap(&self) -> bool {
+        self.is_due() && self.backup == Backup::None && !self.is_parked
+    }
+
+    /// Returns whether the event was inserted after another one of its table, topic and key.
+    pub fn follows(&self, other: &Event) -> bool {
+        (self.table, self.topic, self.key) == (other.table, other.topic, other.key)
+            && self.serial > other.serial
+    }
+
     pub fn is_unpublished(&self) -> bool {
         self.record == Record::Never && !self.is_dead_letter
     }
@@ -114,10 +125,14 @@ impl Event {
         matches!(self.record, Record::Erased | Record::Unnoticed)
     }
 
-    /// Returns whether the row exists, and the event is neither in Kafka now, nor expired, nor parked.
+    /// Returns whether the row exists and matches the filter, and the event is neither in Kafka now, nor expired, nor parked.
     pub fn is_missing(&self) -> bool {
         let has_record = matches!(self.record, Record::Present | Record::Expired);
-        self.row == Row::Stored && !has_record && !self.is_parked && !self.is_dead_letter
+        self.row == Row::Stored
+            && !self.is_draft
+            && !has_record
+            && !self.is_parked
+            && !self.is_dead_letter
     }
 
     /// Returns whether an update has made the row match the row filter.
@@ -198,6 +213,7 @@ impl History<'_> {
         self.forbid("the position has passed an unpublished event", |e| {
             e.lsn <= position && e.is_due() && !e.is_parked
         })?;
+        self.judge_departed(position)?;
         self.judge_order()?;
         self.judge_duplicates()
     }
@@ -237,9 +253,8 @@ impl History<'_> {
     /// inserts, so two events whose transactions overlap can arrive either way.
     fn judge_order(&mut self) -> Verdict {
         let overtakes = |later: &Event, e: &Event| {
-            (later.table, later.topic, later.key) == (e.table, e.topic, e.key)
+            later.follows(e)
                 && later.is_ordered
-                && later.serial > e.serial
                 && later.arrival.is_some_and(|at| Some(at) < e.arrival)
         };
         let late = self.events.iter().enumerate().filter(|(at, e)| {
@@ -301,6 +316,11 @@ impl History<'_> {
             });
         }
         Ok(())
+    }
+
+    pub fn serials(&self, selects: impl Fn(&Event) -> bool) -> BTreeSet<usize> {
+        let selected = self.events.iter().filter(|event| selects(event));
+        selected.map(|event| event.serial).collect()
     }
 
     pub fn change(&mut self, selects: impl Fn(&Event) -> bool, change: impl FnMut(&mut Event)) {

@@ -33,7 +33,7 @@ pub struct Command {
     /// The LSN at its start. What it claims applies to the events committed before that.
     start: u64,
     /// The serials of the events that the operator means to give up.
-    named: Vec<usize>,
+    named: BTreeSet<usize>,
     had_stream: bool,
     was_killed: bool,
 }
@@ -91,6 +91,7 @@ impl History<'_> {
         let config = self.config_with(&tables);
         let start = self.lsn();
         let had_stream = self.position().is_some();
+        self.note_command_start();
         let child = worker::spawn(&config, &Vec::from_iter(line.split_whitespace()));
         let mut command = Command {
             step,
@@ -129,13 +130,10 @@ impl History<'_> {
     }
 
     /// Returns the arguments and the events that they name, or `None` if there is nothing to name.
-    fn command_line(&mut self, step: Step) -> Option<(String, Vec<usize>)> {
+    fn command_line(&mut self, step: Step) -> Option<(String, BTreeSet<usize>)> {
         let option = |text: &str| if step.is_variant() { text } else { "" }.to_owned();
         let of_key = option(&format!("--key {}", step.key()));
-        let serials = |events: &[Event], is_named: &dyn Fn(&Event) -> bool| {
-            Vec::from_iter(events.iter().filter(|e| is_named(e)).map(|e| e.serial))
-        };
-        let mut named = Vec::new();
+        let mut named = BTreeSet::new();
         let line = match step.action {
             InitPublish => "init --json --publish-existing".to_owned(),
             InitFromNow => "init --json --from-now".to_owned(),
@@ -160,12 +158,13 @@ impl History<'_> {
                 };
                 let is_named =
                     |e: &Event| halts(e) && e.is_oversized && e.is_due() && e.row == Row::Stored;
-                named = serials(&self.events, &is_named);
+                named = self.serials(is_named);
                 let skips = self.events.iter().filter(|e| is_named(e));
-                format!(
-                    "recover {}",
-                    String::from_iter(skips.map(|e| format!(" --skip {}/{}", e.id, e.key)))
-                )
+                let option = |e: &Event| match self.configured.len() {
+                    1 => format!(" --skip {}/{}", e.id, e.key),
+                    _ => format!(" --skip public.t{}/{}/{}", e.table, e.id, e.key),
+                };
+                format!("recover {}", String::from_iter(skips.map(option)))
             }
             Skip => {
                 let refusal = self.catch_up()?;
@@ -174,13 +173,13 @@ impl History<'_> {
                     .split("`outbox-tailer skip ")
                     .nth(1)?;
                 let id = advice.split('`').next()?;
-                named = serials(&self.events, &|e| e.is_oversized && e.id == id);
+                named = self.serials(|e| e.is_oversized && e.id == id);
                 return Some((format!("skip {id}"), named));
             }
             Retry => format!("parked --retry {}", option(step.key())),
             GiveUp => {
                 let event = self.events.iter().find(|e| e.is_parked)?;
-                named = serials(&self.events, &|e| e.is_parked && e.name() == event.name());
+                named = self.serials(|e| e.is_parked && e.name() == event.name());
                 let (table, key, id) = event.name();
                 if step.is_variant() {
                     format!("parked --give-up {id}")
@@ -195,9 +194,7 @@ impl History<'_> {
             Seal => "handover --seal".to_owned(),
             Unseal => "handover --accept".to_owned(),
             Release => {
-                named = serials(&self.events, &|e| {
-                    e.is_promoted() || e.promise == Promise::Missed
-                });
+                named = self.serials(|e| e.is_promoted() || e.promise == Promise::Missed);
                 return Some(("unverified --release --reason test".to_owned(), named));
             }
             Prune => {
@@ -229,7 +226,7 @@ impl History<'_> {
         }
     }
 
-    fn published_tables(&mut self) -> BTreeSet<usize> {
+    pub fn published_tables(&mut self) -> BTreeSet<usize> {
         let sql = "SELECT substr(tablename, 2)::int FROM pg_publication_tables WHERE pubname = current_database()";
         let rows = self.client.query(sql, &[]).unwrap();
         rows.iter()
@@ -246,11 +243,11 @@ impl History<'_> {
         let mut output = self.wait_for(&mut command);
         // The result of these commands decides what the stream owes, so they are run again.
         if command.was_killed && action <= AcceptGap {
-            command.child = worker::spawn(
-                &command.config,
-                &Vec::from_iter(command.line.split_whitespace()),
-            );
-            output = self.wait_for(&mut command);
+            output = self.run_again(&mut command);
+        }
+        if output.code == Some(2) && output.stderr.contains("add --omit-unproven") {
+            command.line += &format!(" {}", self.choose_for_unproven());
+            output = self.run_again(&mut command);
         }
         self.outcome.attempts.push((action, output.code == Some(0)));
         if matches!(output.code, Some(1 | 101)) {
@@ -269,6 +266,7 @@ impl History<'_> {
             );
         }
         self.note_excuses(&command, &output);
+        self.judge_maintenance(action, &command.line, &output)?;
         self.judge_setup(&command, &output)?;
         if output.code == Some(0) {
             self.judge_success(&command, &output)?;
@@ -328,6 +326,12 @@ impl History<'_> {
             }
             _ => {}
         }
+    }
+
+    fn run_again(&mut self, command: &mut Command) -> CommandOutput {
+        let arguments = Vec::from_iter(command.line.split_whitespace());
+        command.child = worker::spawn(&command.config, &arguments);
+        self.wait_for(command)
     }
 
     fn wait_for(&mut self, command: &mut Command) -> CommandOutput {
@@ -433,7 +437,7 @@ impl History<'_> {
         }
         // An interrupted `accept-gap` might have recorded its count without printing it.
         if step.action == AcceptGap && command.was_killed {
-            self.change(is_in_gap, |e| e.promise = Promise::NotStreamed);
+            self.change(Event::is_in_gap, |e| e.promise = Promise::NotStreamed);
         }
         // `accept-gap` also lists the published events that no watermark proves.
         if step.action == AcceptGap && has_stream {
@@ -572,15 +576,15 @@ impl History<'_> {
                 self.allow(
                     counted,
                     "accept-gap skipped more events than it counted",
-                    |e| is_in_gap(e) && is_unpublished(e),
+                    |e| e.is_in_gap() && is_unpublished(e),
                 )?;
-                self.change(is_in_gap, Event::leave_out);
+                self.change(Event::is_in_gap, Event::leave_out);
             }
             Recover | RecoverSkipping => {
                 self.forbid("recover left out an event of the gap", |e| {
                     // A row that has bypassed the trigger is no gap until the worker halts at it.
                     let is_ahead = e.is_pending && output.stdout.contains("nothing to recover");
-                    is_in_gap(e) && is_unpublished(e) && !is_ahead
+                    e.is_in_gap() && is_unpublished(e) && !is_ahead
                 })?
             }
             Seal => self.forbid("handover sealed an unpublished event", is_unpublished)?,
@@ -627,9 +631,4 @@ fn count_in(output: &str, text: &str) -> usize {
     let first_number = |line: &str| line.split(' ').find_map(|word| word.parse::<usize>().ok());
     let lines = output.lines().filter(|line| line.contains(text));
     lines.filter_map(first_number).sum()
-}
-
-/// Returns whether the event is undelivered, and only its row has it.
-fn is_in_gap(event: &Event) -> bool {
-    event.is_due() && event.backup == Backup::None && !event.is_parked
 }

@@ -7,8 +7,11 @@ use std::ops::Range;
 
 use fastrand::Rng;
 
-use super::schema::{Schema, TRAITS, Trait, pick};
+use super::schema::{MAINTENANCE_TRAITS, Schema, TRAITS, Trait, pick};
 use Action::*;
+
+/// The histories from this seed on have [`Trait::Maintenance`].
+pub const FIRST_MAINTENANCE_SEED: u64 = 100_000;
 
 /// What a step does. The order matters: see [`Action::overlaps`] and [`Action::is_command`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,18 +32,28 @@ pub enum Action {
     Update,
     Delete,
     DeleteOversized,
+    /// Rewrites a table while a command reads it.
+    RewriteBeside,
     Start,
     Stop,
     Kill,
 
     /// Updates the drafts so that they match the row filter.
     Promote,
+    /// Updates the rows of a key so that they no longer match the row filter.
+    Demote,
     /// Empties a table, and restarts its ids.
     Truncate,
     /// Rewrites a table. The variant changes the type of its key.
     Rewrite,
     /// Creates the partitions that take the following events.
     AddPartitions,
+    /// Also drops the partition that has taken the events so far. The variant detaches it.
+    RemovePartition,
+    /// Drops the slot, and replaces a table with a copy.
+    ReplaceTable,
+    /// Makes the watermarks look as if they came from another server.
+    CopyWatermarks,
     /// Commits an event while the cutover trigger is disabled.
     Bypass,
     Poll,
@@ -103,6 +116,10 @@ impl Action {
     pub fn is_command(self) -> bool {
         self >= InitPublish
     }
+
+    fn publishes_rows(self) -> bool {
+        matches!(self, InitPublish | Recover | RecoverSkipping | Backfill)
+    }
 }
 
 /// The generator's guess at the state, by which it prefers steps that will have an effect.
@@ -126,6 +143,7 @@ struct Guess {
     drawn: BTreeSet<Action>,
     /// A `Truncate` has followed a `WriteOversized`.
     may_reuse_poison_id: bool,
+    last: Option<Action>,
 }
 
 impl Guess {
@@ -145,7 +163,7 @@ impl Guess {
         let flows = stream && !gap && !halted;
         let adds = !pollers && !gap && !stuck && (!stream || !filter);
         let rare = u32::from(stream);
-        vec![
+        let mut weights = vec![
             (Write, 25 + when(gap || !stream, 35)),
             (WriteOversized, 5 + when(!poison && (!stream || parks || gap), 15)),
             (WriteAndDelete, when(deletes && stream, 3 + when(gap, 15))),
@@ -204,22 +222,41 @@ impl Guess {
             (Prune, when(stream, 5 + when(self.is_caught_up, 60))),
             (Seal, when(flows, 1)),
             (Unseal, when(flows, 1)),
-        ]
+        ];
+        if schema.has(Trait::Maintenance) {
+            let partitions = schema.has(Trait::Partitions);
+            let is_plain = !(pollers || second);
+            weights.extend([
+                (RewriteBeside, when(self.last.is_some_and(Action::publishes_rows), 100)),
+                (Demote, when(filter && stream, 3 + when(gap, 60))),
+                (RemovePartition, when(partitions && is_plain && stream, 3 + when(gap, 60))),
+                (ReplaceTable, when(is_plain && !partitions && !filter && parks && stream, 2 + when(poison, 25))),
+                (CopyWatermarks, when(gap, 25)),
+                (DropSlot, when(stream && !gap, 15)),
+                (Rewrite, when(gap, 25)),
+                (Expire, when(gap || self.is_caught_up, 25)),
+                (Truncate, when(deletes && stream && poison, 15)),
+            ]);
+        }
+        weights
     }
 
-    /// Returns whether a recovery could now run into one of the known limits of `recover`.
+    /// Returns whether a recovery could now meet expired events or a reused id of a parked one. Only
+    /// the histories with [`Trait::Maintenance`] go there.
     fn exceeds_recovery(&self, schema: &Schema) -> bool {
+        if schema.has(Trait::Maintenance) {
+            return false;
+        }
         let has = |action| self.drawn.contains(&action);
         let has_updates = has(Update) || has(Promote) || schema.has(Trait::Pollers);
-        // It publishes expired events again, and those of updated rows once a crash has reset the statistics.
         let repeats = schema.has(Trait::ExactlyOnce) && (has(Expire) || has(Crash) && has_updates);
-        // A parked or skipped event passes for a later one with the same key and id.
         let has_numbers = schema.has(Trait::Sequences) || schema.has(Trait::Revisions);
         self.may_have_gap && (repeats || has_numbers && self.may_reuse_poison_id)
     }
 
     fn update(&mut self, action: Action, schema: &Schema) {
         self.drawn.insert(action);
+        self.last = Some(action);
         self.may_have_gap |= matches!(action, DropSlot | AdvanceSlot | Seal);
         self.may_have_gap &= action != Resolve;
         self.may_reuse_poison_id |= action == Truncate && self.drawn.contains(&WriteOversized);
@@ -237,6 +274,7 @@ impl Guess {
             Start | CatchUp | Backfill | BackfillNotStreamed | Repair => self.has_worker = true,
             Stop | Kill | InitRemove => self.has_worker = false,
             DropSlot | AdvanceSlot => (self.gap, self.has_worker) = (Some(action), false),
+            ReplaceTable => (self.gap, self.has_worker) = (Some(DropSlot), false),
             RecreateTopic => (self.has_lost_topic, self.is_limit_raised) = (true, false),
             TruncateTopic => self.has_lost_topic = true,
             Crash => self.has_transaction = false,
@@ -311,7 +349,7 @@ impl Step {
 
     fn parse(word: &str) -> Option<Self> {
         let mut parts = word.split(':');
-        let actions = Guess::default().weights(&Schema::default());
+        let actions = Guess::default().weights(&Schema([Trait::Maintenance].into()));
         Some(Step {
             action: named(actions, parts.next()?)?,
             table: parts.next().unwrap_or("0").parse().ok()?,
@@ -348,7 +386,7 @@ pub struct Plan {
 impl Plan {
     pub fn draw(seed: u64, length: usize) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let schema = Schema::draw(&mut rng);
+        let schema = Schema::draw(&mut rng, seed >= FIRST_MAINTENANCE_SEED);
         let mut guess = Guess::default();
         // Each history favours some actions, which makes their combinations likely.
         let factors = guess
@@ -374,6 +412,9 @@ impl Plan {
             let mode = match rng.u32(..10) {
                 0 | 1 if action.is_command() => Mode::Background,
                 2 if action.is_command() => Mode::Killed(rng.u64(20..600)),
+                3..6 if action.publishes_rows() && schema.has(Trait::Maintenance) => {
+                    Mode::Background
+                }
                 _ => Mode::Foreground,
             };
             let has_choice = schema.has(Trait::TwoTables) || !schema.has_fixed_tables();
@@ -401,7 +442,8 @@ impl Plan {
 
     pub fn parse(text: &str) -> Self {
         let (traits, steps) = text.split_once('/').expect("a plan has a slash");
-        let to_trait = |word| named(TRAITS.concat(), word).expect(word);
+        let to_trait =
+            |word| named([TRAITS, MAINTENANCE_TRAITS].concat().concat(), word).expect(word);
         let to_step = |word| Step::parse(word).expect(word);
         Plan {
             seed: None,

@@ -8,6 +8,13 @@ fn check(plan: &str) {
 }
 
 #[apply(test)]
+fn recover_publishes_a_bypassed_row_whose_key_and_id_another_table_has_used() {
+    check(
+        "Revisions TwoTables Pollers / CutoverDrain WriteAndDelete:1 CatchUp DropSlot Bypass Recover:0:2",
+    );
+}
+
+#[apply(test)]
 #[before_release]
 fn repair_publishes_a_missing_event_whose_key_and_id_another_table_has_used_since() {
     check(
@@ -44,5 +51,13 @@ fn a_handback_can_finish_after_a_row_has_bypassed_the_trigger() {
 fn a_handback_can_finish_after_a_poller_has_delivered_a_bypassed_row() {
     check(
         "Pollers ParkKey ExactlyOnce / CutoverDrain Stop WriteOversized Handback Bypass Write CatchUp Cutover",
+    );
+}
+
+#[apply(test)]
+#[before_release]
+fn recover_does_not_park_an_event_again_after_its_row_was_updated() {
+    check(
+        "Sequences ExactlyOnce ParkKey / InitFromNow WriteOversized CatchUp DropSlot Update Recover",
     );
 }

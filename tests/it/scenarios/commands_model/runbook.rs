@@ -186,11 +186,13 @@ impl History<'_> {
         };
         let is_shared = self.second.is_some() && event.table == 0;
         let is_untraced = is_partitioned && (event.is_marked || is_shared);
+        let has_unique_ids = self.schema.has(Trait::Sequences) && !is_partitioned;
         // The entry of a skipped or never streamed event keeps the rows that it might refer to. Once
         // its own row is gone, that is any row of a rewritten table.
         let might_be_meant = |other: &Event| {
             let is_orphan = other.row == Row::Deleted && self.rewritten.contains(&other.table);
-            other.name() == event.name() || other.table == event.table && is_orphan
+            let is_same_key = other.key == event.key || has_unique_ids;
+            other.table == event.table && (other.id == event.id && is_same_key || is_orphan)
         };
         let mut others = self
             .events
@@ -199,6 +201,7 @@ impl History<'_> {
         let is_disputed = others.any(|other| !other.is_ordered && might_be_meant(other));
         let is_owed = event.promise == Promise::GivenUp || event.is_dead_letter;
         self.configured.contains(&event.table)
+            && !event.is_draft
             && is_delivered
             && !(is_untraced || is_disputed || is_owed)
     }

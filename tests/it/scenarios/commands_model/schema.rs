@@ -31,6 +31,9 @@ pub enum Trait {
     WorkerPrunes,
     AutomaticRecovery,
     ContinuousVerification,
+    /// The steps include the database work that accompanies a lost slot.
+    Maintenance,
+    Compacted,
 }
 
 /// Groups of traits that exclude each other, each trait with its probability in percent.
@@ -55,15 +58,20 @@ pub const TRAITS: &[&[(Trait, u32)]] = &[
     &[(Trait::ContinuousVerification, 10)],
 ];
 
+/// The further groups of the histories with database work.
+pub const MAINTENANCE_TRAITS: &[&[(Trait, u32)]] =
+    &[&[(Trait::Maintenance, 100)], &[(Trait::Compacted, 25)]];
+
 pub const TABLES: [usize; 2] = [0, 1];
 
 #[derive(Debug, Clone, Default)]
 pub struct Schema(pub BTreeSet<Trait>);
 
 impl Schema {
-    pub fn draw(rng: &mut Rng) -> Self {
+    pub fn draw(rng: &mut Rng, has_maintenance: bool) -> Self {
         let draw = |group: &&[(Trait, u32)]| pick(group.iter().copied(), rng.u32(..100));
-        Schema(TRAITS.iter().filter_map(draw).collect())
+        let further = MAINTENANCE_TRAITS.iter().filter(|_| has_maintenance);
+        Schema(TRAITS.iter().chain(further).filter_map(draw).collect())
     }
 
     pub fn has(&self, wanted: Trait) -> bool {

@@ -26,6 +26,7 @@ pub struct FollowedTopic {
     records: Vec<Message>,
     /// The number of records that retention has deleted.
     expired: usize,
+    is_compacted: bool,
 }
 
 impl FollowedTopic {
@@ -54,6 +55,7 @@ impl FollowedTopic {
             limit_bytes,
             records: Vec::new(),
             expired: 0,
+            is_compacted: false,
         }
     }
 
@@ -86,6 +88,18 @@ impl FollowedTopic {
 
     pub fn is_trimmed(&self) -> bool {
         self.expired > 0
+    }
+
+    /// Returns whether the topic can have removed a record without having lost it.
+    pub fn explains_absence(&self) -> bool {
+        self.is_trimmed() || self.is_compacted
+    }
+
+    /// Sets the cleanup policy. The broker never compacts the only segment, so only
+    /// [`Self::expire`] removes records.
+    pub fn compact(&mut self) {
+        self.is_compacted = true;
+        self.configure();
     }
 
     pub fn append(&self, records: &[Message]) {
@@ -134,7 +148,11 @@ impl FollowedTopic {
 
     pub fn recreate(&mut self, limit_bytes: usize) {
         self.topic.delete();
+        let was_compacted = self.is_compacted;
         *self = Self::create(&self.topic.brokers, &self.topic.name, limit_bytes);
+        if was_compacted {
+            self.compact();
+        }
     }
 
     /// Loses the later half of the records, as after an unclean leader election. A single broker
@@ -156,8 +174,14 @@ impl FollowedTopic {
         let limit = self.limit_bytes.to_string();
         // The broker itself never deletes the only segment because of its size.
         let retention = if self.is_trimmed() { "1" } else { "-1" };
+        let policy = if self.is_compacted {
+            "compact,delete"
+        } else {
+            "delete"
+        };
         let change = AlterConfig::new(ResourceSpecifier::Topic(&self.topic.name))
             .set("max.message.bytes", &limit)
+            .set("cleanup.policy", policy)
             .set("retention.bytes", retention);
         let changed = block_on(self.admin().alter_configs([&change], &AdminOptions::new()));
         changed.unwrap().remove(0).unwrap();
