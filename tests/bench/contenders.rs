@@ -188,7 +188,7 @@ impl Job<'_> {
         let only = |wanted, text| if contender == wanted { text } else { "" };
         let streaming = only(Contender::TailerUnstreamed, "streaming = false");
         let delivery = only(Contender::TailerOnce, "delivery = 'exactly_once'");
-        let producers = only(Contender::TailerPool, "producers = 16");
+        let producers = only(Contender::TailerPool, "producers = 8");
         let verify = only(Contender::TailerVerifying, "[verify]\ninterval = '1s'");
         let prune = match contender {
             Contender::TailerPruning | Contender::BaselinePruning => "[prune]\nretention = '7d'",

@@ -203,7 +203,7 @@ fn transactions(results: &Results<'_>) -> Vec<String> {
         ));
         rows.extend(f.within_two_transactions_share.map(|share| {
             let percent = share * 100.0;
-            format!("events that commit within two Kafka transactions | {percent:.1} %")
+            format!("events that commit within two Kafka transactions | {percent:.2} %")
         }));
     }
     rows
