@@ -48,8 +48,8 @@ fn no_command_loses_an_event_without_naming_it() {
 fn no_command_loses_an_event_in_many_histories() {
     let shard = std::env::var("OUTBOX_SHARD").unwrap_or_default();
     let shard = shard.split('/').next().and_then(|k| k.parse().ok());
-    // The seeds that follow the default ones. `OUTBOX_SEED` and `OUTBOX_MODEL_STEPS` select more.
-    check_histories(4 + shard.unwrap_or(1), 40, 1);
+    // Each shard has ten seeds. `OUTBOX_SEED` and `OUTBOX_MODEL_STEPS` select more.
+    check_histories(1000 + 10 * (shard.unwrap_or(1) - 1), 400, 5);
 }
 
 #[apply(test)]

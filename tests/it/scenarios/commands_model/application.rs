@@ -82,7 +82,7 @@ impl History<'_> {
         let padding = usize::from(is_oversized) * PADDING_BYTES;
         let insert = format!(
             "INSERT INTO t{table} (id, kind, key, payload, draft, period)
-             VALUES ({id}, {topic}, '{key}', '{serial}' || repeat(' ', {padding}), {is_draft}, {period})
+             VALUES ({id}, {topic}, '{key}', '{serial}' || repeat(' ', {padding}), {is_draft}, -{period})
              RETURNING id::text, (published_at = '9000-01-01Z') IS TRUE"
         );
         let row = client.query_one(&insert, &[])?;

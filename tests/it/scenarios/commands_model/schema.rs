@@ -198,8 +198,9 @@ impl Schema {
     }
 }
 
+/// Periods are stored negated: a row that has an id in another column may be kept as `repeated_id`.
 pub fn create_partition(table: usize, period: usize) -> String {
-    format!("CREATE TABLE t{table}_{period} PARTITION OF t{table} FOR VALUES IN ({period})")
+    format!("CREATE TABLE t{table}_{period} PARTITION OF t{table} FOR VALUES IN (-{period})")
 }
 
 /// Lays the weights end to end, and returns the choice at `point`.
