@@ -18,7 +18,7 @@ use crate::state::position::{self, PositionRow};
 use crate::state::recovery;
 
 /// The key of [`Lock::Setup`].
-const SETUP_KEY: &str = "hashtextextended('outbox-tailer init', 0)";
+pub(super) const SETUP_KEY: &str = "hashtextextended('outbox-tailer init', 0)";
 
 pub(crate) struct Context<'a> {
     pub config: &'a Config,

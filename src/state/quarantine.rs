@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 
 use tokio_postgres::Row;
 
-use super::schema;
+use super::{context::SETUP_KEY, schema};
 use crate::config::Config;
 use crate::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
 use crate::core::{EventPosition, Lsn, UnpublishableEvent};
@@ -242,11 +242,15 @@ pub(crate) fn staging_name(slot: &str, epoch: i64) -> String {
 
 /// Deletes what earlier sessions and recoveries of slot `$1` have staged. The test of epoch `$2` protects the rows of a newer
 /// session. A running recovery holds the lock that serializes setup commands, which protects its rows.
-pub(crate) const DISCARD_STAGED_SQL: &str = "DELETE FROM outbox_tailer.set_aside
+pub(crate) fn discard_staged_sql() -> String {
+    format!(
+        "DELETE FROM outbox_tailer.set_aside
 WHERE EXISTS (SELECT FROM outbox_tailer.position WHERE slot = $1 AND epoch = $2)
   AND CASE WHEN starts_with(slot, $1 || '/recovery/')
-    THEN pg_try_advisory_xact_lock_shared(hashtextextended('outbox-tailer init', 0))
-    ELSE starts_with(slot, $1 || '/') END";
+    THEN pg_try_advisory_xact_lock_shared({SETUP_KEY})
+    ELSE starts_with(slot, $1 || '/') END"
+    )
+}
 
 /// Works like [`staging_name`], for a recovery that starts now. Each run has its own name, because
 /// the server can still complete a statement of a killed one.

@@ -21,6 +21,7 @@ use crate::core::{Lsn, outbox::ColumnName, plural::counted, quote, topics::Topic
 use crate::error::Result;
 use crate::outbox::backfill::{BackfillCounts, Clearing, omission};
 use crate::outbox::catch_up::wait_until_published;
+use crate::outbox::prune;
 use crate::outbox::publisher::Publisher;
 use crate::outbox::reading::{self, READ_TABLE, Restarts, Scan};
 use crate::outbox::records::REPUBLISHED_HEADER as HEADER;
@@ -115,7 +116,10 @@ pub(crate) async fn backfill(
     }
 
     // This lock keeps `prune` from deleting the rows, which it never does to those listed in not_streamed.
-    let lock = "SELECT pg_try_advisory_lock_shared(hashtextextended('outbox-tailer prune', 0))";
+    let lock = &format!(
+        "SELECT pg_try_advisory_lock_shared({})",
+        prune::pass::LOCK_KEY
+    );
     let waiting = ctx.waiter();
     while !args.not_streamed && !client.one::<bool>(READ_TABLE, lock, &[]).await? {
         let given_up =

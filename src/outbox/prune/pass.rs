@@ -26,6 +26,8 @@ use crate::state::{diagnosis, expired, position, verification};
 const ROW_LOCK_TIMEOUT: &str = "2s";
 /// The timeout for verifying with Kafka that the topics still have their events.
 const KAFKA_LIMIT: Duration = Duration::from_secs(20);
+/// The key of the advisory lock that a pass holds while it deletes rows.
+pub(crate) const LOCK_KEY: &str = "hashtextextended('outbox-tailer prune', 0)";
 
 /// What happens to the rows that implicit verification has not compared with Kafka.
 pub(crate) enum KafkaCheck<'a> {
@@ -66,7 +68,7 @@ pub(crate) async fn pass(
     };
     if !limits.dry_run {
         // Wait briefly for the lock, because a process that has just exited can still hold it.
-        let lock = "SELECT pg_advisory_lock(hashtextextended('outbox-tailer prune', 0))";
+        let lock = &format!("SELECT pg_advisory_lock({LOCK_KEY})");
         match client
             .run("acquire the advisory lock for pruning", lock, &[])
             .await

@@ -66,7 +66,7 @@ impl PositionStore {
             let what = "write to outbox_tailer.set_aside";
             (client.run(
                 what,
-                quarantine::DISCARD_STAGED_SQL,
+                &quarantine::discard_staged_sql(),
                 &[&config.postgres.slot, &epoch],
             ))
             .await?;
