@@ -15,8 +15,9 @@ use crate::config::{Config, TableConfig, qualified};
 use crate::core::event::{OnPoison, Time};
 use crate::core::{plural::counted, quote};
 use crate::error::{ErrorKind, Result};
+use crate::kafka::topics::{DEFAULT_LIMIT_BYTES, TimestampLimit};
 use crate::kafka::{self, Cluster, tools, witness};
-use crate::kafka::{client::REQUEST_TIMEOUT, cluster::TopicConfigs, topics::DEFAULT_LIMIT_BYTES};
+use crate::kafka::{client::REQUEST_TIMEOUT, cluster::TopicConfigs};
 use crate::outbox::topics::{
     SAMPLE_ROWS, routing_tables, too_many_topics, topic_columns, topics_of_matching_rows,
     topics_of_rows,
@@ -26,7 +27,7 @@ use crate::postgres::{self, Query};
 use crate::state::lost_topics::{self, TopicNotes};
 use crate::state::{audit, position};
 
-const WEEK_MS: u64 = 7 * 24 * 3600 * 1000;
+const WEEK_MS: i64 = 7 * 24 * 3600 * 1000;
 /// The time limit for finding the routed topics, and for comparing offsets.
 const TIME_LIMIT: Duration = Duration::from_secs(10);
 
@@ -261,16 +262,17 @@ fn topic_settings(
         );
     }
     // After an outage, records that carry their commit time are as old as the outage.
-    if let Ok(ms @ ..WEEK_MS) = text("message.timestamp.before.max.ms").parse()
+    if let Some(past) = TimestampLimit::parse(settings, TimestampLimit::PAST)
+        && past.ms < WEEK_MS
         && config
             .outboxes()
             .any(|table| table.topic.may_route_to(name) && table.timestamp != Time::Produce)
     {
         findings.add(
             Warning::TopicTimeLimit,
-            format!("topic {name} rejects record timestamps that are more than {} s old: after a longer outage, the worker halts at the first event of the backlog", ms / 1000),
-            "message.timestamp.before.max.ms above the longest expected outage, or timestamp = \"produce\"",
-            alter("message.timestamp.before.max.ms=9223372036854775807"),
+            format!("topic {name} rejects record timestamps that are more than {} s old: after a longer outage, the worker halts at the first event of the backlog", past.ms / 1000),
+            &format!("{} above the longest expected outage, or timestamp = \"produce\"", past.name),
+            alter(&format!("{}={}", past.name, i64::MAX)),
         );
     }
     if limit < DEFAULT_LIMIT_BYTES {

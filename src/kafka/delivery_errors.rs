@@ -9,7 +9,7 @@ use rdkafka::message::{Headers as _, Message};
 use rdkafka::producer::BaseRecord;
 
 use super::rejections::{Rejection, TimestampAge};
-use super::topics::TopicDescription;
+use super::topics::{TimestampLimit, TopicDescription};
 use crate::core::Diagnostic;
 use crate::core::quote::Command;
 use crate::core::session_state::DeliveryError;
@@ -40,19 +40,16 @@ impl RejectionContext {
             .rdkafka_error_code()
             .unwrap_or(RDKafkaErrorCode::Unknown);
         let settings = self.topics.get(topic).cloned().unwrap_or_default();
-        let (problem, name, limit) = match age {
-            TimestampAge::Old => (
-                "too old",
-                "message.timestamp.before.max.ms",
-                settings.before_max_ms,
-            ),
+        let (problem, usual_name, limit) = match age {
+            TimestampAge::Old => ("too old", TimestampLimit::PAST, settings.past_limit),
             _ => (
                 "too far in the future",
-                "message.timestamp.after.max.ms",
-                settings.after_max_ms,
+                TimestampLimit::FUTURE,
+                settings.future_limit,
             ),
         };
-        let current = limit.map(|limit| format!(" (currently {limit})"));
+        let name = limit.map_or(usual_name, |limit| limit.name);
+        let current = limit.map(|limit| format!(" (currently {})", limit.ms));
         let time_limit = format!("{name} of topic {topic}{}", current.unwrap_or_default());
         let rejection = Rejection::of(code, age);
         let reason = match rejection {

@@ -23,12 +23,34 @@ pub(crate) struct TopicDescription {
     pub leaders: Vec<i32>,
     pub max_message_bytes: Option<usize>,
     pub segment_bytes: Option<usize>,
-    pub before_max_ms: Option<i64>,
-    pub after_max_ms: Option<i64>,
+    pub past_limit: Option<TimestampLimit>,
+    pub future_limit: Option<TimestampLimit>,
     /// Whether the topic is known not to be compacted, so that only retention removes records.
     pub is_uncompacted: bool,
     /// `retention.ms`, if the topic deletes records by the timestamp that the producer sets.
     pub retention_ms: Option<i64>,
+}
+
+/// The setting that limits how far a record's timestamp may be from the broker's clock.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TimestampLimit {
+    pub name: &'static str,
+    pub ms: i64,
+}
+
+impl TimestampLimit {
+    pub(crate) const PAST: &str = "message.timestamp.before.max.ms";
+    pub(crate) const FUTURE: &str = "message.timestamp.after.max.ms";
+
+    /// Returns the setting `name`, or the one for both directions if that applies. Kafka has only
+    /// the latter before 3.6, and until 4.0 uses it while `name` is unlimited (KIP-937).
+    pub(crate) fn parse(resource: &ConfigResource, name: &'static str) -> Option<Self> {
+        let read = |name| setting(resource, name).map(|ms| TimestampLimit { name, ms });
+        match read(name) {
+            Some(limit) if limit.ms < i64::MAX => Some(limit),
+            unlimited => read("message.timestamp.difference.max.ms").or(unlimited),
+        }
+    }
 }
 
 /// A topic's cleanup settings. A limit is `None` if it does not apply.
@@ -69,8 +91,8 @@ impl TopicDescription {
             leaders: Vec::new(),
             max_message_bytes: setting(resource, "max.message.bytes"),
             segment_bytes: setting(resource, "segment.bytes"),
-            before_max_ms: setting(resource, "message.timestamp.before.max.ms"),
-            after_max_ms: setting(resource, "message.timestamp.after.max.ms"),
+            past_limit: TimestampLimit::parse(resource, TimestampLimit::PAST),
+            future_limit: TimestampLimit::parse(resource, TimestampLimit::FUTURE),
             is_uncompacted: is("cleanup.policy", "delete"),
             retention_ms: retention
                 .max_age_ms

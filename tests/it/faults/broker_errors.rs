@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::support::eventually;
-use crate::support::servers::{self, Kafka};
+use crate::support::servers::{self, Kafka, no_oldest_kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::timeouts::run_parallel;
@@ -110,13 +110,20 @@ fn an_event_with_a_future_timestamp_column_halts_the_worker_and_can_be_skipped()
 
 #[apply(test)]
 fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
-    let limit = [("message.timestamp.before.max.ms", "4000")];
-    let mut env = TestEnv::with(
-        servers::shared_postgres(),
-        servers::shared_kafka(),
-        OUTBOX,
-        &limit,
-    );
+    follow_advice_on_timestamps(servers::shared_kafka(), "message.timestamp.before.max.ms");
+}
+
+#[apply(test)]
+#[before_release]
+#[unless(no_oldest_kafka)]
+fn a_rejected_timestamp_suggests_the_setting_that_an_old_broker_has() {
+    let kafka = Arc::new(Kafka::start_oldest());
+    follow_advice_on_timestamps(kafka, "message.timestamp.difference.max.ms");
+}
+
+fn follow_advice_on_timestamps(kafka: Arc<Kafka>, setting: &str) {
+    let limit = [(setting, "4000")];
+    let mut env = TestEnv::with(servers::shared_postgres(), kafka, OUTBOX, &limit);
     env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = {:?}\ntimestamp = 'commit'",
         env.topic.name
@@ -138,13 +145,12 @@ fn a_rejected_timestamp_suggests_the_topic_setting_before_skip() {
             .unwrap_or_else(|| panic!("{text:?} is not in {message}"))
     };
     assert!(
-        at("raise message.timestamp.before.max.ms") < at("outbox-tailer skip"),
+        at(&format!("raise {setting}")) < at("outbox-tailer skip"),
         "{message}"
     );
     at("currently 4000");
     worker.stop();
-    env.topic
-        .set("message.timestamp.before.max.ms", "9223372036854775807");
+    env.topic.set(setting, "9223372036854775807");
     // The broker may apply the new limit only after a short delay.
     let mut worker = eventually("the topic accepts the events", || {
         let mut worker = env.start();
