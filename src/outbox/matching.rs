@@ -49,3 +49,53 @@ pub(crate) fn assign<Row: Comparable<Record>, Record>(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A record is a copy of the row that has the same letter.
+    impl Comparable<char> for char {
+        fn is_copy(&self, record: &char) -> bool {
+            self == record
+        }
+
+        fn is_twin(&self, other: &char) -> bool {
+            self == other
+        }
+    }
+
+    fn matches(rows: &str, records: &str) -> Vec<String> {
+        let rows = Vec::from_iter(rows.chars());
+        let mut records = Vec::from_iter(records.chars());
+        let mut results = Vec::new();
+        assign(&rows, &mut records, &mut Vec::new(), |_, found| {
+            results.push(match found {
+                Match::Own(copies) => format!("own {}", String::from_iter(copies)),
+                Match::Shared(copies) => format!("shared {}", String::from_iter(copies)),
+                Match::Different(record) => format!("different {record}"),
+                Match::Absent => "absent".to_owned(),
+            });
+            Ok(())
+        })
+        .unwrap();
+        results
+    }
+
+    #[test]
+    fn a_row_owns_its_record_and_the_duplicates() {
+        assert_eq!(matches("ab", "bab"), ["own a", "own bb"]);
+    }
+
+    #[test]
+    fn each_twin_needs_a_record_of_its_own() {
+        assert_eq!(matches("aa", "a"), ["shared a", "absent"]);
+        assert_eq!(matches("aa", "aaa"), ["shared a", "shared aa"]);
+    }
+
+    #[test]
+    fn only_a_record_of_no_row_counts_as_different() {
+        assert_eq!(matches("ab", "b"), ["absent", "own b"]);
+        assert_eq!(matches("ab", "bx"), ["different x", "own b"]);
+    }
+}
