@@ -4,9 +4,6 @@ name: outbox-tailer
 
 x-tailer: &tailer
   image: outbox-tailer
-  build:
-    context: ..
-    dockerfile: docker/Dockerfile
   volumes:
     - ./outbox-tailer.toml:/etc/outbox-tailer.toml:ro
   read_only: true
@@ -72,6 +69,9 @@ services:
   # Creates the publication, slot and position row, unless they already exist.
   init:
     <<: *tailer
+    build:
+      context: ..
+      dockerfile: docker/Dockerfile
     command: [--config, /etc/outbox-tailer.toml, init, --sample]
     environment:
       OUTBOX_TAILER_POSTGRES_URL: postgres://shop@postgres:5432/shop
@@ -82,6 +82,7 @@ services:
 
   worker:
     <<: *tailer
+    pull_policy: never # init builds the image; two builds of one tag can collide
     command: [--config, /etc/outbox-tailer.toml, run]
     environment:
       OUTBOX_TAILER_LOG_FORMAT: json

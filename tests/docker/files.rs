@@ -89,6 +89,7 @@ pub struct Compose {
 pub struct Service {
     pub image: String,
     pub build: Option<Build>,
+    pub pull_policy: Option<String>,
     pub entrypoint: Option<Vec<String>>,
     pub command: Option<Vec<String>>,
     pub user: Option<String>,

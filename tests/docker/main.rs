@@ -72,6 +72,15 @@ fn configuration(service: &Service) -> Config {
 }
 
 #[test]
+fn compose_builds_the_image_once() {
+    let services = Compose::read().services;
+    let (init, worker) = (&services["init"], &services["worker"]);
+    assert_eq!(init.image, worker.image);
+    assert!(init.build.is_some() && worker.build.is_none());
+    assert_eq!(worker.pull_policy.as_deref(), Some("never"));
+}
+
+#[test]
 fn compose_build_contexts_and_mounts_exist() {
     let compose = Compose::read();
     for (name, service) in &compose.services {
