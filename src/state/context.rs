@@ -15,10 +15,7 @@ use crate::postgres::catalog::slot::{active_pid, read_slot};
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, Query, SqlSession};
 use crate::state::position::{self, PositionRow};
-use crate::state::recovery;
-
-/// The key of [`Lock::Setup`].
-pub(super) const SETUP_KEY: &str = "hashtextextended('outbox-tailer init', 0)";
+use crate::state::{recovery, schema::SETUP_KEY};
 
 pub(crate) struct Context<'a> {
     pub config: &'a Config,

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 
 use tokio_postgres::Row;
 
-use super::{context::SETUP_KEY, schema};
+use super::schema::{self, SETUP_KEY};
 use crate::config::Config;
 use crate::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
 use crate::core::{EventPosition, Lsn, UnpublishableEvent};

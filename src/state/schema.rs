@@ -15,6 +15,9 @@ pub(crate) const QUARANTINE_VERSION: i32 = 3;
 pub(crate) const VERIFICATION_VERSION: i32 = 4;
 const NEWEST_VERSION: i32 = VERIFICATION_VERSION;
 
+/// The key of the advisory lock that serializes setup commands.
+pub(super) const SETUP_KEY: &str = "hashtextextended('outbox-tailer init', 0)";
+
 /// Returns the lowest schema version that has the tables which the configuration needs.
 pub(crate) fn required_version(config: &Config) -> i32 {
     if config.verify.is_some() {
