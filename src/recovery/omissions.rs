@@ -3,9 +3,10 @@
 use std::fmt::Write as _;
 
 use postgres_protocol::escape::escape_literal;
-use tokio_postgres::Transaction;
+use tokio_postgres::{Transaction, types::Type};
 
 use crate::config::TableConfig;
+use crate::core::convert::Column;
 use crate::core::event::Time;
 use crate::core::quote;
 use crate::error::{Error, Result};
@@ -55,6 +56,13 @@ impl UnprovenOptions {
                 .because("no timestamp column is configured, and no column orders the events of all keys")
                 .with_hint("name the column with --since-column"));
         };
+        // PostgreSQL would silently ignore the zone.
+        let is_local = |it: &Column| it.name == *column && it.type_oid == Type::TIMESTAMP.oid();
+        if table.columns.iter().any(is_local) && has_time_zone(since) {
+            return Err(unusable()
+                .because(format!("column {} has no time zone", quote::value(column)))
+                .with_hint("omit the zone, and give the time as the column stores it"));
+        }
         let condition = format!("{} < {}", reading::column(column), escape_literal(since));
         let probe = format!("SELECT FROM {} WHERE {condition} LIMIT 0", table.from);
         match client.script(READ_TABLE, &probe).await {
@@ -70,6 +78,12 @@ impl UnprovenOptions {
             Err(e) => Err(e),
         }
     }
+}
+
+/// Returns whether a zone or an offset follows the time of day.
+fn has_time_zone(timestamp: &str) -> bool {
+    let (_, rest) = timestamp.split_once(':').unwrap_or_default();
+    rest.contains(|c: char| c.is_alphabetic() || c == '+' || c == '-')
 }
 
 /// Returns whether an SQLSTATE is a data exception, or reports an undefined column or operator.

@@ -1,5 +1,7 @@
 //! Decides what becomes of the missing events that might have been published before.
 
+use std::collections::HashSet;
+
 use tokio_postgres::Transaction;
 
 use crate::core::plural::{counted, counted_as};
@@ -60,6 +62,11 @@ impl Decision<'_, '_> {
         self.listed.extend(events);
     }
 
+    /// Returns whether a watermark separates the old rows of every table from the new ones.
+    fn is_proven(&self) -> bool {
+        self.rows.passed.is_some() && !self.has_lost_proof
+    }
+
     fn is_missing(&self, event: Digest) -> bool {
         (self.rows.events.of(event)).is_some_and(|found| found != Delivery::Delivered)
     }
@@ -68,10 +75,17 @@ impl Decision<'_, '_> {
         self.rows.events.of(event) == Some(Delivery::NoRecord)
     }
 
-    /// Omits the missing events that precede `--since`. They count as delivered, unless their topic
-    /// has all its records and so proves the opposite.
+    /// Omits the missing events that precede `--since`. They count as delivered only if they might
+    /// be older than their topic's records. The others are listed.
     async fn apply_bound(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         let (config, options) = (self.rows.config, &self.rows.plan.args.unproven);
+        if options.since.is_none() {
+            return Ok(());
+        }
+        let is_proven = self.is_proven();
+        let topics = self.found.topics.values();
+        let old = topics.flat_map(|topic| topic.expired.iter().chain(&topic.rewritten));
+        let old = HashSet::<&Digest>::from_iter(old);
         let (mut assumed, mut listed) = (Vec::new(), Vec::new());
         for (at, table) in self.rows.tables.iter().enumerate() {
             let bound = options.precedes_bound(transaction, &config.tables[at], table);
@@ -94,8 +108,9 @@ impl Decision<'_, '_> {
                 let labels = &mut self.rows.labels[at];
                 let topic =
                     (labels.read(&row, 1)).and_then(|label| self.found.topics.get(&label.topic));
-                let might_be_delivered =
-                    topic.is_some_and(|topic| topic.is_incomplete || !labels.has_ids());
+                let might_be_old = !is_proven || old.contains(&event);
+                let might_be_delivered = topic
+                    .is_some_and(|topic| topic.is_incomplete && might_be_old || !labels.has_ids());
                 if might_be_delivered && !options.omit_unproven {
                     assumed.push(event);
                 } else {
@@ -151,8 +166,7 @@ impl Decision<'_, '_> {
             });
         }
         let found = self.found;
-        let is_proven = self.rows.passed.is_some() && !self.has_lost_proof;
-        if !(is_proven || self.has_start || found.has_all_records()) {
+        if !(self.is_proven() || self.has_start || found.has_all_records()) {
             return self.ask(self.rows.events.missing_events(), true, |count| {
                 format!(
                     "{} not in the topic but might have been published earlier: the topic no longer has all of its records, and no watermark shows which rows Kafka has acknowledged",

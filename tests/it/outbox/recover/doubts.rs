@@ -247,6 +247,23 @@ fn a_lower_bound_lists_the_events_that_are_certainly_missing() {
 }
 
 #[apply(test)]
+fn a_lower_bound_never_counts_a_row_of_the_gap_as_delivered() {
+    let mut env = environment(RETENTION);
+    env.sql("ALTER TABLE outbox_event ALTER created_at TYPE timestamp");
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    delete_records(&env, 0);
+    env.insert(1, 3);
+    let since = |value| ["--since", value, "--since-column", "created_at"];
+    for value in ["2999-01-31 12:00Z", "2999-01-31 12:00-05"] {
+        let arguments = [&["recover"][..], &since(value)].concat();
+        env.assert_usage_error(&arguments, &["has no time zone"]);
+    }
+    let expected = json!({ "published": 0, "assumed_delivered": 0, "not_streamed": 3 });
+    assert_recovers(&env, &since("2999-01-31 12:00"), &expected);
+    assert_eq!(rows_after_pruning(&mut env), 3);
+}
+
+#[apply(test)]
 #[before_release]
 fn an_upgrade_without_the_slot_is_recovered_from_a_time_on() {
     let mut env = environment_on(Arc::new(Postgres::start_version("16", &[])), &[]);
