@@ -1,7 +1,7 @@
 //! Finds the missing events that must not be published to a compacted topic, because their key has
 //! a later record there. Consumers would take such an event for the key's latest state.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use tokio_postgres::Transaction;
 
@@ -32,11 +32,13 @@ struct KeyRows {
 }
 
 impl Superseded {
-    /// Searches among the events of the topics that might be compacted.
+    /// Searches among the events of the topics that might be compacted. `is_proven`: a watermark
+    /// separates the old rows from the new ones.
     pub(super) async fn find(
         rows: &mut OutboxRows<'_>,
         transaction: &Transaction<'_>,
         topics: &BTreeMap<String, TopicSearch>,
+        is_proven: bool,
     ) -> Result<Self> {
         let mut found = Self::default();
         // What a poller has not published cannot have been compacted.
@@ -45,6 +47,9 @@ impl Superseded {
         }
         let mut compacted = HashMap::<_, _>::from_iter(topics);
         compacted.retain(|_, topic| topic.is_compacted != Some(false));
+        let old =
+            (compacted.values()).flat_map(|topic| topic.rewritten.iter().chain(&topic.updated));
+        let old = HashSet::<Digest>::from_iter(old.copied());
         for (at, table) in rows.tables.iter().enumerate() {
             if !(compacted.keys()).any(|topic| table.topic.may_route_to(topic)) {
                 continue;
@@ -53,10 +58,14 @@ impl Superseded {
                 table.order_source,
                 EventOrder::Configured { .. } | EventOrder::Column(_) | EventOrder::PrimaryKey(_)
             );
+            // With a sequence, a row of the gap can precede a delivered one, and yet commit later.
+            let is_commit_order = table.order_source.is_revision();
             let mut judge = |by_topic: HashMap<String, KeyRows>| {
                 for (topic, of_key) in by_topic {
                     let is_known = is_ordered && topics[&topic].is_compacted.is_some();
-                    found.add(&topic, of_key, is_known);
+                    found.add(&topic, of_key, |event| {
+                        is_known && (is_commit_order || !is_proven || old.contains(&event))
+                    });
                 }
             };
             let sql = select(rows, table, &rows.labels[at].select_list());
@@ -87,15 +96,17 @@ impl Superseded {
         Ok(found)
     }
 
-    /// `is_known`: the topic is compacted, and the ranks are the order of the events.
-    fn add(&mut self, topic: &str, of_key: KeyRows, is_known: bool) {
+    /// `is_known`: the topic is compacted, and the event's rank is its place among the records.
+    fn add(&mut self, topic: &str, of_key: KeyRows, is_known: impl Fn(Digest) -> bool) {
         let Some(delivered) = of_key.delivered else {
             return;
         };
         for (rank, event) in of_key.missing {
             match rank.zip(delivered) {
                 Some((rank, delivered)) if rank > delivered => {}
-                Some((rank, delivered)) if rank < delivered && is_known => self.certain.push(event),
+                Some((rank, delivered)) if rank < delivered && is_known(event) => {
+                    self.certain.push(event)
+                }
                 _ => (self.possible.entry(topic.to_owned()).or_default()).push(event),
             }
         }

@@ -35,7 +35,8 @@ impl Decision<'_, '_> {
     /// Returns [`Self::listed`].
     pub(super) async fn make(mut self, transaction: &Transaction<'_>) -> Result<Vec<Digest>> {
         self.check_avro_keys()?;
-        let superseded = Superseded::find(self.rows, transaction, &self.found.topics).await?;
+        let (topics, is_proven) = (&self.found.topics, self.is_proven());
+        let superseded = Superseded::find(self.rows, transaction, topics, is_proven).await?;
         self.report.superseded = self.omit(&superseded.certain);
         self.apply_bound(transaction).await?;
         self.ask_about_expired();

@@ -189,6 +189,21 @@ fn recover_asks_if_it_is_unknown_which_event_of_a_compacted_key_is_later() {
 }
 
 #[apply(test)]
+fn recover_asks_if_a_lower_number_might_have_committed_later() {
+    let mut env = environment_on(Arc::new(Postgres::start(&[])), COMPACT);
+    let topic = &env.topic.name;
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\norder = 'n'\n"
+    )));
+    env.sql("SELECT nextval('outbox_event_n_seq')"); // a slow writer takes the first number
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 1));
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload, n) VALUES (1, 2, 'E', '{}', 1)");
+    env.assert_usage_error(&["recover"], &["1 event is not in topic", "order"]);
+    let expected = json!({ "published": 1, "superseded": 0 });
+    assert_recovers(&env, &["--repeat-unproven"], &expected);
+}
+
+#[apply(test)]
 #[before_release]
 fn recover_asks_if_it_is_unknown_whether_a_topic_is_compacted() {
     let mut env = compacted();
