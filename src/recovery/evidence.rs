@@ -187,7 +187,17 @@ impl Examination<'_, '_> {
         if let Some(found) = facts.other_database(&database(self.transaction).await?)
             && !self.rows.plan.args.accept_identity
         {
-            assessment.add(Doubt::new(Decline::OtherDatabase, found));
+            // A database that was only renamed still has its own watermarks.
+            let slot = &self.rows.config.postgres.slot;
+            let is_copy =
+                !self.is_sealed() && watermark::has_copies(self.transaction, slot).await?;
+            let found = match is_copy {
+                true => {
+                    found.with_hint("to publish from this copy from now on, add --accept-identity")
+                }
+                false => found,
+            };
+            assessment.add(Doubt::new(Decline::OtherDatabase, found).needs_choice(!is_copy));
         }
         Ok(())
     }

@@ -108,6 +108,23 @@ fn a_restored_dump_publishes_nothing_until_its_identity_is_accepted() {
 }
 
 #[apply(test)]
+fn a_copy_on_the_same_server_publishes_nothing_until_its_identity_is_accepted() {
+    let mut env = environment(&[]);
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    // This is how the state looks once a dump has been restored under another name.
+    env.sql(
+        "UPDATE outbox_tailer.position SET database = 'production';
+         CREATE TEMPORARY TABLE dump AS TABLE outbox_tailer.watermark;
+         DELETE FROM outbox_tailer.watermark;
+         INSERT INTO outbox_tailer.watermark TABLE dump",
+    );
+    env.insert(1, 3);
+    env.assert_usage_error(&["recover"], &["database production", "--accept-identity"]);
+    assert_eq!(env.topic.count(), 5);
+    assert_recovers(&env, &["--accept-identity"], &json!({ "published": 3 }));
+}
+
+#[apply(test)]
 fn recover_prints_every_doubt_and_continues_if_none_needs_a_choice() {
     let mut env = environment(&[]);
     env.sql("ALTER TABLE outbox_event ADD step int DEFAULT 1");
