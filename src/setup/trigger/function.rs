@@ -15,9 +15,10 @@ const EQUALS: &str = "OPERATOR(pg_catalog.=)";
 const IS_INSERT: &str = "TG_OP OPERATOR(pg_catalog.=) 'INSERT'";
 
 /// Lets the application's statement succeed after a migration has renamed a column, a label of the
-/// flag's enum, or the schema of its type. The row stays unmarked, so the worker halts at it. The
-/// subtransaction writes nothing, and so gets no transaction id.
-pub(super) const HANDLER: &str = "EXCEPTION WHEN undefined_column OR invalid_text_representation OR invalid_schema_name OR undefined_object OR undefined_function";
+/// flag's enum, or the schema of its type, or has given the name to a column of another type. The
+/// row stays unmarked, so the worker halts at it. The subtransaction writes nothing, and so gets no
+/// transaction id.
+pub(super) const HANDLER: &str = "EXCEPTION WHEN undefined_column OR datatype_mismatch OR invalid_text_representation OR invalid_schema_name OR undefined_object OR undefined_function";
 
 /// The value that the cutover trigger writes into the ownership column of new rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -99,6 +99,19 @@ fn a_rename_halts_the_worker_but_not_the_application() {
 }
 
 #[apply(test)]
+fn the_application_survives_a_marker_column_of_another_type() {
+    let mut env = polled("SELECT", "text");
+    cut_over(&env, &["--no-flag"]);
+    insert(&mut env, 0..1); // this session now has a plan for the old type
+    env.sql("ALTER TABLE outbox_event RENAME published_at TO former");
+    env.sql("ALTER TABLE outbox_event ADD published_at boolean");
+    insert(&mut env, 1..2);
+    let unmarked =
+        "SELECT count(*) FROM outbox_event WHERE former IS NULL AND published_at IS NULL";
+    assert_eq!(env.value::<i64>(unmarked), 1);
+}
+
+#[apply(test)]
 fn the_trigger_takes_no_transaction_id_and_only_a_cutover_upgrades_an_old_one() {
     let mut env = polled("SELECT", "text");
     cut_over(&env, &["--no-flag"]);
