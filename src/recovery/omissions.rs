@@ -6,9 +6,8 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Transaction, types::Type};
 
 use crate::config::TableConfig;
-use crate::core::convert::Column;
-use crate::core::event::Time;
 use crate::core::quote;
+use crate::core::{event::Time, pgoutput::Column};
 use crate::error::{Error, Result};
 use crate::outbox::reading::{self, READ_TABLE};
 use crate::outbox::{records::Digest, rows::StoredTable};

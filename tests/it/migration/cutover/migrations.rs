@@ -59,7 +59,7 @@ fn assert_streams(env: &mut TestEnv, mut worker: Worker, key: i64) {
     env.topic.wait_for([&last]);
     worker.stop();
     let mut keys = Vec::from_iter(env.topic.read().iter().map(|record| record.key()));
-    keys.sort();
+    keys.sort_by_key(|key| key.parse::<i64>().unwrap());
     assert_eq!(keys, Vec::from_iter((0..=key).map(|key| key.to_string())));
 }
 
