@@ -281,6 +281,7 @@ impl Sections {
             entries.push((entry.table.clone(), entry.validate()?));
         }
         let mut reserved = BTreeSet::from_iter(config.system_topics().map(str::to_owned));
+        reserved.insert(outbox::DEFAULT_DEAD_LETTER_TOPIC.to_owned()); // another service might use it
         for (_, table) in &entries {
             if let OnPoison::DeadLetter(topic) = &table.on_poison {
                 reserved.insert(topic.clone());

@@ -23,7 +23,7 @@ use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 
 const PREFIX_BYTES_MAX: usize = 200;
-const DEFAULT_DEAD_LETTER_TOPIC: &str = "outbox-tailer.dead-letters";
+pub(super) const DEFAULT_DEAD_LETTER_TOPIC: &str = "outbox-tailer.dead-letters";
 /// The header whose column numbers the events of a key, unless `order` names another column.
 const ORDER_HEADER: &str = "revision";
 

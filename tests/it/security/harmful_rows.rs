@@ -56,6 +56,7 @@ fn no_row_is_routed_to_a_reserved_topic() {
         &*witness,
         &dead,
         "outbox-tailer.witness",
+        "outbox-tailer.dead-letters",
         "__consumer_offsets",
     ];
     let ids = Vec::from_iter(
