@@ -44,6 +44,7 @@ pub(super) async fn find_missing(
     assessment: &mut Assessment,
 ) -> Result<Vec<Digest>> {
     rows.assign_withheld(transaction).await?;
+    rows.check_sizes(transaction).await?;
     let plan = rows.plan;
     let sealed = plan.row.as_ref().and_then(|row| {
         Some(UNIX_EPOCH + Duration::from_secs_f64(row.seal.as_ref()?.at) - CLOCK_SKEW)

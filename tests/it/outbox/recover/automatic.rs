@@ -170,6 +170,19 @@ fn one_of_two_workers_replaces_a_dropped_slot_under_load() {
 }
 
 #[apply(test)]
+fn a_row_above_the_size_limit_is_left_to_the_command() {
+    let mut env = environment("");
+    let settings = "row_bytes_max = 100_000\n[recover]\nautomatic = true";
+    env.configure(set().worker(format!("{EAGER}\n{settings}")));
+    drop_slot(&mut env);
+    env.insert(1, 2);
+    env.start_streaming().stop(); // small rows are recovered
+    drop_slot(&mut env);
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'E', to_jsonb(repeat('x', 200000)))");
+    declines(&mut env, "worker.row_bytes_max").stop();
+}
+
+#[apply(test)]
 fn a_deleted_event_is_left_to_an_operator_even_after_a_restart() {
     let mut env = environment("");
     drop_slot(&mut env);
