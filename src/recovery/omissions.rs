@@ -3,11 +3,11 @@
 use std::fmt::Write as _;
 
 use postgres_protocol::escape::escape_literal;
-use tokio_postgres::{Transaction, types::Type};
+use tokio_postgres::Transaction;
 
 use crate::config::TableConfig;
+use crate::core::event::Time;
 use crate::core::quote;
-use crate::core::{event::Time, pgoutput::Column};
 use crate::error::{Error, Result};
 use crate::outbox::reading::{self, READ_TABLE};
 use crate::outbox::{records::Digest, rows::StoredTable};
@@ -55,16 +55,15 @@ impl UnprovenOptions {
                 .because("no timestamp column is configured, and no column orders the events of all keys")
                 .with_hint("name the column with --since-column"));
         };
-        // PostgreSQL would silently ignore the zone.
-        let is_local = |it: &Column| it.name == *column && it.type_oid == Type::TIMESTAMP.oid();
-        if table.columns.iter().any(is_local) && has_time_zone(since) {
-            return Err(unusable()
-                .because(format!("column {} has no time zone", quote::value(column)))
-                .with_hint("omit the zone, and give the time as the column stores it"));
-        }
         let condition = format!("{} < {}", reading::column(column), escape_literal(since));
         let probe = format!("SELECT FROM {} WHERE {condition} LIMIT 0", table.from);
         match client.script(READ_TABLE, &probe).await {
+            // PostgreSQL would silently ignore the zone.
+            Ok(()) if has_time_zone(since) && is_local_time(client, table, column).await? => {
+                Err(unusable()
+                    .because(format!("column {} has no time zone", quote::value(column)))
+                    .with_hint("omit the zone, and give the time as the column stores it"))
+            }
             Ok(()) => Ok(Some(condition)),
             Err(e) if e.sqlstate().is_some_and(is_invalid_comparison) => {
                 let why = e.diagnostic().detail().unwrap_or_default().to_owned();
@@ -83,6 +82,16 @@ impl UnprovenOptions {
 fn has_time_zone(timestamp: &str) -> bool {
     let (_, rest) = timestamp.split_once(':').unwrap_or_default();
     rest.contains(|c: char| c.is_alphabetic() || c == '+' || c == '-')
+}
+
+/// Returns whether a column is a timestamp without a time zone, or a domain over one.
+async fn is_local_time(client: &impl Query, table: &StoredTable, column: &str) -> Result<bool> {
+    let sql = format!(
+        "SELECT pg_typeof(coalesce((SELECT {} FROM {} LIMIT 0), NULL)) = 'timestamp'::regtype",
+        reading::column(column),
+        table.from
+    );
+    client.one(READ_TABLE, &sql, &[]).await
 }
 
 /// Returns whether an SQLSTATE is a data exception, or reports an undefined column or operator.
