@@ -170,7 +170,6 @@ impl TopicPattern {
     pub fn may_route_to(&self, topic: &str) -> bool {
         match (&self.fixed, &self.allowed) {
             (Some(fixed), _) => fixed == topic,
-            _ if self.reserved.contains(topic) => false,
             (None, Some(allowed)) => allowed.contains(topic),
             (None, None) => {
                 let texts = &self.template.texts;
