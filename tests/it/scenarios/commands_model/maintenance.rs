@@ -38,7 +38,7 @@ impl History<'_> {
     /// Rewrites a table when the running command has just taken its snapshot.
     pub fn rewrite_beside(&mut self, step: Step) -> Result<(), postgres::Error> {
         self.commit();
-        if step.choice % 2 == 0 {
+        if step.choice.is_multiple_of(2) {
             let (began, known) = (Instant::now(), self.slots());
             while self.slots().is_subset(&known) && began.elapsed() < SLOT_WAIT {
                 std::thread::sleep(Duration::from_millis(2)); // the window is short
