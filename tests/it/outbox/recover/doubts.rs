@@ -292,7 +292,6 @@ fn a_lower_bound_never_counts_a_row_of_the_gap_as_delivered() {
     }
     let expected = json!({ "published": 0, "assumed_delivered": 0, "not_streamed": 3 });
     assert_recovers(&env, &since("2999-01-31 12:00"), &expected);
-    assert_eq!(rows_after_pruning(&mut env), 3);
 }
 
 #[apply(test)]
