@@ -134,7 +134,8 @@ fn the_new_slots_take_over_what_the_old_one_owes() {
     ));
     left.extend(env.texts::<Vec<_>>("SELECT event_id::text FROM outbox_event WHERE order_id = 2"));
     next_pass(&mut env);
-    left.insert(record_missing(&mut env, 1));
+    // The topic has this record, so the new worker's first pass releases the row.
+    record_missing(&mut env, 1);
 
     let shares = split(&mut env, alone);
     let owed = shares
