@@ -96,7 +96,7 @@ fn integers_and_decimals_are_exact() {
         -0.0e999999999999999999999 => 0
         1.5 => $: the value would have to be rounded to fit an int
         1e-999999999999999999999 => $: the value would have to be rounded...
-        1e999999999999999999999 => $: 1e999999999999999999999 is out of range...
+        1e999999999999999999999 => $: the value is out of range...
         "1" => $: expected an int, found a string"#,
     );
     check(
@@ -132,10 +132,13 @@ fn integers_and_decimals_are_exact() {
     let nines = "9".repeat(1000);
     check(&decimal(1000, 0), &format!("-{nines} => -{nines}"));
     let one_byte = json!({ "type": "fixed", "name": "F", "size": 1, "logicalType": "decimal", "precision": 3 });
-    check(&one_byte, "-128 => -128\n128 => $: 128 is out of range...");
+    check(
+        &one_byte,
+        "-128 => -128\n128 => $: the value is out of range...",
+    );
     check(
         &logical("bytes", "big-decimal"),
-        "1.50 => 1.50\n12e3 => 12e3\n1e3000000000 => $: 1e3000000000 is out of range...",
+        "1.50 => 1.50\n12e3 => 12e3\n1e3000000000 => $: the value is out of range...",
     );
 }
 
@@ -202,7 +205,7 @@ fn times_are_read_from_text_or_numbers() {
     check(
         &logical("int", "time-millis"),
         r#""23:59:59.999" => "23:59:59.999"
-        86400000 => $: 86400000 is out of range...
+        86400000 => $: the value is out of range...
         "08:30:00+01" => $: expected a time of day without an offset..."#,
     );
 }
