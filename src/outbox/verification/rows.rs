@@ -508,16 +508,19 @@ impl RowQuery {
 /// Returns the cheapest expression from which [`to_text`] gets the text of a column.
 fn column_sql(name: &str, type_oid: u32, bytes_max: Option<usize>) -> String {
     let column = reading::column(name);
-    let text = match Type::from_oid(type_oid) {
+    let bytes_max = bytes_max.and_then(|bytes| i32::try_from(bytes).ok());
+    let bytes = match Type::from_oid(type_oid) {
         Some(kind) if kind == Type::UUID || is_integer(&kind) => return column,
         // These casts call the output function: pg_cast.dat has no function for them.
         Some(Type::TIMESTAMP | Type::TIMESTAMPTZ) => return format!("{column}::text"),
-        Some(Type::TEXT | Type::VARCHAR | Type::JSON | Type::JSONB) => column,
+        Some(Type::TEXT | Type::VARCHAR | Type::JSON | Type::JSONB) if bytes_max.is_none() => {
+            return column;
+        }
         _ => reading::text(&column),
     };
-    match bytes_max.and_then(|bytes| i32::try_from(bytes).ok()) {
-        Some(bytes) => format!("substr(textsend(({text})::text), 1, {bytes})"),
-        None => text,
+    match bytes_max {
+        Some(limit) => format!("substr({bytes}, 1, {limit})"),
+        None => bytes,
     }
 }
 

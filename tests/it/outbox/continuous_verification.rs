@@ -58,6 +58,30 @@ pub fn unverified_ids(env: &TestEnv) -> Vec<String> {
 }
 
 #[apply(test)]
+fn a_limit_on_rows_does_not_change_what_a_pass_reads() {
+    let mut env = calm();
+    env.exempt(EVENTS, "the events are in another table");
+    env.sql(
+        "CREATE TYPE kind AS ENUM ('paid');
+         CREATE TABLE typed (id serial PRIMARY KEY, key numeric, kind kind, is_new boolean, payload bytea)",
+    );
+    let outbox = format!(
+        "[[outbox]]\ntable = 'typed'\ntopic = '{}'\nid = 'id'\nkey = 'key'\npayload = 'payload'\n\
+         headers = [{{ name = 'kind', column = 'kind' }}, {{ name = 'new', column = 'is_new' }}]\n",
+        env.topic.name
+    );
+    let worker = format!("{EAGER}\nrow_bytes_max = 1_000_000\n[verify]\n{EVERY_SECOND}");
+    env.configure(set().outbox(outbox).worker(worker));
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("INSERT INTO typed VALUES (DEFAULT, 1.5, 'paid', true, 'bytes')");
+    let result = next_pass(&mut env);
+    assert_eq!(result["compared_events"], 1);
+    assert_eq!(result["unverified_events"], json!({}));
+    worker.stop();
+}
+
+#[apply(test)]
 fn prune_keeps_a_missing_event_until_it_is_repaired_or_released() {
     let mut env = calm();
     env.exempt(EVENTS, "the test edits the topic");
