@@ -15,7 +15,7 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
         server.report(
             Note::Superuser,
             format!(
-                "role {} is a superuser: a worker would run the triggers and casts of the table's owner with those rights",
+                "role {} is a superuser: a worker would run the triggers and casts of the table's owner with those privileges",
                 server.role
             ),
             "a role with only REPLICATION and the worker's privileges",

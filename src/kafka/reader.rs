@@ -217,7 +217,7 @@ impl PartitionReader {
     }
 }
 
-/// What a new reader does if it is unknown whether its metadata comes from a fenced broker.
+/// The behaviour of a new reader if it is unknown whether its metadata comes from a fenced broker.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum IfUnknown {
     /// It reads anyway. The caller must be able to live with missing the newest records.

@@ -16,7 +16,7 @@ use crate::recovery::plan::RecoveryPlan;
 #[derive(Debug)]
 pub(super) struct Doubt {
     reason: Decline,
-    /// What was found, with counts. Its hints are the operator's choices.
+    /// The finding, with counts. Its hints are the operator's choices.
     finding: Diagnostic,
     stops: Stops,
 }

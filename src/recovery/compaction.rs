@@ -41,7 +41,7 @@ impl Superseded {
         is_proven: bool,
     ) -> Result<Self> {
         let mut found = Self::default();
-        // What a poller has not published cannot have been compacted.
+        // An event that a poller has not published cannot have been compacted.
         if rows.plan.backlog.is_some() || rows.events.missing() == 0 {
             return Ok(found);
         }

@@ -232,7 +232,7 @@ impl RecoveryPlan {
     }
 
     /// Returns whether [`Self::unproven_relations`] might have rows that were published long ago.
-    /// The new partitions beside a table that has become a partition do not: it has kept its rows.
+    /// The new siblings of a table that has become a partition do not: it has kept its rows.
     pub(super) fn has_lost_proof(&self, now: &Descriptor) -> bool {
         let Some(row) = &self.row else { return false };
         now.tables.iter().any(|(name, table)| {

@@ -15,7 +15,7 @@ use crate::recovery::omissions::{BOUND_CHOICE, CHOICES};
 use crate::recovery::{compaction::Superseded, deliveries::Delivery, topics::Findings};
 use crate::recovery::{report::RecoveryReport, rows::OutboxRows};
 
-/// Turns what the search has found into omissions and doubts.
+/// Turns the results of the search into omissions and doubts.
 pub(super) struct Decision<'a, 'r> {
     pub rows: &'a mut OutboxRows<'r>,
     pub found: &'a Findings,

@@ -34,9 +34,9 @@ const CUT_KEY_BYTES: usize = 64;
 /// The rows for which a recovery departs from their standing.
 #[derive(Default)]
 pub(super) struct WithheldRows {
-    /// By table OID, the rows that look unproven but are withheld.
+    /// By table OID, the rows that are withheld although their standing is unproven.
     held: BTreeMap<u32, BTreeSet<Digest>>,
-    /// By table OID, the rows that look withheld but are other events.
+    /// By table OID, the rows that are other events although their standing is withheld.
     released: BTreeMap<u32, BTreeSet<Digest>>,
     contests: Vec<Contest>,
     pub doubts: Vec<Diagnostic>,
@@ -216,7 +216,7 @@ impl NamedRow {
 }
 
 impl EntryMatcher<'_> {
-    /// Reads the rows that have the id and key of an entry, or that are unproven and look withheld.
+    /// Reads the rows that have the id and key of an entry, or that are unproven and have a withheld standing.
     async fn read_rows(&self, entries: &[WithheldEntry]) -> Result<BTreeMap<Vec<u8>, RowsOfId>> {
         let (table, standings) = (self.table, &self.table.standings);
         let event = &standings.event;

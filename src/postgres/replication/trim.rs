@@ -13,7 +13,7 @@ const VALUE_BYTES_MIN: usize = 4096;
 
 /// The progress through the message at the start of a buffer.
 pub(super) struct Trimmer {
-    /// The size of the message, without what has been cut so far.
+    /// The size of the message, less the bytes that were cut so far.
     bytes: usize,
     /// The offset of the first part that is not parsed yet. It can be beyond the buffer's end.
     at: usize,
@@ -57,7 +57,7 @@ impl Trimmer {
         })
     }
 
-    /// Processes what has arrived. Returns `None` while more is needed, and otherwise has corrected
+    /// Processes the new bytes. Returns `None` while more is needed, and otherwise has corrected
     /// the message's length.
     pub(super) fn advance(&mut self, buffer: &mut BytesMut) -> Option<()> {
         loop {

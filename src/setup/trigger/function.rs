@@ -63,7 +63,7 @@ impl Equality {
     }
 }
 
-/// What the function needs to know about a table, quoted for SQL.
+/// The columns and values that the function uses, quoted for SQL.
 pub(super) struct Parts<'a> {
     /// The ownership column.
     pub column: String,
