@@ -101,7 +101,7 @@ fn a_rename_halts_the_worker_but_not_the_application() {
 #[apply(test)]
 fn the_application_survives_a_marker_column_of_another_type() {
     let mut env = polled("SELECT", "text");
-    cut_over(&env, &["--no-flag"]);
+    cut_over(&env, FLAG);
     insert(&mut env, 0..1); // this session now has a plan for the old type
     env.sql("ALTER TABLE outbox_event RENAME published_at TO former");
     env.sql("ALTER TABLE outbox_event ADD published_at boolean");
