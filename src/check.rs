@@ -12,7 +12,7 @@ pub(crate) mod kinds;
 pub(crate) mod publication;
 pub(crate) mod schemas;
 mod security;
-mod server;
+pub(crate) mod server;
 pub(crate) mod slot;
 pub(crate) mod tables;
 mod topics;

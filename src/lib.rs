@@ -38,8 +38,10 @@
 //! - `recovery`: replaces a lost slot, after publishing the missing events.
 //! - `debezium`: translates a connector's configuration.
 //! - `check`: the checks of `outbox-tailer check`.
+//! - `worker_role`: grants the worker's role its privileges.
+//! - `migration`: takes an outbox over from pollers or Debezium, hands it back, or moves it to another server.
 //! - `worker`: runs streaming sessions, and serves metrics, health checks and the status page.
-//! - `cli`: the command line, with one file for each command.
+//! - `cli`: the command line, with one file for each other command.
 //! - `internal`: items beyond the library that the binary and `tests/` use.
 #![warn(unreachable_pub)]
 #![cfg_attr(
@@ -68,6 +70,8 @@ pub mod internal;
 #[cfg(feature = "worker")]
 mod kafka;
 #[cfg(feature = "worker")]
+mod migration;
+#[cfg(feature = "worker")]
 mod outbox;
 #[cfg(feature = "worker")]
 mod output;
@@ -83,3 +87,5 @@ mod signals;
 mod state;
 #[cfg(feature = "worker")]
 mod worker;
+#[cfg(feature = "worker")]
+mod worker_role;

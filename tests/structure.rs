@@ -116,9 +116,26 @@ fn only_the_state_module_uses_audit_action_names() {
 }
 
 /// The top-level modules in dependency order: each may only use those listed before it.
-const LAYERS: [&str; 17] = [
-    "core", "compat", "error", "output", "signals", "config", "kafka", "postgres", "state",
-    "outbox", "setup", "recovery", "debezium", "check", "worker", "cli", "internal",
+const LAYERS: [&str; 19] = [
+    "core",
+    "compat",
+    "error",
+    "output",
+    "signals",
+    "config",
+    "kafka",
+    "postgres",
+    "state",
+    "outbox",
+    "setup",
+    "recovery",
+    "debezium",
+    "check",
+    "worker_role",
+    "migration",
+    "worker",
+    "cli",
+    "internal",
 ];
 
 /// Returns a file's module path, such as `core::relay` for `src/core/relay.rs`.

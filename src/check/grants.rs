@@ -1,22 +1,18 @@
-//! Finds the privileges that a command needs and a role lacks, with the statements that grant them, and
-//! grants the worker's role those of `run`.
+//! Finds the privileges that a command needs and a role lacks, with the statements that grant them.
 
 use postgres_protocol::escape::escape_literal;
-use serde::Serialize;
-use tokio_postgres::{Client, error::SqlState};
+use tokio_postgres::Client;
 
 use super::finding::Finding;
 use super::kinds::{Fault, Note, Warning};
 use super::server::{REPLICATION_ADVICE, Server};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, quoted_identifier};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::outbox::reused_ids::{NumberedTable, numbered_tables};
-use crate::output::{out_sql, outln};
-use crate::postgres::{CouldNot, Query, catalog::descriptor::table_parameters, query::Params};
-use crate::setup::options::InitOptions;
+use crate::postgres::{Query, catalog::descriptor::table_parameters, query::Params};
 use crate::state::ownership::{self, Ownership, OwnershipPhase};
-use crate::state::{context::Context, schema};
+use crate::state::schema;
 use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies, VerifiesImplicitly};
 use Purpose::{Backfill, Cutover, Init, Prune, Recover, Run, Skip, Verify};
 
@@ -205,7 +201,7 @@ UNION
 SELECT format('SELECT (%I) ON %s', name, oid::regclass) FROM wanted WHERE NOT has_column_privilege($ROLE, oid, name, 'SELECT')";
 
 /// Compares the privileges of a role with those that a command needs.
-pub(super) struct RolePrivileges<'a> {
+pub(crate) struct RolePrivileges<'a> {
     server: &'a Server,
     purpose: Purpose,
     /// Whether to include the privileges that are useful, but not required.
@@ -233,6 +229,14 @@ impl<'a> RolePrivileges<'a> {
             }),
             schemas,
             tables,
+        }
+    }
+
+    /// Covers the privileges that the worker's role should be granted, including the optional ones.
+    pub(crate) fn to_grant(server: &'a Server, role: &str) -> Self {
+        RolePrivileges {
+            is_granting: true,
+            ..RolePrivileges::new(server, Run, Some(role))
         }
     }
 
@@ -308,7 +312,7 @@ impl<'a> RolePrivileges<'a> {
 
     /// Returns the privileges that a worker lacks, in GRANT syntax. During a cutover they include those
     /// with which it detects that the pollers have finished.
-    async fn lacked_by_worker(&self) -> Result<Vec<String>> {
+    pub(crate) async fn lacked_by_worker(&self) -> Result<Vec<String>> {
         let Server { config, sql, .. } = self.server;
         let mut lacks = self.lacking().await?.concat();
         if ownership::table_exists(&sql.client).await?
@@ -401,6 +405,45 @@ impl<'a> RolePrivileges<'a> {
         self.check_row_security("row_security_active(c.oid)").await
     }
 
+    /// Returns what still keeps the worker's role `name` from running. `denied` could not be granted.
+    pub(crate) async fn findings_after_granting(
+        &self,
+        name: &str,
+        denied: &[String],
+    ) -> Result<Vec<Finding>> {
+        let RolePrivileges { server, role, .. } = self;
+        let needed = "a login role with REPLICATION";
+        match attributes(&server.sql.client, name).await? {
+        Some((false, _)) => server.report(
+            Note::RoleLogin,
+            format!("role {role} cannot log in, and its members do not inherit the REPLICATION attribute"),
+            needed,
+            format!("create each role that the worker logs in as with LOGIN REPLICATION IN ROLE {role}"),
+        ),
+        Some((_, false)) => server.report(
+            Fault::RoleReplication,
+            format!("role {role} lacks the REPLICATION attribute, which GRANT cannot give"),
+            needed,
+            format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}"),
+        ),
+        _ => {}
+    }
+        if !denied.is_empty() {
+            server.report(
+                Fault::Privileges,
+                format!(
+                    "role {} cannot grant these privileges to role {role}: {}",
+                    server.role,
+                    denied.join("; ")
+                ),
+                "the privileges that `outbox-tailer run` uses",
+                self.grants(denied) + " -- as the owner of each object",
+            );
+        }
+        self.check_row_security(HAS_ROW_SECURITY).await?;
+        Ok(server.findings.take())
+    }
+
     /// Reports a fault if the command reads an outbox table `c` to which row-level security `applies`.
     /// Hidden rows would count as delivered, so this program's sessions make such queries fail.
     async fn check_row_security(&self, applies: &str) -> Result<()> {
@@ -429,11 +472,11 @@ impl<'a> RolePrivileges<'a> {
     }
 
     /// Returns the statement that grants `privileges` to the role.
-    fn grant(&self, privileges: &str) -> String {
+    pub(crate) fn grant(&self, privileges: &str) -> String {
         format!("GRANT {privileges} TO {};", self.role)
     }
 
-    fn grants(&self, lacks: &[String]) -> String {
+    pub(crate) fn grants(&self, lacks: &[String]) -> String {
         Vec::from_iter(lacks.iter().map(|what| self.grant(what))).join(" ")
     }
 
@@ -452,16 +495,6 @@ impl<'a> RolePrivileges<'a> {
 
 const HAS_SCHEMA: &str = "to_regnamespace('outbox_tailer') IS NOT NULL";
 
-/// What a command has done for the worker's role.
-#[derive(Serialize)]
-pub(crate) struct WorkerGrants {
-    name: String,
-    /// The privileges that the role did not have before, in GRANT syntax.
-    granted: Vec<String>,
-    /// The privileges and attributes that the role still lacks.
-    missing: Vec<Finding>,
-}
-
 /// Whether row-level security applies to `$ROLE` on table `c` (PostgreSQL manual, "Row Security Policies").
 const HAS_ROW_SECURITY: &str = "
 c.relrowsecurity AND (c.relforcerowsecurity OR NOT pg_has_role($ROLE, c.relowner, 'USAGE'))
@@ -477,14 +510,8 @@ async fn attributes(client: &Client, role: &str) -> Result<Option<(bool, bool)>>
         .await
 }
 
-fn worker_role<'a>(ctx: &Context<'a>, args: &'a InitOptions) -> Option<&'a str> {
-    args.worker_role
-        .as_deref()
-        .or(ctx.config.postgres.worker_role.as_deref())
-}
-
 /// Describes the problem if the worker's role is named and does not exist.
-pub(super) async fn missing_role(
+pub(crate) async fn missing_role(
     client: &Client,
     role: Option<&str>,
 ) -> Result<Option<Diagnostic>> {
@@ -495,104 +522,4 @@ pub(super) async fn missing_role(
     Ok(Some(Diagnostic::new(format!("the worker's role {role} does not exist")).with_hint(format!(
         "correct --worker-role or postgres.worker_role, or have a superuser run `CREATE ROLE {role} LOGIN REPLICATION;`"
     ))))
-}
-
-/// Fails if the worker's role is named and does not exist.
-pub(crate) async fn require_worker_role(ctx: &Context<'_>, args: &InitOptions) -> Result<()> {
-    let missing = missing_role(ctx.client(), worker_role(ctx, args)).await?;
-    missing.map(Error::usage).map_or(Ok(()), Err)
-}
-
-/// Grants the missing privileges if the worker's role is named, and prints them. Schema
-/// `outbox_tailer` must exist, except in a dry run. Nothing is revoked, because other commands and slots
-/// may share the role.
-pub(crate) async fn grant_to_worker(
-    ctx: &Context<'_>,
-    args: &InitOptions,
-) -> Result<Option<WorkerGrants>> {
-    let Some(name) = worker_role(ctx, args) else {
-        return Ok(None);
-    };
-    let server = Server::connect(ctx.config).await?;
-    let client = &server.sql.client;
-    let role = quoted_identifier(name);
-    let worker = RolePrivileges {
-        is_granting: true,
-        ..RolePrivileges::new(&server, Run, Some(name))
-    };
-
-    let mut granted = worker.lacked_by_worker().await?;
-    let mut denied = Vec::new();
-    if ctx.dry_run {
-        for privileges in &granted {
-            out_sql!("{}", worker.grant(privileges));
-        }
-    } else if !granted.is_empty() {
-        // One transaction is the usual case. Otherwise, grant as much as possible.
-        if !try_grant(client, &worker.grants(&granted)).await? {
-            for privileges in &granted {
-                try_grant(client, &worker.grant(privileges)).await?;
-            }
-        }
-        // Without the grant option, GRANT can also succeed with only a warning (PostgreSQL manual, "GRANT").
-        denied = worker.lacked_by_worker().await?;
-        let object = |privileges: &str| Some(privileges.split_once(" ON ")?.1.to_owned());
-        granted.retain(|wanted| denied.iter().all(|lacked| object(lacked) != object(wanted)));
-        for privileges in &granted {
-            outln!("granted {privileges} to role {role}");
-        }
-    }
-
-    let needed = "a login role with REPLICATION";
-    match attributes(client, name).await? {
-        Some((false, _)) => server.report(
-            Note::RoleLogin,
-            format!("role {role} cannot log in, and its members do not inherit the REPLICATION attribute"),
-            needed,
-            format!("create each role that the worker logs in as with LOGIN REPLICATION IN ROLE {role}"),
-        ),
-        Some((_, false)) => server.report(
-            Fault::RoleReplication,
-            format!("role {role} lacks the REPLICATION attribute, which GRANT cannot give"),
-            needed,
-            format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}"),
-        ),
-        _ => {}
-    }
-    if !denied.is_empty() {
-        server.report(
-            Fault::Privileges,
-            format!(
-                "role {} cannot grant these privileges to role {role}: {}",
-                server.role,
-                denied.join("; ")
-            ),
-            "the privileges that `outbox-tailer run` uses",
-            worker.grants(&denied) + " -- as the owner of each object",
-        );
-    }
-    worker.check_row_security(HAS_ROW_SECURITY).await?;
-    let missing = server.findings.take();
-    for finding @ Finding { found, fix, .. } in &missing {
-        if finding.is_fault() {
-            outln!("warning: the worker cannot run yet: {found}; to fix this: {fix}");
-        } else {
-            outln!("note: {found}; {fix}");
-        }
-    }
-    Ok(Some(WorkerGrants {
-        name: name.to_owned(),
-        granted,
-        missing,
-    }))
-}
-
-/// Returns `false` if the current role may not run the statements.
-async fn try_grant(client: &Client, statements: &str) -> Result<bool> {
-    match client.batch_execute(statements).await {
-        Err(e) if e.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(false),
-        result => result
-            .map(|()| true)
-            .could_not("grant privileges to the worker's role"),
-    }
 }

@@ -21,7 +21,7 @@ use Platform::{Azure, CloudNativePg, CloudSql, Neon, Other, Patroni, Rds, SelfMa
 pub(super) const REPLICATION_ADVICE: &str = "requires a superuser or the managed service's admin role; on RDS and Aurora, GRANT rds_replication to the role instead";
 
 /// A connection to the primary, together with its role, database and settings.
-pub(super) struct Server {
+pub(crate) struct Server {
     pub config: Config,
     pub sql: SqlSession,
     pub findings: Findings,
@@ -36,7 +36,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) async fn connect(config: &Config) -> Result<Self> {
+    pub(crate) async fn connect(config: &Config) -> Result<Self> {
         let sql = postgres::connect(&config.postgres).await?;
         Self::new(config, sql, Findings::default()).await
     }
@@ -314,7 +314,7 @@ fn pooler(findings: &Findings, is_fault: bool, found: &str) {
 /// `wal_level` and other settings on the command line ("PostgreSQL parameters controlled by Patroni" in its manual), and
 /// CloudNativePG disables the statement by default. Hosted services give no user the superuser that it requires.
 #[derive(Clone, Copy, PartialEq)]
-pub(super) enum Platform {
+pub(crate) enum Platform {
     SelfManaged,
     Patroni,
     CloudNativePg,

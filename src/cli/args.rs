@@ -8,12 +8,13 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::check::CheckArgs;
 use crate::config::{Overrides, duration};
+use crate::migration::{adopt::AdoptArgs, cutover::CutoverArgs};
+use crate::migration::{handback::HandbackArgs, handover::HandoverArgs};
 use crate::outbox::selection::Selection;
 use crate::outbox::verification::locate::LocateArgs;
 use crate::outbox::verification::verdict::Verdict;
-use crate::recovery::{RecoverOptions, UnprovenOptions};
+use crate::recovery::RecoverOptions;
 use crate::setup::options::InitOptions;
-use crate::setup::trigger::FlagArgs;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
 #[derive(Debug, Parser)]
@@ -291,56 +292,6 @@ pub struct PeekArgs {
 }
 
 #[derive(Debug, Args)]
-pub struct CutoverArgs {
-    /// Timestamp column that pollers set when they publish a row; a repeated cutover reuses the
-    /// previous one [default: published_at]
-    #[arg(long, value_name = "NAME")]
-    pub column: Option<String>,
-    #[command(flatten)]
-    pub flag: FlagArgs,
-    /// Confirm that pollers select rows by the timestamp column only, even if the table has a
-    /// status column or the previous cutover used --flag
-    #[arg(long, hide_short_help = true, conflicts_with = "flag")]
-    pub no_flag: bool,
-    /// Publish the pending rows that stopped pollers left behind
-    #[arg(long)]
-    pub drain: bool,
-    /// For a poller that tracks its progress by ID and is stopped: the last ID that it published
-    #[arg(long, value_name = "ID", conflicts_with_all = ["column", "flag", "drain", "for_good"])]
-    pub after_id: Option<String>,
-    /// Column that --after-id refers to [default: the configured id column]
-    #[arg(long, value_name = "NAME", requires = "after_id")]
-    pub id_column: Option<String>,
-    /// Remove the cutover trigger, so that the pollers' timestamp column can be dropped; handback
-    /// is then impossible
-    #[arg(long, conflicts_with_all = ["flag", "drain"])]
-    pub for_good: bool,
-    /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
-    #[arg(long, value_name = "ROLE")]
-    pub worker_role: Option<String>,
-    /// Print the planned steps without changing anything
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Seconds to wait for locks and for older transactions
-    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
-    pub wait: u64,
-}
-
-#[derive(Debug, Args)]
-pub struct HandbackArgs {
-    /// Print the planned steps without changing anything
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Hand back even if Kafka lacks events that the pollers will not deliver; give the slot's name to confirm
-    #[arg(long, hide_short_help = true, value_name = "SLOT")]
-    pub give_up_undelivered: Option<String>,
-    /// Seconds to wait for a worker and for locks; there is no limit once new events are being held
-    /// back for the pollers
-    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
-    pub wait: u64,
-}
-
-#[derive(Debug, Args)]
 pub struct VerifyArgs {
     #[command(flatten)]
     pub selection: Selection,
@@ -466,60 +417,6 @@ pub struct AcceptGapArgs {
     /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
-}
-
-#[derive(Debug, Args, Default)]
-pub struct AdoptArgs {
-    /// Debezium connector configuration: Kafka Connect JSON or properties, a Strimzi
-    /// KafkaConnector, or Debezium Server's application.properties
-    #[arg(value_name = "CONNECTOR_FILE")]
-    pub connector: PathBuf,
-    /// Kafka Connect worker configuration, whose converters apply if the connector sets none
-    #[arg(long, value_name = "FILE")]
-    pub worker: Option<PathBuf>,
-    /// Write the translated configuration to this file, which must not exist
-    #[arg(long, value_name = "FILE")]
-    pub write: Option<PathBuf>,
-    /// Take over despite the listed differences from the connector's behaviour
-    #[arg(long)]
-    pub accept_differences: bool,
-    /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
-    #[arg(long, value_name = "ROLE")]
-    pub worker_role: Option<String>,
-    /// Print the planned steps without changing anything
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Seconds to wait for Debezium to confirm its position to the slot, and again for the
-    /// connector to be stopped
-    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
-    pub wait: u64,
-}
-
-#[derive(Debug, Args)]
-#[command(group = clap::ArgGroup::new("side").required(true))]
-pub struct HandoverArgs {
-    /// On the old server, after stopping writes to the outbox: publish the remaining events and end
-    /// streaming there
-    #[arg(long, group = "side")]
-    #[arg(conflicts_with_all = ["repeat_unproven", "omit_unproven", "since"])]
-    pub seal: bool,
-    /// On the new server: publish any missing events and resume streaming there
-    #[arg(long, group = "side")]
-    pub accept: bool,
-    /// Skip an event that cannot be published; can be repeated
-    #[arg(long, value_name = "EVENT_ID", conflicts_with = "seal")]
-    pub skip: Vec<String>,
-    #[command(flatten)]
-    pub unproven: UnprovenOptions,
-    /// Create a slot although logical decoding messages emitted since the seal cannot be recovered
-    #[arg(long, hide_short_help = true, conflicts_with = "seal")]
-    pub abandon_messages: bool,
-    /// Print the planned steps without changing anything
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Seconds to wait for locks and for the remaining events to be published
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    pub wait: u64,
 }
 
 #[derive(Debug, Args)]

@@ -1,13 +1,10 @@
-//! The subcommands of the command line, one module each.
+//! The subcommands of the command line, one module each. [`crate::migration`] has the others.
 
 pub(crate) mod accept_gap;
-pub(crate) mod adopt;
 pub(crate) mod backfill;
 pub(crate) mod check;
-pub(crate) mod cutover;
 pub(crate) mod demo;
 pub(crate) mod drop;
-pub(crate) mod handback;
 pub(crate) mod handover;
 pub(crate) mod init;
 pub(crate) mod manual;

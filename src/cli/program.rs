@@ -10,13 +10,14 @@ use tokio::{runtime::Builder, sync::watch};
 use crate::check::Purpose;
 use crate::cli::args::{Cli, Command, GlobalArgs, LogFormat};
 use crate::cli::commands::{
-    accept_gap, adopt, backfill, check, cutover, demo, drop, handback, handover, init, manual,
-    parked, peek, prune, recover, repair, skip, status, unverified, verify,
+    accept_gap, backfill, check, demo, drop, handover, init, manual, parked, peek, prune, recover,
+    repair, skip, status, unverified, verify,
 };
 use crate::cli::terminal::logs::{EscapedFields, EscapedJson};
 use crate::cli::terminal::{Terminal, suggestions};
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
+use crate::migration::{adopt, cutover, handback};
 use crate::outbox::verification::locate;
 use crate::output::{self, Sink as _, visible};
 use crate::signals;
@@ -81,7 +82,10 @@ async fn command(cli: Cli) -> Result<u8> {
                 .await
                 .map(|()| 0);
         }
-        Command::Adopt(args) => return adopt::adopt(&cli.common, args).await.map(|()| 0),
+        Command::Adopt(args) => {
+            let file = cli.common.config.as_deref();
+            return adopt::adopt(file, &overrides, args).await.map(|()| 0);
+        }
         Command::Manual(args) => return manual::manual(args).map(|()| 0),
         Command::Run(args) => {
             signals::handle_hangups()?;

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::check::{Purpose, grants, hazards, require_privileges, require_replication};
+use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::{Config, TableConfig};
 use crate::error::Result;
 use crate::outbox::existing_rows::faulty_table;
@@ -14,6 +14,7 @@ use crate::setup::{
 };
 use crate::state::context::{Context, Lock};
 use crate::state::tables::{self, Scope};
+use crate::worker_role::{grant_to_worker, require_worker_role};
 
 /// Creates the missing objects, keeps suitable existing ones, and prints each step.
 ///
@@ -42,7 +43,7 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         return lost_topic::accept(&mut ctx, topic).await;
     }
     require_replication(config).await?;
-    grants::require_worker_role(&ctx, args).await?;
+    require_worker_role(&ctx, args).await?;
     preconditions::refuse_after_handback(&ctx).await?;
     if args.sample {
         migrations::create_sample(&mut ctx).await?;
@@ -66,7 +67,7 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     };
     hazards::warn(hazards::check(config, is_due).await);
     // A running worker needs its privileges on a table as soon as that is added.
-    let grants = grants::grant_to_worker(&ctx, args).await?;
+    let grants = grant_to_worker(&ctx, args).await?;
     let mut outcome = init::complete(&mut ctx, args, found).await?;
     outcome.left_out.append(&mut left_out);
     verification::set_up(&ctx).await?;

@@ -11,16 +11,15 @@
 //! Nothing changes for Debezium before the last step, and every step can be rerun.
 
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Deserialize as _;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::check::{grants, require_replication};
-use crate::cli::args::{AdoptArgs, GlobalArgs};
-use crate::config::{self, Config, reject_if, reject_with_hint};
+use crate::check::require_replication;
+use crate::config::{self, Config, Overrides, reject_if, reject_with_hint};
 use crate::core::Lsn;
 use crate::core::quote::Command;
 use crate::core::start_check::{Slot, WORKER_NAME};
@@ -41,16 +40,43 @@ use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
 use crate::state::diagnosis::StartProblem;
 use crate::state::tables::{self, Scope};
+use crate::worker_role::{grant_to_worker, require_worker_role};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, clap::Args, Default)]
+pub struct AdoptArgs {
+    /// Debezium connector configuration: Kafka Connect JSON or properties, a Strimzi
+    /// KafkaConnector, or Debezium Server's application.properties
+    #[arg(value_name = "CONNECTOR_FILE")]
+    pub connector: PathBuf,
+    /// Kafka Connect worker configuration, whose converters apply if the connector sets none
+    #[arg(long, value_name = "FILE")]
+    pub worker: Option<PathBuf>,
+    /// Write the translated configuration to this file, which must not exist
+    #[arg(long, value_name = "FILE")]
+    pub write: Option<PathBuf>,
+    /// Take over despite the listed differences from the connector's behaviour
+    #[arg(long)]
+    pub accept_differences: bool,
+    /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
+    #[arg(long, value_name = "ROLE")]
+    pub worker_role: Option<String>,
+    /// Print the planned steps without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Seconds to wait for Debezium to confirm its position to the slot, and again for the
+    /// connector to be stopped
+    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+    pub wait: u64,
+}
 
 /// Prints how a connector's settings translate. With a configuration file, it also takes over the
 /// connector's slot.
 ///
 /// A configuration error is returned before anything changes. A transient error means that Debezium
 /// did not reach the barrier LSN, or was not stopped, in time.
-pub(crate) async fn adopt(common: &GlobalArgs, args: &AdoptArgs) -> Result<()> {
-    let path = common.config.as_deref();
+pub(crate) async fn adopt(path: Option<&Path>, flags: &Overrides, args: &AdoptArgs) -> Result<()> {
     reject_with_hint(
         path.is_some() && args.write.is_some(),
         "--write cannot be combined with --config",
@@ -62,13 +88,13 @@ pub(crate) async fn adopt(common: &GlobalArgs, args: &AdoptArgs) -> Result<()> {
         "add it when you take over with the generated configuration",
     )?;
     let config = path
-        .map(|_| config::load(path, config::environment(), &common.overrides()))
+        .map(|_| config::load(path, config::environment(), flags))
         .transpose()?;
     let ours = config.as_ref().map(|config| &config.postgres);
     let (plan, database) = connector::read(
         &args.connector,
         args.worker.as_deref(),
-        common.brokers.as_deref(),
+        flags.brokers.as_deref(),
         ours,
     )
     .await?;
@@ -174,12 +200,12 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     };
     let ctx = &mut Context::open(config, &[Lock::Setup], args.dry_run, args.wait).await?;
     let name = ctx.slot_name();
-    grants::require_worker_role(ctx, &options).await?;
+    require_worker_role(ctx, &options).await?;
     preconditions::refuse_other_stream(ctx).await?;
     let slot = connector_slot(ctx).await?;
     if ctx.row().await?.is_some() {
         check_no_other_client(ctx).await?;
-        grants::grant_to_worker(ctx, &options).await?;
+        grant_to_worker(ctx, &options).await?;
         return say(&format!(
             "replication slot {name} is already adopted; start the worker with `outbox-tailer run`"
         ));
@@ -209,7 +235,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
 
     kafka::validate_new_topics(ctx).await?;
     let epoch = init::create_topics_and_schema(ctx, &options).await?;
-    grants::grant_to_worker(ctx, &options).await?;
+    grant_to_worker(ctx, &options).await?;
     publication::create(ctx).await?;
     if args.dry_run {
         outln!(

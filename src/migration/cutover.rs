@@ -27,8 +27,7 @@ use tokio::time::{Instant, sleep};
 
 use self::flag_values::FlagValues;
 use self::shared::{mark_delivered, triggers_sql, update_sql};
-use crate::check::{grants, hazards, require_replication};
-use crate::cli::args::CutoverArgs;
+use crate::check::{hazards, require_replication};
 use crate::config::{Config, TableConfig};
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind, Refusal, Result};
@@ -39,13 +38,14 @@ use crate::setup::errors::handback_unfinished;
 use crate::setup::locks::{alter_tables, lock_command, lock_out_writers};
 use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::preconditions::refuse_other_stream;
-use crate::setup::trigger::{CutoverTable, TriggerMode};
+use crate::setup::trigger::{CutoverTable, FlagArgs, TriggerMode};
 use crate::setup::{init, options::InitOptions, verification};
 use crate::signals::interruptible;
 use crate::state::audit::{AuditAction, CutoverDetail};
 use crate::state::context::{Context, Lock};
 use crate::state::ownership::{self, Ownership, OwnershipPhase};
 use crate::state::{deletes, position, snapshot::StateSnapshot};
+use crate::worker_role::{grant_to_worker, require_worker_role};
 
 /// If the pollers deliver nothing for this long, the command warns that they might not be running.
 const IDLE_POLLERS: Duration = Duration::from_secs(30);
@@ -53,6 +53,42 @@ const IDLE_POLLERS: Duration = Duration::from_secs(30);
 /// (VACUUM FULL, CLUSTER) can move rows to pages that were already processed.
 const PASSES: usize = 3;
 const NO_OWNERSHIP: &str = "outbox_tailer.ownership has no row for this cutover";
+
+#[derive(Debug, clap::Args)]
+pub struct CutoverArgs {
+    /// Timestamp column that pollers set when they publish a row; a repeated cutover reuses the
+    /// previous one [default: published_at]
+    #[arg(long, value_name = "NAME")]
+    pub column: Option<String>,
+    #[command(flatten)]
+    pub flag: FlagArgs,
+    /// Confirm that pollers select rows by the timestamp column only, even if the table has a
+    /// status column or the previous cutover used --flag
+    #[arg(long, hide_short_help = true, conflicts_with = "flag")]
+    pub no_flag: bool,
+    /// Publish the pending rows that stopped pollers left behind
+    #[arg(long)]
+    pub drain: bool,
+    /// For a poller that tracks its progress by ID and is stopped: the last ID that it published
+    #[arg(long, value_name = "ID", conflicts_with_all = ["column", "flag", "drain", "for_good"])]
+    pub after_id: Option<String>,
+    /// Column that --after-id refers to [default: the configured id column]
+    #[arg(long, value_name = "NAME", requires = "after_id")]
+    pub id_column: Option<String>,
+    /// Remove the cutover trigger, so that the pollers' timestamp column can be dropped; handback
+    /// is then impossible
+    #[arg(long, conflicts_with_all = ["flag", "drain"])]
+    pub for_good: bool,
+    /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
+    #[arg(long, value_name = "ROLE")]
+    pub worker_role: Option<String>,
+    /// Print the planned steps without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Seconds to wait for locks and for older transactions
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
 
 /// Switches delivery from the pollers to the worker, and prints each step.
 ///
@@ -76,7 +112,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         ..InitOptions::default()
     };
     require_replication(config).await?;
-    grants::require_worker_role(ctx, setup).await?;
+    require_worker_role(ctx, setup).await?;
     refuse_other_stream(ctx).await?;
     ctx.disable_statement_timeout().await?;
     for warning in delayed::warnings(ctx.client(), config).await? {
@@ -84,7 +120,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     }
     if let Some(id) = &args.after_id {
         after_id::cutover(ctx, setup, id, args.id_column.as_deref()).await?;
-        return grants::grant_to_worker(ctx, setup).await.map(drop);
+        return grant_to_worker(ctx, setup).await.map(drop);
     }
     if args.for_good {
         return permanent::make_permanent(ctx).await;
@@ -148,7 +184,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         if ownership.phase != OwnershipPhase::Streaming {
             needs_trigger = !is_intact;
         } else if is_intact && is_done(ctx, ownership, tables).await? {
-            return grants::grant_to_worker(ctx, setup).await.map(drop);
+            return grant_to_worker(ctx, setup).await.map(drop);
         } else {
             rerun::require_stream_caught_up(ctx).await?;
             if args.drain {
@@ -192,7 +228,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if needs_trigger && !ctx.dry_run {
         install_trigger(ctx, tables, column, keys_move).await?;
     }
-    grants::grant_to_worker(ctx, setup).await?;
+    grant_to_worker(ctx, setup).await?;
     verification::set_up_implicit(ctx).await?;
     if ctx.dry_run {
         print_plan(ctx, tables, args.drain).await

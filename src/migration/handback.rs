@@ -18,7 +18,6 @@ use tokio::time::{Instant, sleep};
 
 use super::cutover::shared::{mark_delivered, position_row, script, triggers_sql, update_sql};
 use crate::check::{Purpose, require_privileges};
-use crate::cli::args::HandbackArgs;
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Lsn, quote::Command};
@@ -50,6 +49,20 @@ const NUDGE_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for the topics' offsets. Without them, only the recorded losses count.
 const KAFKA_LIMIT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, clap::Args)]
+pub struct HandbackArgs {
+    /// Print the planned steps without changing anything
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Hand back even if Kafka lacks events that the pollers will not deliver; give the slot's name to confirm
+    #[arg(long, hide_short_help = true, value_name = "SLOT")]
+    pub give_up_undelivered: Option<String>,
+    /// Seconds to wait for a worker and for locks; there is no limit once new events are being held
+    /// back for the pollers
+    #[arg(long, default_value_t = 30, value_name = "SECONDS")]
+    pub wait: u64,
+}
 
 /// Switches delivery from the worker back to the pollers, and prints each step.
 ///
