@@ -66,6 +66,7 @@ use {publish::Republisher, report::LostMessages, rows::OutboxRows};
 
 pub(crate) use automatic::AdmittedRecovery;
 pub(crate) use omissions::UnprovenOptions;
+pub(crate) use partitions::find_departed;
 pub(crate) use plan::{PollerBacklog, RecoverOptions, RecoveryPlan};
 pub(crate) use report::RecoveryReport;
 
@@ -213,6 +214,9 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     for table in &rows.tables {
         if let Some(former) = plan.former_table(&now, &table.name) {
             move_not_streamed(&transaction, ctx.slot_name(), former, table.oid).await?;
+        } else if let Some(entries) = rows.replaced_entries(&transaction, table).await? {
+            // The copied rows are among the omitted ones, unless Kafka has them.
+            entries.delete_for_rows(&transaction, &table.from).await?;
         }
     }
     let record = omissions::record(&transaction, ctx.slot_name(), &rows.tables, &omitted);

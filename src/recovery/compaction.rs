@@ -16,6 +16,8 @@ use crate::state::standing::Standing;
 #[derive(Default)]
 pub(super) struct Superseded {
     pub certain: Vec<Digest>,
+    /// Those of `certain` that are taken for old rows only because their table has updates.
+    pub assumed_old: Vec<Digest>,
     /// By topic, the events for which the topic's cleanup policy or the order is unknown.
     pub possible: BTreeMap<String, Vec<Digest>>,
 }
@@ -47,9 +49,10 @@ impl Superseded {
         }
         let mut compacted = HashMap::<_, _>::from_iter(topics);
         compacted.retain(|_, topic| topic.is_compacted != Some(false));
-        let old =
-            (compacted.values()).flat_map(|topic| topic.rewritten.iter().chain(&topic.updated));
-        let old = HashSet::<Digest>::from_iter(old.copied());
+        let rewritten = compacted.values().flat_map(|topic| &topic.rewritten);
+        let rewritten = HashSet::<&Digest>::from_iter(rewritten);
+        let updated = compacted.values().flat_map(|topic| &topic.updated);
+        let updated = HashSet::<&Digest>::from_iter(updated);
         for (at, table) in rows.tables.iter().enumerate() {
             if !(compacted.keys()).any(|topic| table.topic.may_route_to(topic)) {
                 continue;
@@ -60,11 +63,13 @@ impl Superseded {
             );
             // With a sequence, a row of the gap can precede a delivered one, and yet commit later.
             let is_commit_order = table.order_source.is_revision();
+            let first = found.certain.len();
             let mut judge = |by_topic: HashMap<String, KeyRows>| {
                 for (topic, of_key) in by_topic {
                     let is_known = is_ordered && topics[&topic].is_compacted.is_some();
                     found.add(&topic, of_key, |event| {
-                        is_known && (is_commit_order || !is_proven || old.contains(&event))
+                        let may_be_old = rewritten.contains(&event) || updated.contains(&event);
+                        is_known && (is_commit_order || !is_proven || may_be_old)
                     });
                 }
             };
@@ -92,6 +97,11 @@ impl Superseded {
                 }
             }
             judge(by_topic);
+            if is_proven && !is_commit_order {
+                let events = found.certain[first..].iter();
+                let assumed = events.filter(|event| !rewritten.contains(event));
+                found.assumed_old.extend(assumed);
+            }
         }
         Ok(found)
     }

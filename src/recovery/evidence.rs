@@ -54,7 +54,11 @@ impl Examination<'_, '_> {
             if let Some(found) = self.deleted_rows().await? {
                 assessment.add(Doubt::new(Decline::DeletedRows, found));
             }
-            if let Some(found) = find_departed(self.rows, self.transaction, self.now).await? {
+            let passed = self.rows.passed.as_ref();
+            if let Some(row) = &self.rows.plan.row
+                && let Some(found) =
+                    find_departed(self.transaction, &row.descriptor, self.now, passed).await?
+            {
                 assessment.add(Doubt::new(Decline::DeletedRows, found));
             }
             self.check_bypassed_rows(assessment).await?;

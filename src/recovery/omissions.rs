@@ -23,7 +23,8 @@ pub struct UnprovenOptions {
     /// Leave such events unpublished, and record them for `backfill --not-streamed`
     #[arg(long, hide_short_help = true, conflicts_with = "repeat_unproven")]
     pub omit_unproven: bool,
-    /// Publish only the missing events from this time or number on; earlier ones count as delivered
+    /// Publish only the missing events from this time or number on; earlier ones count as delivered if
+    /// their records might have expired, and are otherwise recorded for `backfill --not-streamed`
     #[arg(long, hide_short_help = true, value_name = "VALUE")]
     pub since: Option<String>,
     /// Column that --since refers to [default: the timestamp column, or else the order column]

@@ -9,25 +9,22 @@ use crate::error::Result;
 use crate::outbox::unproven::PassedWatermark;
 use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition};
-use crate::recovery::rows::OutboxRows;
 
 const READ: &str = "read a detached partition of the outbox table";
 /// The maximum number of partitions that the finding names.
 const NAMES_SHOWN: usize = 20;
 
 /// Describes the departed partitions, except those whose rows or whose time range precede the watermark.
-pub(super) async fn find_departed(
-    rows: &OutboxRows<'_>,
+pub(crate) async fn find_departed(
     transaction: &Transaction<'_>,
+    recorded: &Descriptor,
     now: &Descriptor,
+    passed: Option<&PassedWatermark>,
 ) -> Result<Option<Diagnostic>> {
-    let Some(row) = &rows.plan.row else {
-        return Ok(None);
-    };
     let mut found = Vec::new();
-    for (oid, _, leaf) in row.descriptor.departed_partitions(now) {
+    for (oid, _, leaf) in recorded.departed_partitions(now) {
         if leaf.kind == "r" {
-            found.extend(examine(transaction, oid, leaf, rows.passed.as_ref()).await?);
+            found.extend(examine(transaction, oid, leaf, passed).await?);
         }
     }
     if found.is_empty() {

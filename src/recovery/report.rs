@@ -69,14 +69,7 @@ impl fmt::Display for RecoveryReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let delivered = match self.delivered {
             0 => String::new(),
-            count => format!(
-                "; {} already there",
-                counted_as(
-                    count,
-                    "other event in doubt was",
-                    "other events in doubt were"
-                )
-            ),
+            count => format!("; Kafka already had {}", counted(count, "other event")),
         };
         write!(
             f,

@@ -10,7 +10,8 @@ use crate::core::Sources;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::outbox::order::TransactionOrder;
-use crate::outbox::reading;
+use crate::outbox::reading::{self, Scan};
+use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
 use crate::outbox::{
     fingerprints::Fingerprinter, order::EventOrder, rows::StoredTable, topic::high_watermarks,
@@ -24,6 +25,7 @@ use crate::recovery::withheld::{EntryMatcher, WithheldRows};
 use crate::recovery::{plan::RecoveryPlan, skips::Skips};
 use crate::state::context::Context;
 use crate::state::forks::Forks;
+use crate::state::not_streamed::Entries;
 use crate::state::standing::Standing;
 use crate::state::{quarantine, snapshot, withheld};
 
@@ -117,6 +119,48 @@ impl<'a> OutboxRows<'a> {
             self.withheld.assign(&matcher, entries).await?;
         }
         Ok(())
+    }
+
+    /// Returns the entries in `not_streamed` of the table that `table` has replaced, if there are any.
+    pub(super) async fn replaced_entries(
+        &self,
+        transaction: &Transaction<'_>,
+        table: &StoredTable,
+    ) -> Result<Option<Entries>> {
+        let recorded = (self.plan.row.as_ref()).and_then(|row| row.descriptor.table(&table.name));
+        let Some(replaced) =
+            recorded.filter(|old| old.oid != table.oid && !self.oids().contains(&old.oid))
+        else {
+            return Ok(None);
+        };
+        let mut event = table.standings.event.clone();
+        event.table = replaced.oid;
+        Entries::read(transaction, &[&self.config.postgres.slot], &event).await
+    }
+
+    /// Returns the events that were never streamed, and whose rows were copied to another table.
+    pub(super) async fn find_copied_not_streamed(
+        &self,
+        transaction: &Transaction<'_>,
+    ) -> Result<Vec<Digest>> {
+        let mut events = Vec::new();
+        for table in &self.tables {
+            let Some(entries) = self.replaced_entries(transaction, table).await? else {
+                continue;
+            };
+            let sql = format!(
+                "SELECT {} FROM {} WHERE EXISTS (SELECT {} AND ({}))",
+                table.standings.event.digest(),
+                table.from,
+                entries.of_row,
+                entries.existed()
+            );
+            let mut scan = Scan::start(transaction, &sql).await?;
+            while let Some(row) = scan.next().await? {
+                events.push(digest_of(&row, 0));
+            }
+        }
+        Ok(events)
     }
 
     /// Returns the SQL condition for the rows that must be published unless Kafka has them.

@@ -35,8 +35,13 @@ impl Decision<'_, '_> {
     /// Returns [`Self::listed`].
     pub(super) async fn make(mut self, transaction: &Transaction<'_>) -> Result<Vec<Digest>> {
         self.check_avro_keys()?;
+        let mut never_streamed = self.rows.find_copied_not_streamed(transaction).await?;
+        never_streamed.retain(|event| self.is_missing(*event));
+        self.omit_and_list(never_streamed);
         let (topics, is_proven) = (&self.found.topics, self.is_proven());
         let superseded = Superseded::find(self.rows, transaction, topics, is_proven).await?;
+        // Such an event might instead have committed after the delivered ones, so its row is kept.
+        self.omit_and_list(superseded.assumed_old);
         self.report.superseded = self.omit(&superseded.certain);
         self.apply_bound(transaction).await?;
         self.ask_about_expired();

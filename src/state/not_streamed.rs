@@ -234,6 +234,17 @@ impl Entries {
         client.run(UPDATE, &sql, &[&Json(entries)]).await
     }
 
+    /// Deletes the entries that name a row `r` of the FROM item `from`.
+    pub(crate) async fn delete_for_rows(&self, client: &impl Query, from: &str) -> Result<()> {
+        let sql = format!(
+            "DELETE FROM outbox_tailer.not_streamed
+             WHERE ctid IN (SELECT place FROM {from}, LATERAL (SELECT n.ctid {} AND ({})) e (place))",
+            self.of_row,
+            self.existed()
+        );
+        client.write(UPDATE, &sql, &[]).await
+    }
+
     /// Fails if the id column's current type would print a recorded id differently.
     ///
     /// After a change to uuid, for example, an id recorded in upper case would no longer match its

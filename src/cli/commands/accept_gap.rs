@@ -21,10 +21,11 @@ use crate::core::start_check::consistent_point::{
 use crate::core::{Lsn, plural::counted, quote::Command};
 use crate::error::{Error, Result};
 use crate::outbox::reading::{Restarts, lock_tables};
-use crate::outbox::slot_changes;
+use crate::outbox::{slot_changes, unproven::PassedWatermark};
 use crate::output::print;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, is_recreated};
 use crate::postgres::{CouldNot, Query, repeatable_read};
+use crate::recovery::find_departed;
 use crate::setup::locks::lock_out_writers;
 use crate::state::acknowledged::{DeliveryProof, SlotState};
 use crate::state::audit::AuditAction;
@@ -98,6 +99,8 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         proof.as_ref(),
     )
     .await?;
+    let passed = PassedWatermark::find(&reader.client, name, delivered, Vec::new()).await?;
+    let departed = find_departed(&transaction, &row.descriptor, &now, passed.as_ref()).await?;
     let mut descriptor = now.with_partitions_traced();
     descriptor.keep_from(&row.descriptor, |name| config.is_dropped(name));
     for (key, leaf) in row.descriptor.leaves.clone() {
@@ -130,6 +133,9 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     if !prefixes.is_empty() {
         detail["lost_messages"] = json!({ "prefixes": prefixes, "after": detail["from"] });
     }
+    if let Some(departed) = &departed {
+        detail["departed_partitions"] = departed.cause().into();
+    }
     AuditAction::AcceptGap
         .record(&transaction, name, &detail)
         .await?;
@@ -151,6 +157,9 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         "{accepted} the gap: {}\nstreaming {resumes} at {resume}: {rows}\n",
         gap.cause
     );
+    if let Some(departed) = departed {
+        text += &format!("not recorded: {}\n", departed.cause());
+    }
     for prefix in prefixes {
         text += &format!(
             "not recoverable: the messages with prefix {prefix:?} that committed in the gap after {delivered}\n"

@@ -221,6 +221,24 @@ fn recover_asks_if_a_lower_number_might_have_committed_later() {
 }
 
 #[apply(test)]
+fn a_row_that_is_taken_for_an_updated_one_is_kept() {
+    let mut env = environment_on(Arc::new(Postgres::start(&[])), COMPACT);
+    let topic = &env.topic.name;
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\norder = 'n'\n"
+    )));
+    env.sql("SELECT nextval('outbox_event_n_seq')"); // a slow writer takes the first number
+    deliver_and_lose_slot(&mut env, |env| {
+        env.insert(1, 1);
+        env.sql("UPDATE outbox_event SET payload = payload; SELECT pg_stat_force_next_flush()");
+    });
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload, n) VALUES (1, 2, 'E', '{}', 1)");
+    let expected = json!({ "published": 0, "superseded": 0, "not_streamed": 1 });
+    assert_recovers(&env, &[], &expected);
+    assert_eq!(rows_after_pruning(&mut env), 1);
+}
+
+#[apply(test)]
 #[before_release]
 fn recover_asks_if_it_is_unknown_whether_a_topic_is_compacted() {
     let mut env = compacted();
@@ -266,6 +284,25 @@ fn omitted_events_are_listed_and_kept_for_backfill() {
     env.run_ok(&["backfill", "--not-streamed", "--wait", "100"]);
     worker.stop();
     assert_eq!(env.topic.read().len(), 7);
+}
+
+#[apply(test)]
+fn events_that_were_never_streamed_stay_listed_when_their_table_is_copied() {
+    let mut env = environment(&[]);
+    env.insert(1, 3);
+    deliver_and_lose_slot(&mut env, |env| env.insert(2, 1));
+    env.insert(2, 1);
+    partition(&mut env, COPY);
+    assert_recovers(&env, &[], &json!({ "published": 1, "not_streamed": 3 }));
+    assert_eq!(rows_after_pruning(&mut env), 3);
+    let mut worker = env.start_streaming();
+    env.run_ok(&["backfill", "--not-streamed", "--wait", "100"]);
+    worker.stop();
+    assert_eq!(env.topic.read().len(), 5);
+    assert_eq!(
+        env.value::<i64>("SELECT count(*) FROM outbox_tailer.not_streamed"),
+        0
+    );
 }
 
 #[apply(test)]

@@ -92,6 +92,28 @@ fn partitions_that_leave_during_a_gap_are_named() {
 }
 
 #[apply(test)]
+fn accept_gap_names_a_partition_that_has_left() {
+    let (mut env, mut worker) = streaming(BY_KEY);
+    worker.stop();
+    env.insert(1, 3);
+    env.sql("ALTER TABLE outbox_event DETACH PARTITION one");
+    let advance = format!(
+        "SELECT pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())",
+        env.slot
+    );
+    eventually("the slot is free", || {
+        env.client.batch_execute(&advance).ok()
+    });
+    let output = env.run_ok(&["accept-gap", "--wait", "100"]);
+    assert!(
+        output
+            .stdout
+            .contains("public.one (detached, 3 such events)"),
+        "{output:#?}"
+    );
+}
+
+#[apply(test)]
 fn partitions_that_leave_while_streaming_are_forgotten() {
     let (mut env, mut worker) = streaming(BY_KEY);
     env.sql("ALTER TABLE outbox_event DETACH PARTITION one; DROP TABLE two");
