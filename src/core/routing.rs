@@ -414,9 +414,19 @@ impl Router {
         Box::new(UnpublishableEvent {
             table: self.table_name(event.format.table),
             event_id: event.name(),
-            key: event.key().map(|key| texts::display(&key).into_owned()),
+            key: event.key().map(|key| shortened_key(&key)),
             place: event.origin.place,
             why,
         })
     }
+}
+
+/// Returns a key as text. A long one is cut, because a refusal is logged, stored and served many times.
+fn shortened_key(key: &[u8]) -> String {
+    const WHOLE_BYTES_MAX: usize = 4096;
+    const SHOWN_BYTES: usize = 100;
+    if key.len() <= WHOLE_BYTES_MAX {
+        return texts::display(key).into_owned();
+    }
+    format!("{}...", texts::display(&key[..SHOWN_BYTES]))
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::delivery::quarantine::configure_on_poison;
 use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{EAGER, calm};
+use crate::outbox::prune::{EAGER, calm, prune, watermark_passed};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
@@ -168,6 +168,37 @@ fn a_row_above_the_limit_halts_the_worker_without_being_held_and_can_be_skipped(
         "SELECT EXISTS (SELECT FROM outbox_event WHERE event_id = '{huge}')"
     )));
     worker.stop();
+}
+
+#[apply(test)]
+fn a_huge_key_is_not_copied_into_the_refusal() {
+    let mut env = calm();
+    env.exempt(EVENTS, "an event is skipped");
+    env.sql("ALTER TABLE outbox_event ADD name text NOT NULL DEFAULT 'k'");
+    let topic = &env.topic.name;
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\nkey = 'name'\n"
+    )));
+    env.configure(set().worker(format!("{EAGER}\nrow_bytes_max = 10_000_000")));
+    env.init();
+    let mut worker = env.start_streaming();
+    let before = worker.peak_rss_bytes();
+    let huge: String = env.value(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload, name)
+         VALUES (1, 1, 'T', '1', repeat('k', 20000000)) RETURNING event_id::text",
+    );
+    let next = insert_small(&mut env, 2, "T");
+    assert!(worker.wait_for_refusal("poison").len() < 1000);
+    env.wait_refusal_recorded();
+    env.run_ok(&["skip", &huge]);
+    assert_eq!(env.topic.wait_for([&next]).len(), 1);
+    let growth = worker.peak_rss_bytes() - before;
+    assert!(growth < 60 * MIB, "{} MiB", growth / MIB);
+    watermark_passed(&mut env);
+    worker.stop();
+    prune(&env, &[]);
+    let kept: Vec<String> = env.value("SELECT array_agg(event_id::text) FROM outbox_event");
+    assert_eq!(kept, [huge]);
 }
 
 #[apply(test)]
