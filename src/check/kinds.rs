@@ -149,7 +149,7 @@ pub(crate) enum Fault {
     Unfenceable,
     /// The tables of continuous verification do not exist.
     VerificationMissing,
-    /// `wal_level` is not `logical`.
+    /// `wal_level` is not `logical`, nor `replica` on PostgreSQL 19 or later.
     WalLevel,
     /// No walsender is free for the worker.
     WalSenders,

@@ -83,11 +83,13 @@ pub(super) fn wal_level(server: &Server) {
         }
         _ => "",
     };
-    if level != "logical" {
+    // PostgreSQL 19 writes logical WAL for as long as it has a valid logical slot (`logicalctl.c`).
+    let is_dynamic = level == "replica" && server.sql.version >= 190_000;
+    if level != "logical" && !is_dynamic {
         server.report(
             Fault::WalLevel,
             format!("wal_level is {level}"),
-            "logical",
+            "logical, or from PostgreSQL 19 on also replica",
             server
                 .platform
                 .restart_with("wal_level", "'logical'", remark),

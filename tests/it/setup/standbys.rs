@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::setup::check::{apply_fixes, findings, names};
 use crate::support::eventually;
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, no_postgres_19};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
@@ -177,4 +177,51 @@ fn a_standby_that_is_not_in_the_url_causes_a_note_and_no_standby_causes_none() {
         text.contains("note  standbys_not_asked\n") && text.ends_with("0 faults, 2 warnings\n"),
         "{text}"
     );
+}
+
+#[apply(test)]
+#[unless(no_postgres_19)]
+fn postgresql_19_needs_no_logical_wal_level_through_a_lost_slot_and_a_failover() {
+    let settings = ["wal_level=replica", "max_slot_wal_keep_size=10GB"];
+    let mut env = TestEnv::on(
+        Arc::new(Postgres::start_version("19", &settings)),
+        servers::shared_kafka(),
+    );
+    env.exempt(EVENTS, "an observer's slot would keep the WAL logical");
+    env.exempt(POSITIONS, "the slot is replaced");
+    let wait_for_level = |env: &mut TestEnv, level: &str| {
+        eventually("the effective WAL level changes", || {
+            (env.value::<String>("SHOW effective_wal_level") == level).then_some(())
+        });
+    };
+    let wait_for_all_rows = |env: &mut TestEnv| {
+        let ids: Vec<String> = env.value("SELECT array_agg(event_id::text) FROM outbox_event");
+        env.topic.wait_for(&ids);
+    };
+    wait_for_level(&mut env, "replica");
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    wait_for_all_rows(&mut env);
+    worker.stop();
+
+    env.drop_slot();
+    wait_for_level(&mut env, "replica");
+    env.insert(1, 3);
+    env.run_ok(&["recover", "--wait", "100"]);
+
+    env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+    let standby = Postgres::standby_of(&env.postgres, &[KEEPS_SLOTS, &settings].concat());
+    env.client = env.connect(); // the primary might have been restarted
+    env.configure(set().url(host_of(&env, &[&env.postgres, &standby])));
+    let mut worker = env.start_streaming();
+    wait_for_slot_sync(&mut env);
+    env.postgres.stop("fast");
+    let mut promoted = standby.connect("postgres");
+    promoted.batch_execute("SELECT pg_promote()").unwrap();
+    env.postgres = Arc::new(standby);
+    env.client = env.connect();
+    env.insert(1, 3);
+    wait_for_all_rows(&mut env);
+    worker.stop();
 }
