@@ -7,6 +7,7 @@
 mod connection;
 mod kafka;
 mod layers;
+mod lines;
 mod logs;
 mod memory;
 mod outbox;
@@ -257,17 +258,18 @@ struct Sections {
 }
 
 impl Sections {
-    fn validate(self, has_file: bool) -> Result<Config> {
+    fn validate(self, has_file: bool, lines: &lines::Lines) -> Result<Config> {
+        let at_key = |error| lines.at_key(error);
         let mut config = Config {
-            worker: self.worker.validate()?,
-            postgres: self.postgres.validate(has_file)?,
-            kafka: self.kafka.validate()?,
-            schema_registry: self.schema_registry.validate()?,
-            witness: self.witness.validate()?,
+            worker: self.worker.validate().map_err(at_key)?,
+            postgres: self.postgres.validate(has_file).map_err(at_key)?,
+            kafka: self.kafka.validate().map_err(at_key)?,
+            schema_registry: self.schema_registry.validate().map_err(at_key)?,
+            witness: self.witness.validate().map_err(at_key)?,
             observe: self.observe,
             prune: self.prune,
-            recover: self.recover.validate()?,
-            verify: self.verify.validate()?,
+            recover: self.recover.validate().map_err(at_key)?,
+            verify: self.verify.validate().map_err(at_key)?,
             tables: Vec::new(),
             prefixes: Vec::new(),
             patterns: Vec::new(),
@@ -277,8 +279,10 @@ impl Sections {
             config.add("", sample_table()?);
         }
         let mut entries = Vec::new();
-        for entry in self.outbox {
-            entries.push((entry.table.clone(), entry.validate()?));
+        for (index, entry) in self.outbox.into_iter().enumerate() {
+            let name = entry.table.clone();
+            let table = entry.validate().map_err(|e| lines.at_outbox(index, e))?;
+            entries.push((name, table));
         }
         let mut reserved = BTreeSet::from_iter(config.system_topics().map(str::to_owned));
         reserved.insert(outbox::DEFAULT_DEAD_LETTER_TOPIC.to_owned()); // another service might use it
@@ -292,7 +296,7 @@ impl Sections {
             table.outbox.topic.reserve(Arc::clone(&reserved));
             config.add(&name, table);
         }
-        config.check_combinations()?;
+        config.check_combinations().map_err(at_key)?;
         Ok(config)
     }
 }
@@ -336,20 +340,30 @@ pub fn parse(
     let mut table = layers::with_defaults(sections);
     let by_environment = layers::apply_environment(&mut table, env)?;
     layers::apply_flags(&mut table, flags.clone());
+    let lines = lines::Lines::new(&source_name, text, &table);
+    let mut outboxes = table
+        .get("outbox")
+        .and_then(toml::Value::as_array)
+        .into_iter()
+        .flatten();
+    let invalid_outbox =
+        outboxes.position(|keys| outbox::OutboxKeys::deserialize(keys.clone()).is_err());
     let sections = Sections::deserialize(table).map_err(|e| {
         let key = validation::key_of(&e);
         let sets_key = |name| file.is_none() || format!("{key}.").starts_with(&format!("{name}."));
         let is_variable = by_environment.iter().any(sets_key);
-        validation::key_error(
-            if is_variable {
-                "environment"
-            } else {
-                &source_name
-            },
-            &e,
-        )
+        let origin = if is_variable {
+            "environment"
+        } else {
+            &source_name
+        };
+        let error = validation::key_error(origin, &e);
+        match invalid_outbox.filter(|_| key.starts_with("outbox")) {
+            Some(index) => lines.at_outbox(index, error),
+            None => lines.at_key(error),
+        }
     })?;
-    sections.validate(file.is_some())
+    sections.validate(file.is_some(), &lines)
 }
 
 #[cfg(test)]
@@ -394,6 +408,30 @@ pub(crate) mod tests {
             text.contains("did you mean `OUTBOX_TAILER_POSTGRES_SLOT`?"),
             "{text}"
         );
+    }
+
+    #[test]
+    fn an_error_names_its_line_or_its_outbox_section() {
+        let first = "[[outbox]]\ntable = 't'\n";
+        for (rest, place) in [
+            ("[worker]\n\nwindow_events = 0", "line 9 of"),
+            (
+                "[worker]\nstreaming = true\nwindow_events = 'x'",
+                "line 9 of",
+            ),
+            ("[worker]\nwindow_event = 1", "line 8 of"),
+            (
+                "[[outbox]]\ntable = 'u'\ntopik = 'x'",
+                "section at line 7 of",
+            ),
+            ("\n[[outbox]]\ntopic = 'x'", "section at line 8 of"),
+        ] {
+            let text = error_of(&format!("{BASE}{first}{rest}"), &[]);
+            assert!(text.contains(place), "{text}");
+        }
+        let variable = [("OUTBOX_TAILER_WORKER_WINDOW_EVENTS", "0")];
+        let text = error_of(&format!("{BASE}[worker]\nwindow_events = 5"), &variable);
+        assert!(!text.contains("line"), "{text}");
     }
 
     #[test]

@@ -400,7 +400,7 @@ mod tests {
         for name in ["bootstrap.servers", "metadata.broker.list"] {
             let message = error_of(&format!("{BASE}[kafka.properties]\n'{name}' = 'b'\n"), &[]);
             assert!(
-                message.ends_with("ordering; use kafka.brokers"),
+                message.contains("ordering; use kafka.brokers; correct line"),
                 "{message}"
             );
         }

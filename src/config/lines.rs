@@ -1,0 +1,79 @@
+//! Points a configuration error to its line in the file.
+
+use toml::Table;
+use toml::de::DeTable;
+
+use crate::error::Error;
+
+/// Where the file sets the values that are in effect.
+#[derive(Default)]
+pub(super) struct Lines {
+    file: String,
+    /// The section, the name and the line of each key outside `[[outbox]]`.
+    keys: Vec<(String, String, usize)>,
+    /// The first line of each `[[outbox]]` section.
+    outboxes: Vec<usize>,
+}
+
+impl Lines {
+    /// `text` is the content of `file`. `merged` has the other layers applied, whose values are not the file's fault.
+    pub(super) fn new(file: &str, text: &str, merged: &Table) -> Self {
+        let (Ok(document), Ok(own)) = (DeTable::parse(text), text.parse::<Table>()) else {
+            return Lines::default();
+        };
+        let breaks = Vec::from_iter(text.match_indices('\n').map(|(at, _)| at));
+        let line_at = |offset| 1 + breaks.partition_point(|at| *at < offset);
+        let mut lines = Lines {
+            file: file.to_owned(),
+            ..Lines::default()
+        };
+        for (section, content) in document.get_ref() {
+            let (section, content): (&str, _) = (section.get_ref(), content.get_ref());
+            if let Some(entries) = content.as_array()
+                && section == "outbox"
+                && own.get(section) == merged.get(section)
+            {
+                let starts = entries.iter().map(|entry| line_at(entry.span().start));
+                lines.outboxes = starts.collect();
+            }
+            for (key, _) in content.as_table().into_iter().flatten() {
+                let name: &str = key.get_ref();
+                let value = |table: &Table| table.get(section)?.get(name).cloned();
+                if value(&own) == value(merged) {
+                    let line = line_at(key.span().start);
+                    lines.keys.push((section.to_owned(), name.to_owned(), line));
+                }
+            }
+        }
+        lines
+    }
+
+    /// Adds the line of the first key that the error names.
+    pub(super) fn at_key(&self, error: Error) -> Error {
+        let cause = error.cause();
+        let is_in_key = |c: char| c.is_alphanumeric() || "_-.".contains(c);
+        let words = Vec::from_iter(cause.split(|c| !is_in_key(c)));
+        let named = self.keys.iter().filter_map(|(section, name, line)| {
+            let path = format!("{section}.{name}");
+            let is_path = |word: &&str| *word == path || word.starts_with(&format!("{path}."));
+            let is_unknown = cause.contains(&format!("`{section}`: unknown field `{name}`"));
+            let at = words.iter().position(is_path).or(is_unknown.then_some(0))?;
+            Some((at, line))
+        });
+        match named.min() {
+            Some((_, line)) => error.with_hint(format!("correct line {line} of {}", self.file)),
+            None => error,
+        }
+    }
+
+    /// Adds the line of the `[[outbox]]` section with this index.
+    pub(super) fn at_outbox(&self, index: usize, error: Error) -> Error {
+        match self.outboxes.get(index) {
+            Some(line) => error.with_hint(format!(
+                "correct the [[outbox]] section at line {line} of {}",
+                self.file
+            )),
+            None => error,
+        }
+    }
+}
