@@ -304,7 +304,7 @@ fn pooler(findings: &Findings, is_fault: bool, found: &str) {
         Warning::Pooler.fault_if(is_fault),
         found,
         "a direct connection: a connection pooler does not preserve startup parameters, session state or replication connections",
-        postgres::CONNECT_DIRECTLY,
+        postgres::errors::CONNECT_DIRECTLY,
     );
 }
 

@@ -5,6 +5,9 @@ use std::sync::OnceLock;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind};
 
+pub(crate) const CONNECT_DIRECTLY: &str =
+    "set postgres.url to the host and port of the server itself";
+
 /// Classifies an error that the server returned during login.
 pub(crate) fn login_kind(code: &str, message: &str) -> ErrorKind {
     match code {
@@ -77,11 +80,18 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
             "grant the missing privileges, which `outbox-tailer check --for {}` lists, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner",
             COMMAND.get().map_or("init", String::as_str)
         )),
+        _ if is_shared_session(code) => error.because("a connection pooler probably shares this session with other clients").with_hint(CONNECT_DIRECTLY),
         "42P01" | "3F000" if SETTING_UP.try_with(|()| ()).is_err() => error.with_hint(
             "check that this database has been set up, by `outbox-tailer init` or, when migrating from a poller, by `outbox-tailer cutover`",
         ),
         _ => error,
     }
+}
+
+/// Returns whether an SQLSTATE says that a prepared statement already exists, or does not. The client
+/// names each one only once, so another client has used the server's session in between.
+pub(super) fn is_shared_session(code: &str) -> bool {
+    matches!(code, "42P05" | "26000")
 }
 
 /// Puts a server's message, which may quote row data, on one line and escapes it.

@@ -8,7 +8,7 @@ use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::{Client, IsolationLevel, NoTls, RowStream, Transaction};
 
 use super::endpoint::{AFTER_LOGIN, Endpoint, SQL_OPTIONS, endpoints, options};
-use super::errors::{login_kind, server_text, sql_error};
+use super::errors::{CONNECT_DIRECTLY, is_shared_session, login_kind, server_text, sql_error};
 use super::login::{self, Login, SessionKind};
 use super::query::{CouldNot, FromRow, SqlResult};
 use super::{socket, tls};
@@ -18,9 +18,6 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// The `statement_timeout` of SQL sessions. It must match the value in `endpoint::SQL_OPTIONS`.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
-
-pub(crate) const CONNECT_DIRECTLY: &str =
-    "set postgres.url to the host and port of the server itself";
 
 pub(crate) use crate::core::start_check::WORKER_NAME as APPLICATION_NAME;
 
@@ -213,7 +210,7 @@ fn connect_error(
 ) -> Error {
     let mut what = format!("could not connect to PostgreSQL at {endpoint}");
     if let Some(db) = e.as_db_error() {
-        if db.message().contains("startup parameter") {
+        if db.message().contains("startup parameter") || is_shared_session(db.code().code()) {
             return pooler_error(endpoint, db.message());
         }
         let code = db.code().code();

@@ -129,6 +129,42 @@ fn every_command_rejects_a_pooler_that_drops_startup_options() {
     findings_with(&env, "pooler");
 }
 
+#[apply(test)]
+fn a_prepared_statement_of_another_client_is_blamed_on_a_pooler() {
+    let mut env = TestEnv::new();
+    let listener = TcpListener::bind(("127.0.0.1", 0)).unwrap();
+    let (port, upstream) = (listener.local_addr().unwrap().port(), env.postgres.port);
+    // Like a pooler in transaction mode, this hands out a session that another client has used.
+    let serve = move |mut client: TcpStream| -> io::Result<u64> {
+        let mut server = TcpStream::connect(("127.0.0.1", upstream))?;
+        server.write_all(&read_message(&mut client, 4)?)?;
+        let until_ready = |server: &mut TcpStream| -> io::Result<Vec<u8>> {
+            let mut messages = Vec::new();
+            loop {
+                let message = read_message(server, 5)?;
+                messages.extend(&message);
+                if message[0] == b'Z' {
+                    return Ok(messages);
+                }
+            }
+        };
+        let greeting = until_ready(&mut server)?;
+        let sql = b"PREPARE s0 AS SELECT\0";
+        server.write_all(&[&b"Q"[..], &(4 + sql.len() as u32).to_be_bytes(), sql].concat())?;
+        until_ready(&mut server)?;
+        client.write_all(&greeting)?;
+        let (mut from, mut to) = (client.try_clone()?, server.try_clone()?);
+        std::thread::spawn(move || io::copy(&mut from, &mut to).and(to.shutdown(Shutdown::Both)));
+        io::copy(&mut server, &mut client)
+    };
+    std::thread::spawn(move || listener.incoming().flatten().map(serve).count());
+    env.configure(set().url(format!(
+        "postgres://postgres@127.0.0.1:{port}/{}?sslmode=disable",
+        env.database
+    )));
+    env.assert_usage_error(&["init"], &["connection pooler", "set postgres.url"]);
+}
+
 /// Crashes the server and promotes it, which keeps its slots. The buffers that recovery dirties delay the first checkpoint.
 fn promote_in_place(env: &mut TestEnv) {
     // Without its history file, a server cannot recover from a segment that begins on an earlier timeline.
