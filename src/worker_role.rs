@@ -86,6 +86,26 @@ pub(crate) async fn grant_to_worker(
     }))
 }
 
+/// Prints the grants on the ownership column, which a dry run of a first cutover has not recorded.
+pub(crate) async fn print_column_grants(
+    ctx: &Context<'_>,
+    args: &InitOptions,
+    tables: &[u32],
+) -> Result<()> {
+    let Some((name, column)) = worker_role(ctx, args).zip(args.ownership_column.as_deref()) else {
+        return Ok(());
+    };
+    let server = Server::connect(ctx.config).await?;
+    let worker = RolePrivileges::to_grant(&server, name);
+    for privileges in worker
+        .lacked_on_columns(tables, &vec![column; tables.len()])
+        .await?
+    {
+        out_sql!("{}", worker.grant(&privileges));
+    }
+    Ok(())
+}
+
 /// Returns `false` if the current role may not run the statements.
 async fn try_grant(client: &Client, statements: &str) -> Result<bool> {
     match client.batch_execute(statements).await {

@@ -322,13 +322,20 @@ impl<'a> RolePrivileges<'a> {
             let (tables, names): (Vec<u32>, Vec<&str>) = (cutover.columns.iter())
                 .map(|(oid, column)| (*oid, column.name()))
                 .unzip();
-            let mut more = self
-                .fragments(OWNERSHIP_COLUMNS, &[&tables, &names])
-                .await?;
+            let mut more = self.lacked_on_columns(&tables, &names).await?;
             more.retain(|privileges| !lacks.contains(privileges));
             lacks.extend(more);
         }
         Ok(lacks)
+    }
+
+    /// Returns the privileges that the role lacks for reading these ownership columns.
+    pub(crate) async fn lacked_on_columns(
+        &self,
+        tables: &[u32],
+        names: &[&str],
+    ) -> Result<Vec<String>> {
+        self.fragments(OWNERSHIP_COLUMNS, &[&tables, &names]).await
     }
 
     /// Reports what the current role lacks. `is_named` means that the command was named explicitly, so

@@ -45,7 +45,7 @@ use crate::state::audit::{AuditAction, CutoverDetail};
 use crate::state::context::{Context, Lock};
 use crate::state::ownership::{self, Ownership, OwnershipPhase};
 use crate::state::{deletes, position, snapshot::StateSnapshot};
-use crate::worker_role::{grant_to_worker, require_worker_role};
+use crate::worker_role::{grant_to_worker, print_column_grants, require_worker_role};
 
 /// If the pollers deliver nothing for this long, the command warns that they might not be running.
 const IDLE_POLLERS: Duration = Duration::from_secs(30);
@@ -229,6 +229,10 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         install_trigger(ctx, tables, column, keys_move).await?;
     }
     grant_to_worker(ctx, setup).await?;
+    if needs_slot && ctx.dry_run {
+        let oids = Vec::from_iter(tables.iter().map(|table| table.oid));
+        print_column_grants(ctx, setup, &oids).await?;
+    }
     verification::set_up_implicit(ctx).await?;
     if ctx.dry_run {
         print_plan(ctx, tables, args.drain).await

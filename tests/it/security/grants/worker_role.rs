@@ -162,6 +162,10 @@ fn cutover_grants_the_privileges_before_it_waits_for_the_pollers() {
     let role = with_roles(&mut env, "LOGIN REPLICATION");
     env.assert_usage_error(&["cutover", "--worker-role", "no one"], &["does not exist"]);
     let arguments = ["cutover", "--wait", "100", "--worker-role", &role];
+    let plan = env
+        .run_ok(&[&arguments[..], &["--dry-run"]].concat())
+        .stdout;
+    assert!(plan.contains("GRANT SELECT (published_at) ON"), "{plan}");
     let mut cutover = worker::spawn(&env.config, &arguments);
     let mut lines = BufReader::new(cutover.stdout.take().unwrap())
         .lines()
