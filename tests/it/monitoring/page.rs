@@ -243,7 +243,7 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
     });
     let url = format!("http://{}/", worker.address());
     let page = eventually("the page shows the refusal", || {
-        Some(dom(&url)).filter(|page| page.contains("recover</code></li>"))
+        Some(dom(&url)).filter(|page| page.contains("recover</code>"))
     });
     let page = page.split("<script").next().unwrap();
     assert!(
@@ -251,7 +251,7 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
         "{page}"
     );
     let text = page
-        .replace("<code class=\"\">", "`")
+        .replace("<code class=\"command\">", "`")
         .replace("</code>", "`")
         .replace("<span class=\"\">", "");
     for (id, field) in [("reason", "message"), ("hint", "hint")] {
@@ -261,9 +261,11 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
             "{expected}: {page}"
         );
     }
+    let (state, rest) = page.split_once("</section>").unwrap();
+    assert_eq!(state.matches("outbox-tailer recover").count(), 1, "{state}");
     assert!(
-        page.contains("<li class=\"\"><code class=\"\">outbox-tailer recover</code></li>"),
-        "{page}"
+        rest.contains("<section id=\"checks\" hidden") || rest.contains("Fault: "),
+        "{rest}"
     );
     worker.stop();
 }
@@ -279,14 +281,20 @@ fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
     worker.wait_for_refusal("poison");
     let url = format!("http://{}/", worker.address());
     let page = eventually("the page shows the refusal", || {
-        Some(dom(&url)).filter(|page| page.contains("</code></li></ul>"))
+        Some(dom(&url)).filter(|page| page.contains("<code class=\"destructive\">"))
     });
-    let commands = page.split("<ul id=\"commands\">").nth(1).unwrap();
-    let commands = commands.split("</ul>").next().unwrap();
-    let commands = Vec::from_iter(commands.split("<li class=\"\"><code class=\"\">").skip(1));
+    let commands = |class: &str| {
+        let start = format!("<code class=\"{class}\">");
+        let texts = page.split(&start).skip(1);
+        Vec::from_iter(texts.map(|text| text.split("</code>").next().unwrap().to_owned()))
+    };
     assert!(
-        matches!(commands[..], [raise, "outbox-tailer skip 'x; echo INJECTED'</code></li>"] if raise.starts_with("kafka-configs.sh ")),
+        matches!(&commands("command")[..], [raise] if raise.starts_with("kafka-configs.sh ")),
         "{page}"
+    );
+    assert_eq!(
+        commands("destructive"),
+        ["outbox-tailer skip 'x; echo INJECTED'"]
     );
     assert!(
         !page.contains(">echo INJECTED</code>") && !page.contains(['\u{202e}', '\x1b']),
