@@ -379,6 +379,9 @@ pub(crate) fn poison_error(event: &UnpublishableEvent, remedy: Option<&str>) -> 
     }))
 }
 
+/// The effect of every refusal of a worker.
+pub(crate) const HALTED: &str = "no later event is published until this is resolved";
+
 /// Describes the event at which the stream halts.
 pub(crate) fn halted_at(
     event: &UnpublishableEvent,
@@ -392,9 +395,7 @@ pub(crate) fn halted_at(
         quote::value(event.key.as_deref().unwrap_or("NULL")),
         event.place.commit_lsn
     ))
-    .with_detail(format!(
-        "{why}; no later event is published until this is resolved"
-    ))
+    .with_detail(format!("{why}; {HALTED}"))
     .with_hint(remedy.unwrap_or(match event.why {
         Unpublishable::TooLarge { .. } => "raise that limit and restart the worker",
         Unpublishable::Refused(_) => "if the cause can be removed, do that and restart the worker",

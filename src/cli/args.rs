@@ -96,7 +96,7 @@ pub struct GlobalArgs {
     /// Name of the publication
     #[arg(long, global = true, value_name = "NAME")]
     pub publication: Option<String>,
-    /// Log output format
+    /// Log output format; text and json also keep each error on one line
     #[arg(long, global = true, env = "OUTBOX_TAILER_LOG_FORMAT", hide_env_values = true, value_enum, default_value_t = LogFormat::Auto, value_name = "FORMAT")]
     pub log_format: LogFormat,
     /// Log level: error, warn, info, debug, trace or off [default: info for run, otherwise warn]
@@ -171,7 +171,7 @@ pub enum Command {
     #[command(after_help = examples!["repair --dry-run", "repair", "repair --key 42 --different"])]
     Repair(Box<RepairArgs>),
     /// Show where one event, or each event of one key, is in Kafka, or why it is not there
-    #[command(after_help = examples!["locate --id 4711", "locate --key 42 --group billing", "locate --id 4711 --at '2026-01-31 12:00'"])]
+    #[command(after_help = examples!["locate 4711", "locate --key 42 --group billing", "locate 4711 --at '2026-01-31 12:00'"])]
     Locate(LocateArgs),
     /// List the events that continuous verification could not verify, or release them for pruning
     #[command(after_help = examples!["unverified", "unverified --release --verdict retention --reason 'older than the topic'"])]

@@ -14,6 +14,7 @@ use crate::cli::commands::{
     repair, skip, status, unverified, verify,
 };
 use crate::cli::terminal::logs::{EscapedFields, EscapedJson};
+use crate::cli::terminal::problem::{self, Problem};
 use crate::cli::terminal::{Terminal, suggestions};
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
@@ -48,6 +49,9 @@ pub fn main() -> ExitCode {
         });
     }
     repeat_options_in_suggestions(&cli.common);
+    if cli.common.log_format != LogFormat::Auto {
+        problem::keep_on_one_line();
+    }
     let result = set_up_logs(&cli).and_then(|()| {
         // One thread reads the connection and handles its rows, which avoids cross-thread wakeups.
         let mut runtime = match cli.command {
@@ -64,7 +68,7 @@ pub fn main() -> ExitCode {
     match result {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
-            say(&error.line());
+            report(&error);
             ExitCode::from(error.exit_code())
         }
     }
@@ -199,6 +203,14 @@ fn stop_on_signals() -> Result<watch::Receiver<bool>> {
         signals::notify_waiters(); // interrupts the `init` step of `demo`
     })?;
     Ok(stopped)
+}
+
+fn report(error: &Error) {
+    if problem::is_one_line() {
+        return say(&error.line());
+    }
+    let text = format!("outbox-tailer: {}", Problem::of_command(error));
+    Terminal::Text.note(text.trim_end());
 }
 
 fn say(line: &str) {

@@ -1,6 +1,7 @@
 //! Standard output and standard error. Nothing else writes to them.
 
 pub(crate) mod logs;
+pub(crate) mod problem;
 pub(crate) mod suggestions;
 
 use std::io::{ErrorKind, IsTerminal as _, Write as _, stderr, stdout};

@@ -34,7 +34,7 @@ const REASONS: [(&str, &str); 7] = [
     ),
     (
         "skipped",
-        "skipped by an operator; outbox_tailer.audit has their ids, and --id with --include-skipped publishes them",
+        "skipped by an operator; to publish one, add --include-skipped to its --id, which outbox_tailer.audit lists",
     ),
     ("no_id_or_key", "the id or the key is NULL"),
     ("not_utf8", "the id cannot be converted to UTF-8"),

@@ -121,11 +121,15 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
                 backoff = BACKOFF_MIN;
             }
             _ => {
+                let role = match error.kind {
+                    ErrorKind::Standby => "; this worker is a standby, and takes over by itself",
+                    _ => "",
+                };
                 if wait_log.allows(&error.line()) {
                     tracing::warn!(
                         ready = false,
                         retry_ms = backoff.as_millis(),
-                        "waiting: {}",
+                        "waiting: {}{role}",
                         error.line()
                     );
                 }

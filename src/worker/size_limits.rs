@@ -65,12 +65,12 @@ impl Oversized {
         let limit = settings.batch_bytes();
         let then = match limit {
             _ if matches!(event.why, Unpublishable::TooLarge { bytes, limits } if limits.needs_both_raised(bytes)) => {
-                "then raise message.max.bytes in [kafka.properties] too, and restart the worker"
+                "; then raise message.max.bytes in [kafka.properties] too, and restart the worker"
             }
-            Some(_) => "a halted worker then resumes by itself",
-            None => "then restart the worker, which cannot read the limit",
+            Some(_) => ", after which a halted worker resumes by itself",
+            None => "; then restart the worker, which cannot read the limit",
         };
-        let remedy = format!("raise the limit of topic {topic} with `{raise}`; {then}");
+        let remedy = format!("raise the limit of topic {topic} with `{raise}`{then}");
         let mut error = poison_error(event, Some(&remedy)).suggesting_first(raise);
         if let Some(limit) = limit {
             error.detail[SMALL_TOPIC] = serde_json::json!({ topic: limit });

@@ -208,7 +208,7 @@ fn prepare_section(
                 "INSERT INTO outbox (order_id, type, payload) VALUES (42, 'OrderPaid', '{\"total\": 19.90}')",
             );
         }
-        ("docs/commands.md", "skip") => {
+        ("docs/operations.md", "An unpublishable event") => {
             stage.set_up(TABLE);
             stage.start_worker();
             stage.sql("INSERT INTO outbox (order_id, type, payload) VALUES (1, 'Large', to_jsonb(repeat('x', 2000000)))");
@@ -228,7 +228,7 @@ fn prepare_section(
             stage.sql("INSERT INTO outbox (order_id, type, payload) VALUES (42, 'Large', to_jsonb(repeat('x', 2000000))), (42, 'OrderPaid', '1'), (42, 'OrderSent', '2'), (43, 'Large', to_jsonb(repeat('x', 2000000)))");
             stage.wait_for_parked(4);
         }
-        ("docs/commands.md", "recover") => {
+        ("docs/operations.md", "A lost slot") => {
             stage.set_up(TABLE);
             stage.insert(3);
             stage.sql("SELECT pg_drop_replication_slot('outbox_tailer')");
@@ -290,7 +290,19 @@ fn prepare_section(
             "outbox_0.toml",
             &[("_1", "_0"), ("9465", "9464")],
         ),
-        ("docs/operations.md", "Operations") => {
+        ("docs/operations.md", "An outage") => {
+            stage.set_up(TABLE);
+            let file = "outbox-tailer.toml";
+            stage.copy(file, file, &[("localhost:9092", "localhost:1")]);
+        }
+        ("docs/operations.md", "A missing event") => {
+            stage.set_up(TABLE);
+            stage.insert(1);
+            stage.sql("UPDATE outbox_tailer.position SET confirmed_lsn = (pg_replication_slot_advance(slot, pg_current_wal_flush_lsn())).end_lsn");
+            stage.start_worker();
+        }
+        ("docs/operations.md", "Operations") => stage.reset(""),
+        ("docs/operations.md", "Runbook") => {
             stage.reset(PARTITIONED);
             stage.sql("SELECT pg_create_logical_replication_slot('outbox_tailer', 'pgoutput')");
         }

@@ -15,6 +15,7 @@ use crate::check::slot::{FailoverRisk, failover_risks};
 use crate::check::without_advice_to_run;
 use crate::check::worker::{SlotMetrics, WorkerState, WorkerStatus, fetch_status};
 use crate::cli::args::StatusArgs;
+use crate::cli::terminal::problem::Problem;
 use crate::config::Config;
 use crate::core::{Diagnostic, plural::counted_as, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
@@ -85,6 +86,39 @@ enum StatusLevel {
     Refused,
     #[strum(serialize = "mistake")]
     ConfigError,
+}
+
+/// Why no events are being published.
+struct Failure {
+    level: StatusLevel,
+    /// The words between the level and the cause.
+    lead: &'static str,
+    problem: Problem,
+}
+
+impl Failure {
+    /// `lost` is the formatted time to invalidation.
+    fn delay(diagnostic: Diagnostic, lost: &str) -> Box<Self> {
+        Box::new(Failure {
+            level: Unreachable,
+            lead: "",
+            problem: Problem {
+                diagnostic,
+                effect: format!("events are delayed{lost}"),
+                section: Some("an-outage"),
+            },
+        })
+    }
+
+    fn line(&self) -> String {
+        let Problem {
+            diagnostic, effect, ..
+        } = &self.problem;
+        match self.level {
+            Unreachable => format!("{}; {effect}", visible(&diagnostic.to_string())),
+            _ => format!("{}{diagnostic}", self.lead),
+        }
+    }
 }
 
 /// The responses of PostgreSQL, Kafka and the worker, from which the status is derived.
@@ -296,70 +330,71 @@ impl<'a> StatusReport<'a> {
         })
     }
 
-    /// Returns the level and the summary for the first line of the output.
+    /// Returns the level, and a summary of everything on one line.
     fn summary(&self) -> (StatusLevel, String) {
-        let (mut level, mut line) = self.publishing_summary();
-        let mut append = |instead_of_fine, remark| {
+        let (mut level, mut line) = match self.publishing() {
+            Ok(summary) => summary,
+            Err(failure) => (failure.level, failure.line()),
+        };
+        for (instead_of_fine, remark) in self.remarks() {
             line = format!("{line}; {remark}");
             if level == Fine {
                 level = instead_of_fine;
-            }
-        };
-        // Everything else comes from PostgreSQL, or is reported only for a slot that exists.
-        if let Ok(server) = &self.server {
-            if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
-                append(Waiting, unstreamed.to_string());
-            }
-            if let parked @ 1.. = server.parked_events() {
-                let parked = counted_as(parked, "event is", "events are");
-                append(
-                    Incomplete,
-                    parked + " parked, run `outbox-tailer parked` for details",
-                );
-            }
-            if let Some(topic) = self.lost_topics.first() {
-                let which = match self.lost_topics.len() - 1 {
-                    0 => "has",
-                    more => &format!("and {more} more have"),
-                };
-                append(
-                    Incomplete,
-                    format!(
-                        "topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"
-                    ),
-                );
-            }
-            if let Some(problem) = server
-                .verification
-                .as_ref()
-                .and_then(|status| status.problem())
-            {
-                append(Incomplete, problem.message().to_owned());
-            }
-            if let Some(FailoverRisk { host, .. }) = self.failover_risks.first() {
-                append(
-                    Fine,
-                    format!(
-                        "a failover to {host} may lose the slot, run `outbox-tailer check` for details"
-                    ),
-                );
             }
         }
         (level, line)
     }
 
-    /// Returns the level and a summary of whether events are being published, and if not, why.
-    fn publishing_summary(&self) -> (StatusLevel, String) {
+    /// Returns what else needs attention, each with the level to which it lowers `Fine`.
+    fn remarks(&self) -> Vec<(StatusLevel, String)> {
+        // All of it comes from PostgreSQL, or is reported only for a slot that exists.
+        let Ok(server) = &self.server else {
+            return Vec::new();
+        };
+        let mut remarks = Vec::new();
+        if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
+            remarks.push((Waiting, unstreamed.to_string()));
+        }
+        if let parked @ 1.. = server.parked_events() {
+            let parked = counted_as(parked, "event is", "events are");
+            let remark = format!("{parked} parked, run `outbox-tailer parked` for details");
+            remarks.push((Incomplete, remark));
+        }
+        if let Some(topic) = self.lost_topics.first() {
+            let which = match self.lost_topics.len() - 1 {
+                0 => "has",
+                more => &format!("and {more} more have"),
+            };
+            let remark = format!(
+                "topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"
+            );
+            remarks.push((Incomplete, remark));
+        }
+        let verification = server.verification.as_ref();
+        if let Some(problem) = verification.and_then(|status| status.problem()) {
+            remarks.push((Incomplete, problem.message().to_owned()));
+        }
+        if let Some(FailoverRisk { host, .. }) = self.failover_risks.first() {
+            let remark = format!(
+                "a failover to {host} may lose the slot, run `outbox-tailer check` for details"
+            );
+            remarks.push((Fine, remark));
+        }
+        remarks
+    }
+
+    /// Returns the level and a summary of how events are being published, or why they are not.
+    fn publishing(&self) -> Result<(StatusLevel, String), Box<Failure>> {
         if let Ok(server) = &self.server {
             let refusal = server.refusal.as_ref();
             if server.is_recovering {
                 let cause = refusal
                     .map(|refusal| format!(": {}", refusal.cause()))
                     .unwrap_or_default();
-                return (
+                return Ok((
                     Waiting,
                     format!("the replication slot is being recovered{cause}"),
-                );
+                ));
             }
             // The worker waits to try another recovery.
             if let Ok(
@@ -371,21 +406,21 @@ impl<'a> StatusReport<'a> {
             ) = &self.worker
                 && refusal.is_some_and(|refusal| refusal.kind == ErrorKind::Refusal(Refusal::Gap))
             {
-                return (
-                    Unreachable,
-                    format!("{}; events are delayed", worker.diagnostic),
-                );
+                return Err(Failure::delay(worker.diagnostic.clone(), ""));
             }
         }
-        if let Some((_, refusal)) = self.refusal() {
-            let what = match &self.server {
-                Ok(server) if server.sample.is_active() => "the worker will halt at its next check",
-                _ => "publishing is halted",
+        if let Some((kind, refusal)) = self.refusal() {
+            let lead = match &self.server {
+                Ok(server) if server.sample.is_active() => {
+                    "the worker will halt at its next check: "
+                }
+                _ => "publishing is halted: ",
             };
-            return (
-                Refused,
-                format!("{what}: {}", without_advice_to_run("status", refusal)),
-            );
+            return Err(Box::new(Failure {
+                level: Refused,
+                lead,
+                problem: Problem::of_halt(kind, without_advice_to_run("status", refusal)),
+            }));
         }
         let lost = self
             .time_left(ESTIMATE_MAX_SECONDS)
@@ -393,43 +428,45 @@ impl<'a> StatusReport<'a> {
             .unwrap_or_default();
         let obstacle = match (&self.server, &self.kafka) {
             (Err(e), _) | (_, Err(e)) if e.kind == ErrorKind::Usage => {
-                return (ConfigError, e.line());
+                return Err(Box::new(Failure {
+                    level: ConfigError,
+                    lead: "",
+                    problem: Problem {
+                        effect: "a worker cannot start with this configuration".to_owned(),
+                        ..Problem::of_command(e)
+                    },
+                }));
             }
-            // The error's causes are printed in the details below the summary.
-            (Err(e), _) | (_, Err(e)) => e.to_string(),
+            (Err(e), _) | (_, Err(e)) => e.diagnostic(),
             (Ok(server), _) if server.phase == Some(Returned) && server.slot().is_none() => {
                 let line = "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed";
-                return (Fine, line.to_owned());
+                return Ok((Fine, line.to_owned()));
             }
             (Ok(server), _) => match self.blocked_reason(server) {
                 Some(obstacle) => obstacle,
-                None => return self.lag_summary(server, &lost),
+                None => return Ok(self.lag_summary(server, &lost)),
             },
         };
-        (
-            Unreachable,
-            format!("{}; events are delayed{lost}", visible(&obstacle)),
-        )
+        Err(Failure::delay(obstacle, &lost))
     }
 
     /// Returns why publishing is blocked although PostgreSQL and Kafka both respond.
-    fn blocked_reason(&self, server: &PostgresStatus) -> Option<String> {
+    fn blocked_reason(&self, server: &PostgresStatus) -> Option<Diagnostic> {
         if let Some(topic) = self.missing_witness {
-            return Some(format!(
-                "witness topic {topic} does not exist; run `outbox-tailer init`"
-            ));
+            let missing = Diagnostic::new(format!("witness topic {topic} does not exist"));
+            return Some(missing.run(quote::Command::tailer("init")));
         }
         if let Ok(worker) = &self.worker
             && (worker.state == WorkerState::Blocked
                 || (worker.state == WorkerState::Disconnected
                     && (!server.sample.is_active() || server.was_acquired_by(worker))))
         {
-            return Some(worker.diagnostic.to_string());
+            return Some(worker.diagnostic.clone());
         }
         let other = server.sample.foreign_consumer()?;
-        Some(format!(
+        Some(Diagnostic::new(format!(
             "the replication slot is in use by {other}, which is not an outbox-tailer worker"
-        ))
+        )))
     }
 
     /// Returns the level and summary based on lag and on the slot's limits. `lost` is the formatted

@@ -33,20 +33,28 @@ const MARGINS_MS: [i64; 2] = [2_000, 120_000];
 pub struct LocateArgs {
     /// ID of the event to find
     #[arg(
+        value_name = "EVENT_ID",
+        group = "event",
+        required_unless_present_any = ["id", "key"],
+        allow_negative_numbers = true
+    )]
+    event_id: Option<String>,
+    /// Another way to give EVENT_ID
+    #[arg(
         long,
         value_name = "EVENT_ID",
-        required_unless_present = "key",
+        group = "event",
         allow_negative_numbers = true
     )]
     id: Option<String>,
-    /// Key whose events to find; with --id, the key of that event
+    /// Key whose events to find; with an ID, the key of that event
     #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     key: Option<String>,
     /// Search only for events from this table [default: all]
     #[arg(long, value_name = "NAME")]
     table: Option<String>,
     /// Approximate time of the event, where the search starts [default: from its row]
-    #[arg(long, value_name = "TIME", requires = "id")]
+    #[arg(long, value_name = "TIME", requires = "event")]
     at: Option<String>,
     /// Also show whether this consumer group has committed past each record
     #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -65,6 +73,12 @@ pub struct LocateArgs {
     wait: u64,
 }
 
+impl LocateArgs {
+    fn id(&self) -> Option<&String> {
+        self.event_id.as_ref().or(self.id.as_ref())
+    }
+}
+
 #[derive(Clone, Copy, PartialEq)]
 enum Search {
     /// Between two times, in milliseconds since 1970.
@@ -80,7 +94,7 @@ enum Search {
 pub(crate) async fn locate(config: &Config, args: &LocateArgs) -> Result<u8> {
     let mut selection = Selection {
         table: args.table.clone(),
-        id: Vec::from_iter(args.id.clone()),
+        id: Vec::from_iter(args.id().cloned()),
         key: Vec::from_iter(args.key.clone()),
         ..Selection::default()
     };
@@ -204,7 +218,7 @@ async fn event_times(
     }
     let selected = targets.iter().filter(|target| target.is_selected);
     let rows = Vec::from_iter(selected.flat_map(|target| &target.rows));
-    let ([row], Some(_)) = (&rows[..], &args.id) else {
+    let ([row], Some(_)) = (&rows[..], args.id()) else {
         return Ok(None);
     };
     if row.committed_ms.is_some() || !schema::exists(client).await? {

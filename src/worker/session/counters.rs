@@ -236,6 +236,10 @@ impl Counters {
         let some = |count: u64| (count > 0).then_some(count);
         let published = self.counts.published - self.before.published;
         let repeated = self.counts.duplicates - self.before.duplicates;
+        let duplicates = match repeated {
+            0 => String::new(),
+            count => format!(", including {}", counted(count, "duplicate")),
+        };
         let of_pollers = match ignored.pollers {
             0 => String::new(),
             rows => format!(", and left {} to the pollers", counted(rows, "row")),
@@ -256,7 +260,7 @@ impl Counters {
             dead_letters = some(quarantined.dead_letters),
             ignored_of_pollers = some(ignored.pollers),
             passed_over = some(ignored.passed_over),
-            "replication session ended: it published {} ({repeated} for a second time){of_pollers}",
+            "replication session ended: it published {}{duplicates}{of_pollers}",
             counted(published, "event")
         );
     }

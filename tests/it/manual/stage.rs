@@ -308,9 +308,9 @@ impl ManualEnv {
         if line.ends_with(" run") && !line.contains(" check ") {
             return self.start(step);
         }
-        // `check` and `status` report their findings through the exit code.
+        // `check`, `status` and `locate` report their findings through the exit code.
         let is_status = line.contains(" status");
-        let tells = is_status || line.contains(" check");
+        let tells = is_status || line.contains(" check") || line.contains(" locate");
         let began = Instant::now();
         loop {
             let status = self.run_with_cues(line, cues);

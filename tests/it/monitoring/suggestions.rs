@@ -1,7 +1,8 @@
 //! Suggested commands can be run as printed, and a command does not suggest itself.
 
+use crate::support::eventually;
 use crate::support::settings::set;
-use crate::support::test_env::TestEnv;
+use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::worker::{Worker, run_in};
 
 #[apply(test)]
@@ -37,6 +38,34 @@ fn errors_findings_and_logs_suggest_commands_with_the_configuration_file() {
         refusal.contains(&format!("`outbox-tailer -c '{file}' recover`")),
         "{refusal}"
     );
+}
+
+#[apply(test)]
+fn by_default_a_suggested_command_has_its_own_line() {
+    let mut env = TestEnv::new();
+    env.run_ok(&["init", "--wait", "100"]);
+    env.exempt(POSITIONS, "the slot is replaced");
+    env.drop_slot();
+    let file = env.config.to_str().unwrap();
+    let steps = format!(
+        "  fix     1. run (as the table owner):\n               outbox-tailer -c {file} recover\n  runbook docs/operations.md#a-lost-slot\n"
+    );
+    let run = |command: &[&str]| {
+        let arguments = [&["--log-format", "auto", "-c", file], command].concat();
+        eventually("the servers answer", || {
+            Some(run_in(&[], &arguments)).filter(|output| output.code == Some(3))
+        })
+    };
+    let status = run(&["status"]).stdout;
+    let (first, rest) = status.split_once('\n').unwrap();
+    assert!(
+        first.starts_with("REFUSED: ") && !first.contains('`'),
+        "{status}"
+    );
+    assert!(rest.contains(&steps), "{status}");
+    let halt = run(&["run", "--exit-on-refusal"]).stderr;
+    assert!(halt.ends_with(&steps), "{halt}");
+    env.run_ok(&["recover", "--wait", "100"]);
 }
 
 #[apply(test)]

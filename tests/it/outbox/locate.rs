@@ -112,7 +112,7 @@ fn the_story_of_a_key_has_its_duplicates_holes_and_consumer_group() {
         json!([true, false])
     );
     let text = env
-        .run_ok(&["locate", "--id", &own[3].id(), "--group", "nobody"])
+        .run_ok(&["locate", &own[3].id(), "--group", "nobody"])
         .stdout;
     let duplicate = format!(
         "duplicate: topic {}, partition {partition}, offset {}, timestamp 20",

@@ -17,6 +17,10 @@ use super::timeouts::fail_timed_out;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_outbox-tailer");
 
+/// Keeps each error on one line, in which tests can search for phrases. The manual's test and
+/// `monitoring::suggestions` see the default layout.
+const ONE_LINE: (&str, &str) = ("OUTBOX_TAILER_LOG_FORMAT", "text");
+
 /// The exit code and output of a finished command.
 #[derive(Debug)]
 pub struct CommandOutput {
@@ -143,6 +147,7 @@ pub fn program(config: &Path, arguments: &[&str]) -> Command {
         .env_clear()
         .env("PATH", "/usr/bin:/bin")
         .env("MALLOC_ARENA_MAX", "1") // as the systemd unit and the image do
+        .env(ONE_LINE.0, ONE_LINE.1)
         // With the file in the environment too, suggested commands do not repeat its temporary path.
         .env("OUTBOX_TAILER_CONFIG", config)
         .arg("--config")
@@ -181,6 +186,7 @@ pub fn run_in(environment: &[(&str, &str)], arguments: &[&str]) -> CommandOutput
     run_to_completion(
         command
             .env_clear()
+            .env(ONE_LINE.0, ONE_LINE.1)
             .envs(environment.iter().copied())
             .args(arguments)
             .stdin(Stdio::null()),

@@ -13,6 +13,7 @@ use super::StatusLevel::{Fine, Incomplete, Lagging, Waiting};
 use super::StatusReport;
 use super::query::{PostgresStatus, duration};
 use crate::check::worker::{Quantiles, WorkerStatus};
+use crate::cli::terminal::problem;
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind};
 use crate::output::{bytes, seconds, visible};
@@ -111,10 +112,23 @@ impl Display for StatusReport<'_> {
             };
             word = format!("\x1b[1;{color}m{word}\x1b[0m");
         }
-        let screen = &mut Screen(format!("{word}: {}\n\n", visible(&summary)));
+        let screen = &mut Screen {
+            summary: visible(&summary).into_owned(),
+            text: String::new(),
+        };
+        match self.publishing() {
+            Err(failure) if !problem::is_one_line() => {
+                writeln!(f, "{word}: {}{}", failure.lead, failure.problem)?;
+                for (_, remark) in self.remarks() {
+                    screen.text += &format!("{:<10}{}\n", "also", visible(&remark));
+                }
+            }
+            _ => writeln!(f, "{word}: {}\n", screen.summary)?,
+        }
         // A refusal recorded by an earlier release has no hint, so print its commands separately.
         if let Some((_, refusal)) = self.refusal()
             && refusal.hint().is_none()
+            && problem::is_one_line()
         {
             for command in refusal.commands() {
                 screen.line("run", command);
@@ -154,7 +168,7 @@ impl Display for StatusReport<'_> {
             screen.line("standby", format!("{}: {}", risk.host, risk.found));
             screen.more(&risk.fix);
         }
-        f.write_str(&screen.0)
+        f.write_str(&screen.text)
     }
 }
 
@@ -436,16 +450,21 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     }
 }
 
-struct Screen(String);
+/// The lines below the summary.
+#[derive(Default)]
+struct Screen {
+    summary: String,
+    text: String,
+}
 
 impl Screen {
     fn line(&mut self, label: &str, text: impl Display) {
         let text = text.to_string();
         let mut text = &*visible(&text);
-        if text.len() > 60 && self.0.lines().take(1).any(|first| first.contains(text)) {
-            text = "see the first line for the reason";
+        if text.len() > 60 && self.summary.contains(text) {
+            text = "see above for the reason";
         }
-        self.0 += &format!("{label:<10}{text}\n");
+        self.text += &format!("{label:<10}{text}\n");
     }
 
     /// Adds a line under the previous label.
@@ -467,12 +486,12 @@ mod tests {
                 .iter()
                 .map(|rate| json!({ "events_per_second": rate }))
                 .collect();
-            let mut screen = Screen(String::new());
+            let mut screen = Screen::default();
             show_worker(
                 &serde_json::from_value(json!({ "history": history })).unwrap(),
                 &mut screen,
             );
-            screen.0
+            screen.text
         };
         assert!(!shown(&[]).contains("events/s") && !shown(&[0.0]).contains("events/s"));
         assert!(shown(&[0.0, 35.0]).contains("35.0 events/s, 0 in flight"));

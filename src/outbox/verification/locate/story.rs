@@ -269,6 +269,11 @@ impl Story {
             let undo = undo.option("--table", table).flag("--include-skipped");
             writeln!(f, "  to publish it after all, run `{undo}`")?;
         }
+        if event.verdict == Some(Verdict::Missing) {
+            let repair = quote::Command::tailer("repair").option("--id", id);
+            let repair = repair.option("--table", table);
+            writeln!(f, "  to publish it, run `{repair}`")?;
+        }
         for (index, record) in records.iter().enumerate() {
             let RecordPlace {
                 topic,
@@ -289,7 +294,10 @@ impl Story {
             if let Some((group, committed)) = self.committed(record) {
                 write!(f, "    consumer group {} ", quote::value(group))?;
                 match committed {
-                    None => writeln!(f, "has committed no offset in this partition"),
+                    None => writeln!(
+                        f,
+                        "has committed no offset in this partition, or does not exist"
+                    ),
                     Some(next) if next > *offset => {
                         writeln!(f, "has committed past it, at offset {next}")
                     }
