@@ -9,7 +9,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "No worker is reading replication slot {{ $labels.slot }}; events are accumulating in PostgreSQL"
-          runbook: docs/operations.md#outboxtailerabsent-outboxslotunread
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerabsent-outboxslotunread'
 
       # Measures lag in time by comparing the confirmed LSN with the end of WAL five minutes ago. While the
       # database is idle, up to 64 KiB stay unconfirmed.
@@ -21,21 +21,21 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "Replication slot {{ $labels.slot }} has not confirmed WAL that was written five minutes ago"
-          runbook: docs/operations.md#outboxtailerlag-outboxslotlag
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerlag-outboxslotlag'
 
       - alert: OutboxSlotLost
         expr: outbox_slot_lost == 1
         labels: { severity: page }
         annotations:
           summary: "Replication slot {{ $labels.slot }} is lost or missing: unstreamed events will not be published without a recovery"
-          runbook: docs/operations.md#outboxtailerslotlost-outboxslotlost
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerslotlost-outboxslotlost'
 
       - alert: OutboxSlotUnreserved
         expr: outbox_slot_unreserved == 1
         labels: { severity: page }
         annotations:
           summary: "Replication slot {{ $labels.slot }} exceeds max_slot_wal_keep_size; the next checkpoint may invalidate it"
-          runbook: docs/operations.md#outboxtailerslotunreserved-outboxslotunreserved
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerslotunreserved-outboxslotunreserved'
 
       - alert: OutboxSlotHeadroom
         expr: |
@@ -50,7 +50,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "At the current rate, replication slot {{ $labels.slot }} will be invalidated within an hour"
-          runbook: docs/operations.md#outboxtailerheadroom-outboxslotheadroom
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerheadroom-outboxslotheadroom'
 
       - alert: OutboxSlotUnseen
         expr: absent(outbox_slot_lost)
@@ -58,4 +58,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The exporter reports no replication slot metrics, so the slot alerts cannot fire
-          runbook: docs/operations.md#outboxtailerslotunseen-outboxslotunseen
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerslotunseen-outboxslotunseen'

@@ -39,6 +39,18 @@ tests:
       - { expr: ALERTS, eval_time: 10m }
       - { expr: ALERTS, eval_time: 60m }
 
+  - name: an external label makes the runbook a link
+    interval: 1m
+    external_labels: { outbox_runbook_url: "https://git.example.com/operations.md" }
+    alert_rule_test:
+      - alertname: OutboxSlotUnseen
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning }
+            exp_annotations:
+              summary: The exporter reports no replication slot metrics, so the slot alerts cannot fire
+              runbook: https://git.example.com/operations.md#outboxtailerslotunseen-outboxslotunseen
+
   - name: workers are down, and then no longer scraped
     interval: 1m
     input_series:

@@ -3,6 +3,8 @@
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
+  # To make each alert's `runbook` a link, give the address at which you can read docs/operations.md.
+  # external_labels: { outbox_runbook_url: "https://git.example.com/outbox-tailer/docs/operations.md" }
 
 rule_files:
   - alerts.yml

@@ -9,6 +9,7 @@ use crate::files::{Compose, Service, anchor, files_under, headings, read, root};
 use crate::rules::{self, Rule};
 
 const MANUAL: &str = "docs/operations.md";
+const RUNBOOK_LINK: &str = r#"{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#"#;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -101,7 +102,7 @@ fn every_alert_has_its_section_in_the_runbook() {
     } in rules::alerts()
     {
         let place = annotations["runbook"]
-            .strip_prefix(&format!("{MANUAL}#"))
+            .strip_prefix(RUNBOOK_LINK)
             .expect(&alert)
             .to_owned();
         let section = headings(runbook).find(|heading| anchor(heading) == place);

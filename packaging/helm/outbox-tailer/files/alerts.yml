@@ -2,7 +2,7 @@
 #
 # page: events are late or about to be lost. warning: can wait for working hours.
 # All workers of one slot share a job; one of them streams, and the others are standby workers.
-# `runbook` is a path in the repository.
+# `runbook` is a path in the repository, or a link if Prometheus has the external label outbox_runbook_url (see prometheus.yml).
 
 groups:
   - name: outbox-tailer
@@ -13,14 +13,14 @@ groups:
         labels: { severity: page }
         annotations:
           summary: No worker is reachable; events are accumulating in PostgreSQL
-          runbook: docs/operations.md#outboxtailerabsent-outboxslotunread
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerabsent-outboxslotunread'
 
       - alert: OutboxTailerRefused
         expr: max by (job, refusal) (outbox_tailer_refusal) == 1
         labels: { severity: page }
         annotations:
           summary: "The worker has halted (refusal {{ $labels.refusal }}) and needs an operator"
-          runbook: docs/operations.md#outboxtailerrefused
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerrefused'
 
       # The minimum selects the streaming worker, the only one that knows what Kafka has acknowledged.
       - alert: OutboxTailerLag
@@ -29,7 +29,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "Events reach Kafka {{ $value | humanizeDuration }} late"
-          runbook: docs/operations.md#outboxtailerlag-outboxslotlag
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerlag-outboxslotlag'
 
       # A worker that declines to recover automatically raises OutboxTailerRefused.
       - alert: OutboxTailerSlotLost
@@ -40,7 +40,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "The replication slot is {{ $labels.wal_status }}: unstreamed events will not be published without a recovery"
-          runbook: docs/operations.md#outboxtailerslotlost-outboxslotlost
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerslotlost-outboxslotlost'
 
       - alert: OutboxTailerRecoverySlow
         expr: |
@@ -61,7 +61,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: Automatic recovery has not replaced the replication slot for 15 minutes
-          runbook: docs/operations.md#outboxtailerrecoveryslow
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerrecoveryslow'
 
       # A worker can recover before its first scrape, so a counter that appears above 0 counts too.
       - alert: OutboxTailerRecovered
@@ -75,14 +75,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The replication slot was lost, and a worker has recovered automatically
-          runbook: docs/operations.md#outboxtailerrecovered
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerrecovered'
 
       - alert: OutboxTailerSlotUnreserved
         expr: max by (job) (outbox_tailer_slot_wal_status{wal_status="unreserved"}) == 1
         labels: { severity: page }
         annotations:
           summary: The replication slot exceeds max_slot_wal_keep_size; the next checkpoint may invalidate it
-          runbook: docs/operations.md#outboxtailerslotunreserved-outboxslotunreserved
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerslotunreserved-outboxslotunreserved'
 
       # A slot that already exceeds its limit has its own alert.
       - alert: OutboxTailerHeadroom
@@ -98,7 +98,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "At the current rate, the replication slot will be invalidated in {{ $value | humanizeDuration }}"
-          runbook: docs/operations.md#outboxtailerheadroom-outboxslotheadroom
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerheadroom-outboxslotheadroom'
 
       # While the database is idle, up to 64 KiB of WAL stay unconfirmed.
       - alert: OutboxTailerNoProgress
@@ -113,7 +113,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: The worker reports that it is streaming, but its confirmed LSN is not advancing
-          runbook: docs/operations.md#outboxtailernoprogress
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailernoprogress'
 
       - alert: OutboxTailerNotReady
         expr: |
@@ -124,7 +124,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Workers are running, but none of them is publishing
-          runbook: docs/operations.md#outboxtailernotready
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailernotready'
 
       - alert: OutboxTailerOldEvent
         expr: max by (job) (outbox_tailer_oldest_unacknowledged_seconds) > 60
@@ -132,7 +132,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Kafka has not acknowledged an event that was committed {{ $value | humanizeDuration }} ago"
-          runbook: docs/operations.md#outboxtaileroldevent
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtaileroldevent'
 
       - alert: OutboxTailerSetAside
         expr: |
@@ -141,7 +141,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Unpublishable events were parked or dead-lettered; other events are still being published"
-          runbook: docs/operations.md#outboxtailersetaside
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailersetaside'
 
       - alert: OutboxTailerPartitionsGrown
         expr: |
@@ -151,14 +151,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Topic {{ $labels.topic }} has {{ $value }} partitions, but the worker still uses the earlier partition count"
-          runbook: docs/operations.md#outboxtailerpartitionsgrown
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerpartitionsgrown'
 
       - alert: OutboxTailerTopicLost
         expr: max by (job) (outbox_tailer_lost_topics) > 0
         labels: { severity: warning }
         annotations:
           summary: A topic has lost events that Kafka had acknowledged
-          runbook: docs/operations.md#outboxtailertopiclost
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailertopiclost'
 
       - alert: OutboxTailerUnstreamedTables
         expr: max by (job) (outbox_tailer_unstreamed_tables) > 0
@@ -166,14 +166,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A table matches a pattern, but its events wait for init
-          runbook: docs/operations.md#outboxtailerunstreamedtables
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerunstreamedtables'
 
       - alert: OutboxTailerUnverified
         expr: max by (job, verdict) (outbox_tailer_unverified_events > 0)
         labels: { severity: warning }
         annotations:
           summary: Some events could not be verified in Kafka, and their rows are not pruned
-          runbook: docs/operations.md#outboxtailerunverified
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerunverified'
 
       - alert: OutboxTailerVerificationLate
         expr: >-
@@ -183,7 +183,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Continuous verification has fallen behind, so newer rows are not pruned
-          runbook: docs/operations.md#outboxtailerverificationlate
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerverificationlate'
 
       - alert: OutboxTailerPruneFailing
         expr: max by (job) (outbox_tailer_prune_failing > 0)
@@ -191,7 +191,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Pruning fails, so an outbox table grows
-          runbook: docs/operations.md#outboxtailerprunefailing
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerprunefailing'
 
       - alert: OutboxTailerSlotUnseen
         expr: time() - max by (job) (outbox_tailer_slot_sampled_timestamp_seconds) > 300
@@ -199,4 +199,4 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: No worker can query the replication slot, so the slot alerts cannot fire
-          runbook: docs/operations.md#outboxtailerslotunseen-outboxslotunseen
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerslotunseen-outboxslotunseen'

@@ -37,6 +37,10 @@ spec:
     {{- $expr = regexReplaceAll `\boutbox_slot_\w+` $expr (printf "${0}{slot=%q}" $s.slot) }}
     {{- $_ := set . "expr" (replace `job=~".*outbox-tailer.*"` $job $expr) }}
     {{- $_ = set . "labels" (merge (dict) $.Values.alerts.ruleLabels .labels (dict "namespace" $.Release.Namespace "stream" $s.name)) }}
+    {{- if $.Values.alerts.runbookUrl }}
+      {{- $link := printf "%s#%s" $.Values.alerts.runbookUrl (splitList "#" .annotations.runbook | last) }}
+      {{- $_ = mergeOverwrite .annotations (dict "runbook" $link "runbook_url" $link) }}
+    {{- end }}
   {{- end }}
 {{- end }}
 ---
