@@ -14,14 +14,8 @@ types() { # runs the lines that start with $1 in docs/setup.md, or in the page $
     lines=$(grep "^$1" "$root/$page") || die "$page has no command $1"
     eval "$lines"
 }
-kubectl() {
-    command kubectl --kubeconfig /dev/null --cache-dir "$work/cache" --server "https://127.0.0.1:$api" \
-        --certificate-authority "$work/certificates/apiserver.crt" --token "$token" --warnings-as-errors "$@"
-}
-helm() {
-    HELM_CACHE_HOME=$work/cache KUBECONFIG=$work/no-kubeconfig HELM_KUBEAPISERVER=https://127.0.0.1:$api \
-        HELM_KUBECAFILE=$work/certificates/apiserver.crt HELM_KUBETOKEN=$token command helm "$@" "${helm_options[@]}"
-}
+kubectl() { command kubectl --warnings-as-errors "$@"; }
+helm() { command helm "$@" "${helm_options[@]}"; }
 
 # Stands in for a resource of the Prometheus Operator, without its schema.
 define_resource() { # kind
@@ -47,6 +41,13 @@ start_kubernetes() {
     local etcd=http://127.0.0.1:$(free_port) end=$((SECONDS + 120))
     api=$(free_port) token=$(openssl rand -hex 16)
     echo "$token,administrator,1,system:masters" >tokens.csv
+    export KUBECONFIG=$work/kubeconfig KUBECACHEDIR=$work/cache HELM_CACHE_HOME=$work/cache
+    install -m 600 /dev/stdin "$KUBECONFIG" <<END
+clusters: [{ name: test, cluster: { server: "https://127.0.0.1:$api", certificate-authority: certificates/apiserver.crt } }]
+users: [{ name: test, user: { token: "$token" } }]
+contexts: [{ name: test, context: { cluster: test, user: test } }]
+current-context: test
+END
     openssl genrsa -out accounts.key 2048 2>/dev/null
     etcd --data-dir etcd --listen-client-urls "$etcd" --advertise-client-urls "$etcd" \
         --listen-peer-urls "http://127.0.0.1:$(free_port)" >etcd.log 2>&1 &
@@ -59,6 +60,26 @@ start_kubernetes() {
         ((SECONDS < end)) || die "the API server did not respond: $(tail -n 5 etcd.log api.log)"
         sleep 0.5
     done
+}
+
+# Runs a command line with the plugin, and checks its Job. Stands in for the Job controller and the kubelet.
+check_plugin() { # expected arguments as JSON, command...
+    local job arguments code=0 end=$((SECONDS + 60))
+    : >plugin.log
+    "${@:2}" 2>plugin.log &
+    local plugin=$!
+    until job=$(sed -n 's#^created job/##p' plugin.log) && [ -n "$job" ]; do
+        ((SECONDS < end)) || die "the plugin has created no Job: $(cat plugin.log)"
+        sleep 0.5
+    done
+    arguments=$(kubectl get job "$job" --output 'jsonpath={.spec.template.spec.containers[0].args}')
+    [ "$arguments" = "[\"--config\",\"/etc/outbox-tailer/outbox-tailer.toml\",$1]" ] || die "the Job has the arguments $arguments"
+    kubectl get job "$job" --output 'jsonpath={.spec.template}' |
+        sed 's/^{"metadata":{/{"apiVersion":"v1","kind":"Pod","metadata":{"name":"'"$job"'",/' | kubectl create --filename -
+    kubectl patch pod "$job" --subresource status --type merge \
+        --patch '{"status": {"phase": "Failed", "containerStatuses": [{"name": "command", "state": {"terminated": {"exitCode": 3}}}]}}'
+    wait "$plugin" || code=$?
+    [ "$code" = 3 ] || die "the plugin has exited with $code instead of the Job's 3: $(cat plugin.log)"
 }
 
 leave() {
@@ -90,7 +111,7 @@ types kubectl
 
 echo "== Kubernetes takes the Helm chart"
 chart=packaging/helm/outbox-tailer helm_options=()
-sed -n '/^```yaml$/,/^```$/{/^```/!p}' "$root/docs/helm.md" >values.yaml
+sed -n '/^```yaml$/,/^```$/{/^```$/q;/^```/!p}' "$root/docs/helm.md" >values.yaml
 helm lint --strict "$chart" --values values.yaml
 define_resource ServiceMonitor
 define_resource PrometheusRule
@@ -104,3 +125,13 @@ helm template outbox "$chart" --namespace rendered --values values.yaml --show-o
 helm_options=(--no-hooks)
 types helm docs/helm.md
 types helm docs/helm.md
+
+echo "== the owner's commands need no chart"
+rm -r "$chart"
+PATH=$root/packaging:$PATH
+kubectl create serviceaccount default
+types "kubectl create job" docs/helm.md
+kubectl() { command kubectl "$@"; } # a plugin's name must come first
+check_plugin '"recover","--dry-run"' types "kubectl outbox-tailer" docs/helm.md
+# shellcheck disable=SC2016 # Kubernetes must not expand it either
+check_plugin '"skip","a \"b\" \\ $$(HOME)\nc",""' kubectl outbox-tailer -n default outbox-invoices skip $'a "b" \\ $(HOME)\nc' ''

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # make dist: builds the release files in target/dist/: a tarball and a Debian package for any Linux with glibc 2.28
-# or later, a software bill of materials (CycloneDX), and checksums. scripts/release/check-dist.sh tests them.
+# or later, the kubectl plugin, a software bill of materials (CycloneDX), and checksums.
+# scripts/release/check-dist.sh tests them.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
@@ -88,6 +89,7 @@ collect "$out/parts/$name"
 tarball
 debian
 rm -r "$out/parts"
+install packaging/kubectl-outbox_tailer "$out"
 (cd "$out" && sha256sum -- * >SHA256SUMS && ls -sh)
 scripts/release/check-dist.sh "$out"
 scripts/release/check-service.sh "$out"

@@ -8,7 +8,7 @@ image:
 
 commonLabels: {} # added to every object and pod
 
-# Each stream has its own replication slot, `init` Job and workers.
+# Each stream has its own replication slot, `init` Job and workers, and a suspended CronJob for the owner's commands.
 #   name         required: lower-case letters, digits and hyphens. The objects are named RELEASE-NAME
 #   slot         outbox_DATABASE__NAME by default, with a hash if that is too long or has other characters. Set it to
 #                take over a stream that was set up without the chart. Slots on one host must differ
@@ -33,7 +33,7 @@ defaults:
   config: {} # the configuration file, as YAML. The chart sets postgres.url and observe.listen
   # `postgres`, `parameters` and `serviceAccountName` in here apply to the Jobs alone.
   init:
-    enabled: true # false for a stream that you set up with `cutover` or `adopt`
+    enabled: true # false if you run `init` yourself
     args: [] # for every deployment, so --start-over and the --accept- options are rejected
     backoffLimit: 3 # a configuration error is not retried
     # Limits all attempts together, including the time for publishing existing rows.
@@ -64,4 +64,5 @@ alerts:
   enabled: false
   labels: {}
   slot: false # also the slot alerts, which need docker/prometheus/slot-queries.yaml in an exporter
+  runbookUrl: "" # the address of docs/operations.md; each alert gets a link to its section, as runbook_url
   ruleLabels: {} # added to every alert

@@ -1,6 +1,7 @@
 //! Renders the Helm chart, and runs what its pods would run against real servers.
 //! `scripts/release/check-deployments.sh` gives the objects to a Kubernetes API server.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
@@ -15,12 +16,12 @@ use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::worker::{self, Worker};
 
 /// Returns the values of the manual's example.
-fn example() -> Value {
+pub fn example() -> Value {
     serde_saphyr::from_str(&yaml_blocks("docs/helm.md")[0]).unwrap()
 }
 
 /// Returns the objects of release `outbox` in namespace `shop`, or Helm's error.
-fn render(values: &Value) -> Result<Vec<Value>, String> {
+pub fn render(values: &Value) -> Result<Vec<Value>, String> {
     let dev = std::env::var_os("OUTBOX_DEV_DIR");
     let helm = dev
         .map_or_else(|| Path::new(ROOT).join(".dev"), PathBuf::from)
@@ -46,7 +47,7 @@ fn render(values: &Value) -> Result<Vec<Value>, String> {
     Ok(serde_saphyr::from_multiple(&String::from_utf8(output.stdout).unwrap()).unwrap())
 }
 
-fn object<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
+pub fn object<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
     let is_it = |object: &&Value| object["kind"] == kind && object["metadata"]["name"] == name;
     let found = objects.iter().find(is_it);
     found.unwrap_or_else(|| panic!("no {kind} {name}"))
@@ -66,14 +67,14 @@ fn config_text(object: &Value) -> &str {
 }
 
 /// The container of a Job or a Deployment, with its volumes in a directory that stands for `/`.
-struct Pod {
+pub struct Pod {
     container: Value,
-    config: PathBuf,
+    pub config: PathBuf,
 }
 
 impl Pod {
     /// Mounts the volumes as the kubelet would. `secrets` has the keys and values of each Secret.
-    fn mount(object: &Value, secrets: &Value) -> Self {
+    pub fn mount(object: &Value, secrets: &Value) -> Self {
         let root = servers::folder("pod").display().to_string();
         let pod = &object["spec"]["template"]["spec"];
         let container = pod["containers"][0].clone();
@@ -104,7 +105,7 @@ impl Pod {
     }
 
     /// Returns the arguments that follow `--config FILE`.
-    fn arguments(&self) -> Vec<&str> {
+    pub fn arguments(&self) -> Vec<&str> {
         list(&self.container["args"])[2..]
             .iter()
             .map(text)
@@ -112,7 +113,7 @@ impl Pod {
     }
 
     /// Runs the Job, and asserts that it succeeds and prints JSON. Like Kubernetes, it retries a transient error.
-    fn complete(&self) {
+    pub fn complete(&self) {
         let ended = eventually("the Job ends", || {
             Some(worker::run(&self.config, &self.arguments())).filter(|ended| ended.code != Some(4))
         });
@@ -122,7 +123,7 @@ impl Pod {
     }
 
     /// Starts a worker, and waits until both of its probes succeed.
-    fn start(&self) -> Worker {
+    pub fn start(&self) -> Worker {
         assert_eq!(self.arguments(), ["--log-format", "json", "run"]);
         let mut worker = Worker::start(&self.config, &[]);
         for probe in ["livenessProbe", "readinessProbe"] {
@@ -148,6 +149,48 @@ fn a_network_policy_admits_only_the_listed_peers() {
         assert_eq!(policy["podSelector"], workers["selector"]);
         assert_eq!(policy["policyTypes"], json!(["Ingress"]));
         assert_eq!(policy["ingress"], ingress);
+    }
+}
+
+#[apply(test)]
+fn a_stream_with_an_owner_has_a_cron_job_that_never_runs_by_itself() {
+    let long = "n".repeat(50);
+    let mut values = example();
+    values["streams"] = json!([
+        { "name": "orders", "database": "shop", "ownerSecret": "shop-owner" },
+        { "name": format!("{long}1"), "database": "shop", "ownerSecret": "shop-owner" },
+        { "name": format!("{long}2"), "database": "shop", "ownerSecret": "shop-owner" },
+        { "name": "no-job", "database": "shop", "init": { "enabled": false } },
+    ]);
+    let objects = render(&values).unwrap();
+    let mut names = BTreeSet::new();
+    for object in &objects {
+        let has_secret = object.to_string().contains("shop-owner");
+        assert_eq!(has_secret, text(&object["kind"]).ends_with("Job"));
+        if object["kind"] == "CronJob" {
+            assert_eq!(object["spec"]["suspend"], true);
+            names.insert(text(&object["metadata"]["name"]));
+        }
+    }
+    assert_eq!(names.len(), 3, "{names:?}");
+    assert!(names.iter().all(|name| name.len() <= 52), "{names:?}");
+}
+
+#[apply(test)]
+fn every_alert_links_to_its_section_at_the_runbook_url() {
+    let url = "https://git.example.com/operations.md";
+    let mut values = example();
+    values["alerts"] = json!({ "enabled": true, "slot": true, "runbookUrl": url });
+    let objects = render(&values).unwrap();
+    let groups = list(&object(&objects, "PrometheusRule", "outbox-invoices")["spec"]["groups"]);
+    assert_eq!(groups.len(), 2);
+    for rule in groups.iter().flat_map(|group| list(&group["rules"])) {
+        let link = text(&rule["annotations"]["runbook_url"]);
+        let (page, section) = link.split_once('#').unwrap();
+        let alert = text(&rule["alert"]).to_lowercase();
+        assert_eq!(page, url);
+        assert!(section.split('-').any(|name| name == alert), "{link}");
+        assert_eq!(rule["annotations"]["runbook"], link);
     }
 }
 

@@ -1,5 +1,6 @@
 {{/*
 Returns the pod template of a stream's workers or, if `component` is "init" or "command", of that Job.
+`args` replaces the arguments that follow the configuration file.
 
 The configuration is an annotation, which the pod mounts as a file. Unlike a ConfigMap, it exists while Helm runs the
 Job before the installation, it cannot change under a running pod, and changing it starts a rolling update.
@@ -59,8 +60,8 @@ spec:
       image: {{ printf "%s:%s" $image.repository ($image.tag | default .root.Chart.AppVersion) | quote }}
       imagePullPolicy: {{ $image.pullPolicy }}
       {{- $command := ternary (concat (list "init" "--worker-role" $s.workerRole "--json") ($s.init.args | default list)) (list "run") $isJob }}
-      {{- if eq .component "command" }}{{ $command = toStrings .root.Values.command.args }}{{ end }}
-      args: {{ concat (list "--config" "/etc/outbox-tailer/outbox-tailer.toml" "--log-format" "json") $command | toJson }}
+      {{- if and (eq .component "command") (not .args) }}{{ $command = toStrings .root.Values.command.args }}{{ end }}
+      args: {{ concat (list "--config" "/etc/outbox-tailer/outbox-tailer.toml") (.args | default (concat (list "--log-format" "json") $command)) | toJson }}
       {{- with $s.env }}
       env:
         {{- toYaml . | nindent 8 }}

@@ -65,6 +65,15 @@ Never change this mapping: a running stream would lose its slot.
 {{- end -}}
 {{- end -}}
 
+{{/* Returns the name of a stream's CronJob, which can have at most 52 characters. */}}
+{{- define "outbox-tailer.cronJob" -}}
+{{- if le (len .fullname) 44 -}}
+  {{- .fullname -}}-recover
+{{- else -}}
+  {{- printf "%s-%s-recover" (trunc 35 .fullname) (sha256sum .fullname | trunc 8) -}}
+{{- end -}}
+{{- end -}}
+
 {{/* The templates below take a dict with the root context as `root` and a stream as `stream`. */}}
 
 {{- define "outbox-tailer.selector" -}}
