@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Boots Debian 11 with systemd and runs the `sudo` commands from docs/setup.md, once with the package and once as after
 # `cargo install`. The service must publish to a real Kafka under the unit's restrictions, and restart after a kill.
+# Then it follows docs/tutorial.md from the poller's table to the service.
 # Uses the output of scripts/release/dist.sh. Needs Debian and root.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -22,9 +23,10 @@ eventually() { # description, command...
     done
 }
 
-block() { # prints the fenced block of docs/setup.md that contains $1
+block() { # prints the fenced block that contains $1, of docs/setup.md or the page $2
+    local page=${2:-docs/setup.md}
     awk -v text="$1" '/^```/ { if (open && index(held, text)) { printf "%s", held; found = 1; exit } open = !open; held = ""; next }
-        { held = held $0 "\n" } END { exit !found }' docs/setup.md || die "docs/setup.md has no block with: $1"
+        { held = held $0 "\n" } END { exit !found }' "$page" || die "$page has no block with: $1"
 }
 
 types() { block "$1" | inside SUDO_EDITOR=/root/editor bash -e; }
@@ -37,9 +39,12 @@ start_servers() {
         'listener.name.sasl_plaintext.plain.sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required user_tailer="secret";' >/dev/null
     kafka topics --create --topic orders --partitions 6
     sql --command "CREATE ROLE shop_owner LOGIN" --command "CREATE DATABASE shop"
-    sql --dbname shop --command "CREATE TABLE outbox (id bigserial PRIMARY KEY, order_id bigint, type text, payload jsonb);
-        ALTER TABLE outbox OWNER TO shop_owner"
-    block "CREATE ROLE tailer" | sql --dbname shop
+}
+
+stop_servers() {
+    if [ -d "$work/kafka" ]; then scripts/kafka.sh stop "$work/kafka" KILL; fi
+    scripts/postgres.sh stop "$work/postgres" immediate
+    rm -rf "$work/kafka" "$work/postgres"
 }
 
 has_booted() {
@@ -88,7 +93,7 @@ cargo_install() {
 }
 
 arrives() { # payload text
-    sql --dbname shop --command "INSERT INTO outbox (order_id, type, payload) VALUES (42, 'OrderPaid', '\"$1\"')"
+    sql --dbname shop --command "INSERT INTO $columns VALUES (42, $((++revision)), 'OrderPaid', '\"$1\"')"
     eventually "\"$1\" is in the topic" topic_has "$1"
 }
 
@@ -118,10 +123,49 @@ serves() { # installation method
     shut_down
 }
 
+follow_setup() {
+    columns="outbox (order_id, id, type, payload)"
+    sql --dbname shop --command "CREATE TABLE outbox (id bigint PRIMARY KEY, order_id bigint, type text, payload jsonb);
+        ALTER TABLE outbox OWNER TO shop_owner"
+    block "CREATE ROLE tailer" | sql --dbname shop
+    serves the_package
+    serves cargo_install
+}
+
+tutorial() { # prints the block of the tutorial that contains $1, with the addresses of this script's servers
+    block "$1" docs/tutorial.md | sed -E "s/localhost:5432|pg1:5432,pg2:5432/127.0.0.1:$postgres/
+        s/localhost:9092|kafka1:[^\"]*/127.0.0.1:$plain/; s/0.0.0.0:9464/127.0.0.1:0/"
+}
+
+# tests/it/manual/production.rs follows it with a poller, and with the chart.
+follow_tutorial() {
+    local owner etc=/etc/outbox-tailer code=0
+    columns="outbox_event (order_id, revision, event_type, payload)"
+    echo "== the service after the tutorial"
+    boot
+    the_package
+    { tutorial "CREATE TABLE" && tutorial "CREATE ROLE"; } | sql --dbname shop
+    tutorial "[[outbox]]" >"$tree/root/outbox-tailer.toml"
+    tutorial "cutover --dry-run" | sed -n 's/^\$ //p' | inside bash -e
+
+    { tutorial "[prune]" && tutorial "[[outbox]]" | sed -n '/^\[\[outbox/,$p'; } >"$tree/root/outbox-tailer.toml"
+    inside bash -ec "mv outbox-tailer.toml $etc; echo secret >$etc/postgres; chgrp outbox-tailer $etc/*; chmod 640 $etc/*"
+    owner=$(tutorial "cutover --dry-run" | sed -n 's/^\$ export //p')
+    inside "$owner" outbox-tailer init
+    eventually "the service streams" streams
+    inside outbox-tailer check || code=$?
+    [[ $code == [06] ]] || die "check has exited with $code"
+    arrives "in production"
+    inside systemctl stop outbox-tailer
+    inside "$owner" outbox-tailer cutover --for-good
+    inside systemctl start outbox-tailer
+    arrives "without the trigger"
+    shut_down
+}
+
 leave() {
     shut_down
-    if [ -d "$work/kafka" ]; then scripts/kafka.sh stop "$work/kafka" KILL; fi
-    scripts/postgres.sh stop "$work/postgres" immediate
+    stop_servers
     rm -rf "$work"
 }
 
@@ -130,7 +174,10 @@ work=$(mktemp -d "$dev/service.XXXXXX")
 tree=$work/tree
 trap leave EXIT
 chmod 755 "$work"
-start_servers
-serves the_package
-serves cargo_install
+revision=0
+for page in setup tutorial; do
+    start_servers
+    "follow_$page"
+    stop_servers
+done
 echo "== the service works"

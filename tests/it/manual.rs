@@ -9,6 +9,7 @@
 
 mod blocks;
 mod compare;
+mod production;
 mod stage;
 
 use std::collections::BTreeMap;

@@ -207,7 +207,7 @@ impl ManualEnv {
         fs::remove_file(self.folder.join(file)).unwrap();
     }
 
-    fn localize(&self, text: &str) -> String {
+    pub fn localize(&self, text: &str) -> String {
         self.names
             .iter()
             .fold(text.to_owned(), |text, (shown, here)| {
@@ -269,7 +269,7 @@ impl ManualEnv {
     }
 
     /// Returns the output so far, without progress lines and notices that the pages omit.
-    fn printed(&self, output: &str) -> String {
+    pub fn printed(&self, output: &str) -> String {
         let text = fs::read_to_string(self.folder.join(output)).unwrap_or_default();
         let omitted = [
             "using configuration file outbox-tailer.toml",

@@ -1,0 +1,196 @@
+//! Follows the tutorial to its end, and then the Helm page's continuation. The configurations come from the pages.
+//! `scripts/release/check-service.sh` follows the same steps under systemd.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use postgres::Client;
+use rdkafka::ClientConfig;
+use rdkafka::message::{Header, OwnedHeaders};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+use serde_json::{Value, json};
+
+use super::blocks::{PagePart, parts};
+use super::stage::ManualEnv;
+use super::{TUTORIAL, prepare_section, psql, yaml_blocks};
+use crate::deployment::helm::{Pod, example, object, render};
+use crate::support::eventually;
+use crate::support::oracle::Topic;
+use crate::support::servers::{self, ROOT, free_port};
+use crate::support::worker::{self, Worker};
+
+const WRITE: &str = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+    SELECT n, txid_current(), 'OrderPaid', '{}' FROM generate_series(1, 30) n";
+
+/// Publishes the pending rows with librdkafka's default partitioner, which is not the worker's.
+fn poll_once(client: &mut Client, brokers: &str) {
+    let producer: BaseProducer = ClientConfig::new()
+        .set("bootstrap.servers", brokers)
+        .set("enable.idempotence", "true")
+        .create()
+        .unwrap();
+    let pending = "SELECT event_id::text, order_id::text, revision::text FROM outbox_event e
+        WHERE published_at IS NULL ORDER BY e.revision";
+    for row in client.query(pending, &[]).unwrap() {
+        let header = |key, column| Header {
+            key,
+            value: Some(row.get::<_, &str>(column)),
+        };
+        let headers = OwnedHeaders::new()
+            .insert(header("id", 0))
+            .insert(header("revision", 2));
+        let record = BaseRecord::to("orders").key(row.get::<_, &str>(1));
+        producer
+            .send(record.payload("{}").headers(headers))
+            .unwrap();
+    }
+    producer.flush(Duration::from_secs(60)).unwrap();
+    let mark = "UPDATE outbox_event SET published_at = now() WHERE published_at IS NULL";
+    client.batch_execute(mark).unwrap();
+}
+
+/// Asserts that the topic has every row exactly once, and each key's events in one partition and in order.
+fn assert_delivered(stage: &ManualEnv) {
+    let ids = "SELECT array_agg(event_id::text) FROM outbox_event";
+    let ids: Vec<String> = stage.connect().query_one(ids, &[]).unwrap().get(0);
+    let records = Topic::at(&stage.localize("localhost:9092"), "orders", 6).wait_for(&ids);
+    assert_eq!(records.len(), ids.len());
+    let mut latest = BTreeMap::new();
+    for record in records {
+        let revision: u64 = record.header("revision").unwrap().parse().unwrap();
+        if let Some((partition, earlier)) =
+            latest.insert(record.key(), (record.partition, revision))
+        {
+            assert!(
+                partition == record.partition && earlier < revision,
+                "{record:?}"
+            );
+        }
+    }
+}
+
+/// Runs steps 1 to 5, stops the worker, and returns the configuration with the settings of step 6.
+fn follow_the_tutorial(stage: &mut ManualEnv) -> toml::Table {
+    let brokers = stage.localize("localhost:9092");
+    let mut config = toml::Table::new();
+    for part in parts(&std::fs::read_to_string(format!("{ROOT}/{TUTORIAL}")).unwrap()) {
+        match part {
+            PagePart::Heading(heading) => {
+                if heading == "2. Configure" {
+                    stage.sql(WRITE);
+                    poll_once(&mut stage.connect(), &brokers);
+                }
+                prepare_section(stage, TUTORIAL, &heading, &mut None);
+            }
+            PagePart::Sql(sql) => psql(stage, &sql),
+            PagePart::Toml(file, text) => {
+                for (name, section) in text.parse::<toml::Table>().unwrap() {
+                    match (config.get_mut(&name), section) {
+                        (Some(toml::Value::Table(old)), toml::Value::Table(new)) => old.extend(new),
+                        (_, section) => drop(config.insert(name, section)),
+                    }
+                }
+                stage.write(&file, &config.to_string());
+            }
+            PagePart::Console(steps) => {
+                for step in steps {
+                    let mut poll = |client: &mut Client| poll_once(client, &brokers);
+                    let pending = "still to be delivered by the pollers";
+                    stage.run_and_compare(&step, &mut [(pending, &mut poll)]);
+                    if step.command.ends_with("--dry-run") {
+                        let printed = stage.printed("output");
+                        assert!(printed.contains("\"crc32\""), "{printed}");
+                        let kafka = config["kafka"].as_table_mut().unwrap();
+                        kafka.insert("partitioner".into(), "crc32".into());
+                        stage.write("outbox-tailer.toml", &config.to_string());
+                    }
+                }
+            }
+            other => panic!("this test does not follow {other:?}"),
+        }
+    }
+    assert!(stage.mismatches.is_empty(), "{:#?}", stage.mismatches);
+    stage.stop();
+    config
+}
+
+#[apply(test)]
+fn the_tutorial_leads_to_production_on_hosts_and_then_with_the_chart() {
+    let mut stage = ManualEnv::new();
+    let config = follow_the_tutorial(&mut stage);
+
+    // Step 6 on two hosts. The first of the two PostgreSQL servers is down.
+    let hosts = format!("127.0.0.1:{},localhost:5432", free_port());
+    let config = config
+        .to_string()
+        .replace("pg1:5432,pg2:5432", &hosts)
+        .replace("kafka1:9092,kafka2:9092,kafka3:9092", "localhost:9092")
+        .replace("0.0.0.0:9464", "127.0.0.1:0");
+    let config = stage.localize(&config);
+    let file = servers::folder("production").join("outbox-tailer.toml");
+    std::fs::write(&file, &config).unwrap();
+    stage.run(&format!(
+        "env OUTBOX_TAILER_DATABASE_URL=postgres://shop_owner:secret@localhost:5432/shop outbox-tailer --config {} init",
+        file.display()
+    ));
+    let mut on_hosts = [(); 2].map(|()| Worker::start(&file, &[]));
+    for worker in &mut on_hosts {
+        eventually("the worker streams or stands by", || {
+            (worker.get("/readyz?standby=ok").0 == 200).then_some(())
+        });
+    }
+    stage.sql(WRITE);
+    assert_delivered(&stage);
+    let checked = worker::run(&file, &["check"]);
+    assert!(matches!(checked.code, Some(0 | 6)), "{checked:#?}");
+
+    // The Helm page. The test's servers use neither TLS nor SASL.
+    let mut config = json!(config.parse::<toml::Table>().unwrap());
+    config.as_object_mut().unwrap().remove("postgres");
+    config["observe"].as_object_mut().unwrap().remove("listen");
+    let continuation: Value = serde_saphyr::from_str(&yaml_blocks("docs/helm.md")[1]).unwrap();
+    let mut values = example();
+    values["defaults"]["host"] = json!(stage.localize(&hosts));
+    values["defaults"]["config"] = json!({});
+    values["streams"] = continuation["streams"].clone();
+    values["streams"][0]["config"] = config;
+    let objects = render(&values).unwrap();
+    let secrets = json!({
+        "shop-owner": { "username": "shop_owner", "password": "secret" },
+        "tailer": { "password": "secret" }, "postgres-ca": {}, "kafka": {},
+    });
+    Pod::mount(object(&objects, "Job", "outbox-orders-init"), &secrets).complete();
+    let deployment = object(&objects, "Deployment", "outbox-orders");
+    let start_pods = || [(); 2].map(|()| Pod::mount(deployment, &secrets).start());
+    let mut pods = start_pods();
+    on_hosts.iter_mut().for_each(Worker::stop);
+    stage.sql(WRITE);
+    assert_delivered(&stage);
+    let slots = "SELECT string_agg(slot_name, ' ') FROM pg_replication_slots";
+    let slots: String = stage.connect().query_one(slots, &[]).unwrap().get(0);
+    assert_eq!(slots, "outbox_tailer");
+
+    // The CronJob's Job recovers from a lost slot. With the plugin's arguments, it makes the cutover permanent.
+    let job = &object(&objects, "CronJob", "outbox-orders-recover")["spec"]["jobTemplate"];
+    let job = Pod::mount(job, &secrets);
+    let run_job = |arguments: &[&str]| {
+        let ended = worker::retry_timeouts(arguments, || worker::run(&job.config, arguments));
+        assert_eq!(ended.code, Some(0), "{ended:#?}");
+    };
+    pods.iter_mut().for_each(Worker::stop);
+    stage.sql(WRITE);
+    eventually("the slot is released", || {
+        let lose = "SELECT pg_drop_replication_slot('outbox_tailer')";
+        stage.connect().batch_execute(lose).ok()
+    });
+    run_job(&job.arguments());
+    assert_delivered(&stage);
+    run_job(&["cutover", "--for-good"]);
+
+    // The next upgrade works without the trigger.
+    Pod::mount(object(&objects, "Job", "outbox-orders-init"), &secrets).complete();
+    let mut pods = start_pods();
+    stage.sql(WRITE);
+    assert_delivered(&stage);
+    pods.iter_mut().for_each(Worker::stop);
+}
