@@ -1,10 +1,11 @@
 # The scripts in scripts/ download and start all servers under .dev/; see CONTRIBUTING.md.
 
-.PHONY: help demo test coverage differential model sim fuzz torture bench bench-instructions dist image check-install clean
+.PHONY: help demo check test coverage differential model sim fuzz torture bench bench-instructions dist image check-install clean
 
 help:
 	@echo 'make demo [EVENTS=n] [RATE=n]        start PostgreSQL and Kafka and run the demo, for n events or until Ctrl-C'
-	@echo 'make test                            run the checks for every commit: formatting, lints, docs, tests'
+	@echo 'make check                           run formatting, Clippy and the tests that need no server'
+	@echo 'make test                            run the checks for every commit: those, and the tests with real servers'
 	@echo 'make test ALL=1 [SHARD=k/n]          also run the long pre-release tests, or only one share of them'
 	@echo 'make coverage [ALL=1]                report the line coverage of the tests by module'
 	@echo 'make differential [ROWS=n] [SEED=n]  compare the worker with Debezium on generated rows and connectors'
@@ -21,11 +22,14 @@ help:
 	@echo 'make bench-instructions              compare instruction counts in the core with the recorded ones'
 	@echo 'make dist                            build a tarball and a Debian package in target/dist, and test them on Debian 11'
 	@echo 'make image                           build the container image, and test it against real servers'
-	@echo 'make check-install                   test cargo install from a clone of the last commit'
+	@echo 'make check-install                   package the last commit as a crate, and test cargo install from it'
 	@echo 'make clean                           remove all downloads and build output'
 
 demo:
 	@EVENTS='$(EVENTS)' RATE='$(RATE)' scripts/demo.sh
+
+check:
+	@scripts/test.sh check
 
 test:
 	@ALL='$(ALL)' SHARD='$(SHARD)' scripts/test.sh

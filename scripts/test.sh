@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# make test: checks formatting, lints and docs, then tests the core alone and the program against real servers.
+# make check: runs formatting, Clippy and the tests that need no server. It downloads nothing but crates.
+# make test: also checks dependencies and docs, and tests the program against real servers.
 # make test ALL=1: also runs everything that is long: pre-release tests, mutants, more histories and more tortures.
 # make test ALL=1 SHARD=k/n: runs only the k-th of n shares of what is long.
 # Each suite has a time budget in minutes. Exceeding it only prints a warning, because the machine might be busy.
@@ -84,13 +85,31 @@ release_compatibility() {
         cargo test --quiet --test compat --features "$features" -- --skip histories::
 }
 
+lints() { cargo clippy --quiet --all-targets --features "$features" -- -D warnings; }
+
+worker_without_servers() {
+    suite "unit tests" 1 cargo test --quiet --lib --bins --features "$features" -- --skip core:: # those run with the core
+    suite "fuzz corpus" 1 cargo test --quiet --test fuzz --features "$features"
+    suite "release compatibility" 1 release_compatibility
+    suite "deployment files and manual" 1 cargo test --quiet --test docker --features "$features"
+}
+
+check() {
+    suite "format" 1 cargo fmt --check
+    suite "lints" 6 lints
+    suite "build" 6 cargo test --quiet --no-run --features "$features" --lib --bins --test={fuzz,compat,docker}
+    if [ -s "$failed" ]; then exit; fi
+    worker_without_servers
+    suite "core alone" 3 core_stands_alone
+}
+
 torture() { env "$@" cargo test --quiet --test torture --features "$features"; }
 
 # The checks that need no server and no clock, so they can use whatever processor time the other suites leave.
 in_spare_time() {
     renice -n 19 "$BASHPID" >/dev/null || true
     sleep 2 # lets the torture take Cargo's lock first
-    suite "lints" 20 cargo clippy --quiet --all-targets --features "$features" -- -D warnings
+    suite "lints" 20 lints
     suite "docs" 20 env RUSTDOCFLAGS="-D warnings" cargo doc --quiet --no-deps --features "$features"
     suite "core alone" 20 core_stands_alone
     suite "the released library" 20 scripts/released-library.sh
@@ -107,10 +126,7 @@ every_commit() {
     wait "$fetching" || true
     suite "fetch servers" 3 fetch
     if [ -s "$failed" ]; then exit; fi
-    suite "unit tests" 1 cargo test --quiet --lib --bins --features "$features" -- --skip core:: # those run with the core
-    suite "fuzz corpus" 1 cargo test --quiet --test fuzz --features "$features"
-    suite "release compatibility" 1 release_compatibility
-    suite "deployment files and manual" 1 cargo test --quiet --test docker --features "$features"
+    worker_without_servers
     # The torture mostly waits. The output of the other checks is printed in one piece.
     { output=$(in_spare_time 2>&1) && echo "$output"; } &
     local checking=$!
@@ -148,6 +164,7 @@ long_share() {
 }
 
 features=$(scripts/cargo-features.sh),real-servers
+if [ "${1:-}" = check ]; then check; exit; fi
 write_in_memory
 if [ -z "${SHARD:-}" ]; then every_commit; fi
 if [ -n "${ALL:-}" ]; then long_share; fi
