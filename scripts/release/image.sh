@@ -2,6 +2,7 @@
 # make image: builds docker/Dockerfile as `outbox-tailer` with docker, podman or buildah, whichever is available. It
 # then runs the unpacked image under chroot (scripts/release/run-in-tree.sh), as the image's user, and checks that it publishes from
 # a real PostgreSQL to a real Kafka. Needs root.
+# PUSH=NAME:TAG then pushes the image to a registry.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")
@@ -28,6 +29,8 @@ choose_engine() {
 base_images() {
     local image
     sed -n 's/^FROM \([^ ]*\).*/\1/p' docker/Dockerfile | while read -r image; do
+        # A substitute, even one from an earlier run, must never be pushed.
+        if [ -n "${PUSH:-}" ]; then "$engine" pull "$image" >/dev/null; fi
         if "$engine" inspect --type image "$image" >/dev/null 2>&1; then continue; fi
         if timeout 600 "$engine" pull "$image" >/dev/null 2>&1; then continue; fi
         echo "== $image cannot be pulled: made of Debian's packages"
@@ -74,3 +77,7 @@ echo "== $program as $user"
 scripts/release/test-installed.sh "$work/image" "$user" "$program" a_steady_stream_meets_the_delivery_guarantees kafka_is_reached_over_tls \
     a_small_comparison_needs_no_temporary_directory
 scripts/release/check-deployments.sh
+if [ -n "${PUSH:-}" ]; then
+    "$engine" tag outbox-tailer "$PUSH"
+    "$engine" push "$PUSH"
+fi

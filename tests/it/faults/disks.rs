@@ -20,7 +20,7 @@ use crate::support::worker;
 fn missing() -> Option<String> {
     Disk::new(1)
         .is_none()
-        .then(|| "a tmpfs cannot be mounted here".to_owned())
+        .then(|| "mounting a tmpfs needs root, and in a container also --privileged".to_owned())
 }
 
 struct Disk {
@@ -155,7 +155,6 @@ fn a_full_witness_disk_delays_only_the_confirmation() {
 
 /// `/dev/full` is a disk that is always full.
 #[apply(test)]
-#[unless(missing)]
 fn an_unwritable_log_has_no_effect() {
     let mut env = TestEnv::new();
     env.exempt(
