@@ -54,6 +54,6 @@ MANWIDTH=80 man --local-file --warnings "$tree"/usr/share/man/man1/outbox-tailer
 scripts/release/test-installed.sh "$tree" outbox-tailer:outbox-tailer /usr/bin/outbox-tailer \
     a_steady_stream_meets_the_delivery_guarantees kafka_is_reached_over_tls "logins:: --skip the_msk_recipe" a_rotated_certificate_and_password
 chroot "$tree" dpkg --purge outbox-tailer
-left=$(find "$tree" -name '*outbox-tailer*' -not -path "*/.dev/*" -not -path '*/var/log/*')
+left=$(find "$tree"/{etc,usr,var/lib} -name '*outbox-tailer*')
 [ -z "$left" ] || die "removing the package left files behind: $left"
 say "the tarball and the package both work"

@@ -10,7 +10,7 @@ set -euo pipefail
 
 tree=$(realpath "$1") user=$2
 shift 2
-tests=$(realpath -m "$(dirname "${BASH_SOURCE[0]}")/../../.dev/test")
+tests=$(realpath --canonicalize-missing --no-symlinks "$(dirname "${BASH_SOURCE[0]}")/../../.dev/test")
 mkdir -p "$tests" "$tree/proc" "$tree/dev" "$tree/etc" "$tree$tests"
 touch "$tree/etc/hosts" "$tree/etc/resolv.conf"
 # Each step execs the next, so that signals reach the program.
