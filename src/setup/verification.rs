@@ -36,7 +36,7 @@ async fn set_up_explicit(ctx: &Context<'_>) -> Result<()> {
     let (statements, done) = match (ctx.config.verify, read_explicit(ctx).await?) {
         (Some(_), None) => (
             verification::insert_sql(slot),
-            "on; prune now deletes only verified rows",
+            "on; prune now keeps the worker's rows until they are verified",
         ),
         (None, Some(row)) => {
             let detail = json!({ "compared_events": row.status.compared_events });
