@@ -426,7 +426,7 @@ pub(crate) async fn require_replication(config: &Config) -> Result<()> {
         slot::free_senders(server, false).await?;
     }
     slot::failover_slots(server);
-    require_no_faults(server, "")?;
+    require_no_faults(server, None)?;
     ReplicationSession::connect(&config.postgres, &server.sql.endpoint)
         .await
         .map(drop)
@@ -439,22 +439,31 @@ pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Res
     RolePrivileges::new(server, purpose, None)
         .check(true)
         .await?;
-    let as_owner =
-        "name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL, or else: ";
-    require_no_faults(server, as_owner)
+    let as_owner = "name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL";
+    require_no_faults(server, Some(as_owner))
 }
 
-/// `alternative` precedes the fix of each fault.
-fn require_no_faults(server: &Server, alternative: &str) -> Result<()> {
-    let faults = server.findings.take().into_iter().filter(Finding::is_fault);
-    let faults = Vec::from_iter(
-        faults.map(|fault| fault.found + "; to fix this: " + alternative + &fault.fix),
-    );
+/// `alternative` fixes all faults at once.
+fn require_no_faults(server: &Server, alternative: Option<&str>) -> Result<()> {
+    let mut faults = server.findings.take();
+    faults.retain(Finding::is_fault);
     if faults.is_empty() {
-        Ok(())
-    } else {
-        Err(Error::usage(faults.join("; ")))
+        return Ok(());
     }
+    let found = Vec::from_iter(faults.iter().map(|fault| fault.found.as_str()));
+    let mut error = Error::usage(found.join("; "));
+    error = alternative.into_iter().fold(error, Error::with_hint);
+    let or = if alternative.is_some() { "or " } else { "" };
+    for Finding { fix, .. } in &faults {
+        let is_sql = ["GRANT ", "ALTER ", "/* "]
+            .iter()
+            .any(|start| fix.starts_with(start));
+        error = match is_sql && !fix.contains('`') {
+            true => error.with_hint(format!("{or}run `{fix}`")),
+            false => error.with_hint(format!("{or}{fix}")),
+        };
+    }
+    Err(error)
 }
 
 /// Returns the faults and then the warnings of the PostgreSQL checks, for the worker's status page.

@@ -158,7 +158,7 @@ impl Cluster {
                 Some(_) => missing
                     .with_hint("run `outbox-tailer init` to create it with the settings in kafka.new_topics")
                     .suggesting(Command::tailer("init")),
-                None => missing.with_hint("create the topic; it is created automatically only if kafka.new_topics is set"),
+                None => missing.with_hint("create the topic, or set kafka.new_topics to have it created"),
             })
         })
         .await

@@ -519,7 +519,7 @@ async fn check_order(
         if e.kind != ErrorKind::Usage || e.sqlstate().is_some() {
             return e;
         }
-        let hint = "or add --any-order to accept any order; the table was not added";
+        let hint = "or add --any-order to accept any order (the table was not added)";
         about_table(
             Error::usage(e.diagnostic().with_hint_after(", ", hint)),
             &table.name,
@@ -535,7 +535,7 @@ fn with_poison_hint(error: Error) -> Error {
     if !is_poison(&error) {
         return error;
     }
-    let hint = "the table was not added; remove the cause or set on_poison, and run this command again; deleting the row loses the event";
+    let hint = "once the event can be published or on_poison is set, run this command again, because the table was not added (deleting the row would lose the event)";
     match error.detail["table"].as_str().map(str::to_owned) {
         Some(table) => about_table(error.with_hint(hint), &table),
         None => error.with_hint(hint),

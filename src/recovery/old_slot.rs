@@ -123,7 +123,7 @@ pub(super) async fn check<'a>(
         diagnostic = Destructive::AcceptGap.suggest(diagnostic, condition);
     }
     Ok(Err(diagnostic.with_hint(format!(
-        "to discard the deleted events, drop the slot first: SELECT pg_drop_replication_slot({})",
+        "to discard the deleted events, first drop the slot with `SELECT pg_drop_replication_slot({})`",
         escape_literal(slot)
     ))))
 }

@@ -134,8 +134,9 @@ pub(super) async fn check(
     match (now.problem_message(ctx.publication()), &now.publication) {
         (Some(problem), None) if now.filtered => return Err(Error::usage(problem)),
         (Some(problem), Some(_)) if needs_new_row => {
-            return Err(Error::usage(problem)
-                .with_hint("outbox-tailer does not alter a publication that already exists"));
+            return Err(Error::usage(problem).with_hint(
+                "then run this command again, which never alters an existing publication itself",
+            ));
         }
         _ => {}
     }

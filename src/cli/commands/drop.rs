@@ -189,7 +189,8 @@ fn refusal(slot: &str, left: Undelivered) -> Error {
             Refusal::Gap,
             "could not verify that every event was delivered",
         )
-        .because(e.line()),
+        .because(e.cause())
+        .with_hint("run `outbox-tailer status` to see how to fix that"),
     };
     error.or_give_up(
         "to drop the slot anyway",

@@ -7,8 +7,9 @@ use super::suggestions::with_options;
 use crate::core::{Diagnostic, quote::visible};
 use crate::error::{Error, ErrorKind, HALTED, Refusal};
 
-/// A longer first line is split after its first colon.
+/// A longer first line is split at a colon, unless that leaves less than the minimum.
 const FIRST_LINE_MAX: usize = 100;
+const FIRST_LINE_MIN: usize = 35;
 
 /// The words after which a command is one to run, rather than one that is only mentioned.
 const INTRODUCTIONS: [&str; 7] = ["run", "with", "see", "use", "then", "and", "or"];
@@ -48,6 +49,7 @@ impl Problem {
     /// Describes the error that has ended a command.
     pub(crate) fn of_command(error: &Error) -> Self {
         let effect = match error.kind {
+            _ if error.cause().ends_with(HALTED) => HALTED,
             ErrorKind::Usage => "the command cannot continue until this is corrected",
             ErrorKind::Transient | ErrorKind::Standby => {
                 "the command has not finished, and can be run again"
@@ -90,15 +92,11 @@ impl fmt::Display for Problem {
         } else {
             facts.remove(0)
         };
-        let cause = match split(first, ": ")[..] {
-            [cause, _, ..] if first.len() > FIRST_LINE_MAX => {
-                facts.insert(0, first[cause.len()..].trim_start_matches([':', ' ']));
-                cause
-            }
-            _ => first,
-        };
-        // A message of an earlier release has its advice at the end.
-        let advice = facts.iter().position(|fact| fact.contains("run `"));
+        let (cause, rest) = shortened(first);
+        facts.splice(0..0, rest);
+        // Some messages, such as those of earlier releases, end with their advice.
+        let is_advice = |fact: &&str| fact.starts_with("run ") || fact.contains("run `");
+        let advice = facts.iter().position(is_advice);
         let mut steps = facts.split_off(advice.unwrap_or(facts.len()));
         steps.extend(split(diagnostic.hint().unwrap_or_default(), "; "));
         let line = diagnostic.to_string();
@@ -128,6 +126,18 @@ impl fmt::Display for Problem {
     }
 }
 
+/// Returns the part of a sentence that goes on the first line, and the rest.
+fn shortened(sentence: &str) -> (&str, Option<&str>) {
+    let mut end = 0;
+    for part in split(sentence, ": ") {
+        end += sentence[end..].find(part).unwrap_or(0) + part.len();
+        if sentence.len() > FIRST_LINE_MAX && end >= FIRST_LINE_MIN {
+            return (&sentence[..end], sentence[end..].strip_prefix(": "));
+        }
+    }
+    (sentence, None)
+}
+
 fn write_line(f: &mut fmt::Formatter<'_>, label: &str, text: &str) -> fmt::Result {
     writeln!(f, "  {label:<8}{}", visible(text))
 }
@@ -142,6 +152,7 @@ fn split<'a>(text: &'a str, separator: &str) -> Vec<&'a str> {
         let innermost = closers.last().copied();
         match c {
             _ if innermost == Some(c) => _ = closers.pop(),
+            ']' if innermost == Some(')') && previous.is_ascii_hexdigit() => _ = closers.pop(), // a range of LSNs
             _ if innermost.is_some_and(|closer| closer != ')') => {}
             '(' => closers.push(')'),
             '`' | '"' => closers.push(c),
@@ -178,6 +189,15 @@ fn lines_of_step(step: &str) -> Vec<String> {
             lines.push(format!("  {}", with_options(&command).trim_matches('`')));
         }
     };
+    // These words would be left alone on the line after their command.
+    let mut step = step.replace("` to fix this", "`");
+    for word in ["again", "instead", "first"] {
+        if let Some(start) = step.strip_suffix(&format!("` {word}"))
+            && let Some((before, command)) = start.rsplit_once("run `")
+        {
+            step = format!("{before}{word} run `{command}`");
+        }
+    }
     for (index, part) in step.split('`').enumerate() {
         let last_word = text.split_whitespace().next_back().unwrap_or_default();
         let is_introduced = INTRODUCTIONS.contains(&last_word) || last_word.ends_with(':');
@@ -242,6 +262,27 @@ mod tests {
 ";
         assert_eq!(
             Problem::of_halt(error.kind, error.diagnostic()).to_string(),
+            expected
+        );
+    }
+
+    #[test]
+    fn a_long_sentence_is_split_after_its_cause() {
+        let rest =
+            "the slot was advanced externally, and events in (0/1, 0/2] might never be streamed";
+        let message = format!(
+            "slot: it is ahead of the stored position: {rest}; run `outbox-tailer init` again"
+        );
+        let expected = format!(
+            "slot: it is ahead of the stored position
+  detail  {rest}
+  effect  the command cannot continue until this is corrected
+  fix     1. again run (as the table owner):
+               outbox-tailer init
+"
+        );
+        assert_eq!(
+            Problem::of_command(&Error::usage(message)).to_string(),
             expected
         );
     }

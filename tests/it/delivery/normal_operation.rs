@@ -418,9 +418,9 @@ fn a_demo_that_waits_for_an_open_transaction_stops_at_ctrl_c_and_leaves_no_datab
             .unwrap()
             .success()
     );
-    let last = reported.last().unwrap();
+    let rest = String::from_iter(reported);
     child.wait().unwrap();
-    assert!(last.contains("interrupted"), "{last}");
+    assert!(rest.contains("outbox-tailer: interrupted"), "{rest}");
     assert!(
         other
             .query("SELECT FROM pg_database WHERE datname LIKE '%demo'", &[])
