@@ -99,10 +99,13 @@ impl Config {
 
     /// Fails if every `[[outbox]]` has a prefix. `what` names the command or the key that needs rows.
     pub(crate) fn require_table(&self, what: &str) -> Result<()> {
-        reject_if(
+        reject_with_hint(
             self.tables.is_empty() && self.patterns.is_empty() && !self.prefixes.is_empty(),
             format!(
-                "{what} needs an outbox table: every [[outbox]] has a prefix, and logical decoding messages are not stored"
+                "{what} needs an outbox table: this configuration streams only logical decoding messages, which no table stores"
+            ),
+            format!(
+                "do without {what}, or use a configuration that has an [[outbox]] with a table"
             ),
         )
     }
@@ -420,6 +423,7 @@ pub(crate) mod tests {
                 "line 9 of",
             ),
             ("[worker]\nwindow_event = 1", "line 8 of"),
+            ("[prun]\nretention = '1h'", "line 7 of"),
             (
                 "[[outbox]]\ntable = 'u'\ntopik = 'x'",
                 "section at line 7 of",

@@ -150,7 +150,7 @@ impl Destructive<'_> {
             ),
             Self::AcceptGap => (
                 run(Command::tailer("accept-gap")),
-                "leaves the events of the gap unpublished",
+                "leaves the events that the slot has missed unpublished",
             ),
             Self::AcceptIdentity => (
                 run(Command::tailer("recover --accept-identity")),

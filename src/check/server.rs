@@ -278,7 +278,11 @@ fn login_failure(
     };
     findings.add(
         Warning::PostgresRefused.fault_if(is_fault),
-        e.line(),
+        if e.sqlstate().is_some() {
+            e.cause()
+        } else {
+            e.line()
+        },
         &format!("a successful login at {endpoint}"),
         fix,
     );

@@ -9,6 +9,8 @@ use crate::error::Error;
 #[derive(Default)]
 pub(super) struct Lines {
     file: String,
+    /// The name and the line of each section.
+    sections: Vec<(String, usize)>,
     /// The section, the name and the line of each key outside `[[outbox]]`.
     keys: Vec<(String, String, usize)>,
     /// The first line of each `[[outbox]]` section.
@@ -28,7 +30,9 @@ impl Lines {
             ..Lines::default()
         };
         for (section, content) in document.get_ref() {
+            let line = line_at(section.span().start);
             let (section, content): (&str, _) = (section.get_ref(), content.get_ref());
+            lines.sections.push((section.to_owned(), line));
             if let Some(entries) = content.as_array()
                 && section == "outbox"
                 && own.get(section) == merged.get(section)
@@ -60,8 +64,12 @@ impl Lines {
             let at = words.iter().position(is_path).or(is_unknown.then_some(0))?;
             Some((at, line))
         });
-        match named.min() {
-            Some((_, line)) => error.with_hint(format!("correct line {line} of {}", self.file)),
+        let unknown_section = self.sections.iter().find_map(|(name, line)| {
+            let unknown = format!("{}: unknown field `{name}`", self.file);
+            cause.starts_with(&unknown).then_some(line)
+        });
+        match named.min().map(|(_, line)| line).or(unknown_section) {
+            Some(line) => error.with_hint(format!("correct line {line} of {}", self.file)),
             None => error,
         }
     }

@@ -158,7 +158,7 @@ impl Cluster {
                 Some(_) => missing
                     .with_hint("run `outbox-tailer init` to create it with the settings in kafka.new_topics")
                     .suggesting(Command::tailer("init")),
-                None => missing.with_hint("create the topic, or set kafka.new_topics to have it created"),
+                None => missing.with_hint("correct its name in [[outbox]], create it, or set kafka.new_topics to have it created"),
             })
         })
         .await

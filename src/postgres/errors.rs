@@ -77,7 +77,7 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         .with_sqlstate(code);
     match code {
         "42501" => error.with_hint(format!(
-            "grant the missing privileges, which `outbox-tailer check --for {}` lists, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner",
+            "grant the missing privileges as the table's owner, after listing them with `outbox-tailer check --for {}`; or, for one command, set OUTBOX_TAILER_DATABASE_URL to connect as that owner",
             COMMAND.get().map_or("init", String::as_str)
         )),
         _ if is_shared_session(code) => error.because("a connection pooler probably shares this session with other clients").with_hint(CONNECT_DIRECTLY),

@@ -223,6 +223,15 @@ fn connect_error(
         }
         let mut error = sql_error(&what, e);
         error.kind = kind;
+        if error.cause().contains("channel binding check failed") {
+            return error
+                .because("something between this program and the server ends the TLS connection")
+                .with_hint(CONNECT_DIRECTLY);
+        }
+        if kind == ErrorKind::Usage && error.diagnostic().hint().is_none() {
+            return error
+                .with_hint("correct postgres.url and the password, or the server's pg_hba.conf");
+        }
         return error;
     }
     let cause = e.source().and_then(|cause| cause.downcast_ref());

@@ -112,14 +112,15 @@ pub(super) async fn check<'a>(
         .row
         .as_ref()
         .is_some_and(|row| is_recreated(&row.descriptor, now));
-    let mut diagnostic =
-        found.with_detail("recovery publishes only from the table and replaces the slot");
+    let mut diagnostic = found.with_detail(
+        "recover publishes only from the table, so replacing the slot would lose the only copy",
+    );
     if let Some(name) = replaced {
         diagnostic = diagnostic.with_hint(format!(
                 "table {name} was replaced: if the old one still exists, rename it back or copy its rows to the new one, and run this command again"
             ));
     } else if is_gap && !is_recreated && !plan.includes_bypassed {
-        let condition = "to keep the slot and resume streaming from it";
+        let condition = "to keep the slot, so that the worker publishes what it still holds";
         diagnostic = Destructive::AcceptGap.suggest(diagnostic, condition);
     }
     Ok(Err(diagnostic.with_hint(format!(

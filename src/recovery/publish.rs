@@ -216,22 +216,19 @@ impl Republisher {
         let Some(first) = self.unpublishable.values().next() else {
             return Ok(());
         };
-        let (problem, causes) = match self.unpublishable.len() {
-            1 => (first.diagnostic(), "cause"),
+        let problem = match self.unpublishable.len() {
+            1 => first.diagnostic(),
             count => {
                 self.unpublishable
                     .values()
                     .for_each(|error| note(&error.line()));
                 let at_least = if count < NAMED_MAX { "" } else { "at least " };
-                (
-                    format!("{at_least}{count} events cannot be published").into(),
-                    "causes",
-                )
+                format!("{at_least}{count} events cannot be published").into()
             }
         };
         let names = self.unpublishable.keys().map(String::as_str).collect();
         Err(Error::new(first.kind, problem)
-            .with_hint(format!("remove the {causes} and run this command again"))
+            .with_hint("once the row, the limit or the schema is corrected, run this command again")
             .or_give_up("as a last resort", Destructive::SkipRows(names)))
     }
 }

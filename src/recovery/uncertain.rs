@@ -48,7 +48,7 @@ impl Decision<'_, '_> {
         for (topic, events) in superseded.possible {
             self.ask(events, false, |count| {
                 format!(
-                    "{} not in topic {topic} although the key might have a later one there, so compaction might have removed it: the topic's cleanup policy or the order of the events is unknown",
+                    "{} not in topic {topic}, and compaction might be the reason: the topic has other events with the same key, but its cleanup policy or the order of the events is unknown; publishing an old event again would make it the latest of its key",
                     counted_as(count, "event is", "events are")
                 )
             });

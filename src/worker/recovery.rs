@@ -156,11 +156,15 @@ async fn until_stopped<T>(
 fn with_decline(gap: &Error, decline: &Error) -> Error {
     let (found, why) = (gap.diagnostic(), decline.diagnostic());
     let name = decline.detail[DECLINED].as_str();
-    let reason = why.cause().trim_end_matches(';').to_owned(); // it can end with an SQL statement
+    let reason = why.cause();
     let mut diagnostic = Diagnostic::new(found.cause())
         .with_detail_after("; ", format!("automatic recovery has declined: {reason}"));
     if name == Some(PRECONDITION) {
-        diagnostic = diagnostic.with_hint("the worker then recovers by itself");
+        let hints = why
+            .hint()
+            .into_iter()
+            .chain(["the worker then recovers by itself"]);
+        diagnostic = hints.fold(diagnostic, Diagnostic::with_hint);
     } else {
         // The hints of other errors name options of the command, which reports them again.
         let hints = why

@@ -130,7 +130,8 @@ async fn report_outcome(
             Refusal::Poison,
             counted_as(left, "event is still parked", "events are still parked"),
         )
-        .with_hint("fix the error listed for the first event of each key")
+        .because("the first event of each key in the list above still cannot be published, and later ones wait behind it")
+        .with_hint("fix the error that the list shows for that event, and run this command again")
         .or_give_up("as a last resort", Destructive::GiveUpParked)),
     }
 }

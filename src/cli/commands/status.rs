@@ -388,6 +388,9 @@ impl<'a> StatusReport<'a> {
         if let Ok(server) = &self.server {
             let refusal = server.refusal.as_ref();
             if server.is_recovering {
+                if let Err(e) = &self.kafka {
+                    return Err(Failure::delay(e.diagnostic(), ""));
+                }
                 let cause = refusal
                     .map(|refusal| format!(": {}", refusal.cause()))
                     .unwrap_or_default();

@@ -51,7 +51,8 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
             .select(&transaction, name, AUDITED_EVENTS, true)
             .await?;
         if count == 0 {
-            return Err(Error::usage("there are no such unverified events"));
+            return Err(Error::usage("nothing was released: there are no such unverified events")
+.with_hint("compare --id, --table and --verdict with the list that `outbox-tailer unverified` prints"));
         }
         recount(&transaction, name).await?;
         let detail = json!({

@@ -154,7 +154,10 @@ pub(super) async fn stored_events(
                     builder.driver.halted_topic(),
                     &event.why,
                 );
-                let remedy = raise.map_or("remove the cause".to_owned(), |(hint, _)| hint);
+                let remedy = raise.map_or(
+                    "correct the row, its schema or [[outbox]]".to_owned(),
+                    |(hint, _)| hint,
+                );
                 let (id, table) = (quote::value(&event.event_id), quote::text(&event.table));
                 return Err(Error::refusal(
                     Refusal::Poison,
@@ -162,7 +165,7 @@ pub(super) async fn stored_events(
                 )
                 .because(&event.why)
                 .with_hint(format!(
-                    "{remedy}, or let a poller publish the event; deleting its row loses it"
+                    "{remedy}, or let a poller publish the event (deleting its row would lose it)"
                 )));
             }
         }

@@ -115,7 +115,7 @@ fn check_delayed_values(table: &TableConfig, columns: &[Attribute]) -> Result<()
                     table.name()
                 );
                 return Err(Error::usage(problem)
-                    .with_hint("use a text, enum, integer or boolean column, and write each value as a cast to text gives it"));
+                    .with_hint("write the value as PostgreSQL prints it, such as \"true\" for a boolean; if the column is not of a text, enum, integer or boolean type, name another one"));
             }
         }
     }

@@ -479,11 +479,15 @@ fn a_recovery_excludes_others_and_survives_signals_and_a_lost_connection() {
     assert_eq!(first.get("/healthz").0, 200);
     let (code, body) = first.get("/readyz");
     assert!(code == 503 && body.starts_with("recovering: "), "{body}");
-    let shown = env.status();
+    let shown = eventually("Kafka answers in time", || {
+        Some(env.status()).filter(|shown| shown["errors"]["kafka"].is_null())
+    });
     assert!(
         shown["status"] == "waiting" && shown["recovering"] == true,
         "{shown:#}"
     );
+    let outage = env.run(&["--brokers", "127.0.0.1:1", "status"]);
+    assert!(outage.stdout.starts_with("UNREACHABLE: "), "{outage:#?}");
 
     let owner = env.postgres.url(&env.database);
     let slot = env.slot.clone();
