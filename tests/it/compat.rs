@@ -332,6 +332,11 @@ fn the_release_resumes_from_the_state_that_the_current_build_stored() {
             std::fs::copy(recorded.path(), folder.join(name)).unwrap();
         }
     }
+    // A backfill is numbered by its audit record, and this build's `cutover` writes one more of those.
+    let messages = std::fs::read_to_string(folder.join("messages.txt")).unwrap();
+    let messages = messages.replace("backfill=8 ", "backfill=9 ");
+    let messages = messages.replace("backfill=6 ", "backfill=7 ");
+    std::fs::write(folder.join("messages.txt"), messages).unwrap();
     runs(
         "OUTBOX_TAILER_PROGRAM",
         &released::program("74be0b0").unwrap(),
