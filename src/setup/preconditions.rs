@@ -135,7 +135,7 @@ pub(super) async fn check(
         (Some(problem), None) if now.filtered => return Err(Error::usage(problem)),
         (Some(problem), Some(_)) if needs_new_row => {
             return Err(Error::usage(problem).with_hint(
-                "then run this command again, which never alters an existing publication itself",
+                "then run this command again, which does not alter an existing publication itself",
             ));
         }
         _ => {}
