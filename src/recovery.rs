@@ -37,6 +37,7 @@ use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
+use crate::state::not_streamed;
 use crate::state::recovery::{delete_foreign_watermarks, move_not_streamed};
 use crate::state::{audit::AuditAction, context::Context, ownership, position, quarantine};
 
@@ -200,6 +201,10 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     if args.dry_run {
         return sender.check_publishable().map(|()| report);
     }
+    let moves_entries = rows.has_entries_of_replaced_table(&transaction).await?;
+    if moves_entries || !omitted.is_empty() {
+        not_streamed::require_writable(&transaction).await?;
+    }
     if plan.backlog.is_some() {
         note("publishing the events that the poller has not published, before streaming starts");
     } else if let (Some(cause), None) = (&plan.cause, plan.automatic) {
@@ -211,7 +216,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     }
     interruptible(rows.store_forks(client)).await?;
     interruptible(sender.publish(rows, &transaction, &mut report)).await?;
-    for table in &rows.tables {
+    for table in rows.tables.iter().filter(|_| moves_entries) {
         if let Some(former) = plan.former_table(&now, &table.name) {
             move_not_streamed(&transaction, ctx.slot_name(), former, table.oid).await?;
         } else if let Some(entries) = rows.replaced_entries(&transaction, table).await? {

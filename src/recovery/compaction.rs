@@ -16,10 +16,17 @@ use crate::state::standing::Standing;
 #[derive(Default)]
 pub(super) struct Superseded {
     pub certain: Vec<Digest>,
-    /// Those of `certain` that are taken for old rows only because their table has updates.
-    pub assumed_old: Vec<Digest>,
+    /// The events that a sequence puts first, and that no watermark can show to be old or new.
+    pub probable: Vec<Digest>,
     /// By topic, the events for which the topic's cleanup policy or the order is unknown.
     pub possible: BTreeMap<String, Vec<Digest>>,
+}
+
+/// The field of [`Superseded`] to which an event belongs.
+enum Confidence {
+    Certain,
+    Probable,
+    Possible,
 }
 
 /// A row's place among those of its key. It is `None` if an order column is NULL.
@@ -49,10 +56,9 @@ impl Superseded {
         }
         let mut compacted = HashMap::<_, _>::from_iter(topics);
         compacted.retain(|_, topic| topic.is_compacted != Some(false));
-        let rewritten = compacted.values().flat_map(|topic| &topic.rewritten);
-        let rewritten = HashSet::<&Digest>::from_iter(rewritten);
-        let updated = compacted.values().flat_map(|topic| &topic.updated);
-        let updated = HashSet::<&Digest>::from_iter(updated);
+        let may_be_old =
+            (compacted.values()).flat_map(|topic| topic.rewritten.iter().chain(&topic.updated));
+        let may_be_old = HashSet::<&Digest>::from_iter(may_be_old);
         for (at, table) in rows.tables.iter().enumerate() {
             if !(compacted.keys()).any(|topic| table.topic.may_route_to(topic)) {
                 continue;
@@ -63,13 +69,15 @@ impl Superseded {
             );
             // With a sequence, a row of the gap can precede a delivered one, and yet commit later.
             let is_commit_order = table.order_source.is_revision();
-            let first = found.certain.len();
             let mut judge = |by_topic: HashMap<String, KeyRows>| {
                 for (topic, of_key) in by_topic {
                     let is_known = is_ordered && topics[&topic].is_compacted.is_some();
-                    found.add(&topic, of_key, |event| {
-                        let may_be_old = rewritten.contains(&event) || updated.contains(&event);
-                        is_known && (is_commit_order || !is_proven || may_be_old)
+                    found.add(&topic, of_key, |event| match (is_known, is_commit_order) {
+                        (true, true) => Confidence::Certain,
+                        (true, false) if !is_proven || may_be_old.contains(&event) => {
+                            Confidence::Probable
+                        }
+                        _ => Confidence::Possible,
                     });
                 }
             };
@@ -97,28 +105,27 @@ impl Superseded {
                 }
             }
             judge(by_topic);
-            if is_proven && !is_commit_order {
-                let events = found.certain[first..].iter();
-                let assumed = events.filter(|event| !rewritten.contains(event));
-                found.assumed_old.extend(assumed);
-            }
         }
         Ok(found)
     }
 
-    /// `is_known`: the topic is compacted, and the event's rank is its place among the records.
-    fn add(&mut self, topic: &str, of_key: KeyRows, is_known: impl Fn(Digest) -> bool) {
+    /// `judge` is asked about the events whose rank is below that of a delivered one.
+    fn add(&mut self, topic: &str, of_key: KeyRows, judge: impl Fn(Digest) -> Confidence) {
         let Some(delivered) = of_key.delivered else {
             return;
         };
         for (rank, event) in of_key.missing {
-            match rank.zip(delivered) {
-                Some((rank, delivered)) if rank > delivered => {}
-                Some((rank, delivered)) if rank < delivered && is_known(event) => {
-                    self.certain.push(event)
-                }
-                _ => (self.possible.entry(topic.to_owned()).or_default()).push(event),
-            }
+            let confidence = match rank.zip(delivered) {
+                Some((rank, delivered)) if rank > delivered => continue,
+                Some((rank, delivered)) if rank < delivered => judge(event),
+                _ => Confidence::Possible,
+            };
+            let events = match confidence {
+                Confidence::Certain => &mut self.certain,
+                Confidence::Probable => &mut self.probable,
+                Confidence::Possible => self.possible.entry(topic.to_owned()).or_default(),
+            };
+            events.push(event);
         }
     }
 }

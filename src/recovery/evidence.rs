@@ -196,9 +196,12 @@ impl Examination<'_, '_> {
             let is_copy =
                 !self.is_sealed() && watermark::has_copies(self.transaction, slot).await?;
             let found = match is_copy {
-                true => {
-                    found.with_hint("to publish from this copy from now on, add --accept-identity")
-                }
+                true => found
+                    .with_detail(
+                        "this database is a copy, and would publish to the topics of the original",
+                    )
+                    .with_hint("if you meant the original, correct postgres.url")
+                    .with_hint("to publish from this copy from now on, add --accept-identity"),
                 false => found,
             };
             assessment.add(Doubt::new(Decline::OtherDatabase, found).needs_choice(!is_copy));

@@ -124,7 +124,7 @@ pub(super) async fn check<'a>(
         diagnostic = Destructive::AcceptGap.suggest(diagnostic, condition);
     }
     Ok(Err(diagnostic.with_hint(format!(
-        "to discard the deleted events, first drop the slot with `SELECT pg_drop_replication_slot({})`",
+        "or, to discard the deleted events and publish those in the table, drop the slot with `SELECT pg_drop_replication_slot({})`, and run this command again",
         escape_literal(slot)
     ))))
 }

@@ -33,7 +33,7 @@ pub struct UnprovenOptions {
 }
 
 /// The hint for events that an operator can only publish or omit.
-pub(super) const CHOICES: &str = "to publish all such events at the risk of duplicates, add --repeat-unproven; to leave them unpublished and listed, add --omit-unproven";
+pub(super) const CHOICES: &str = "to publish all such events at the risk of duplicates, add --repeat-unproven; or, to leave them unpublished and listed in outbox_tailer.not_streamed until you have examined them, add --omit-unproven";
 
 /// The hint that precedes [`CHOICES`] for events that might have expired.
 pub(super) const BOUND_CHOICE: &str = "to publish only those from a time or number on, add --since";

@@ -136,7 +136,10 @@ impl RecoveryPlan {
             Err(StartProblem::InUse(what)) => {
                 return Err(Error::usage(format!(
                     "{what}: a worker is streaming, so there is nothing to recover"
-                )));
+                ))
+                .with_hint(
+                    "if events seem to be missing, look for them with `outbox-tailer verify`",
+                ));
             }
             Err(
                 problem @ (StartProblem::NotSetUp(_)

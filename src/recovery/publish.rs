@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::Transaction;
 
+use crate::core::Diagnostic;
 use crate::core::{event::OnPoison, pgoutput::texts::marked, quarantine::Disposition};
 use crate::error::{Destructive, Error, Result};
 use crate::outbox::{
@@ -223,7 +224,8 @@ impl Republisher {
                     .values()
                     .for_each(|error| note(&error.line()));
                 let at_least = if count < NAMED_MAX { "" } else { "at least " };
-                format!("{at_least}{count} events cannot be published").into()
+                Diagnostic::new(format!("{at_least}{count} events cannot be published"))
+                    .with_detail("the lines above give the reason for each")
             }
         };
         let names = self.unpublishable.keys().map(String::as_str).collect();

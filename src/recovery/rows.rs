@@ -25,7 +25,7 @@ use crate::recovery::withheld::{EntryMatcher, WithheldRows};
 use crate::recovery::{plan::RecoveryPlan, skips::Skips};
 use crate::state::context::Context;
 use crate::state::forks::Forks;
-use crate::state::not_streamed::Entries;
+use crate::state::not_streamed::{self, Entries};
 use crate::state::standing::Standing;
 use crate::state::{quarantine, snapshot, withheld};
 
@@ -119,6 +119,18 @@ impl<'a> OutboxRows<'a> {
             self.withheld.assign(&matcher, entries).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether `not_streamed` has entries of a table whose name another one has taken.
+    pub(super) async fn has_entries_of_replaced_table(
+        &self,
+        transaction: &Transaction<'_>,
+    ) -> Result<bool> {
+        let recorded = |table: &StoredTable| self.plan.row.as_ref()?.descriptor.table(&table.name);
+        let replaced = (self.tables.iter())
+            .filter_map(|table| Some(recorded(table)?.oid).filter(|oid| *oid != table.oid));
+        let replaced = Vec::from_iter(replaced);
+        not_streamed::has_entries(transaction, &self.config.postgres.slot, &replaced).await
     }
 
     /// Returns the entries in `not_streamed` of the table that `table` has replaced, if there are any.

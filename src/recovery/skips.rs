@@ -75,10 +75,13 @@ impl<'a> Skips<'a> {
             });
             let option = quote::option("--skip", argument);
             let problem = format!(
-                "{option} names several events, because {} keys have the same id",
+                "{option} names several events, because that id occurs with {} keys",
                 events.len()
             );
-            let hint = format!("add the key: {}", Vec::from_iter(options).join(" or "));
+            let hint = format!(
+                "to choose one, add the key: {}",
+                Vec::from_iter(options).join(" or ")
+            );
             return Err(Error::usage(problem).with_hint(hint));
         }
         let mut events = BTreeSet::new();

@@ -40,15 +40,14 @@ impl Decision<'_, '_> {
         self.omit_and_list(never_streamed);
         let (topics, is_proven) = (&self.found.topics, self.is_proven());
         let superseded = Superseded::find(self.rows, transaction, topics, is_proven).await?;
-        // Such an event might instead have committed after the delivered ones, so its row is kept.
-        self.omit_and_list(superseded.assumed_old);
         self.report.superseded = self.omit(&superseded.certain);
-        self.apply_bound(transaction).await?;
+        self.apply_bound(transaction, &superseded.probable).await?;
+        self.keep_probably_superseded(superseded.probable);
         self.ask_about_expired();
         for (topic, events) in superseded.possible {
             self.ask(events, false, |count| {
                 format!(
-                    "{} not in topic {topic}, and compaction might be the reason: the topic has other events with the same key, but its cleanup policy or the order of the events is unknown; publishing an old event again would make it the latest of its key",
+                    "{} not in topic {topic}, and compaction might be the reason: the topic has other events with the same key, but its cleanup policy or the order of the events is unknown; if consumers keep only the last record of each key, prefer --omit-unproven, because an old event would become that record",
                     counted_as(count, "event is", "events are")
                 )
             });
@@ -68,6 +67,27 @@ impl Decision<'_, '_> {
         self.listed.extend(events);
     }
 
+    /// Omits the events that would roll their key back if they are old. They might instead have
+    /// committed after the delivered ones, so their rows are kept.
+    fn keep_probably_superseded(&mut self, mut events: Vec<Digest>) {
+        events.retain(|event| self.is_missing(*event));
+        if events.is_empty() {
+            return;
+        }
+        let mut finding = Diagnostic::new(format!(
+            "{} not in a compacted topic that has a later event with the same key, but might have committed after that one",
+            counted_as(events.len(), "event is", "events are")
+        ));
+        if self.rows.plan.automatic.is_none() {
+            finding = finding
+                .with_detail("such rows stay unpublished and listed, because publishing an old event would make it the latest of its key")
+                .with_hint("to count old rows as delivered, add --since with a value from before any transaction of the gap began; once they are listed, delete the old ones before any `backfill --not-streamed`");
+        }
+        self.assessment
+            .add(Doubt::new(Decline::UnknownDelivery, finding));
+        self.omit_and_list(events);
+    }
+
     /// Returns whether a watermark separates the old rows of every table from the new ones.
     fn is_proven(&self) -> bool {
         self.rows.passed.is_some() && !self.has_lost_proof
@@ -82,8 +102,12 @@ impl Decision<'_, '_> {
     }
 
     /// Omits the missing events that precede `--since`. They count as delivered only if they might
-    /// be older than their topic's records. The others are listed.
-    async fn apply_bound(&mut self, transaction: &Transaction<'_>) -> Result<()> {
+    /// be older than their topic's records, as those in `compacted` might. The others are listed.
+    async fn apply_bound(
+        &mut self,
+        transaction: &Transaction<'_>,
+        compacted: &[Digest],
+    ) -> Result<()> {
         let (config, options) = (self.rows.config, &self.rows.plan.args.unproven);
         if options.since.is_none() {
             return Ok(());
@@ -91,7 +115,7 @@ impl Decision<'_, '_> {
         let is_proven = self.is_proven();
         let topics = self.found.topics.values();
         let old = topics.flat_map(|topic| topic.expired.iter().chain(&topic.rewritten));
-        let old = HashSet::<&Digest>::from_iter(old);
+        let old = HashSet::<&Digest>::from_iter(old.chain(compacted));
         let (mut assumed, mut listed) = (Vec::new(), Vec::new());
         for (at, table) in self.rows.tables.iter().enumerate() {
             let bound = options.precedes_bound(transaction, &config.tables[at], table);

@@ -10,6 +10,7 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
 
 use crate::core::plural::counted_as;
+use crate::core::quote::quoted_identifier;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
@@ -80,6 +81,30 @@ pub(crate) async fn count(client: &impl Query, slot: &str) -> Result<NotStreamed
         is_readable,
         is_exact,
     })
+}
+
+/// Returns whether a slot has entries for any of these tables.
+pub(crate) async fn has_entries(client: &impl Query, slot: &str, tables: &[u32]) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = ANY ($2))";
+    Ok(!tables.is_empty() && client.one(READ, sql, &[&slot, &tables]).await?)
+}
+
+/// Fails if this role cannot change the entries, which most recoveries need not do.
+pub(crate) async fn require_writable(client: &impl Query) -> Result<()> {
+    let sql = "SELECT current_user::text, bool_and(has_table_privilege('outbox_tailer.not_streamed', privilege))
+               FROM unnest('{INSERT, UPDATE, DELETE}'::text[]) AS privilege";
+    let (role, is_writable): (String, bool) = client.one(READ, sql, &[]).await?;
+    if is_writable {
+        return Ok(());
+    }
+    let role = quoted_identifier(&role);
+    Err(Error::usage(format!(
+        "role {role} lacks the privileges to record the events that stay unpublished"
+    ))
+    .with_hint("name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL")
+    .with_hint(format!(
+        "or run `GRANT INSERT, UPDATE, DELETE ON outbox_tailer.not_streamed TO {role};`"
+    )))
 }
 
 /// Returns the message that `init` prints when it has recorded `rows` existing rows as not

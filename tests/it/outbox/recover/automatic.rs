@@ -24,7 +24,7 @@ const RECOVERED: &str = "recovered automatically";
 const RANDOM: &str = "uuid DEFAULT gen_random_uuid()";
 
 /// Turns automatic recovery on. `more` follows in the `[recover]` section.
-fn turn_on(env: &mut TestEnv, more: &str) {
+pub(super) fn turn_on(env: &mut TestEnv, more: &str) {
     env.exempt(EVENTS, "the table shows which events are expected");
     env.exempt(POSITIONS, "the new slot is there before the new position");
     env.configure(set().worker(format!("{EAGER}\n[recover]\nautomatic = true\n{more}")));
@@ -94,7 +94,7 @@ fn recovers(worker: &mut Worker) -> u64 {
 }
 
 /// Starts a worker, which must halt for this reason without publishing anything.
-fn declines(env: &mut TestEnv, reason: &str) -> Worker {
+pub(super) fn declines(env: &mut TestEnv, reason: &str) -> Worker {
     let before = (env.topic.count(), audited(env, "recover-start"));
     let mut worker = env.start();
     eventually("the worker recovers or halts", || {

@@ -5,10 +5,12 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
+use super::automatic::{declines, log_in_as_worker, turn_on};
 use super::{delete_records, drop_slot, recovers};
 use crate::deployment::hosted::hide_describe_configs;
 use crate::migration::handover::restored;
 use crate::outbox::prune::{EAGER, prune, watermark_passed};
+use crate::setup::check::{apply_fixes, findings};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
@@ -205,16 +207,29 @@ fn recover_asks_if_it_is_unknown_which_event_of_a_compacted_key_is_later() {
     assert_recovers(&env, &["--omit-unproven"], &expected);
 }
 
-#[apply(test)]
-fn recover_asks_if_a_lower_number_might_have_committed_later() {
-    let mut env = environment_on(Arc::new(Postgres::start(&[])), COMPACT);
+/// A compacted topic has the event with number 2. The one with number 1 has committed during the
+/// gap. `meanwhile` runs between the two.
+fn after_a_slow_writer(meanwhile: &str) -> TestEnv {
+    let policy = [("cleanup.policy", "compact,delete")];
+    let mut env = environment_on(Arc::new(Postgres::start(&[])), &policy);
     let topic = &env.topic.name;
     env.configure(set().outbox(format!(
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\norder = 'n'\n"
     )));
-    env.sql("SELECT nextval('outbox_event_n_seq')"); // a slow writer takes the first number
-    deliver_and_lose_slot(&mut env, |env| env.insert(1, 1));
+    env.sql("SELECT nextval('outbox_event_n_seq')");
+    deliver_and_lose_slot(&mut env, |env| {
+        env.insert(1, 1);
+        env.sql(meanwhile);
+    });
     env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload, n) VALUES (1, 2, 'E', '{}', 1)");
+    env
+}
+
+const UPDATE: &str = "UPDATE outbox_event SET payload = payload; SELECT pg_stat_force_next_flush()";
+
+#[apply(test)]
+fn recover_asks_if_a_lower_number_might_have_committed_later() {
+    let mut env = after_a_slow_writer("");
     env.assert_usage_error(&["recover"], &["1 event is not in topic", "order"]);
     let expected = json!({ "published": 1, "superseded": 0 });
     assert_recovers(&env, &["--repeat-unproven"], &expected);
@@ -222,20 +237,45 @@ fn recover_asks_if_a_lower_number_might_have_committed_later() {
 
 #[apply(test)]
 fn a_row_that_is_taken_for_an_updated_one_is_kept() {
-    let mut env = environment_on(Arc::new(Postgres::start(&[])), COMPACT);
-    let topic = &env.topic.name;
-    env.configure(set().outbox(format!(
-        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\norder = 'n'\n"
-    )));
-    env.sql("SELECT nextval('outbox_event_n_seq')"); // a slow writer takes the first number
-    deliver_and_lose_slot(&mut env, |env| {
-        env.insert(1, 1);
-        env.sql("UPDATE outbox_event SET payload = payload; SELECT pg_stat_force_next_flush()");
-    });
-    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload, n) VALUES (1, 2, 'E', '{}', 1)");
-    let expected = json!({ "published": 0, "superseded": 0, "not_streamed": 1 });
+    let mut env = after_a_slow_writer(UPDATE);
+    env.insert(2, 1);
+    turn_on(&mut env, "");
+    log_in_as_worker(&mut env);
+    declines(&mut env, "might have committed after that one").stop();
+    let found = findings(&env, &["--for", "recover"]);
+    apply_fixes(&env.postgres.url(&env.database), &found, &["privileges"]);
+    let refused = env.run(&["recover"]);
+    assert_eq!(refused.code, Some(2), "{refused:#?}");
+    assert!(refused.stderr.contains("ON outbox_tailer.not_streamed TO"));
+    assert_eq!(env.topic.count(), 1);
+    env.log_in_as("postgres");
+    let expected = json!({ "published": 1, "superseded": 0, "not_streamed": 1 });
     assert_recovers(&env, &[], &expected);
     assert_eq!(rows_after_pruning(&mut env), 1);
+}
+
+#[apply(test)]
+fn a_late_commit_is_kept_after_a_rewrite_or_a_copy() {
+    for is_copy in [false, true] {
+        let mut env = after_a_slow_writer("");
+        match is_copy {
+            true => partition(&mut env, COPY),
+            false => env.sql("ALTER TABLE outbox_event ADD r float DEFAULT random()"),
+        }
+        let expected = json!({ "published": 0, "superseded": 0, "not_streamed": 1 });
+        assert_recovers(&env, &[], &expected);
+        assert_eq!(rows_after_pruning(&mut env), 1);
+    }
+}
+
+#[apply(test)]
+#[before_release]
+fn an_updated_row_of_a_compacted_key_counts_as_delivered_before_a_lower_bound() {
+    let env = after_a_slow_writer(UPDATE);
+    delete_records(&env, 0);
+    let expected =
+        json!({ "published": 0, "assumed_delivered": 1, "not_streamed": 0, "doubts": [] });
+    assert_recovers(&env, &["--since", "3"], &expected);
 }
 
 #[apply(test)]
