@@ -392,8 +392,7 @@ fn psql(stage: &ManualEnv, sql: &str) {
         &stage.postgres.url("shop"),
     ]);
     // With a script file, psql runs each statement separately, as it does interactively.
-    let script =
-        std::env::temp_dir().join(format!("outbox-tailer-manual-{}.sql", std::process::id()));
+    let script = tempfile::NamedTempFile::new().unwrap().into_temp_path();
     std::fs::write(&script, sql).unwrap();
     let output = psql
         .arg("-f")
@@ -401,7 +400,6 @@ fn psql(stage: &ManualEnv, sql: &str) {
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    std::fs::remove_file(&script).unwrap();
     assert!(
         output.status.success(),
         "{sql}\n{}",
