@@ -453,7 +453,7 @@ fn require_no_faults(server: &Server, alternative: Option<&str>) -> Result<()> {
     let found = Vec::from_iter(faults.iter().map(|fault| fault.found.as_str()));
     let mut error = Error::usage(found.join("; "));
     error = alternative.into_iter().fold(error, Error::with_hint);
-    let or = if alternative.is_some() { "or " } else { "" };
+    let mut or = if alternative.is_some() { "or " } else { "" };
     for Finding { fix, .. } in &faults {
         let is_sql = ["GRANT ", "ALTER ", "/* "]
             .iter()
@@ -462,6 +462,7 @@ fn require_no_faults(server: &Server, alternative: Option<&str>) -> Result<()> {
             true => error.with_hint(format!("{or}run `{fix}`")),
             false => error.with_hint(format!("{or}{fix}")),
         };
+        or = if alternative.is_some() { "and " } else { "" };
     }
     Err(error)
 }

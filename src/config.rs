@@ -44,7 +44,7 @@ pub(crate) use table::{TableConfig, qualified, split_name, stream_error};
 pub(crate) use text::{decode, read_limited};
 pub(crate) use tls::TlsConfig;
 pub use tls::TlsMode;
-pub(crate) use validation::{is_listed, reject_if, reject_with_hint};
+pub(crate) use validation::{did_you_mean, is_listed, reject_if, reject_with_hint};
 pub(crate) use worker::{VerifyConfig, WitnessConfig, WorkerConfig, duration};
 
 /// Kafka's own topics (`org.apache.kafka.common.internals.Topic`), and the witness topic that other
@@ -195,9 +195,10 @@ impl Config {
                 "publish the prefix through a slot of its own",
             )?;
             if let Some(other) = by_id.insert(prefix_id(prefix), prefix) {
-                reject_if(
+                reject_with_hint(
                     other == prefix,
                     format!("prefix {prefix:?} appears in more than one [[outbox]] section"),
+                    "keep only one of them",
                 )?;
                 return Err(validation::usage_error(
                     format!("prefixes {other:?} and {prefix:?} have the same hash value"),
@@ -238,7 +239,7 @@ impl Config {
         let mut names = BTreeSet::new();
         for name in self.entries().map(|table| table.name()) {
             let problem = format!("table {name} appears in more than one [[outbox]] section");
-            reject_if(!names.insert(name), problem)?;
+            reject_with_hint(!names.insert(name), problem, "keep only one of them")?;
         }
         Ok(())
     }
@@ -284,7 +285,8 @@ impl Sections {
         let mut entries = Vec::new();
         for (index, entry) in self.outbox.into_iter().enumerate() {
             let name = entry.table.clone();
-            let table = entry.validate().map_err(|e| lines.at_outbox(index, e))?;
+            let mut table = entry.validate().map_err(|e| lines.at_outbox(index, e))?;
+            table.section = lines.outbox(index);
             entries.push((name, table));
         }
         let mut reserved = BTreeSet::from_iter(config.system_topics().map(str::to_owned));
@@ -433,6 +435,15 @@ pub(crate) mod tests {
             let text = error_of(&format!("{BASE}{first}{rest}"), &[]);
             assert!(text.contains(place), "{text}");
         }
+        let text = format!("{BASE}{first}");
+        let config = parse(
+            Some(&text),
+            "f".into(),
+            [].into_iter(),
+            &Overrides::default(),
+        );
+        let missing = config.unwrap().tables[0].not_found().to_string();
+        assert!(missing.contains("section at line 5 of f"), "{missing}");
         let variable = [("OUTBOX_TAILER_WORKER_WINDOW_EVENTS", "0")];
         let text = error_of(&format!("{BASE}[worker]\nwindow_events = 5"), &variable);
         assert!(!text.contains("line"), "{text}");

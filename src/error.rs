@@ -399,7 +399,7 @@ pub(crate) fn halted_at(
     .with_hint(remedy.unwrap_or(match event.why {
         Unpublishable::TooLarge { .. } => "raise that limit and restart the worker",
         Unpublishable::Refused(_) => "if the cause can be removed, do that and restart the worker",
-        _ => "to keep the event and continue, set on_poison in [[outbox]], run init and restart the worker",
+        _ => "to keep the event and continue, set on_poison = \"park_key\" or \"dead_letter\" in [[outbox]], run init and restart the worker",
     }));
     Destructive::Skip(event).suggest(diagnostic, "as a last resort")
 }

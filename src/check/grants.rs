@@ -388,7 +388,7 @@ impl<'a> RolePrivileges<'a> {
             };
             server.report(
                 Fault::Privileges,
-                format!("role {role} lacks these privileges: {}", lacks.join("; ")),
+                format!("role {role} lacks these privileges: {}", lacks.join(" and ")),
                 &format!("the privileges that `outbox-tailer {purpose}` uses, or another role in OUTBOX_TAILER_DATABASE_URL"),
                 rather.to_owned() + &self.grants(&lacks),
             );

@@ -200,7 +200,7 @@ pub(super) async fn free_slots(server: &Server, has_slot: bool) -> Result<()> {
         server.report(
             Warning::ReplicationSlots.fault_if(!has_slot),
             format!(
-                "{setting} is {max}, and {} in use",
+                "{setting} is {max}, and {} in use, which leaves too few free",
                 counted_as(taken, "slot is", "slots are")
             ),
             needed,

@@ -1,5 +1,7 @@
 //! Points a configuration error to its line in the file.
 
+use std::fmt;
+
 use toml::Table;
 use toml::de::DeTable;
 
@@ -76,12 +78,34 @@ impl Lines {
 
     /// Adds the line of the `[[outbox]]` section with this index.
     pub(super) fn at_outbox(&self, index: usize, error: Error) -> Error {
-        match self.outboxes.get(index) {
-            Some(line) => error.with_hint(format!(
-                "correct the [[outbox]] section at line {line} of {}",
-                self.file
-            )),
-            None => error,
+        match self.outbox(index) {
+            OutboxSection(None) => error,
+            section => error.with_hint(format!("correct {section}")),
         }
+    }
+
+    pub(super) fn outbox(&self, index: usize) -> OutboxSection {
+        let line = self.outboxes.get(index);
+        OutboxSection(line.map(|line| (self.file.clone(), *line)))
+    }
+}
+
+/// Names an `[[outbox]]` section in a hint, with its file and line if it has them.
+#[derive(Clone, Default)]
+pub(crate) struct OutboxSection(Option<(String, usize)>);
+
+impl fmt::Display for OutboxSection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Some((file, line)) => write!(f, "the [[outbox]] section at line {line} of {file}"),
+            None => f.write_str("[[outbox]]"),
+        }
+    }
+}
+
+/// Omits the place, which is not a setting.
+impl fmt::Debug for OutboxSection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OutboxSection").finish_non_exhaustive()
     }
 }

@@ -422,6 +422,7 @@ impl OutboxKeys {
             preset: format!("{default}preset \"{preset}\""),
             preset_columns,
             is_default: false,
+            section: Default::default(),
         })
     }
 
@@ -716,7 +717,7 @@ mod tests {
             with(file, &[]).unwrap().tables[0]
                 .not_found()
                 .hint()
-                .is_some()
+                .is_some_and(|hint| hint.contains("default table"))
         };
         assert!(has_hint(BASE));
         assert!(!has_hint(&format!(

@@ -117,7 +117,8 @@ impl SecretCommand {
                 ErrorKind::NotFound if program != self.0[0] => {
                     Error::usage(message).with_hint("write each argument as a string of its own")
                 }
-                ErrorKind::NotFound | ErrorKind::PermissionDenied => Error::usage(message),
+                ErrorKind::NotFound | ErrorKind::PermissionDenied => Error::usage(message)
+                    .with_hint("correct the program's path, or make it executable by this user"),
                 _ => Error::transient(message),
             }
             .with_source(e)

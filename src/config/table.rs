@@ -4,6 +4,7 @@ use std::ops::Deref;
 
 use postgres_protocol::escape::escape_identifier;
 
+use super::lines::OutboxSection;
 use super::validation::{check_identifier, usage_error};
 use crate::core::convert::Decimals;
 use crate::core::event::Outbox;
@@ -32,6 +33,7 @@ pub struct TableConfig {
     pub(super) preset_columns: Vec<(&'static str, ColumnName)>,
     /// Whether this is the table that applies if the configuration has no `[[outbox]]` section.
     pub(super) is_default: bool,
+    pub(crate) section: OutboxSection,
 }
 
 impl TableConfig {
@@ -58,7 +60,10 @@ impl TableConfig {
         if self.is_default {
             problem.with_hint("this is the default table, because the configuration has no [[outbox]] section: add one that names your outbox table")
         } else {
-            problem
+            problem.with_hint(format!(
+                "create the table, or correct its name in {}",
+                self.section
+            ))
         }
     }
 
@@ -78,8 +83,8 @@ impl TableConfig {
             return problem.into();
         }
         problem.into().with_hint(format!(
-            "column {column} comes from {}: set {keys} in [[outbox]] to override it, or choose another preset",
-            self.preset
+            "column {column} comes from {}: set {keys} in {} to override it, or choose another preset",
+            self.preset, self.section
         ))
     }
 }

@@ -46,8 +46,11 @@ pub(crate) fn check_size(path: &Path) -> io::Result<()> {
 pub(super) fn read(path: &Path, what: &str) -> Result<String> {
     let file = format!("{what} {}", path.display());
     let file = file.trim();
-    let bytes = read_limited(path)
-        .map_err(|e| Error::usage(format!("could not read {file}")).with_source(e))?;
+    let bytes = read_limited(path).map_err(|e| {
+        Error::usage(format!("could not read {file}"))
+            .with_source(e)
+            .with_hint("correct the path, or make the file readable by this user")
+    })?;
     decode(&bytes).map_err(|e| Error::usage(format!("{file}{e}")))
 }
 

@@ -58,7 +58,7 @@ pub(super) fn check_topic_name(topic: &str, key: &str) -> Result<()> {
     reject_if(
         !is_legal(topic),
         format!(
-            "{key} {topic:?} is not a valid Kafka topic name: it must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-'"
+            "{key} {topic:?} is not a valid Kafka topic name: it must have 1 to 249 characters from a-z, A-Z, 0-9, '.', '_' and '-', and cannot be '.' or '..'"
         ),
     )
 }
@@ -112,7 +112,7 @@ pub(super) fn syntax_error(file: &str, text: &str, error: &toml::de::Error) -> E
     match text.lines().nth(at) {
         Some(line) if line.contains(|c| TYPOGRAPHIC.contains(c)) => problem
             .with_hint("replace the typographic quotes or spaces on that line with ASCII ones"),
-        _ => problem,
+        _ => problem.with_hint("correct the TOML syntax of that line"),
     }
 }
 
@@ -174,6 +174,11 @@ pub(super) fn key_error(origin: &str, error: &toml::de::Error) -> Error {
             .next()
             .unwrap_or_default()
             .replace("unit", "another type");
+        let found = if found == "integer" && wanted.ends_with("integer") {
+            "one that is out of range"
+        } else {
+            &found
+        };
         report(&format!("expected {wanted}, found {found}"), "")
     } else {
         report(&line, "")
@@ -182,7 +187,7 @@ pub(super) fn key_error(origin: &str, error: &toml::de::Error) -> Error {
 
 /// Returns a hint that lists the words of `known`, and suggests the closest one if it is similar. The
 /// comparison ignores case, and treats `-` and `_` as equal.
-pub(super) fn did_you_mean(unknown: &str, known: &str) -> String {
+pub(crate) fn did_you_mean(unknown: &str, known: &str) -> String {
     let plain = |name: &str| name.to_lowercase().replace('_', "-");
     let similarity = |name| strsim::jaro_winkler(&plain(unknown), &plain(name));
     let known = Vec::from_iter(known.split_whitespace());

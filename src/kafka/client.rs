@@ -96,13 +96,17 @@ pub(crate) fn check_properties(kafka: &KafkaConfig) -> Result<()> {
 }
 
 pub(crate) fn property_error(e: KafkaError) -> Error {
-    Error::usage(match e {
+    match e {
         // The value is omitted because it may be a secret.
-        KafkaError::ClientConfig(_, reason, name, _) => {
-            format!("kafka.properties: {name}: {}", reason.trim())
-        }
-        other => format!("kafka: {other}"),
-    })
+        KafkaError::ClientConfig(_, reason, name, _) => Error::usage(format!(
+            "kafka.properties: {name}: {}",
+            reason.trim()
+        ))
+        .with_hint(
+            "correct or remove that property in [kafka.properties], which takes librdkafka's names",
+        ),
+        other => Error::usage(format!("kafka: {other}")),
+    }
 }
 
 /// The ids of the brokers to which a client was connected at the time of its latest statistics.

@@ -150,7 +150,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if config.postgres.row_filter {
         return Err(Error::usage("cutover does not support postgres.row_filter")
             .because("a single replication slot must take over the whole outbox")
-            .with_hint("run the cutover, and later `outbox-tailer cutover --for-good`, with a slot and a publication that have no row filter, and only then split the outbox with row filters"));
+            .with_hint("remove postgres.row_filter and the publication's row filter, and run this command again; once the pollers are gone, run `outbox-tailer cutover --for-good`; only then split the outbox with row filters"));
     }
     tables.iter().try_for_each(flag_values::check_delayed)?;
     tables.iter().for_each(flag_values::warn_of_delayed);
@@ -266,8 +266,9 @@ async fn is_done(
             "{} pending after bypassing the cutover trigger",
             counted_as(pending, "event is", "events are")
         ))
+        .because("such rows were inserted while the trigger did not fire, and this command can take them over only while no worker is streaming")
         .with_hint(format!(
-            "stop the worker (backend PID {pid}) and run this command again"
+            "stop the worker (backend PID {pid}) and run this command again; then start the worker"
         ))),
         (_, None) => Ok(false),
     }
@@ -395,7 +396,7 @@ async fn settle_pollers_rows(
             if passes == PASSES {
                 let rows = counted(rows, "delivered event");
                 return Err(Error::transient(format!("could not set the delivery timestamp of {rows} in {}", table.table))
-                    .with_hint("run this command again when nothing is rewriting the table or suppressing updates"));
+                    .with_hint("check for a trigger, rule or policy that suppresses updates of the table, or a concurrent VACUUM FULL or CLUSTER; then run this command again"));
             }
             mark_delivered(ctx, table, &which).await?;
             passes += 1;

@@ -77,7 +77,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
     let Some(ownership) = Ownership::read(client, slot).await? else {
         return Err(Error::usage(
             "there are no pollers to hand the outbox back to: it was never taken over with `outbox-tailer cutover`, or the cutover was made permanent with --for-good",
-        ));
+        ).with_hint("to stop streaming without a handback, stop the worker and run `outbox-tailer drop`"));
     };
     let Some(row) = row else {
         outln!("nothing to do: the pollers already deliver the outbox");
@@ -107,9 +107,9 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
             .table(&name)
             .is_some_and(|table| !ownership.columns.contains_key(&table.oid))
         {
-            return Err(Error::usage(format!("table {name} never had pollers"))
+            return Err(Error::usage(format!("cannot hand the outbox back, because table {name} never had pollers"))
                 .because(format!("handback drops replication slot {slot}, so the table's events would no longer be published"))
-                .with_hint("give the table its own slot, publication and configuration first"));
+                .with_hint("give the table its own slot, publication and configuration first (see docs/scaling.md); then run this command again"));
         }
     }
     let tables =
@@ -367,7 +367,9 @@ async fn wait_for_worker(ctx: &Context<'_>) -> Result<()> {
                 "the worker of replication slot {slot} has halted: {}",
                 refusal.message()
             ),
-            None => format!("no worker is streaming from replication slot {slot}; start one"),
+            None => format!(
+                "no worker is streaming from replication slot {slot}; start one, and run this command again"
+            ),
         };
         if waiting.has_timed_out() {
             return Err(Error::transient(format!(

@@ -129,10 +129,14 @@ async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
     let (config, slot) = (ctx.config, ctx.slot_name());
     let reader = &mut ctx.connect().await?.client;
     let ownership = Ownership::read(ctx.client(), slot).await?;
-    if ownership.is_some_and(|ownership| ownership.phase != OwnershipPhase::Streaming) {
+    if let Some(ownership) = ownership.filter(|found| found.phase != OwnershipPhase::Streaming) {
+        let command = match ownership.phase {
+            OwnershipPhase::Returning => "handback",
+            _ => "cutover",
+        };
         return Err(
             Error::usage("cannot seal the stream during a cutover or handback")
-                .with_hint("finish `outbox-tailer cutover` or `outbox-tailer handback` first"),
+                .with_hint(format!("to finish the {command}, run `outbox-tailer {command}`; then run this command again")),
         );
     }
     let now = ctx.describe().await?;
@@ -364,7 +368,7 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
             "replication slot {name} was already handed over to the server with system identifier {server}"
         ));
         return refuse(
-            problem.with_hint("connect to that server"),
+            problem.with_hint("set postgres.url to that server, on which `SELECT system_identifier FROM pg_control_system()` returns that number"),
             "to stream from this one instead, once the worker there is stopped",
         );
     }

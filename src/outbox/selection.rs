@@ -244,7 +244,7 @@ pub(crate) fn selection_error(e: Error) -> Error {
         (Some(code), Some(detail)) if code.starts_with("22") => Error::usage(format!(
             "invalid row selection: {detail}"
         ))
-        .with_hint("if the value is meant for one of several tables, name that table with --table"),
+        .with_hint("give a value of the column's type; if the value is meant for one of several tables, name that table with --table"),
         _ => e,
     }
 }

@@ -76,6 +76,9 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         )))
         .with_sqlstate(code);
     match code {
+        "42501" if db.routine() == Some("check_enable_rls") => error.with_hint(
+            "connect as a role that row-level security exempts, or have a superuser give this one the attribute BYPASSRLS",
+        ),
         "42501" => error.with_hint(format!(
             "grant the missing privileges as the table's owner, after listing them with `outbox-tailer check --for {}`; or, for one command, set OUTBOX_TAILER_DATABASE_URL to connect as that owner",
             COMMAND.get().map_or("init", String::as_str)

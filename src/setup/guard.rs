@@ -150,7 +150,7 @@ pub(crate) fn require_recorded_sources(
         )
     });
     match change.or(recorded.prefix_change(now)) {
-        Some(what) => Err(Error::usage(what).with_hint("use the worker's configuration")),
+        Some(what) => Err(Error::usage(what).with_hint("use the worker's configuration file (--config), or restore the missing [[outbox]] section")),
         None => Ok(()),
     }
 }

@@ -207,7 +207,7 @@ pub(super) async fn remove(
         Err(left) if left.owed.parked_events > 0 => {
             return Err(cannot
                 .because(counted_as(left.owed.parked_events, "event is parked", "events are parked"))
-                .with_hint("restore its [[outbox]] section, and retry or give them up with `outbox-tailer parked`"));
+                .with_hint("restore its [[outbox]] section for now; publish the events with `outbox-tailer parked --retry`, or abandon them with its option --give-up; then remove the section, and run this command again"));
         }
         Err(left) => {
             let left = left.in_slot?;

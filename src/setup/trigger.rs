@@ -104,7 +104,7 @@ impl FlagColumn {
             Some(known) if known == self => return Ok(None),
             Some(other) => return Ok(Some(format!("this cutover was started with {}", other.options()))),
             None if has_cutover_trigger(client, table).await? => return Ok(Some(
-                "this cutover was started without that option, so pollers that select rows by the flag also publish every event; run `outbox-tailer handback`, then repeat the cutover".to_owned(),
+                "this cutover was started without that option, so pollers that select rows by the flag also publish every event; to undo it, run `outbox-tailer handback`; then repeat the cutover with --flag".to_owned(),
             )),
             None => {}
         }
@@ -465,14 +465,18 @@ pub(crate) async fn check_ownership_column(
     let known = comment.as_ref().map(|comment| &comment.flag);
     let type_name = found.type_name;
     let obstacle = if found.is_generated {
-        format!("column {column:?} is generated, so a trigger cannot write it")
+        format!(
+            "column {column:?} is generated, so a trigger cannot write it; use --column to name an ordinary column in which the pollers mark delivered rows"
+        )
     } else if !found.is_time {
         format!(
-            "column {column:?} has type {type_name}, but the ownership column must be timestamptz, timestamp or date; if it is a flag \
-             or a status, name it with --flag and add a separate timestamptz column"
+            "column {column:?} has type {type_name}, but the ownership column, which holds the time of delivery, must be timestamptz, timestamp or date; if it is a flag \
+             or a status, name it with --flag, add a separate timestamptz column, and name that with --column"
         )
     } else if found.attnotnull {
-        format!("column {column:?} is NOT NULL, but pending rows are identified by NULL")
+        format!(
+            "column {column:?} is NOT NULL, but pending rows are identified by NULL; use --column to name a column that is NULL until a poller has delivered the row"
+        )
     } else if let Some(later) = found.later_trigger {
         format!(
             "trigger {later:?} fires after the cutover trigger and could overwrite the ownership column; use ALTER TRIGGER ... RENAME TO to give it a name that does not begin with '~'"
@@ -604,20 +608,23 @@ async fn conflicting_constraint(
             );
             holds = client.one(READ_CONSTRAINTS, &stored, &[]).await?;
         }
-        let written = match flag {
-            Some(flag) => format!(" with {} = {}", flag.column, flag.delivered),
-            None if found.has_several_columns => {
-                " on its own (use --flag to name a status column that must change with it)"
-                    .to_owned()
-            }
-            None => String::new(),
-        };
+        let written = flag.map_or(String::new(), |flag| {
+            format!(" with {} = {}", flag.column, flag.delivered)
+        });
         let value = format!("the value that the cutover trigger writes, {marker}{written}");
+        let with_flag = match flag.is_none() && found.has_several_columns {
+            true => {
+                "; if the constraint requires a status column to change too, name that with --flag"
+            }
+            false => "",
+        };
         return Ok(Some(match holds {
             Some(true) => continue,
-            Some(false) => format!("constraint {name:?} rejects {value}"),
+            Some(false) => format!(
+                "constraint {name:?} rejects {value}{with_flag}; if the pollers mark delivered rows in another column, name that with --column; otherwise change the constraint to allow that value"
+            ),
             None => format!(
-                "no existing row can be used to test whether constraint {name:?} allows {value}; try again while an event is pending"
+                "no existing row can be used to test whether constraint {name:?} allows {value}; try again while an event is pending{with_flag}"
             ),
         }));
     }

@@ -109,7 +109,7 @@ impl StartProblem {
         };
         let ((name, needed), error) = match self {
             Self::NotSetUp(what) => (SET_UP, schema::needs_init(what)),
-            Self::Pollers(what) => (SET_UP, Error::usage(what)),
+            Self::Pollers(what) => (SET_UP, Error::usage(what).with_hint("if the pollers should keep delivering, nothing needs doing; to stream instead, run `outbox-tailer cutover`")),
             Self::NotReady(what) => (READY, Error::transient(what)),
             Self::InUse(what) => (READY, Error::new(ErrorKind::Standby, what)),
             Self::SlotKind(what) => (

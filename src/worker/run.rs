@@ -16,7 +16,7 @@ use super::start::start;
 use super::task::{back_off, spawn};
 use super::{observe, verifier};
 use crate::config::{Config, WitnessConfig};
-use crate::error::{ErrorKind, Refusal, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::certificate::ClientCertificate;
 use crate::outbox::prune::background::keep_pruning;
 use crate::output::Throttle;
@@ -121,17 +121,8 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
                 backoff = BACKOFF_MIN;
             }
             _ => {
-                let role = match error.kind {
-                    ErrorKind::Standby => "; this worker is a standby, and takes over by itself",
-                    _ => "",
-                };
                 if wait_log.allows(&error.line()) {
-                    tracing::warn!(
-                        ready = false,
-                        retry_ms = backoff.as_millis(),
-                        "waiting: {}{role}",
-                        error.line()
-                    );
+                    log_wait(&error, backoff);
                 }
                 back_off(backoff, &mut stop).await;
                 backoff = (backoff * 2).min(config.worker.reconnect_max);
@@ -139,6 +130,19 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
         }
     }
     Ok(())
+}
+
+fn log_wait(error: &Error, backoff: Duration) {
+    let (reason, retry_ms) = (error.line(), backoff.as_millis());
+    if error.kind == ErrorKind::Standby {
+        tracing::info!(
+            ready = false,
+            retry_ms,
+            "waiting: {reason}; meanwhile, this worker is a standby"
+        );
+    } else {
+        tracing::warn!(ready = false, retry_ms, "waiting: {reason}");
+    }
 }
 
 fn announce(config: &Config) {

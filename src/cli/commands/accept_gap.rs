@@ -211,7 +211,10 @@ impl GapEvidence {
             return Err(Error::usage(format!(
                 "there is no gap to accept: replication slot {} is in use (PID {pid})",
                 ctx.slot_name()
-            )));
+            ))
+            .with_hint(
+                "to see whether that is a worker, and its state, run `outbox-tailer status`",
+            ));
         }
         let snapshot = snapshot.require_witness()?;
         let (slot_ahead, modified) = match snapshot.start() {

@@ -568,6 +568,11 @@ impl Backfill<'_> {
         let text = if self.args.json {
             let report = json!({ "backfill": id, "published": published, "expired_events": expired, "boundary": boundary, "omitted": counts.omitted });
             format!("{report}\n")
+        } else if published == 0 && !counts.omitted_lines().is_empty() {
+            format!(
+                "published 0 events, because every selected row was omitted\n{}",
+                counts.omitted_lines()
+            )
         } else {
             let omitted = counts.omitted_lines();
             format!(

@@ -7,7 +7,7 @@ use crate::check::{
     self, CheckArgs, Finding, Severity,
     kinds::{Fault, Warning},
 };
-use crate::config::Config;
+use crate::config::{Config, did_you_mean};
 use crate::core::{plural::counted, quote};
 use crate::error::{Error, Result};
 use crate::output::print;
@@ -32,8 +32,8 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
             quote::text(unknown)
         );
         let hint = format!(
-            "faults cannot be accepted, and the warnings are {}",
-            warnings.join(", ")
+            "correct the name, or remove it if it is that of a fault, which cannot be accepted; {}",
+            did_you_mean(unknown, &warnings.join(" "))
         );
         return Err(Error::usage(problem).with_hint(hint));
     }

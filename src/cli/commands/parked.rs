@@ -52,7 +52,8 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
         return Err(Error::usage(format!(
             "no event with key {} is parked",
             quote::value(&key)
-        )));
+        ))
+        .with_hint("to list the parked keys, run `outbox-tailer parked`"));
     }
     outln!("no events are parked");
     Ok(())
@@ -114,7 +115,7 @@ async fn report_outcome(
     let waiting = Waiter::new(Duration::from_secs(wait));
     while parked::has_request(client, slot).await? {
         let late = || {
-            "no worker has finished the request yet; a running worker continues with it, and otherwise it stays queued for the next one".to_owned()
+            "no worker has finished this request for the parked events yet; it stays queued until one does; if no worker is running, start one; otherwise wait, and see what is left with `outbox-tailer parked`".to_owned()
         };
         waiting.pause(POLL_INTERVAL, late).await?;
     }

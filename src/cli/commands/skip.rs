@@ -18,7 +18,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let not_stopped = |doing: &str| {
         Err(Error::usage(format!(
             "cannot skip event {wanted}, because it has not stopped the worker of replication slot {slot}: the worker has {doing}"
-        )))
+        )).with_hint("to see whether an event blocks the stream, run `outbox-tailer status`"))
     };
     let is_halted = row.refusal.is_some();
     let (refusal, verb) = match row.refusal {
@@ -43,7 +43,8 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     if !event.is_named(&args.event_id) {
         return Err(Error::usage(format!(
             "the worker of replication slot {slot} {verb} event {id}, not {wanted}"
-        )));
+        ))
+        .with_hint("only the event that has stopped the worker can be skipped, so give its id"));
     }
     if !is_halted {
         note(&format!(

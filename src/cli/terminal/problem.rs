@@ -12,7 +12,10 @@ const FIRST_LINE_MAX: usize = 100;
 const FIRST_LINE_MIN: usize = 35;
 
 /// The words after which a command is one to run, rather than one that is only mentioned.
-const INTRODUCTIONS: [&str; 7] = ["run", "with", "see", "use", "then", "and", "or"];
+const INTRODUCTIONS: [&str; 8] = ["run", "rerun", "with", "see", "use", "then", "and", "or"];
+
+/// The words with which a clause of a message begins if it is advice.
+const ADVICE: [&str; 7] = ["run ", "use ", "set ", "start ", "try ", "renew ", "if "];
 
 /// The commands that any role may run if the worker's may.
 const READ_ONLY: [&str; 8] = [
@@ -59,9 +62,13 @@ impl Problem {
             }
             ErrorKind::Bug => "this is an internal error, which should be reported",
         };
+        let mut diagnostic = error.diagnostic();
+        if error.kind == ErrorKind::Refusal(Refusal::Poison) && diagnostic.hint().is_none() {
+            diagnostic = diagnostic.with_hint("correct the row, or the limit or schema that rejects it, and run this command again");
+        }
         Problem {
             effect: effect.to_owned(),
-            ..Problem::of_halt(error.kind, error.diagnostic())
+            ..Problem::of_halt(error.kind, diagnostic)
         }
     }
 
@@ -95,7 +102,9 @@ impl fmt::Display for Problem {
         let (cause, rest) = shortened(first);
         facts.splice(0..0, rest);
         // Some messages, such as those of earlier releases, end with their advice.
-        let is_advice = |fact: &&str| fact.starts_with("run ") || fact.contains("run `");
+        let is_advice = |fact: &&str| {
+            ADVICE.iter().any(|start| fact.starts_with(start)) || fact.contains("run `")
+        };
         let advice = facts.iter().position(is_advice);
         let mut steps = facts.split_off(advice.unwrap_or(facts.len()));
         steps.extend(split(diagnostic.hint().unwrap_or_default(), "; "));
@@ -191,11 +200,15 @@ fn lines_of_step(step: &str) -> Vec<String> {
     };
     // These words would be left alone on the line after their command.
     let mut step = step.replace("` to fix this", "`");
-    for word in ["again", "instead", "first"] {
+    for (word, verb) in [
+        ("again", "rerun"),
+        ("instead", "instead run"),
+        ("first", "first run"),
+    ] {
         if let Some(start) = step.strip_suffix(&format!("` {word}"))
             && let Some((before, command)) = start.rsplit_once("run `")
         {
-            step = format!("{before}{word} run `{command}`");
+            step = format!("{before}{verb} `{command}`");
         }
     }
     for (index, part) in step.split('`').enumerate() {
@@ -277,7 +290,7 @@ mod tests {
             "slot: it is ahead of the stored position
   detail  {rest}
   effect  the command cannot continue until this is corrected
-  fix     1. again run (as the table owner):
+  fix     1. rerun (as the table owner):
                outbox-tailer init
 "
         );

@@ -85,7 +85,8 @@ pub(super) async fn cutover(
         .await;
     // If the server rejects the query, the options are wrong.
     let (left, before, random) = counts.map_err(|e| match e.sqlstate() {
-        Some(_) => Error::usage(e.line()),
+        Some(_) => Error::usage(e.diagnostic())
+            .with_hint("give --after-id a value of that column, or name another with --id-column"),
         None => e,
     })?;
     if random > 0 {

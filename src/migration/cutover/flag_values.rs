@@ -209,7 +209,7 @@ impl<'a> FlagValues<'a> {
         } = self;
         let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
         let hint = format!(
-            "check whether --pending and --delivered are swapped; if not, drop any default of column {time} and run {}",
+            "check whether --pending and --delivered are swapped; if not, and the events are to be published, drop any default of column {time} and run {}",
             update_sql(target, &target.table, "NULL", &which)
         );
         self.refuse_rows(&which, "pending", &hint).await

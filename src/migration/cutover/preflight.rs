@@ -155,7 +155,8 @@ pub(super) async fn stored_events(
                     &event.why,
                 );
                 let remedy = raise.map_or(
-                    "correct the row, its schema or [[outbox]]".to_owned(),
+                    "correct the row so that it can be published, and run this command again"
+                        .to_owned(),
                     |(hint, _)| hint,
                 );
                 let (id, table) = (quote::value(&event.event_id), quote::text(&event.table));

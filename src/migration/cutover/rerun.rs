@@ -85,7 +85,7 @@ pub(super) async fn earlier_cutover(
         .because(format!(
             "replication slot {name} was created by init and has streamed every new event since"
         ))
-        .with_hint("to migrate from pollers instead, run `outbox-tailer drop` first")
+        .with_hint("if no pollers deliver this outbox, no cutover is needed; if they do, stop the worker and remove its replication slot with `outbox-tailer drop`; then run this command again")
         .suggesting(Command::tailer("drop"))),
         _ => Ok(None),
     }

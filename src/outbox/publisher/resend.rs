@@ -352,7 +352,7 @@ impl Staging {
         if quarantine::adopt(transaction, &self.name, slot).await? != self.events().count() as u64 {
             let message =
                 "quarantined events were deleted from outbox_tailer.set_aside during the recovery";
-            return Err(Error::transient(message).with_hint("run this command again"));
+            return Err(Error::transient(message).because("another session removed the copies, but the rows are still in the outbox table").with_hint("run this command again"));
         }
         Ok(())
     }

@@ -57,7 +57,8 @@ pub(crate) async fn check_columns(client: &impl Query, tables: &[TableConfig]) -
                 .with_detail(format!("the available columns are {known}"));
                 let mut problem = table.with_preset_hint(&column, problem);
                 if problem.hint().is_none() {
-                    problem = problem.with_hint("correct the column name in [[outbox]]");
+                    problem =
+                        problem.with_hint(format!("correct the column name in {}", table.section));
                 }
                 return Err(Error::usage(problem));
             }

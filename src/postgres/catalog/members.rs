@@ -75,7 +75,7 @@ impl MemberSql {
             let Some(found) = column.0.iter().find_map(find) else {
                 return unusable(
                     &format!("the table has no column {column}"),
-                    "correct the column name in [[outbox]]",
+                    &format!("correct the column name in {}", table.section),
                 );
             };
             let name = escape_identifier(&found.name);

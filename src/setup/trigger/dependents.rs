@@ -110,7 +110,7 @@ impl Dependent {
         let consequence = match self.dependency {
             Dependency::PartitionKey => {
                 return Some(format!(
-                    "column {column:?} is part of the partition key of {name}: the trigger would move new rows to another partition, and every INSERT would fail"
+                    "column {column:?} is part of the partition key of {name}: the trigger would move new rows to another partition, and every INSERT would fail; use --column to name a column that is not part of it"
                 ));
             }
             Dependency::UniqueIndex | Dependency::ExclusionConstraint => {
@@ -123,7 +123,9 @@ impl Dependent {
                 return None;
             }
         };
-        Some(format!("{self}: {consequence}"))
+        Some(format!(
+            "{self}: {consequence}; if the application can do without it, drop it"
+        ))
     }
 }
 

@@ -393,7 +393,11 @@ fn accept_each_warning(release: &Release) {
     if surface::is_recording() {
         let error = env.run(&["check", "--accept", "?"]).stderr;
         listed = error
-            .split_once("the warnings are ")
+            .rsplit_once(if error.contains("names: ") {
+                "names: "
+            } else {
+                "the warnings are "
+            })
             .unwrap()
             .1
             .replace(", ", "\n");

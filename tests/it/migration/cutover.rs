@@ -430,7 +430,10 @@ fn a_constraint_that_ties_the_flag_to_the_timestamp_holds_through_cutover_and_ha
             .into_iter()
             .find(|found| found["name"] == "unfenceable")
     };
-    env.assert_usage_error(&["cutover"], &["rejects the value", "use --flag"]);
+    env.assert_usage_error(
+        &["cutover"],
+        &["rejects the value", "name that with --flag"],
+    );
     assert_eq!(
         unfenceable(&env, &["--for", "cutover"]).unwrap()["severity"],
         "fault"

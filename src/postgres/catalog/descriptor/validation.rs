@@ -177,7 +177,7 @@ impl TableDefinition {
             ),
             ("r" | "p", "p") => return None,
             ("r" | "p", _) => format!(
-                "table {name} is not WAL-logged (it is UNLOGGED or temporary), so its rows cannot be replicated"
+                "table {name} is not WAL-logged (it is UNLOGGED or temporary), so its rows cannot be replicated; use ALTER TABLE ... SET LOGGED, which locks and rewrites it"
             ),
             (kind, _) => format!(
                 "{name} is not a table (relkind {kind}); name the table that stores the events in [[outbox]]"

@@ -191,7 +191,7 @@ fn check_accepts_named_warnings_and_still_shows_them() {
     );
     env.assert_usage_error(
         &["check", "--accept", "not_set_up"],
-        &["faults cannot be accepted"],
+        &["fault, which cannot be accepted"],
     );
     env.init();
     let all = [
