@@ -254,6 +254,11 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
         "{real}"
     );
     assert!(real.contains("\nomitted 2: dead letters"), "{real}");
+    let none = env.run_ok(&["backfill", "--key", "2"]).stdout;
+    assert!(
+        none.starts_with("published 0 events, because every selected row was omitted\nomitted 2"),
+        "{none}"
+    );
     for (arguments, key) in [
         (&["backfill", "--json"][..], "published"),
         (&["backfill", "--json", "--dry-run"], "events"),

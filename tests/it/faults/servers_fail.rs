@@ -507,6 +507,8 @@ fn a_second_worker_waits_and_takes_over() {
         let mut waiting = env.start();
         let message = waiting.wait_for_log("in use by another worker");
         assert_eq!(message["ready"], false);
+        assert_eq!(message["level"], "INFO");
+        assert!(!waiting.logged("this worker is a standby").is_empty());
         let sql = format!(
             "SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'",
             env.slot
@@ -547,7 +549,8 @@ fn a_standby_worker_survives_a_login_failure_that_is_fatal_at_startup() {
     let mut second = env.start();
     second.wait_for_log("in use by another worker");
     env.sql(&format!("ALTER ROLE {role} NOLOGIN"));
-    second.wait_for_log("not permitted to log in");
+    let failure = second.wait_for_log("not permitted to log in");
+    assert_eq!(failure["level"], "WARN");
     env.sql(&format!("ALTER ROLE {role} LOGIN"));
     active.stop();
     second.wait_until_streaming();

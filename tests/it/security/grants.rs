@@ -279,6 +279,15 @@ fn role_attributes_and_ownership_have_their_own_fixes() {
 }
 
 #[apply(test)]
+fn verify_fails_rather_than_miss_the_rows_that_a_policy_hides() {
+    let mut env = locked_down("", &[]);
+    env.init();
+    role_granted_for(&mut env, "verifies", "verify");
+    env.sql("ALTER TABLE outbox_event ENABLE ROW LEVEL SECURITY");
+    env.assert_usage_error(&["verify"], &["row-level security exempts", "BYPASSRLS"]);
+}
+
+#[apply(test)]
 fn recover_as_the_workers_role_publishes_nothing() {
     let mut env = TestEnv::new();
     env.init();
