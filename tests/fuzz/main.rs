@@ -13,7 +13,7 @@
 //! | `streaming` | interleaved streamed transactions with savepoints and DDL give the same records, positions and counts as without streaming; corrupted ones stay within the memory limit |
 //! | `logical` | any content of a logical decoding message gives a record, or a dead letter or parked copy with that content; generated objects give the expected record |
 //! | `convert` | value conversion to the record formats |
-//! | `members` | for any text in a JSON column, its members, base64 headers and embedded JSON match an independent parser's, or the event is unpublishable. The seeds include each limit of nesting and size |
+//! | `members` | for any text in a JSON column, its members, base64 headers, embedded JSON and canonical format match an independent parser's, or the event is unpublishable. The seeds include each limit of nesting and size |
 //! | `config` | any file and environment give either a configuration or a one-line error that identifies the location and contains no password |
 //! | `documents` | witness records and publication definitions round-trip, the greater witness record wins, and every definition change is detected |
 //! | `stream` | the result does not depend on how the byte stream is split |

@@ -1,10 +1,11 @@
 //! Any text in a JSON column must give the members, base64 headers and envelope that `serde_json`
-//! finds in it, or an unpublishable event.
+//! finds in it, or an unpublishable event. Its canonical format must identify the same document.
 //!
 //! `serde_json` cannot represent some valid JSON, such as an unpaired surrogate. For such text, only
 //! the syntax is compared. The limits are 16 MiB, 1000 levels of nesting, 1000 digits in a number and 50000
 //! characters in a name.
 
+use outbox_tailer::core::canonical_json::canonical;
 use outbox_tailer::core::driver::Driver;
 use outbox_tailer::core::event::{Header, NullKey};
 use outbox_tailer::core::member::{Member, MemberType};
@@ -32,6 +33,13 @@ pub fn check(text: &[u8]) {
     let is_json = is_json(json);
     let parsed = serde_json::from_str::<Value>(json).ok();
     let parsed = parsed.filter(|_| text.len() <= 1000); // shorter text is within all limits
+
+    if let Some(format) = canonical(text) {
+        assert!(is_json);
+        if let Some(document) = parsed.as_ref().filter(|document| is_exact(document)) {
+            compare_canonical(document, &format);
+        }
+    }
 
     let envelope = publish(text, |outbox| {
         outbox.envelope = vec![("e".to_owned(), ColumnName::new("json"))];
@@ -91,6 +99,28 @@ fn is_json(text: &str) -> bool {
         Err(error) => ["recursion", "out of range", "surrogate", "hex escape"]
             .iter()
             .any(|limit| error.to_string().contains(limit)),
+    }
+}
+
+/// Returns whether `serde_json` compares a document as the canonical format does. It rounds real
+/// numbers, and does not look for JSON in strings.
+fn is_exact(document: &Value) -> bool {
+    match document {
+        Value::Null | Value::Bool(_) => true,
+        Value::Number(number) => !number.is_f64(),
+        Value::String(text) => !text.contains(['{', '[']),
+        Value::Array(items) => items.iter().all(is_exact),
+        Value::Object(members) => members.values().all(is_exact),
+    }
+}
+
+/// Checks that another text of the document has the same format, and that the first two items of an
+/// array have the same format only if they are equal.
+fn compare_canonical(document: &Value, format: &[u8]) {
+    let format_of = |value: &Value| canonical(format!("{value:#}").as_bytes()).unwrap();
+    assert_eq!(format_of(document), format);
+    if let Some([first, second, ..]) = document.as_array().map(Vec::as_slice) {
+        assert_eq!(format_of(first) == format_of(second), first == second);
     }
 }
 
@@ -222,6 +252,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         r#"{"c":1234}"#,
         "null",
         "[1]",
+        r#"[{"a":10,"b":[]},{"b":[],"a":10}]"#,
+        r#"[{"a":10,"b":[]},{"b":[],"a":1}]"#,
     ];
     let cuts = |text: &'static str| (0..=text.len()).map(move |end| text[..end].into());
     let limits = [0, 1].into_iter().flat_map(at_limits);
