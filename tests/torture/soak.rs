@@ -17,6 +17,9 @@ const CALM: Duration = Duration::from_secs(30);
 const MEASUREMENTS: [(&str, u64); 3] = [("memory_kb", 0), ("descriptors", 0), ("tables_kb", 64)];
 
 pub fn run(torture: &mut TortureEnv<'_>, duration: Duration) {
+    // The worker's tables need autovacuum, which by default would never run: the server crashes
+    // again within a minute.
+    torture.env.reload("SET autovacuum_naptime = '10s'");
     let began = Instant::now();
     let mut samples = Vec::new();
     while began.elapsed() < duration || samples.len() < 3 {
