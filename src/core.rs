@@ -77,6 +77,7 @@ mod serializer;
 pub mod session_state;
 pub mod start_check;
 pub mod startup;
+pub mod step;
 #[doc(hidden)]
 pub mod streaming;
 #[doc(hidden)]
@@ -96,6 +97,7 @@ pub use plan::{Source, Sources};
 pub use relay::{
     Checks, Ignored, Input, Output, Relay, RelayError, Table, UnpublishableEvent, Wait,
 };
+pub use step::Step;
 
 #[allow(deprecated)]
 pub use crate::compat::names::{Place, Poison, Why, aside, letter, line, opening, place, why};

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::core::outbox::BindError;
 use crate::core::quote::{self, Command};
 use crate::core::router::Unpublishable;
-use crate::core::{Diagnostic, RelayError, UnpublishableEvent};
+use crate::core::{Diagnostic, RelayError, Step, UnpublishableEvent};
 
 /// An error that ends a command or a session of the worker.
 #[derive(Debug, thiserror::Error)]
@@ -134,69 +134,66 @@ pub(crate) enum Destructive<'a> {
 }
 
 impl Destructive<'_> {
-    /// Appends the command to the hint of `remedies`, after `condition` and with what it gives up.
+    /// Appends its [step](Self::step) to `remedies`.
     pub(crate) fn suggest(self, remedies: Diagnostic, condition: &str) -> Diagnostic {
+        remedies.with_step(self.step(condition))
+    }
+
+    /// Returns the step: `condition`, the command, and what it gives up.
+    pub(crate) fn step(self, condition: &str) -> Step {
         const UNDELIVERED: &str = "abandons the undelivered events";
-        let run = |command: Command| (format!("run `{command}`"), Some(command));
-        let add = |options: String| (format!("add {options}"), None);
-        let ((action, command), loss) = match self {
-            Self::Skip(event) => (
+        let run = |command, loss| Step::with(&format!("{condition}, run"), command).giving_up(loss);
+        // Options end the line, where they are easy to copy.
+        let add = |options: &str, loss: &str| {
+            Step::new(format!(
+                "{condition}, if you accept that this {loss}, add {options}"
+            ))
+            .lossy()
+        };
+        match self {
+            Self::Skip(event) => run(
                 // The id is escaped before it is quoted, because not every shell has a syntax for control characters.
-                run(Command::tailer("skip").operand(match event.event_id.len() {
+                Command::tailer("skip").operand(match event.event_id.len() {
                     ..=SKIP_ID_MAX_BYTES => quote::text(&event.event_id).into_owned(),
                     _ => event.place.to_string(),
-                })),
+                }),
                 "leaves the event unpublished",
             ),
-            Self::AcceptGap => (
-                run(Command::tailer("accept-gap")),
+            Self::AcceptGap => run(
+                Command::tailer("accept-gap"),
                 "leaves the events that the slot has missed unpublished",
             ),
-            Self::AcceptIdentity => (
-                run(Command::tailer("recover --accept-identity")),
+            Self::AcceptIdentity => run(
+                Command::tailer("recover --accept-identity"),
                 "gives up the unpublished events that only the previous server has",
             ),
-            Self::AcceptLostTopic(topic) => (
-                run(Command::tailer("init").option("--accept-lost-topic", topic)),
+            Self::AcceptLostTopic(topic) => run(
+                Command::tailer("init").option("--accept-lost-topic", topic),
                 "lets prune delete the last copy of the lost events",
             ),
-            Self::GiveUpParked => (
-                run(Command::tailer("parked --give-up EVENT_ID")),
+            Self::GiveUpParked => run(
+                Command::tailer("parked --give-up EVENT_ID"),
                 "leaves that event unpublished",
             ),
-            Self::StartOver => (
-                run(Command::tailer("init --start-over --from-now")),
+            Self::StartOver => run(
+                Command::tailer("init --start-over --from-now"),
                 "leaves them unpublished",
             ),
-            Self::DropSlot(slot) => (
-                run(Command::tailer("drop").option("--give-up-undelivered", slot)),
+            Self::DropSlot(slot) => run(
+                Command::tailer("drop").option("--give-up-undelivered", slot),
                 UNDELIVERED,
             ),
-            Self::GiveUpUndelivered(slot) => (
-                add(quote::option("--give-up-undelivered", slot)),
-                UNDELIVERED,
-            ),
-            Self::AbandonMessages => (
-                add("--abandon-messages".into()),
-                "loses the unpublished messages",
-            ),
+            Self::GiveUpUndelivered(slot) => {
+                add(&quote::option("--give-up-undelivered", slot), UNDELIVERED)
+            }
+            Self::AbandonMessages => add("--abandon-messages", "loses the unpublished messages"),
             Self::SkipRows(events) => {
-                let options =
-                    Vec::from_iter(events.iter().map(|event| quote::option("--skip", event)));
-                (
-                    add(options.join(" ")),
+                let options = events.iter().map(|event| quote::option("--skip", event));
+                add(
+                    &Vec::from_iter(options).join(" "),
                     "leaves the named events unpublished",
                 )
             }
-        };
-        match command {
-            Some(command) => remedies
-                .with_hint(format!("{condition}, {action}, which {loss}"))
-                .suggesting(command),
-            // Options end the line, where they are easy to copy.
-            None => remedies.with_hint(format!(
-                "{condition}, if you accept that this {loss}, {action}"
-            )),
         }
     }
 }
@@ -256,6 +253,15 @@ impl Error {
 
     pub(crate) fn with_hint(mut self, hint: impl fmt::Display) -> Self {
         *self.diagnostic = self.diagnostic.with_hint(hint);
+        self
+    }
+
+    pub(crate) fn with_step(self, step: impl Into<Step>) -> Self {
+        self.with_steps([step.into()])
+    }
+
+    pub(crate) fn with_steps(mut self, steps: impl IntoIterator<Item = Step>) -> Self {
+        *self.diagnostic = self.diagnostic.with_steps(steps);
         self
     }
 

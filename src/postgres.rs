@@ -6,6 +6,7 @@ pub(crate) mod encoding;
 pub(crate) mod endpoint;
 pub(crate) mod errors;
 pub(crate) mod login;
+pub(crate) mod page_ranges;
 pub(crate) mod query;
 pub(crate) mod replication;
 pub(crate) mod socket;

@@ -1,11 +1,12 @@
-//! A problem as an operator reads it: a message, a detail, a hint and the commands to run.
+//! A problem as an operator reads it: a message, a detail, and the steps that resolve it.
 
 use std::fmt;
 
 use super::explanation::Explanation;
 use super::quote::{self, Command};
+use super::step::Step;
 
-/// Describes a problem in the three parts of PostgreSQL's error style guide.
+/// Describes a problem in the three parts of PostgreSQL's error style guide. The hint is a list of [`Step`]s.
 ///
 /// `Display` prints the parts on one line, in the order in which they were added. That line may contain row data, so callers
 /// read the fields and never search it.
@@ -28,8 +29,10 @@ pub struct Diagnostic {
     reason: String,
     message: String,
     detail: Option<String>,
+    /// The texts of the steps. Earlier releases read only this field and `commands`.
     hint: Option<String>,
     commands: Vec<Command>,
+    steps: Vec<Step>,
 }
 
 impl Diagnostic {
@@ -55,40 +58,66 @@ impl Diagnostic {
         self
     }
 
-    /// Adds a hint, which follows a semicolon in the line.
+    /// Adds a step, which follows a semicolon in the line.
+    pub fn with_step(self, step: impl Into<Step>) -> Self {
+        self.with_step_after("; ", step.into())
+    }
+
+    pub fn with_steps(self, steps: impl IntoIterator<Item = Step>) -> Self {
+        steps.into_iter().fold(self, Diagnostic::with_step)
+    }
+
+    fn with_step_after(mut self, separator: &str, step: Step) -> Self {
+        self.steps = self.steps();
+        self.reason += &format!("{separator}{}", step.text());
+        self.hint = Some(self.hint.map_or(String::new(), |first| first + "; ") + step.text());
+        self.commands.extend(step.command().cloned());
+        self.steps.push(step);
+        self
+    }
+
+    /// Adds one step without a command.
     pub fn with_hint(self, hint: impl fmt::Display) -> Self {
         self.with_hint_after("; ", hint)
     }
 
-    pub fn with_hint_after(mut self, separator: &str, hint: impl fmt::Display) -> Self {
-        self.reason += &format!("{separator}{hint}");
-        self.hint = Some(self.hint.map_or(String::new(), |first| first + "; ") + &hint.to_string());
-        self
+    pub fn with_hint_after(self, separator: &str, hint: impl fmt::Display) -> Self {
+        self.with_step_after(separator, Step::new(hint.to_string()))
     }
 
-    /// Attaches a command that the hint mentions, so that the status page can offer it for copying.
+    /// Gives `command` to the last step. If that has one already, running it becomes a further step.
     pub fn suggesting(mut self, command: Command) -> Self {
-        self.commands.push(command);
+        self.steps = self.steps();
+        self.commands.push(command.clone());
+        let step = match self.steps.pop_if(|step| step.command().is_none()) {
+            Some(step) => step.running(command),
+            None => Step::run(command),
+        };
+        self.steps.push(step);
         self
     }
 
-    /// Works like [`Diagnostic::suggesting`], for a command that precedes the others.
+    /// Works like [`Diagnostic::suggesting`], for the first step.
     pub fn suggesting_first(mut self, command: Command) -> Self {
-        self.commands.insert(0, command);
+        self.steps = self.steps();
+        self.commands.insert(0, command.clone());
+        match self.steps.first_mut() {
+            Some(step) if step.command().is_none() => *step = step.clone().running(command),
+            _ => self.steps.insert(0, Step::run(command)),
+        }
         self
     }
 
-    /// Adds the hint to run `command`.
+    /// Adds the step to run `command`.
     pub fn run(self, command: Command) -> Self {
-        self.with_hint(format!("run `{command}`"))
-            .suggesting(command)
+        self.with_step(Step::run(command))
     }
 
     /// Adds the hint that `command` fixes what the line has said so far.
     pub fn fixed_by(self, command: Command) -> Self {
-        let mut hinted = self.with_hint_after(" (", format!("run `{command}` to fix this"));
+        let mut hinted = self.with_step_after(" (", Step::run(command).followed_by(" to fix this"));
         hinted.reason.push(')');
-        hinted.suggesting(command)
+        hinted
     }
 
     pub fn message(&self) -> &str {
@@ -111,6 +140,34 @@ impl Diagnostic {
         &self.commands
     }
 
+    /// Returns the steps, of which the first gives nothing up unless all do.
+    ///
+    /// A diagnostic of an earlier release has no steps. Its hint is one, and so is each command if it has no hint.
+    pub fn steps(&self) -> Vec<Step> {
+        let mut steps = match &self.hint {
+            _ if !self.steps.is_empty() => self.steps.clone(),
+            Some(hint) => vec![Step::new(hint)],
+            None => Vec::from_iter(self.commands.iter().cloned().map(Step::run)),
+        };
+        if let Some(harmless) = steps.iter().position(|step| !step.gives_up()) {
+            steps[..=harmless].rotate_right(1);
+        }
+        steps
+    }
+
+    /// Removes the steps that run `subcommand`, so that a command does not recommend itself.
+    pub fn without_advice_to_run(self, subcommand: &'static str) -> Self {
+        let own = Command::tailer(subcommand).to_string();
+        let is_own = |step: &Step| step.command().is_some_and(|it| it.to_string() == own);
+        let (own, others): (Vec<_>, Vec<_>) = self.steps().into_iter().partition(is_own);
+        if own.is_empty() {
+            return self;
+        }
+        let cause = Diagnostic::new(self.message());
+        let cause = self.detail.into_iter().fold(cause, Diagnostic::with_detail);
+        cause.with_steps(others)
+    }
+
     /// Returns the message and the detail, without the hint.
     pub fn cause(&self) -> String {
         self.detail().map_or(self.message().to_owned(), |detail| {
@@ -124,6 +181,7 @@ impl Diagnostic {
         for text in [&mut self.reason, &mut self.message]
             .into_iter()
             .chain(optional)
+            .chain(self.steps.iter_mut().map(|step| &mut step.text))
         {
             let lines = text
                 .split(['\n', '\r'])

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
 use postgres_protocol::escape::escape_identifier;
@@ -43,6 +44,101 @@ impl Scan {
     pub(crate) async fn next(&mut self) -> Result<Option<Row>> {
         self.0.try_next().await.could_not(READ_TABLE)
     }
+}
+
+/// Adds up how long PostgreSQL has scanned tables, whether or not the work succeeds.
+#[derive(Default)]
+pub(crate) struct ScanTimer {
+    microseconds: AtomicU64,
+}
+
+impl ScanTimer {
+    fn add(&self, time: Duration) {
+        let time = time.as_micros() as u64;
+        self.microseconds.fetch_add(time, Ordering::Relaxed);
+    }
+
+    /// Returns the time so far, and starts again at zero.
+    pub(crate) fn take(&self) -> Duration {
+        Duration::from_micros(self.microseconds.swap(0, Ordering::Relaxed))
+    }
+}
+
+/// The rows of several queries on one table, in one [`snapshot`]. The table is unlocked between
+/// the queries, and a rewrite meanwhile gives an error that [`Restarts`] accepts.
+pub(crate) struct ScanInParts<'a> {
+    snapshot: &'a Transaction<'a>,
+    table: &'a TableConfig,
+    /// A query that ends with its WHERE clause.
+    sql: &'a str,
+    /// The further condition of each remaining query.
+    parts: std::slice::Iter<'a, String>,
+    timer: Option<&'a ScanTimer>,
+    current: Option<(Scan, Instant)>,
+}
+
+impl<'a> ScanInParts<'a> {
+    pub(crate) fn new(
+        snapshot: &'a Transaction<'a>,
+        table: &'a TableConfig,
+        sql: &'a str,
+        parts: &'a [String],
+        timer: Option<&'a ScanTimer>,
+    ) -> Self {
+        ScanInParts {
+            snapshot,
+            table,
+            sql,
+            parts: parts.iter(),
+            timer,
+            current: None,
+        }
+    }
+
+    pub(crate) async fn next(&mut self) -> Result<Option<Row>> {
+        loop {
+            if let Some((rows, began)) = &mut self.current {
+                if let Some(row) = rows.next().await? {
+                    return Ok(Some(row));
+                }
+                if let Some(timer) = self.timer {
+                    timer.add(began.elapsed());
+                }
+                self.current = None;
+                unlock(self.snapshot).await?;
+            }
+            let Some(part) = self.parts.next() else {
+                return Ok(None);
+            };
+            lock_briefly(self.snapshot, self.table).await?;
+            let (sql, began) = (format!("{} AND {part}", self.sql), Instant::now());
+            self.current = Some((Scan::start(self.snapshot, &sql).await?, began));
+        }
+    }
+}
+
+/// Works like [`lock_tables`], but only while `read` runs. The settings that it changes end with it too.
+pub(crate) async fn while_locked<T>(
+    snapshot: &Transaction<'_>,
+    table: &TableConfig,
+    read: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    lock_briefly(snapshot, table).await?;
+    let result = read.await?;
+    unlock(snapshot).await?;
+    Ok(result)
+}
+
+async fn lock_briefly(snapshot: &Transaction<'_>, table: &TableConfig) -> Result<()> {
+    snapshot.script(READ_TABLE, "SAVEPOINT locks").await?;
+    let tables = std::slice::from_ref(table);
+    lock_tables(snapshot, tables).await.map(drop)
+}
+
+/// A rollback to a savepoint releases the locks taken since (PostgreSQL's manual, "Explicit Locking").
+async fn unlock(snapshot: &Transaction<'_>) -> Result<()> {
+    let sql = "ROLLBACK TO locks; RELEASE locks";
+    snapshot.script(READ_TABLE, sql).await
 }
 
 /// Returns the planner's estimate of the number of rows that a query returns.

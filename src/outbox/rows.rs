@@ -329,14 +329,26 @@ impl StoredTable {
         let mut tables = config.tables.clone();
         tables.retain(|table| table.name() == self.name);
         let snapshot = reading::snapshot_of(&mut sql.client, &tables).await?;
+        self.find_unconvertible_in(&snapshot, encoding, condition)
+            .await
+    }
+
+    /// Works like [`StoredTable::find_unconvertible`] in the caller's transaction, whose settings it
+    /// changes until the next rollback.
+    pub(crate) async fn find_unconvertible_in(
+        &self,
+        snapshot: &Transaction<'_>,
+        encoding: &Utf8Converter,
+        condition: &str,
+    ) -> Result<Vec<UnconvertibleEvent>> {
         // The statement is UTF-8, so it has to be parsed while the server still converts what it receives.
         let query = self.select_with(&format!(", {}", self.standings.event.digest()), condition);
         let portal = snapshot.bind(&query, &[]).await.could_not(READ_TABLE)?;
         snapshot.script(READ_TABLE, AS_STORED_SQL).await?;
-        postgres::use_walsender_search_path(&snapshot, true)
+        postgres::use_walsender_search_path(snapshot, true)
             .await
             .could_not(READ_TABLE)?;
-        let mut rows = Scan::fetch(&snapshot, &portal, 0).await?;
+        let mut rows = Scan::fetch(snapshot, &portal, 0).await?;
         let mut events = Vec::new();
         while let Some(row) = rows.next().await? {
             let value = |at| bytes(&row, at).unwrap_or_default();

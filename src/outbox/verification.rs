@@ -34,18 +34,18 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::reading::{self, READ_TABLE, Restarts};
+use super::reading::{self, READ_TABLE, Restarts, ScanTimer};
 use super::record_schemas::RecordSchemas;
 use super::selection::Selection;
-use crate::config::{Config, TableConfig};
+use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Result, blocking};
 use crate::postgres::encoding::Utf8Converter;
-use crate::postgres::{self, CouldNot, Query};
+use crate::postgres::{self, CouldNot};
 use avro_keys::AvroKeyMatcher;
 use fingerprint::RecordHasher;
 use history::StreamHistory;
-use records::{RecordReader, RecordScope, TopicLog};
+use records::{RecordReader, RecordScope, RecordSpan, TopicLog};
 use rows::{RowCondition, RowScan, ScannedRows};
 use sorter::Sorter;
 use summary::Summary;
@@ -58,8 +58,11 @@ const TRANSACTION_WAIT: Duration = Duration::from_secs(15);
 #[derive(Default)]
 struct Scope<'a> {
     selection: Selection,
-    /// Narrows the selection.
+    /// Narrows the selection. No index serves such a condition, so tables are then scanned in page ranges.
     condition: Option<RowCondition<'a>>,
+    /// With more rows than this, the comparison fails: see [`rows::too_many`].
+    rows_max: Option<u64>,
+    timer: Option<&'a ScanTimer>,
     /// An LSN before which all these rows were committed. With it, the comparison does not wait for the worker.
     committed_before: Option<Lsn>,
     records: RecordScope,
@@ -100,23 +103,6 @@ async fn compare(config: &Config, mut scope: Scope<'_>) -> Result<Summary> {
     }
 }
 
-/// Reads a table like [`RowScan::read_table`], and fails if the snapshot could not see its rows.
-///
-/// The scan prepares each table in a second session, so the table is locked only from its first row
-/// to this check.
-async fn scan_table(
-    scan: &mut RowScan<'_>,
-    table: &TableConfig,
-    selection: Option<&Selection>,
-    condition: Option<RowCondition<'_>>,
-) -> Result<()> {
-    scan.snapshot.script(READ_TABLE, "SAVEPOINT locks").await?;
-    scan.read_table(table, selection, condition).await?;
-    reading::lock_tables(&scan.snapshot, std::slice::from_ref(table)).await?;
-    let unlock = "ROLLBACK TO locks; RELEASE locks";
-    scan.snapshot.script(READ_TABLE, unlock).await
-}
-
 /// Compares the rows of one snapshot. After an error that [`Restarts`] accepts, `scope` can be used again.
 async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summary> {
     let (selection, wait) = (scope.selection.clone(), scope.wait);
@@ -134,9 +120,11 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
         StreamHistory::read(client, &snapshot, config, scope.committed_before, wait).await?;
     let history = Arc::new(history);
     let is_scanning = Arc::new(AtomicBool::new(true));
-    // A reader with a rate limit is in no hurry. Avro keys are compared under the schemas that the scan finds.
-    let may_read_ahead =
-        scope.records.rate.is_none() && all_tables.iter().all(|table| table.key_schema.is_none());
+    // A reader with a rate limit is in no hurry. The scan finds the oldest row, and the schemas under
+    // which Avro keys are compared.
+    let may_read_ahead = scope.records.rate.is_none()
+        && !matches!(scope.records.span, RecordSpan::FromOldestRow { .. })
+        && all_tables.iter().all(|table| table.key_schema.is_none());
     // A pass runs within the worker's memory limit.
     let (sort_bytes, value_bytes_max) = match scope.records.rate {
         Some(_) => (sorter::SMALL_RUN_BYTES, config.worker.row_bytes_max),
@@ -149,6 +137,7 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
         hasher: hasher.clone(),
         is_scanning: Arc::downgrade(&is_scanning),
         records: Sorter::with_memory(sort_bytes),
+        keys: Sorter::default(),
         logs: Vec::new(),
         avro_keys: AvroKeyMatcher::new(config, hasher.clone(), history.clone()),
     };
@@ -160,7 +149,7 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
             _ => Ok(reader),
         }
     };
-    let condition = scope.condition;
+    let (condition, rows_max, timer) = (scope.condition, scope.rows_max, scope.timer);
     let scan =
         async {
             let mut scan = RowScan {
@@ -172,16 +161,18 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
                 encoding: Utf8Converter::of(&config.postgres).await?,
                 on_spill: Some(on_spill),
                 value_bytes_max,
+                rows_max,
+                timer,
                 scanned: ScannedRows::with_memory(sort_bytes),
             };
             for table in &config.tables {
-                scan_table(&mut scan, table, Some(&selection), condition).await?;
+                scan.read_table(table, Some(&selection), condition).await?;
             }
             for other in all_tables.iter().filter(|_| selection.table.is_some()) {
                 if config.tables.iter().any(|table| {
                     table.name() != other.name() && table.topic.may_overlap(&other.topic)
                 }) {
-                    scan_table(&mut scan, other, None, None).await?;
+                    scan.read_table(other, None, None).await?;
                 }
             }
             scan.snapshot.rollback().await.could_not(READ_TABLE)?;
@@ -206,6 +197,7 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
     drop((sql, session));
     let RecordReader {
         mut records,
+        keys,
         logs,
         avro_keys,
         ..
@@ -227,7 +219,6 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
         is_read_from_origin: logs.iter().all(TopicLog::is_read_from_origin),
         lsn: history.wal_end.clone(),
         position: history.position.map(|lsn| lsn.to_string()),
-        scan_time: scanned.scan_time,
         names: scanned.names,
         limit: scope.limit,
         keep: scope.keep,
@@ -240,7 +231,15 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
         while let Some([name, verdict]) = decided.pop()? {
             summary.add(name, Verdict::from_stored(verdict as u8), None, false)?;
         }
-        matching::match_records(scanned.rows, records, &logs, schemas, &hasher, &mut summary)?;
+        matching::match_records(
+            scanned.rows,
+            records,
+            keys,
+            &logs,
+            schemas,
+            &hasher,
+            &mut summary,
+        )?;
         summary.events.sort_by_key(|event| event.verdict);
         Ok(summary)
     })

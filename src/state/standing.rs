@@ -20,6 +20,7 @@ use crate::config::{TableConfig, qualified};
 use crate::core::{convert::Format, fork::is_random_id};
 use crate::error::Result;
 use crate::postgres::catalog::event::{EventSql, output};
+use crate::postgres::page_ranges::PageRanges;
 use crate::postgres::{Query, apply, from_row};
 
 /// What is known about the delivery of a stored row. If several apply, the first one counts.
@@ -222,17 +223,19 @@ impl Standings {
         if unsure.is_empty() {
             return Ok(());
         }
-        let (ids, keys): (Vec<_>, Vec<_>) = unsure.into_iter().unzip();
-        let unknown = format!(
-            "SELECT * FROM unnest($1::text[], $2::text[]) EXCEPT SELECT {id}, {} FROM {} r WHERE {id} = ANY ($1)",
-            output(&self.event.key),
-            qualified(table),
-            id = output(&self.event.id),
-        );
-        for (id, unknown) in client
-            .rows::<(String, String)>(what, &unknown, &[&ids, &keys])
-            .await?
-        {
+        let ids = Vec::from_iter(unsure.iter().map(|(id, _)| id.clone()));
+        for range in PageRanges::read(client, self.event.table).await?.conditions {
+            let sql = format!(
+                "SELECT {id}, {} FROM {} r WHERE {range} AND {id} = ANY ($1)",
+                output(&self.event.key),
+                qualified(table),
+                id = output(&self.event.id),
+            );
+            for known in client.rows::<(String, String)>(what, &sql, &[&ids]).await? {
+                unsure.remove(&known);
+            }
+        }
+        for (id, unknown) in unsure {
             for entry in self.withheld.get_mut(&id).into_iter().flatten() {
                 entry.key.take_if(|key| *key == unknown);
             }

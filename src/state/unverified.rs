@@ -6,6 +6,7 @@
 //!
 //! The argument `slot` is a [`VerificationMode::name`](super::verification::VerificationMode::name).
 
+use std::collections::HashSet;
 use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_literal;
@@ -15,6 +16,7 @@ use super::{forks::full_xid, quarantine, verification};
 use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::catalog::event::EventSql;
+use crate::postgres::page_ranges::PageRanges;
 use crate::postgres::{CouldNot, FromRow, Query, SqlResult, apply, from_row};
 
 const ACCESS: &str = "access outbox_tailer.unverified";
@@ -134,38 +136,74 @@ pub(crate) async fn has_orphan(
     table: &TableConfig,
     event: &EventSql,
 ) -> Result<bool> {
-    let sql = format!(
-        "SELECT count(*) > 0 FROM outbox_tailer.unverified u WHERE u.slot = $1 AND {IS_PROBLEM} AND u.table_oid = {}::oid
-           AND NOT EXISTS (SELECT FROM {} r WHERE u.id_hash = {} AND u.key_hash = {})",
-        event.table,
-        qualified(table),
-        hash(&event.id),
-        hash(&event.key)
+    let entries = format!(
+        "u.slot = $1 AND u.table_oid = {}::oid AND {IS_PROBLEM}",
+        event.table
     );
-    client.one(ACCESS, &sql, &[&slot]).await
+    let (id, key) = (hash(&event.id), hash(&event.key));
+    let is_its_row = format!("u.id_hash = {id} AND u.key_hash = {key}");
+    let orphans = without_row(client, slot, table, event.table, &entries, &is_its_row).await?;
+    // A pass can have unlisted them, and `prune` deleted their rows, during the scan.
+    let sql = format!(
+        "SELECT EXISTS (SELECT FROM outbox_tailer.unverified u WHERE {entries} AND {ENTRY} = ANY ($2))"
+    );
+    client.one(ACCESS, &sql, &[&slot, &orphans]).await
 }
 
-/// Deletes the [`NOT_FOUND`] entries whose rows are gone.
+/// An SQL expression that distinguishes the entries of one table.
+const ENTRY: &str = "(u.id_hash # (u.key_hash >> 1))";
+
+/// Returns the [`ENTRY`] of those `entries` that have no row. `entries` is an SQL condition with the
+/// slot as `$1`, and `is_its_row` one on `u` and `r`. A row that is updated meanwhile can be overlooked.
+async fn without_row(
+    client: &impl Query,
+    slot: &str,
+    table: &TableConfig,
+    oid: u32,
+    entries: &str,
+    is_its_row: &str,
+) -> Result<Vec<i64>> {
+    let all = format!(
+        "SELECT coalesce(array_agg({ENTRY}), '{{}}') FROM outbox_tailer.unverified u WHERE {entries}"
+    );
+    let all_entries: Vec<i64> = client.one(ACCESS, &all, &[&slot]).await?;
+    let mut left = HashSet::<i64>::from_iter(all_entries);
+    let ranges = PageRanges::read(client, oid).await?;
+    for range in &ranges.conditions {
+        if left.is_empty() {
+            return Ok(Vec::new());
+        }
+        let sql = format!(
+            "{all} AND EXISTS (SELECT FROM {} r WHERE {range} AND {is_its_row})",
+            qualified(table)
+        );
+        for entry in client.one::<Vec<i64>>(ACCESS, &sql, &[&slot]).await? {
+            left.remove(&entry);
+        }
+    }
+    ranges.check_not_rewritten(client).await?;
+    Ok(Vec::from_iter(left))
+}
+
+/// Deletes the [`NOT_FOUND`] entries whose rows are gone. The next pass compares an updated row again.
 pub(crate) async fn delete_stale(
     client: &impl Query,
     slot: &str,
     table: &TableConfig,
     oid: u32,
 ) -> Result<()> {
-    let entries = format!(
-        "FROM outbox_tailer.unverified u WHERE u.slot = $1 AND u.table_oid = {oid}::oid AND u.verdict = '{NOT_FOUND}'"
-    );
-    let has_any = format!("SELECT EXISTS (SELECT {entries})");
+    let entries = format!("u.slot = $1 AND u.table_oid = {oid}::oid AND u.verdict = '{NOT_FOUND}'");
+    let has_any = format!("SELECT EXISTS (SELECT FROM outbox_tailer.unverified u WHERE {entries})");
     if !client.one::<bool>(ACCESS, &has_any, &[&slot]).await? {
         return Ok(());
     }
     let event = EventSql::read(client, table, oid).await?;
+    let is_its_row = format!("u.id_hash = {}", hash(&event.id));
+    let stale = without_row(client, slot, table, oid, &entries, &is_its_row).await?;
     let sql = format!(
-        "DELETE {entries} AND NOT EXISTS (SELECT FROM {} r WHERE u.id_hash = {})",
-        qualified(table),
-        hash(&event.id)
+        "DELETE FROM outbox_tailer.unverified u WHERE {entries} AND {ENTRY} IN (SELECT unnest($2::bigint[]))"
     );
-    client.write(ACCESS, &sql, &[&slot]).await
+    client.write(ACCESS, &sql, &[&slot, &stale]).await
 }
 
 /// Marks the events that are no longer parked or recorded as not streamed.
@@ -243,6 +281,23 @@ pub(crate) async fn delete(
         .await
 }
 
+/// Works like [`delete`] for any number of events, and returns that number.
+pub(crate) async fn delete_all(
+    client: &impl Query,
+    slot: &str,
+    mut events: impl Iterator<Item = Result<UnverifiedEvent>>,
+) -> Result<u64> {
+    let mut count = 0;
+    loop {
+        let batch = events.by_ref().take(BATCH).collect::<Result<Vec<_>>>()?;
+        if batch.is_empty() {
+            return Ok(count);
+        }
+        delete(client, slot, &batch).await?;
+        count += batch.len() as u64;
+    }
+}
+
 /// Copies the numbers of events that need an operator to the slot's row in `outbox_tailer.verification`.
 pub(crate) async fn recount(client: &impl Query, slot: &str) -> Result<()> {
     let sql = format!(
@@ -256,6 +311,7 @@ pub(crate) async fn recount(client: &impl Query, slot: &str) -> Result<()> {
 }
 
 /// Selects among the events that need an operator. An empty list selects all.
+#[derive(Default)]
 pub(crate) struct UnverifiedFilter<'a> {
     pub tables: &'a [u32],
     pub ids: &'a [String],

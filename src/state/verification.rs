@@ -7,7 +7,7 @@
 //! has copied the row. The first element of `tables` has the id of the row's last writer, which is
 //! then no longer its `xmin`.
 
-use std::{collections::BTreeMap, time::SystemTime};
+use std::{collections::BTreeMap, ops::Range, time::SystemTime};
 
 use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
@@ -15,11 +15,14 @@ use tokio_postgres::types::Json;
 
 use super::{forks::full_xid, schema};
 use crate::config::{Config, TableConfig};
-use crate::core::{Diagnostic, plural::counted_as};
+use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
 use crate::error::{Error, Result};
 use crate::postgres::{Query, catalog::columns::read_columns};
 
 const WRITE: &str = "write to outbox_tailer.verification";
+
+/// The limit for [`VerifiedHeap::earlier`].
+const EARLIER_RANGES_MAX: usize = 16;
 
 /// Why a slot's events are verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +53,9 @@ pub(crate) struct VerifiedTable {
     /// Whether a pass has ever seen the server count an UPDATE. A crash resets that counter.
     #[serde(default)]
     pub has_updates: bool,
+    /// Whether the server's present statistics count an UPDATE, or cannot.
+    #[serde(skip)]
+    is_update_counted: bool,
     /// The number of updates, and when the statistics were reset. It changes if a row might have been updated.
     #[serde(default)]
     update_counter: String,
@@ -72,6 +78,9 @@ pub(crate) struct VerifiedHeap {
     file: u32,
     /// Passes have compared the rows from this transaction id on.
     pub since: i64,
+    /// The transaction ids that passes had compared before they skipped a backlog.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier: Vec<Range<i64>>,
 }
 
 impl VerifiedTable {
@@ -88,6 +97,7 @@ impl VerifiedTable {
             attached_by,
             file,
             since: i64::MAX,
+            earlier: Vec::new(),
         };
         let heaps = Vec::from_iter(heaps.into_iter().map(heap));
         // A crash resets all statistics, including those of the background writer.
@@ -113,6 +123,7 @@ impl VerifiedTable {
             oid,
             id_column,
             has_updates,
+            is_update_counted: has_updates,
             update_counter,
             has_changed_xids: false,
             heaps,
@@ -127,6 +138,19 @@ impl VerifiedTable {
             let known = recorded.and_then(|table| table.heap(heap.oid));
             let known = known.filter(|known| known.attached_by == heap.attached_by);
             heap.since = known.map_or(since, |known| known.since);
+            heap.earlier = known.map_or_else(Vec::new, |known| known.earlier.clone());
+        }
+    }
+
+    /// Records that the rows of these transactions are not compared, although earlier ones were.
+    pub(crate) fn skip(&mut self, skipped: Range<i64>) {
+        for heap in &mut self.heaps {
+            if heap.since < skipped.start {
+                heap.earlier.push(heap.since..skipped.start);
+            }
+            let excess = heap.earlier.len().saturating_sub(EARLIER_RANGES_MAX);
+            heap.earlier.drain(..excess);
+            heap.since = skipped.end;
         }
     }
 
@@ -136,7 +160,9 @@ impl VerifiedTable {
             let known = recorded.heap(heap.oid);
             known.is_some_and(|known| known.file != heap.file)
         };
-        let is_updated = (self.has_updates || recorded.has_updates)
+        // A reset of the statistics can hide an UPDATE, but that is likely only if the last pass saw one.
+        let might_be_hidden = recorded.has_updates && recorded.has_changed_xids;
+        let is_updated = (self.is_update_counted || might_be_hidden)
             && self.update_counter != recorded.update_counter;
         is_updated || self.heaps.iter().any(is_rewritten)
     }
@@ -208,9 +234,34 @@ impl VerificationStatus {
                 counted_as(total, "event could", "events could"),
                 Vec::from_iter(by_verdict).join(", ")
             ))
-            .with_hint("run `outbox-tailer unverified` to list them")
+            .with_step(list_step())
+            .with_steps(self.unverified_events.get("missing").map(|_| repair_step()))
+            .with_step(release_step(Command::tailer("unverified --release")))
         })
     }
+}
+
+/// Returns the step that lists the events which need an operator.
+pub(crate) fn list_step() -> Step {
+    Step::run(Command::tailer("unverified")).followed_by(" to list them")
+}
+
+/// Returns the step for missing events. Records that expired under an earlier retention setting cannot
+/// be distinguished from lost ones.
+pub(crate) fn repair_step() -> Step {
+    Step::run(Command::tailer("repair")).followed_by(
+        " to publish the missing events again, unless their records expired before the topic's retention was raised",
+    )
+}
+
+/// Returns the step that runs `release`, which is `unverified --release` with its selection.
+pub(crate) fn release_step(release: Command) -> Step {
+    let release = release.option("--reason", "not needed");
+    Step::with(
+        "if consumers have the events or do not need them, run",
+        release,
+    )
+    .giving_up("lets prune delete what might be their last copy")
 }
 
 /// A slot's row in `outbox_tailer.verification`.
@@ -279,8 +330,9 @@ pub(crate) async fn may_store(client: &impl Query) -> Result<bool> {
 pub(crate) fn not_prepared() -> Error {
     Error::usage("this role cannot record the results of verification")
         .because("outbox_tailer.verification and outbox_tailer.unverified are not set up for it")
-        .with_hint(
-            "run `outbox-tailer init --worker-role ROLE` as the owner, with prune.retention set",
+        .with_step(
+            Step::run(Command::tailer("init --worker-role ROLE"))
+                .followed_by(" as the owner, with prune.retention set"),
         )
 }
 

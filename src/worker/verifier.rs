@@ -9,6 +9,7 @@ use crate::config::Config;
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Result};
+use crate::outbox::reading::ScanTimer;
 use crate::outbox::verification::pass::{self, PassReport};
 use crate::output::Throttle;
 use crate::postgres;
@@ -17,13 +18,11 @@ use crate::state::{position, verification};
 
 /// How often the verifier checks the worker's state.
 const TICK: Duration = Duration::from_millis(250);
-/// A failed pass is retried after this long, unless the interval is shorter.
+/// A failed pass is retried after this long, unless the interval is shorter or its scans were long.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// Passes start at least this many times their scan time apart, but need not be further apart than `PERIOD_MAX`.
 const PERIOD_PER_SCAN: u32 = 20;
 const PERIOD_MAX: Duration = Duration::from_secs(1800);
-/// The verifier's scheduling priority, as for `nice`.
-const NICENESS: i32 = 10;
 /// The interval of implicit verification is half the retention period, within these limits.
 const IMPLICIT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const IMPLICIT_INTERVAL_MAX: Duration = Duration::from_secs(600);
@@ -47,11 +46,7 @@ pub(crate) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
         .map_err(failed)?;
     let config = config.clone();
     let status = status.clone();
-    let verify = move || {
-        // On Linux this affects only the calling thread and those that it starts (setpriority(2)).
-        let _ = rustix::process::nice(NICENESS);
-        runtime.block_on(keep_verifying(&config, interval, &status));
-    };
+    let verify = move || runtime.block_on(keep_verifying(&config, interval, &status));
     let thread = std::thread::Builder::new().name("verifier".to_owned());
     thread.spawn(verify).map(drop).map_err(failed)
 }
@@ -82,21 +77,23 @@ async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStat
             continue;
         }
         let began = Instant::now();
-        let mut pause = interval.min(RETRY_AFTER);
         acknowledged_at_last_pass = acknowledged;
-        let run = async |config: &Config| pass::run(config, is_first).await;
-        match tables::with_expanded(config, Scope::Streamed, run).await {
+        let timer = ScanTimer::default();
+        let run = async |config: &Config| pass::run(config, is_first, &timer).await;
+        let pause = match tables::with_expanded(config, Scope::Streamed, run).await {
             Ok(report) => {
                 log(&report);
                 failures.reset();
                 is_first = false;
-                pause = pause_after(interval, began.elapsed(), report.scan_time);
+                pause_after(interval, began.elapsed(), timer.take())
             }
-            Err(e) if e.kind != ErrorKind::Standby && failures.allows(&e.line()) => {
-                tracing::warn!("could not verify the published events: {}", e.line());
+            Err(e) => {
+                if e.kind != ErrorKind::Standby && failures.allows(&e.line()) {
+                    tracing::warn!("could not verify the published events: {}", e.line());
+                }
+                pause_after_failure(interval, timer.take())
             }
-            Err(_) => {}
-        }
+        };
         due = Instant::now() + pause;
     }
 }
@@ -106,6 +103,10 @@ async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStat
 fn pause_after(interval: Duration, pass_time: Duration, scan_time: Duration) -> Duration {
     let period = (scan_time * PERIOD_PER_SCAN).min(PERIOD_MAX);
     interval.max(period.saturating_sub(pass_time))
+}
+
+fn pause_after_failure(interval: Duration, scan_time: Duration) -> Duration {
+    pause_after(interval.min(RETRY_AFTER), Duration::ZERO, scan_time)
 }
 
 /// Continues the schedule of the last pass, whichever worker ran it. After a failover, a pass is due at once.
@@ -130,11 +131,12 @@ fn log(report: &PassReport) {
         Some(first) => tracing::error!(
             compared,
             unverified = report.unverified_events,
-            "{} could not be verified in Kafka, such as event {} of {} ({}); run `outbox-tailer unverified` to list them",
+            "{} could not be verified in Kafka, such as event {} of {} ({}); {}",
             counted(report.unverified_events, "event"),
             quote::value(&first.id),
             quote::text(&first.table),
             first.reason.as_deref().unwrap_or(&first.verdict),
+            verification::list_step().text(),
         ),
         None if compared > 0 => {
             tracing::info!(compared, "compared new events with Kafka and found no loss")
@@ -157,5 +159,16 @@ mod tests {
         assert_eq!(pause(1, 5, 2), 35);
         assert_eq!(pause(1, 100, 2), 1);
         assert_eq!(pause(1, 300, 200), 1500);
+    }
+
+    #[test]
+    fn a_failed_pass_waits_a_minute_or_twenty_times_its_scans() {
+        let pause = |interval, scan| {
+            pause_after_failure(Duration::from_secs(interval), Duration::from_secs(scan)).as_secs()
+        };
+        assert_eq!(pause(600, 0), 60);
+        assert_eq!(pause(600, 10), 200);
+        assert_eq!(pause(600, 300), 1800);
+        assert_eq!(pause(1, 0), 1);
     }
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::cli::args::UnverifiedArgs;
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};
-use crate::core::quote;
+use crate::core::{Step, quote, quote::Command};
 use crate::error::{Error, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::outbox::selection::Selection;
@@ -36,7 +36,10 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         return Err(Error::usage(format!(
             "continuous verification is off for replication slot {slot}"
         ))
-        .with_hint("run `outbox-tailer verify` to compare the outbox with the topics once"));
+        .with_step(
+            Step::run(Command::tailer("verify"))
+                .followed_by(" to compare the outbox with the topics once"),
+        ));
     };
     let filter = UnverifiedFilter {
         tables: &tables,
@@ -51,8 +54,13 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
             .select(&transaction, name, AUDITED_EVENTS, true)
             .await?;
         if count == 0 {
-            return Err(Error::usage("nothing was released: there are no such unverified events")
-.with_hint("compare --id, --table and --verdict with the list that `outbox-tailer unverified` prints"));
+            return Err(
+                Error::usage("nothing was released: there are no such unverified events")
+                    .with_step(Step::with(
+                        "to see what --id, --table and --verdict can select, run",
+                        Command::tailer("unverified"),
+                    )),
+            );
         }
         recount(&transaction, name).await?;
         let detail = json!({
@@ -93,11 +101,11 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
     if count == events.len() as u64 && events.iter().all(is_unpublishable) {
         outln!("these rows cannot be published as they are, so correct them or the configuration");
     } else {
-        outln!(
-            "run `outbox-tailer repair` to publish missing events again; the next pass then verifies them"
-        );
+        outln!("{}", verification::repair_step().text());
     }
-    outln!("to let `prune` delete the rows anyway, add --release and --reason");
+    outln!(
+        "to let `prune` delete the rows anyway, which might be the last copies, add --release and --reason"
+    );
     Ok(())
 }
 

@@ -7,19 +7,15 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::outbox::verification::{self, verdict::Verdict};
 use crate::output::{Report, outln};
+use crate::state::verification::repair_step;
 
 /// Returns the exit code.
 pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {
     let wait = Duration::from_secs(args.wait);
     let summary = verification::verify(config, &args.selection, wait, args.limit as usize).await?;
     let exit_code = summary.emit(args.json)?;
-    if !args.json && summary.has(Verdict::Pending) {
-        outln!("if events stay pending, run `outbox-tailer status` to see why");
-    }
     if !args.json && summary.has(Verdict::Missing) {
-        outln!(
-            "run `outbox-tailer repair` to publish the missing events again, before `prune` deletes their rows"
-        );
+        outln!("{}", repair_step().text());
     }
     Ok(exit_code)
 }

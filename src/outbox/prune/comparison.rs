@@ -8,8 +8,9 @@ use tokio_postgres::{Client, Transaction};
 use super::limits::{PruneLimits, PruneReport};
 use super::rules::{AbsentIds, TableRules};
 use crate::config::Config;
-use crate::core::Lsn;
 use crate::core::plural::counted_as;
+use crate::core::quote::Command;
+use crate::core::{Diagnostic, Lsn};
 use crate::error::Result;
 use crate::outbox::rows::StoredTable;
 use crate::outbox::verification::before_pruning::compare_old_rows;
@@ -79,14 +80,18 @@ pub(super) async fn compare(
     report.without_record = summary.count(|verdict| verdict.lacks_record() && !must_keep(verdict));
     report.missing = summary.count(|verdict| verdict == Verdict::Missing);
     if report.missing > 0 {
-        note(&format!(
-            "warning: {} missing from Kafka, so their rows are kept; run `outbox-tailer repair` to publish them",
-            counted_as(
-                report.missing,
-                "acknowledged event is",
-                "acknowledged events are"
-            )
-        ));
+        let events = counted_as(
+            report.missing,
+            "acknowledged event is",
+            "acknowledged events are",
+        );
+        let release = Command::tailer("unverified --release --verdict missing");
+        let warning = Diagnostic::new(format!(
+            "{events} missing from Kafka, so their rows are kept"
+        ))
+        .with_step(verification::repair_step())
+        .with_step(verification::release_step(release));
+        note(&format!("warning: {warning}"));
         if !may_store && !limits.dry_run {
             note(&format!("warning: {}", verification::not_prepared().line()));
         }

@@ -9,12 +9,10 @@ use serde::Serialize;
 use crate::core::plural::{counted, counted_as};
 use crate::error::Error;
 use crate::output::{ProgressMeter, Report, note, seconds};
+use crate::postgres::page_ranges::{PAGES, in_pages};
 use crate::state::acknowledged::Heap;
 use crate::state::expired;
 use crate::state::pruning::{KeepReason, KeptRows};
-
-/// The number of heap pages scanned per statement (8 MiB).
-const PAGES: u32 = 1024;
 
 /// The limits on which rows a prune pass deletes, how many, and how fast.
 #[derive(Debug, Clone, Copy)]
@@ -162,7 +160,6 @@ pub(crate) fn page_ranges(heap: &Heap) -> impl DoubleEndedIterator<Item = String
     (0..pages).step_by(PAGES as usize).map(move |page| {
         progress.update(done);
         done += u64::from(PAGES);
-        let end = pages.min(page.saturating_add(PAGES));
-        format!("r.ctid >= '({page},0)'::tid AND r.ctid < '({end},0)'::tid")
+        in_pages(page..pages.min(page.saturating_add(PAGES)))
     })
 }

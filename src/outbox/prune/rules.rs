@@ -310,15 +310,20 @@ fn is_in_heaps(some: &[u32], all: &[Heap]) -> String {
     }
 }
 
-/// Returns the condition that the row is not older than the first pass that saw its heap.
+/// Returns the condition that the row is neither older than the first pass that saw its heap, nor in
+/// a backlog that was skipped.
 fn is_since(table: &VerifiedTable, all: &[Heap]) -> String {
-    let mut by_start = BTreeMap::<i64, Vec<u32>>::new();
+    let mut by_range = BTreeMap::<(i64, Option<i64>), Vec<u32>>::new();
     for heap in table.heaps.iter().filter(|heap| heap.since != i64::MAX) {
-        by_start.entry(heap.since).or_default().push(heap.oid);
+        let earlier = heap.earlier.iter().map(|ids| (ids.start, Some(ids.end)));
+        for range in earlier.chain([(heap.since, None)]) {
+            by_range.entry(range).or_default().push(heap.oid);
+        }
     }
-    let conditions = by_start.iter().map(|(&since, oids)| {
+    let conditions = by_range.iter().map(|(&(since, until), oids)| {
+        let is_before_end = until.map_or("true".to_owned(), |until| is_older("r", until));
         let (is_in, is_older) = (is_in_heaps(oids, all), is_older("r", since));
-        format!(" OR ({is_in} AND NOT {is_older})")
+        format!(" OR ({is_in} AND NOT {is_older} AND {is_before_end})")
     });
     format!("(false{})", String::from_iter(conditions))
 }

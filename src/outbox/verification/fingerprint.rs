@@ -104,6 +104,11 @@ impl RecordHasher {
         value.map_or(0, |bytes| self.function.hash(bytes))
     }
 
+    /// Hashes a key as compaction distinguishes it.
+    pub(super) fn hash_key(&self, topic: &str, key: Option<&[u8]>) -> u64 {
+        self.hash((topic, key))
+    }
+
     /// Returns the record's fingerprint, and whether `backfill` or `repair` published the record.
     pub(super) fn fingerprint<'a>(
         &self,

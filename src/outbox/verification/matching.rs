@@ -6,7 +6,7 @@ use super::fingerprint::{RecordEntry, RecordHasher};
 use super::names::{EventNames, NameRef};
 use super::records::TopicLog;
 use super::rows::{RowEntry, RowFlag};
-use super::sorter::Sorter;
+use super::sorter::{SmallSorter, Sorter};
 use super::summary::Summary;
 use super::verdict::Verdict;
 use crate::error::Result;
@@ -17,12 +17,14 @@ use crate::outbox::record_schemas::{RecordSchemas, value_encodings};
 pub(super) fn match_records(
     rows: Sorter<RowEntry>,
     records: Sorter<RecordEntry>,
+    keys: SmallSorter<u64>,
     logs: &[TopicLog],
     mut schemas: RecordSchemas,
     hasher: &RecordHasher,
     summary: &mut Summary,
 ) -> Result<()> {
     let mut results = Sorter::<OrderEntry>::with_memory(rows.memory());
+    let mut doubtful = SmallSorter::<MaybeCompacted>::default();
     let mut rows = rows.into_sorted()?;
     let mut records = records.into_sorted()?;
     let mut same_rows = Vec::new();
@@ -60,18 +62,57 @@ pub(super) fn match_records(
             }
             let log = &logs[row.topic as usize];
             let without_copy = |other| OrderEntry::unordered(row, explain(row, other, log), other);
-            results.push(match found {
+            let entry = match found {
                 Match::Own(copies) => OrderEntry::present(row, copies, log),
                 Match::Shared(copies) => {
                     OrderEntry::unordered(row, Verdict::UnknownOrder, copies.first())
                 }
                 Match::Different(other) => without_copy(Some(other)),
                 Match::Absent => without_copy(None),
-            })
+            };
+            if entry.verdict == Verdict::Compaction as u8 && needs_other_record(row, log) {
+                let record_key = row.record_key;
+                return doubtful.push(MaybeCompacted { record_key, entry });
+            }
+            results.push(entry)
         })?;
     }
     drop((rows, records)); // the next step needs their memory
+    decide_compaction(doubtful, keys, &mut results)?;
     check_order(results, summary)
+}
+
+/// A row whose absence compaction explains only if its key has another record.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
+#[repr(C)]
+struct MaybeCompacted {
+    record_key: u64,
+    entry: OrderEntry,
+}
+
+/// Returns whether only another record of the row's key would show that compaction can have removed
+/// its own. Without the topic's settings, transaction markers look like the gaps that it leaves.
+fn needs_other_record(row: &RowEntry, log: &TopicLog) -> bool {
+    let may_have_other_bytes =
+        row.has(RowFlag::SeveralKeySchemas) || row.has(RowFlag::HeadersRetyped);
+    log.has_unknown_settings() && !row.has(RowFlag::Tombstones) && !may_have_other_bytes
+}
+
+/// Adds the rows to `results`, as missing unless their key is among `keys`.
+fn decide_compaction(
+    rows: SmallSorter<MaybeCompacted>,
+    keys: SmallSorter<u64>,
+    results: &mut Sorter<OrderEntry>,
+) -> Result<()> {
+    let (mut rows, mut keys) = (rows.into_sorted()?, keys.into_sorted()?);
+    while let Some(mut row) = rows.pop()? {
+        while keys.pop_if(|key| *key < row.record_key)?.is_some() {}
+        if keys.peek() != Some(&row.record_key) {
+            row.entry.verdict = Verdict::Missing as u8;
+        }
+        results.push(row.entry)?;
+    }
+    Ok(())
 }
 
 /// Gives a record the value hash of a row whose payload it encodes as Avro. The payload is encoded
@@ -142,17 +183,18 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
         (Verdict::Missing, None) if row.has(RowFlag::EarlierTopic) => Verdict::EarlierTopic,
         (Verdict::Missing, None) if row.has(RowFlag::EarlierCluster) => Verdict::EarlierCluster,
         (Verdict::Missing, None) => {
-            let excuse = |partition| {
-                Some(log.explain_absence(partition, row.earliest_ms))
-                    .filter(|&verdict| verdict != if_absent)
-            };
             // An earlier key schema can have put the record in any partition.
-            let found = if row.has(RowFlag::SeveralKeySchemas) {
-                (0..log.partitions.len() as i32).find_map(excuse)
-            } else {
-                excuse(row.partition).or_else(|| earlier.find_map(excuse))
+            let others = match row.has(RowFlag::SeveralKeySchemas) {
+                true => Vec::from_iter(0..log.partitions.len() as i32),
+                false => Vec::from_iter(earlier),
             };
-            found.unwrap_or(if_absent)
+            let excuses = std::iter::once(row.partition)
+                .chain(others)
+                .map(|partition| log.explain_absence(partition, row.earliest_ms))
+                .filter(|&verdict| verdict != if_absent);
+            // Compaction comes last, because `decide_compaction` can rule it out.
+            let excuse = excuses.min_by_key(|&verdict| verdict == Verdict::Compaction);
+            excuse.unwrap_or(if_absent)
         }
         (Verdict::Missing | Verdict::NotSetUp, Some(record)) => {
             if log.partition(row.partition).has_open_transaction {

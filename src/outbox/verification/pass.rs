@@ -5,25 +5,28 @@
 //! their rows. A transaction with a greater id commits after that snapshot, so the next pass finds
 //! its records after those offsets.
 //!
-//! Each pass scans every outbox table sequentially, because rows have no commit LSN and `xmin`
+//! Each pass scans every outbox table once, because rows have no commit LSN and `xmin`
 //! cannot be indexed. Order is checked only among the events of one pass.
 //!
 //! The first explicit pass compares all rows. Implicit verification [starts](start_implicit) at the
-//! present instead, and starts again rather than exceed its limits.
+//! present instead, and skips a backlog rather than exceed its limits.
 
 mod comparison;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
 
+use rdkafka::Offset;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 
-use super::records::RecordSpan;
-use crate::config::{Config, qualified};
+use super::records::{CLOCK_MARGIN_MS, RecordSpan};
+use super::rows::too_many;
+use crate::config::Config;
 use crate::core::Lsn;
+use crate::core::plural::counted;
 use crate::error::{Error, ErrorKind, Result};
-use crate::outbox::reading::READ_TABLE;
+use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
 use crate::outbox::topic::{Offsets, TopicReader};
 use crate::postgres::catalog::row_filters::{RowFilters, STATISTICS_DELAY};
@@ -57,7 +60,7 @@ const XID_RANGE_MAX: i64 = 1 << 30;
 ///
 /// The first pass of a process searches further for the unverified events, because a wrong
 /// configuration might have kept earlier passes from finding them.
-pub(crate) async fn run(config: &Config, is_first: bool) -> Result<PassReport> {
+pub(crate) async fn run(config: &Config, is_first: bool, timer: &ScanTimer) -> Result<PassReport> {
     let sql = postgres::connect(&config.postgres).await?;
     let client = &sql.client;
     let slot = &config.postgres.slot;
@@ -83,7 +86,7 @@ pub(crate) async fn run(config: &Config, is_first: bool) -> Result<PassReport> {
     };
     let name = mode.name(slot);
     verification::insert(client, &name).await?;
-    let pass = run_locked(config, client, mode, is_first);
+    let pass = run_locked(config, client, mode, is_first, timer);
     let passed = match mode {
         VerificationMode::Explicit => pass.await,
         VerificationMode::Implicit => within_implicit_limit(pass).await,
@@ -131,6 +134,48 @@ impl PassStart {
         self.offsets.iter().map(gained).sum::<i64>().unsigned_abs()
     }
 
+    /// Returns where the topics that `earlier` lacks ended at a time, in milliseconds since 1970.
+    async fn new_topics(&self, config: &Config, earlier: &Offsets, at_ms: i64) -> Result<Offsets> {
+        let mut topics = self.offsets.clone();
+        topics.retain(|topic, _| !earlier.contains_key(topic));
+        if topics.is_empty() {
+            return Ok(topics);
+        }
+        TopicReader::run(&config.kafka, move |reader| {
+            let partitioned = topics.iter().map(|(topic, ends)| (&**topic, ends.len()));
+            let firsts = reader.offsets(&Vec::from_iter(partitioned), |_| Offset::Offset(at_ms))?;
+            for (topic, ends) in &mut topics {
+                let partitions = ends.iter_mut().zip(&firsts[topic]);
+                for (end, &first) in partitions.filter(|(_, first)| **first >= 0) {
+                    *end = first.min(*end);
+                }
+            }
+            Ok(topics)
+        })
+        .await
+    }
+
+    /// Fetches from the end of one topic of the tables, so that a pass which cannot read Kafka fails
+    /// before it scans them. That is a topic without end offsets, or else one with new records.
+    async fn try_kafka(&self, config: &Config, earlier: &Offsets) -> Result<()> {
+        let tables = &config.tables;
+        let mut fixed = tables.iter().filter_map(|table| table.topic.fixed());
+        let left_out = fixed.find(|topic| !self.offsets.contains_key(*topic));
+        let grown = self.offsets.iter().find_map(|(topic, ends)| {
+            let is_used = tables.iter().any(|table| table.topic.may_route_to(topic));
+            (is_used && earlier.get(topic) != Some(ends)).then_some(topic.as_str())
+        });
+        let Some(topic) = left_out.or(grown).map(str::to_owned) else {
+            return Ok(());
+        };
+        TopicReader::run(&config.kafka, move |reader| {
+            let ends = reader.end_offsets([&topic], |_, e| Err(e))?;
+            let next = ends[&topic].first().map(|&end| end..end + 1);
+            reader.read_ranges(&topic, next.as_slice(), |_| Ok(()))
+        })
+        .await
+    }
+
     fn finish(self, row: PositionRow, tables: Vec<VerifiedTable>) -> FinishedPass {
         FinishedPass {
             cursor: VerificationCursor {
@@ -174,6 +219,7 @@ async fn run_locked(
     client: &Client,
     mode: VerificationMode,
     is_first: bool,
+    timer: &ScanTimer,
 ) -> Result<PassReport> {
     let slot = &config.postgres.slot;
     let gone = || Error::transient(format!("replication slot {slot} is no longer set up"));
@@ -210,19 +256,19 @@ async fn run_locked(
         .map(|xid| format!("(SELECT age('{}'::xid))", xid as u32));
     let new_rows = format!("age(r.xmin) > {newest} AND age(r.xmin) <= {oldest}");
 
-    let rate = match config.verify {
-        Some(verify) => verify.rate,
+    if let (VerificationMode::Implicit, Some(at)) = (mode, stored.status.verified_until) {
+        let at_ms = (at * 1000.0) as i64 - CLOCK_MARGIN_MS;
+        let new_topics = start.new_topics(config, &previous.offsets, at_ms).await?;
+        previous.offsets.extend(new_topics);
+    }
+    start.try_kafka(config, &previous.offsets).await?;
+    let records = start.records_since(&previous.offsets);
+    let (rate, rows_max) = match config.verify {
+        Some(verify) => (verify.rate, None),
         None => {
-            let rows = count_rows(config, client, &new_rows).await?;
-            let records = start.records_since(&previous.offsets);
-            if rows > ROWS_MAX || (rows > 0 && records > RECORDS_MAX) {
-                start_implicit(config, client).await?;
-                return Err(Error::transient(format!(
-                    "{rows} new rows and {records} new records are too many for one pass, so those rows are not compared"
-                )));
-            }
             let rate = RATE_MIN.max(records / READ_SECONDS);
-            rate.try_into().unwrap_or(u32::MAX)
+            let rows_max = if records > RECORDS_MAX { 0 } else { ROWS_MAX };
+            (rate.try_into().unwrap_or(u32::MAX), Some(rows_max))
         }
     };
     let mut pass = Pass {
@@ -231,6 +277,8 @@ async fn run_locked(
         mode,
         name,
         rate,
+        rows_max: None,
+        timer,
         committed_before,
         counted_at,
         tables: &tables,
@@ -251,7 +299,24 @@ async fn run_locked(
             _ => new_rows.clone(),
         }
     };
-    pass.verify(&rows, true).await?;
+    pass.rows_max = rows_max;
+    if let Err(error) = pass.verify(&rows, true).await {
+        let Some(rows) = too_many(&error) else {
+            return Err(error);
+        };
+        let mut tables = Vec::from_iter(tables.iter().map(|table| table.verified.clone()));
+        for table in &mut tables {
+            table.skip(previous.verified_before..start.xmax);
+        }
+        verification::finish_pass(client, name, &start.finish(row, tables)).await?;
+        // The next pass has other rows. A long pause would only let a new backlog grow.
+        timer.take();
+        return Err(Error::transient(format!(
+            "at least {} and {} are too many for one pass, so those rows are not compared",
+            counted(rows, "new row"),
+            counted(records, "new record")
+        )));
+    }
 
     let report = pass.report;
     for (table, PassTable { verified, .. }) in config.tables.iter().zip(&tables) {
@@ -313,18 +378,6 @@ async fn read_tables(
         });
     }
     Ok(tables)
-}
-
-async fn count_rows(config: &Config, client: &Client, condition: &str) -> Result<u64> {
-    let mut rows = 0;
-    for table in &config.tables {
-        let sql = format!(
-            "SELECT count(*) FROM {} r WHERE {condition}",
-            qualified(table)
-        );
-        rows += client.one::<u64>(READ_TABLE, &sql, &[]).await?;
-    }
-    Ok(rows)
 }
 
 /// Waits until the transactions before `xmax` have ended, and the worker has published their events

@@ -13,7 +13,7 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 use super::avro_keys::AvroKeyMatcher;
 use super::fingerprint::{RecordEntry, RecordHasher};
 use super::rows::{RowFlag, ScannedRows};
-use super::sorter::Sorter;
+use super::sorter::{SmallSorter, Sorter};
 use super::verdict::Verdict;
 use crate::config::KafkaConfig;
 use crate::core::avro::schema_id;
@@ -35,8 +35,8 @@ const PAUSE_EVERY: u64 = 256;
 const LOOK_BACK_FACTOR: i64 = 2;
 const LOOK_BACK_MIN: i64 = 1_000;
 
-/// The allowance for a broker whose clock is ahead of the database's or of this host's.
-const CLOCK_MARGIN_MS: i64 = 60_000;
+/// The allowance for differences between the clocks of the brokers, the database and this host.
+pub(super) const CLOCK_MARGIN_MS: i64 = 60_000;
 
 /// Sees every record that is read.
 type RecordObserver = Box<dyn FnMut(&BorrowedMessage<'_>) -> Result<()> + Send>;
@@ -66,6 +66,8 @@ pub(super) enum RecordSpan {
     From(Offsets),
     /// From the start to the first record with this timestamp or a later one.
     Until(i64),
+    /// From where the record of the oldest row probably is, to this timestamp.
+    FromOldestRow { until_ms: i64 },
     /// The records between two timestamps, in milliseconds since 1970, and `further` more.
     Between {
         since_ms: i64,
@@ -83,6 +85,8 @@ pub(super) struct RecordReader {
     /// Whether the rows are still being scanned. The reader stops when the comparison drops this flag.
     pub is_scanning: Weak<AtomicBool>,
     pub records: Sorter<RecordEntry>,
+    /// The hashes of the keys that can have replaced a row's record, in the topics with unknown settings.
+    pub keys: SmallSorter<u64>,
     /// One for each of [`ScannedRows::topics`], and then for each further topic.
     pub logs: Vec<TopicLog>,
     pub avro_keys: AvroKeyMatcher,
@@ -93,6 +97,14 @@ impl RecordReader {
     pub(super) async fn read_rest(mut self, scanned: &mut ScannedRows) -> Result<Self> {
         self.avro_keys
             .set_rows(std::mem::take(&mut scanned.avro_keys));
+        if let RecordSpan::FromOldestRow { until_ms } = self.scope.span {
+            let since_ms = scanned.likely_since_ms.unwrap_or(i64::MAX);
+            self.scope.span = RecordSpan::Between {
+                since_ms: since_ms.saturating_sub(CLOCK_MARGIN_MS),
+                until_ms,
+                further: 0,
+            };
+        }
         let mut topics = scanned.topics.clone();
         let further = &mut self.scope.further_topics;
         for (topic, _) in &*further {
@@ -134,10 +146,9 @@ impl RecordReader {
         if !self.wait.is_zero() {
             wait_until_stable(kafka, high.clone(), self.wait).await?;
         }
-        // These settings explain absences, which a search between two timestamps does not establish.
-        let explained = match self.scope.span {
-            RecordSpan::Between { .. } => &[],
-            _ => &topics[..],
+        let explained = match self.scope.explains_absences() {
+            true => &topics[..],
+            false => &[],
         };
         let settings = retention(kafka, explained).await?;
         TopicReader::run(kafka, move |reader| {
@@ -179,6 +190,7 @@ impl RecordReader {
         let mut count = 0;
         for mut log in logs {
             let name = &log.name;
+            let needs_keys = log.has_unknown_settings() && self.scope.explains_absences();
             let ranges = Vec::from_iter(log.partitions.iter().map(|log| log.from..log.end));
             reader.read_ranges(name, &ranges, |message| {
                 count += 1;
@@ -199,8 +211,11 @@ impl RecordReader {
                 if let Some(observe) = &mut self.scope.observer {
                     observe(message)?;
                 }
-                let entry =
-                    log.partitions[message.partition() as usize].add(&self.hasher, name, message);
+                let partition = &mut log.partitions[message.partition() as usize];
+                let entry = partition.add(&self.hasher, name, message);
+                if needs_keys && entry.offset >= partition.expected_from {
+                    self.keys.push(self.hasher.hash_key(name, message.key()))?;
+                }
                 self.avro_keys.add(message, entry)?;
                 if wanted
                     .as_ref()
@@ -224,6 +239,11 @@ impl RecordReader {
 }
 
 impl RecordScope {
+    /// A search between two timestamps can only find records.
+    fn explains_absences(&self) -> bool {
+        !matches!(self.span, RecordSpan::Between { .. })
+    }
+
     /// Returns what to read in each partition of a topic whose last stable offsets are `ends`.
     fn partitions(
         &self,
@@ -236,7 +256,7 @@ impl RecordScope {
             ..Default::default()
         }));
         match self.span {
-            RecordSpan::Whole => {}
+            RecordSpan::Whole | RecordSpan::FromOldestRow { .. } => {}
             RecordSpan::From(ref offsets) => {
                 for (log, &from) in logs
                     .iter_mut()
@@ -385,6 +405,10 @@ impl TopicLog {
     fn might_be_compacted(&self, log: PartitionLog) -> bool {
         let offsets = log.end - log.from.max(log.expected_from);
         self.may_compact() && log.records - log.earlier_records < offsets
+    }
+
+    pub(super) fn has_unknown_settings(&self) -> bool {
+        self.retention.is_none()
     }
 
     fn may_compact(&self) -> bool {

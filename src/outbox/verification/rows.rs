@@ -3,10 +3,12 @@
 //! The server's time goes mostly into formatting values, so each is selected once, and common types
 //! are converted to text here.
 
+mod decisions;
+
 use std::collections::{HashMap, HashSet};
-use std::time::{Duration, Instant};
 
 use bytemuck::{Pod, Zeroable};
+use serde_json::json;
 use tokio::sync::oneshot;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Row, Transaction};
@@ -25,8 +27,7 @@ use crate::core::router::Partitioner;
 use crate::core::routing::RoutingDecision;
 use crate::core::row::EventOrigin;
 use crate::error::{Error, Result};
-use crate::outbox::order::EventOrder;
-use crate::outbox::reading::{self, READ_TABLE, Scan, is_integer};
+use crate::outbox::reading::{self, READ_TABLE, ScanInParts, ScanTimer, is_integer, while_locked};
 use crate::outbox::records::{RecordBuilder, unlimited_topic};
 use crate::outbox::rows::StoredTable;
 use crate::outbox::schemas::SchemaFetcher;
@@ -37,14 +38,24 @@ use crate::postgres::Query;
 use crate::postgres::catalog::columns::read_columns;
 use crate::postgres::catalog::event::has_updates;
 use crate::postgres::encoding::Utf8Converter;
+use crate::postgres::page_ranges::PageRanges;
 use crate::state::standing::Standing;
 use crate::state::unverified::Recheck;
+use decisions::RowAge;
 
 /// Returns an SQL condition for the rows of a table.
 pub(super) type RowCondition<'a> = &'a (dyn Fn(&StoredTable) -> String + Sync);
 
 /// The number of rows between two checks of the clock.
 const PROGRESS_EVERY: u64 = 256;
+
+/// The key in an error's detail for the number of rows at which a scan has stopped.
+const TOO_MANY: &str = "too_many_rows";
+
+/// Returns the number of rows so far, if the error is that they exceed [`RowScan::rows_max`].
+pub(super) fn too_many(error: &Error) -> Option<u64> {
+    error.detail[TOO_MANY].as_u64()
+}
 
 /// What the comparison needs to know about one row. Entries sort by their fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]
@@ -53,6 +64,8 @@ pub(super) struct RowEntry {
     pub fingerprint: Fingerprint,
     /// The hash of the table, topic and key, within which events are ordered.
     pub key: u64,
+    /// The [`RecordHasher::hash_key`] of the event's record.
+    pub record_key: u64,
     /// The event's rank among those of its key. It is zero if that is unknown.
     pub order: [u64; 2],
     pub name: NameRef,
@@ -92,6 +105,8 @@ pub(super) enum RowFlag {
     ValueRetyped,
     /// The key, the id or a header can have had another type when the event was published.
     HeadersRetyped,
+    /// The table publishes tombstones, after which compaction leaves no record of a key.
+    Tombstones,
 }
 
 impl RowFlag {
@@ -126,8 +141,9 @@ pub(super) struct ScannedRows {
     pub decided: SmallSorter<[u64; 2]>,
     /// The selected ids and keys that a row has.
     pub matched: HashSet<SelectedValue>,
-    /// How long the queries for the rows took.
-    pub scan_time: Duration,
+    count: u64,
+    /// The earliest timestamp that a record has if no row was updated or rewritten.
+    pub likely_since_ms: Option<i64>,
 }
 
 impl ScannedRows {
@@ -151,12 +167,16 @@ pub(super) struct RowScan<'a> {
     pub on_spill: Option<oneshot::Sender<Vec<String>>>,
     /// The size at which values are cut off. The worker has not published a row with a larger one.
     pub value_bytes_max: Option<usize>,
+    pub rows_max: Option<u64>,
+    pub timer: Option<&'a ScanTimer>,
     pub scanned: ScannedRows,
 }
 
 impl RowScan<'_> {
     /// Reads the selected rows of a table. Without a selection its rows get no verdict, and only keep
     /// their records from being taken for those of another table.
+    ///
+    /// The table is prepared in a second session, so the snapshot must hold no lock on it meanwhile.
     pub(super) async fn read_table(
         &mut self,
         table: &TableConfig,
@@ -172,16 +192,15 @@ impl RowScan<'_> {
             ref mut scanned,
             ..
         } = *self;
-        // The last transaction that altered the table might have rewritten it.
         let sql = format!(
-            "SELECT c.oid, c.xmin::text::bigint, {} FROM pg_class c WHERE c.oid = to_regclass($1)",
+            "SELECT c.oid, {} FROM pg_class c WHERE c.oid = to_regclass($1)",
             has_updates("c.oid")
         );
         let found = client
             .optional(READ_TABLE, &sql, &[&qualified(table)])
             .await?;
         let name = table.name();
-        let (oid, altered_by, has_updates): (_, _, bool) =
+        let (oid, has_updates): (_, bool) =
             found.ok_or_else(|| Error::usage(format!("table {name} does not exist")))?;
         let alterations = Alterations::read(client, table).await?;
         let topic_before = history.earlier_destinations.topic_before(table);
@@ -197,10 +216,18 @@ impl RowScan<'_> {
             .unwrap_or(&Selection::default())
             .condition(client, &stored)
             .await?;
+        let mut parts = vec!["true".to_owned()];
         if let Some(narrower) = narrower {
             condition += &format!(" AND {}", narrower(&stored));
+            parts = PageRanges::read(snapshot, oid).await?.conditions;
         }
         let order_types = probe(client, &stored, &stored.order.join(", "), &condition).await?;
+        let rank_columns = decisions::rank_columns(
+            &stored.order_source,
+            &stored.order,
+            &order_types,
+            narrower.is_none(),
+        );
 
         // An Avro value is encoded later, with the schema of the record that is found.
         let mut outbox = table.outbox.clone();
@@ -224,10 +251,13 @@ impl RowScan<'_> {
             None => Ok(()),
         };
         if let Some(encoding) = &self.encoding {
-            for event in stored
-                .find_unconvertible(config, encoding, &condition)
-                .await?
-            {
+            let mut unconvertible = Vec::new();
+            for part in &parts {
+                let condition = format!("{condition} AND {part}");
+                let find = stored.find_unconvertible_in(snapshot, encoding, &condition);
+                unconvertible.extend(while_locked(snapshot, table, find).await?);
+            }
+            for event in unconvertible {
                 let withheld = stored.standings.withheld(&event.id, None);
                 let name = scanned.names.add([
                     Some(event.id.as_bytes()),
@@ -246,21 +276,27 @@ impl RowScan<'_> {
         };
         let query = RowQuery::new(
             &stored,
-            &order_types,
+            rank_columns,
             &condition,
             was_missing,
             self.value_bytes_max,
         );
         let mut buffers = vec![[0; _]; stored.columns.len()];
-        let estimate = reading::estimate(snapshot, &query.sql).await?;
+        let estimate = reading::estimate(snapshot, &query.sql);
+        let estimate = while_locked(snapshot, table, estimate).await?;
         let mut progress =
             ProgressMeter::estimated(format!("rows of {} read", stored.name), estimate);
-        let began = Instant::now();
-        let mut rows = Scan::start(snapshot, &query.sql).await?;
+        let confirmed_before = history.position.map(|_| history.confirmed_before);
+        let mut rows = ScanInParts::new(snapshot, table, &query.sql, &parts, self.timer);
         let mut count = 0;
         let mut topic = 0;
         while let Some(row) = rows.next().await? {
             count += 1;
+            scanned.count += 1;
+            if self.rows_max.is_some_and(|limit| scanned.count > limit) {
+                return Err(Error::transient("there are too many rows to compare")
+                    .with_detail(json!({ TOO_MANY: scanned.count })));
+            }
             if count % PROGRESS_EVERY == 0 {
                 progress.update(count);
                 if let Some(on_spill) = self
@@ -274,15 +310,10 @@ impl RowScan<'_> {
             let xmin =
                 reading::bytes(&row, query.xmin).ok_or_else(|| Error::bug("a row has no xmin"))?;
             let xid = history.widen(integer(xmin));
-            let if_absent = match Standing::of(&row, query.standing).into() {
-                _ if history.position.is_none() => Verdict::NotSetUp,
-                Verdict::Missing | Verdict::Disputed if xid >= history.confirmed_before => {
-                    Verdict::Pending
-                }
-                verdict => verdict,
-            };
+            let standing = Standing::of(&row, query.standing);
+            let if_absent = decisions::if_absent(standing, xid, confirmed_before);
 
-            let is_unexplained = matches!(if_absent, Verdict::Missing | Verdict::NotSetUp);
+            let is_unexplained = decisions::is_unexplained(if_absent);
             keys.start_row(&mut builder);
             let record_name = table
                 .payload_record
@@ -329,24 +360,23 @@ impl RowScan<'_> {
                 record_name.as_deref(),
             ])?;
             let Some(record) = record else {
-                decide(
-                    name,
-                    if is_unexplained {
-                        Verdict::Unpublishable
-                    } else {
-                        if_absent
-                    },
-                )?;
+                decide(name, decisions::if_unpublishable(if_absent))?;
                 continue;
             };
 
-            // An UPDATE or a rewrite of the table replaces the id of the inserting transaction.
-            let is_original = !has_updates && xid > history.widen(altered_by);
-            let mut earliest_ms = history.earliest_commit_ms(is_original.then_some(xid));
-            if let (Time::Column(..), Some(timestamp_ms)) = (&table.timestamp, record.timestamp_ms)
-            {
-                earliest_ms = earliest_ms.min(timestamp_ms);
-            }
+            let age = RowAge {
+                xid,
+                is_rewrite: alterations.is_rewrite(xid),
+                table_has_updates: has_updates,
+            };
+            let column_ms = match (&table.timestamp, record.timestamp_ms) {
+                (Time::Column(..), Some(timestamp_ms)) => timestamp_ms,
+                _ => i64::MAX,
+            };
+            let earliest_ms = history.earliest_commit_ms(age.inserted_by()).min(column_ms);
+            let likely_ms = history.earliest_commit_ms(Some(xid)).min(column_ms);
+            let since_ms = scanned.likely_since_ms.get_or_insert(likely_ms);
+            *since_ms = likely_ms.min(*since_ms);
             if scanned.topics[topic as usize] != record.topic {
                 topic = scanned.topic_indexes[record.topic];
             }
@@ -364,16 +394,13 @@ impl RowScan<'_> {
                     .add(hasher, &record, fingerprint.identity, name)?;
             }
             let earlier = &history.earlier_partitioners;
-            // A rewritten row can be of any age.
-            let precedes = |change: Option<i64>| {
-                change.is_some_and(|before| xid < before || alterations.is_rewrite(xid))
-            };
             let excused_before = history.excused_before(record.topic);
             let is_retyped =
                 |columns| alterations.might_have_retyped(columns, xid, history.set_up_xid);
             scanned.rows.push(RowEntry {
                 fingerprint,
                 key: hasher.hash((oid, topic, key)),
+                record_key: hasher.hash_key(record.topic, key),
                 order: query.rank(&row),
                 name,
                 earliest_ms,
@@ -395,21 +422,21 @@ impl RowScan<'_> {
                     | RowFlag::SeveralKeySchemas.when(has_avro_key && keys.has_several)
                     | RowFlag::KeysMoved.when(!earlier.is_empty())
                     | RowFlag::WasMissing.when(row.get(query.was_missing))
-                    | RowFlag::EarlierTopic.when(precedes(topic_before.max(excused_before)))
-                    | RowFlag::EarlierCluster.when(precedes(cluster_before))
+                    | RowFlag::EarlierTopic.when(age.may_precede(topic_before.max(excused_before)))
+                    | RowFlag::EarlierCluster.when(age.may_precede(cluster_before))
                     | RowFlag::ValueRetyped.when(is_retyped(&alterations.value))
                     | RowFlag::HeadersRetyped.when(is_retyped(&alterations.headers))
-                    | RowFlag::HeadersRetyped.when(is_retyped(&alterations.identity)),
+                    | RowFlag::HeadersRetyped.when(is_retyped(&alterations.identity))
+                    | RowFlag::Tombstones.when(table.tombstones),
                 _padding: [0; _],
             })?;
         }
-        scanned.scan_time += began.elapsed();
         if let Some(selection) = selection
             && (count > 0 || !stored.unconvertible.is_empty())
         {
-            scanned
-                .matched
-                .extend(selection.matched(snapshot, &stored, &condition).await?);
+            let matched = selection.matched(snapshot, &stored, &condition);
+            let matched = while_locked(snapshot, table, matched).await?;
+            scanned.matched.extend(matched);
         }
         Ok(())
     }
@@ -422,8 +449,7 @@ type TextBuffer = [u8; 36];
 struct RowQuery {
     columns: Vec<usize>,
     xmin: usize,
-    /// One or two integers or timestamps, or a UUID. Ranking rows by them spares the server from
-    /// sorting the payloads. It is empty if the order is unknown.
+    /// The [`decisions::rank_columns`].
     order: Vec<usize>,
     /// The standing that the row has once the worker has confirmed it.
     standing: usize,
@@ -432,10 +458,9 @@ struct RowQuery {
 }
 
 impl RowQuery {
-    /// `order_types` are the types of `table.order`.
     fn new(
         table: &StoredTable,
-        order_types: &[Type],
+        rank_columns: Vec<String>,
         condition: &str,
         was_missing: String,
         value_bytes_max: Option<usize>,
@@ -450,17 +475,6 @@ impl RowQuery {
                     items.len() - 1
                 })
         };
-        let order = match (&table.order_source, order_types) {
-            (EventOrder::Unreliable(..) | EventOrder::CommitTimes | EventOrder::Unknown, _) => {
-                Vec::new()
-            }
-            (_, [Type::UUID | Type::TIMESTAMP | Type::TIMESTAMPTZ]) => table.order.clone(),
-            (_, [_] | [_, _]) if order_types.iter().all(is_integer) => table.order.clone(),
-            _ => vec![format!(
-                "dense_rank() OVER (ORDER BY {})",
-                table.order.join(", ")
-            )],
-        };
         RowQuery {
             columns: table
                 .columns
@@ -468,7 +482,7 @@ impl RowQuery {
                 .map(|column| select(column_sql(&column.name, column.type_oid, value_bytes_max)))
                 .collect(),
             xmin: select("r.xmin".to_owned()),
-            order: order.into_iter().map(&mut select).collect(),
+            order: rank_columns.into_iter().map(&mut select).collect(),
             standing: select(table.standings.sql("true")),
             was_missing: select(was_missing),
             sql: format!(

@@ -1,9 +1,9 @@
 //! Counts the verdicts, and presents them as text or JSON.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
+use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
-use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
@@ -115,8 +115,6 @@ pub(crate) struct Summary {
     pub is_read_from_origin: bool,
     pub lsn: String,
     pub position: Option<String>,
-    /// How long the queries for the rows took.
-    pub scan_time: Duration,
     pub(super) names: EventNames,
     /// The number of `events` for each verdict.
     pub limit: usize,
@@ -169,6 +167,26 @@ impl Summary {
                 )
             }),
         )
+    }
+
+    /// Returns the events whose records were found. All verdicts must have been kept. An entry in
+    /// `outbox_tailer.unverified` stands for all rows with its id and key, so each of them needs a record.
+    pub(crate) fn into_found(self) -> Result<impl Iterator<Item = Result<ComparedEvent>>> {
+        let (names, hasher) = (self.names, RandomState::new());
+        let mut kept = self.kept.into_sorted()?;
+        let (mut found, mut absent) = (Vec::new(), HashSet::new());
+        while let Some([name, verdict, ..]) = kept.pop()? {
+            let (table, [id, key, ..]) = names.get(name)?;
+            let entry = hasher.hash_one((table, id, key));
+            match Verdict::from_stored(verdict as u8) {
+                verdict if verdict.is_found() => found.push((entry, name, verdict)),
+                _ => _ = absent.insert(entry),
+            }
+        }
+        found.retain(|(entry, ..)| !absent.contains(entry));
+        let read =
+            move |(_, name, verdict)| ComparedEvent::read(&names, name, verdict, None, false);
+        Ok(found.into_iter().map(read))
     }
 
     pub(crate) fn count(&self, is_counted: impl Fn(Verdict) -> bool) -> u64 {
@@ -253,7 +271,7 @@ impl fmt::Display for Summary {
             counted(self.duplicates, "duplicate record"),
         )?;
         for (&verdict, &count) in &self.counts {
-            let (class, _, description) = verdict.describe();
+            let (class, description) = (verdict.class(), verdict.explanation());
             writeln!(f, "{count} {}: {description}", label(class))?;
             let mut unnamed = count;
             for event in self.events.iter().filter(|event| event.verdict == verdict) {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use strum::VariantArray;
 
+use crate::core::{Diagnostic, Step, quote::Command};
 use crate::state::standing::Standing;
 
 /// The result for one event, together with its reason.
@@ -80,7 +81,7 @@ impl Verdict {
             Verdict::Pending => (
                 "pending",
                 None,
-                "the worker has not confirmed the event yet; `outbox-tailer status` shows whether it is streaming",
+                "the worker has not confirmed the event yet",
             ),
             Verdict::DifferentValue => different("value", "the record has another value"),
             Verdict::DifferentHeaders => different("headers", "the record has other headers"),
@@ -99,7 +100,7 @@ impl Verdict {
             ),
             Verdict::UnknownOrder => cannot_tell(
                 "order",
-                "the record is there, but no column establishes the commit order of its key; set order in [[outbox]] to a per-key revision number",
+                "the record is there, but no column establishes the commit order of its key",
             ),
             Verdict::OpenTransaction => cannot_tell(
                 "open_transaction",
@@ -146,9 +147,28 @@ impl Verdict {
             ),
             Verdict::Pollers => accounted_for(
                 "pollers",
-                "left to the pollers; no record matches, but theirs can have another format; if consumers lack such an event, run `outbox-tailer backfill --id ID`",
+                "left to the pollers; no record matches, but theirs can have another format",
             ),
         }
+    }
+
+    /// Returns the description, and what an operator can do.
+    pub(crate) fn explanation(self) -> Diagnostic {
+        let step = match self {
+            Verdict::Pending => Some(Step::with(
+                "to see whether it is streaming, run",
+                Command::tailer("status"),
+            )),
+            Verdict::UnknownOrder => Some(Step::new(
+                "set order in [[outbox]] to a per-key revision number",
+            )),
+            Verdict::Pollers => Some(Step::with(
+                "if consumers lack such an event, run",
+                Command::tailer("backfill --id ID"),
+            )),
+            _ => None,
+        };
+        Diagnostic::new(self.describe().2).with_steps(step)
     }
 
     pub(crate) fn class(self) -> &'static str {

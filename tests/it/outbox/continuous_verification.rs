@@ -383,8 +383,7 @@ fn kills_under_load_raise_no_alarm_and_every_event_is_compared_once() {
         env.settings.kafka = format!("delivery = '{delivery}'");
         configure(&mut env, EVERY_SECOND);
         env.init();
-        // The verifier has a low priority. On a busy machine, a heavier load makes each pass longer
-        // than the last.
+        // On a busy machine, a heavier load makes each pass longer than the last.
         let load = Load::start(&env, 2, Duration::from_millis(100));
         let mut worker = env.start_streaming();
         next_pass(&mut env);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
+use crate::deployment::hosted::hide_describe_configs;
 use crate::monitoring::metrics::wait_for_metric;
 use crate::monitoring::status::assert_incomplete;
 use crate::outbox::continuous_verification::{finding, next_pass, unverified_ids};
@@ -15,7 +16,7 @@ use crate::support::released::{self, missing as no_release};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
-use crate::support::worker::with_program;
+use crate::support::worker::{Worker, with_program};
 
 /// More records than a pass looks back.
 const LONG_PARTITION: i64 = 1_200;
@@ -63,6 +64,13 @@ fn wait_pruned_to(env: &mut TestEnv, rows: i64) {
     });
 }
 
+fn wait_until_updates_are_counted(env: &mut TestEnv) {
+    eventually("the updates are counted", || {
+        let updates = "SELECT pg_stat_get_tuples_updated('outbox_event'::regclass)";
+        (env.value::<i64>(updates) > 0).then_some(())
+    });
+}
+
 fn prune_report(env: &TestEnv, arguments: &[&str]) -> Value {
     prune(env, &[&["--json"], arguments].concat()).json()
 }
@@ -79,10 +87,7 @@ fn the_worker_keeps_a_missed_event_on_a_trimmed_topic_until_it_is_repaired() {
     env.sql("BEGIN");
     env.insert_many(1, 60);
     env.sql("UPDATE outbox_event SET revision = revision; COMMIT");
-    eventually("the updates are counted", || {
-        let updates = "SELECT pg_stat_get_tuples_updated('outbox_event'::regclass)";
-        (env.value::<i64>(updates) > 0).then_some(())
-    });
+    wait_until_updates_are_counted(&mut env);
     wait_pruned_to(&mut env, 0);
     for _ in 0..3 {
         next_pass(&mut env);
@@ -182,8 +187,8 @@ fn rows_whose_records_might_have_expired_are_deleted_and_counted() {
     assert!(stored(&mut env).is_empty());
 }
 
-#[apply(test)]
-fn updates_and_rewrites_of_rows_with_old_records_raise_no_alarm() {
+/// Starts a worker whose table has five rows, with records further back than a pass looks.
+fn rows_with_old_records() -> (TestEnv, Worker) {
     let mut env = unjudged(calm());
     // The worker verifies every second, but a foreign key keeps it from deleting the oldest rows.
     prune_in_worker(&mut env);
@@ -194,8 +199,95 @@ fn updates_and_rewrites_of_rows_with_old_records_raise_no_alarm() {
          INSERT INTO holder SELECT event_id FROM outbox_event",
     );
     env.insert(1, LONG_PARTITION);
-    let mut worker = env.start_streaming();
+    let worker = env.start_streaming();
     wait_pruned_to(&mut env, 5);
+    (env, worker)
+}
+
+#[apply(test)]
+fn an_update_that_the_server_has_not_counted_yet_raises_no_alarm() {
+    let (mut env, mut worker) = rows_with_old_records();
+    next_pass(&mut env);
+    // A session reports its statistics only when it is idle.
+    env.sql(
+        "DO $$ DECLARE updater bigint := pg_current_xact_id()::text::bigint; BEGIN
+           UPDATE outbox_event SET revision = revision;
+           WHILE NOT EXISTS (SELECT FROM outbox_tailer.verification WHERE verified_before > updater) LOOP
+             COMMIT; PERFORM pg_sleep(0.1);
+           END LOOP;
+         END $$",
+    );
+    assert_eq!(env.status()["verification"]["unverified_events"], json!({}));
+    assert!(worker.logged("could not be verified").is_empty());
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_reset_of_the_statistics_excuses_no_absence_in_a_table_that_was_updated_long_ago() {
+    let mut env = unjudged(calm());
+    prune_in_worker(&mut env);
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("BEGIN");
+    env.insert_many(1, 60);
+    env.sql("UPDATE outbox_event SET revision = revision; COMMIT");
+    wait_until_updates_are_counted(&mut env);
+    next_pass(&mut env);
+    next_pass(&mut env);
+    worker.stop();
+
+    let missed = miss_event(&mut env);
+    env.sql("SELECT pg_stat_reset()"); // as a crash does
+    let mut worker = env.start_streaming();
+    next_pass(&mut env);
+    assert_eq!(unverified_ids(&env), [&*missed]);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_grant_does_not_let_retention_explain_the_absence_of_a_young_row() {
+    let mut env = unjudged(calm());
+    env.topic.set("retention.ms", "3600000");
+    env.init();
+    env.sql("UPDATE outbox_tailer.audit SET at = at - interval '30 days'");
+    let mut worker = env.start_streaming();
+    env.insert_many(1, 60);
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    worker.stop();
+    delete_records(&env, 0);
+
+    let missed = miss_event(&mut env);
+    env.sql("GRANT SELECT ON outbox_event TO pg_monitor");
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert_eq!(Vec::from_iter(stored(&mut env)), [missed]);
+    worker.stop();
+}
+
+#[apply(test)]
+fn without_the_topic_settings_compaction_explains_an_absence_only_if_the_key_has_a_record() {
+    let mut env = unjudged(calm());
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    hide_describe_configs(&mut env);
+    env.init();
+    miss_event(&mut env);
+    let mut worker = env.start_streaming();
+    // Transaction markers leave a gap in every partition.
+    env.insert_many(1, 60);
+    watermark_passed(&mut env);
+    assert_eq!(prune_report(&env, &["--dry-run"])["missing"], 1);
+
+    env.insert(-1, 1);
+    watermark_passed(&mut env);
+    assert_eq!(prune_report(&env, &["--dry-run"])["without_record"], 1);
+    worker.stop();
+}
+
+#[apply(test)]
+fn updates_and_rewrites_of_rows_with_old_records_raise_no_alarm() {
+    let (mut env, mut worker) = rows_with_old_records();
     for change in [
         "ALTER TABLE outbox_event ADD noise float8 DEFAULT random()",
         "UPDATE outbox_event SET noise = 0",

@@ -1,6 +1,7 @@
 //! `verify` finds and names each kind of discrepancy without false alarms, and `repair` fixes them.
 
 mod changes;
+mod load;
 mod losses;
 
 use std::time::Duration;

@@ -260,6 +260,10 @@ impl Story {
         }
         let committed = labeled_time(", committed at", event.committed_ms).unwrap_or_default();
         let (state, _, description) = state(event);
+        let description = match event.verdict {
+            Some(verdict) => verdict.explanation().to_string(),
+            None => description.to_owned(),
+        };
         writeln!(f, "{committed}\n  {}: {description}", label(state))?;
         if event.has_row && event.verdict == Some(Verdict::Skipped) {
             let mut undo = quote::Command::tailer("backfill").option("--id", id);

@@ -2,18 +2,20 @@
 //!
 //! An UPDATE or a rewrite gives a row a new transaction id, so its record can precede the new ones.
 //! Before an explicit pass reports an event, it therefore searches the whole topic. An implicit pass
-//! looks back only a little, and calls a row missing only if its record cannot be further back.
+//! looks back only a little, and calls a row missing only if the server has counted no such change.
+//! The server counts late and can forget, so a search of the whole topic then precedes the alarm.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::Client;
 
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::outbox::catch_up::wait_until_published;
+use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
 use crate::outbox::verification::records::{RecordScope, RecordSpan};
 use crate::outbox::verification::rows::RowCondition;
@@ -21,14 +23,20 @@ use crate::outbox::verification::summary::{ComparedEvent, Summary};
 use crate::outbox::verification::verdict::Verdict;
 use crate::outbox::verification::{Scope, TRANSACTION_WAIT, compare};
 use crate::state::position::{self, destinations::Destinations};
-use crate::state::unverified::{self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent};
+use crate::state::unverified::{
+    self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent, UnverifiedFilter,
+};
 use crate::state::verification::VerificationMode::{self, Explicit, Implicit};
 use crate::state::verification::VerifiedTable;
+use crate::state::watermark;
 
 /// How long to wait for an idle worker to advance its position, in addition to `worker.idle_interval_ms`.
 const WORKER_WAIT: Duration = Duration::from_secs(60);
 /// How long before an event was listed as missing an implicit pass searches again for its record.
 const RECHECK_BEFORE: Duration = Duration::from_secs(2 * 3600);
+/// The limits of an implicit pass's search of whole topics: its duration, and its records per second.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(600);
+const SEARCH_RATE: u32 = 50_000;
 
 /// The result of a pass.
 #[derive(Default)]
@@ -39,8 +47,6 @@ pub(crate) struct PassReport {
     pub first_unverified: Option<UnverifiedEvent>,
     /// The number of events that have no matching record, and are not known to be missing either.
     pub without_record: u64,
-    /// How long the pass has kept PostgreSQL scanning the outbox tables.
-    pub scan_time: Duration,
 }
 
 pub(super) struct PassTable {
@@ -60,6 +66,9 @@ pub(super) struct Pass<'a> {
     /// The [`VerificationMode::name`] of the slot.
     pub name: &'a str,
     pub rate: u32,
+    /// The limit for each comparison of rows.
+    pub rows_max: Option<u64>,
+    pub timer: &'a ScanTimer,
     pub committed_before: Lsn,
     /// When the server's statistics include every UPDATE of the pass's rows.
     pub counted_at: Instant,
@@ -82,7 +91,7 @@ impl Pass<'_> {
             for span in spans {
                 let rows = listed(Recheck::Repairable);
                 let found = self.compare(&rows, span, false, Verdict::is_found).await?;
-                self.unlist(found).await?;
+                self.unlist(found.into_kept()?).await?;
             }
             self.recheck_rerouted().await?;
         }
@@ -127,21 +136,15 @@ impl Pass<'_> {
             let is_rerouted = |verdict| verdict == Verdict::EarlierTopic;
             let span = self.new_records.clone();
             let rerouted = self.compare(&rows, span, false, is_rerouted).await?;
-            self.unlist(rerouted).await?;
+            self.unlist(rerouted.into_kept()?).await?;
         }
         Ok(())
     }
 
-    /// Deletes the entries of the events that a comparison has kept.
-    async fn unlist(&self, summary: Summary) -> Result<()> {
-        let mut kept = summary.into_kept()?.peekable();
-        while kept.peek().is_some() {
-            let events = kept.by_ref().take(BATCH);
-            let entries = events.map(|event| Ok(self.entry(event?)));
-            let entries = entries.collect::<Result<Vec<_>>>()?;
-            unverified::delete(self.client, self.name, &entries).await?;
-        }
-        Ok(())
+    /// Deletes the entries of the events, and returns the number of events.
+    async fn unlist(&self, events: impl Iterator<Item = Result<ComparedEvent>>) -> Result<u64> {
+        let entries = events.map(|event| Ok(self.entry(event?)));
+        unverified::delete_all(self.client, self.name, entries).await
     }
 
     /// Returns where the record of an event can be that was listed at `listed_at` or later.
@@ -165,6 +168,7 @@ impl Pass<'_> {
         let is_complete = summary.is_read_from_origin;
         // Whether a row without a record is missing, by table. It is determined when needed.
         let mut is_conclusive = vec![is_complete.then_some(true); self.tables.len()];
+        let (listed_since, _) = watermark::observe(self.client).await?;
         let mut entries = Vec::new();
         for event in summary.into_kept()? {
             let event = event?;
@@ -197,7 +201,39 @@ impl Pass<'_> {
                 entries.clear();
             }
         }
-        unverified::store(self.client, self.name, &entries).await
+        unverified::store(self.client, self.name, &entries).await?;
+        if self.mode == Implicit && !is_complete && self.report.unverified_events > 0 {
+            self.search_whole_topics(listed_since).await?;
+        }
+        Ok(())
+    }
+
+    /// Unlists those of the events that transactions from `xid` on have listed as missing whose records
+    /// are anywhere in their topics. If the search fails or takes too long, they all stay missing.
+    async fn search_whole_topics(&mut self, xid: i64) -> Result<()> {
+        let Pass { client, name, .. } = *self;
+        let listed = Recheck::MissingSince(xid);
+        let rows = |table: &StoredTable| listed.rows(name, table.oid, &table.id, &table.key);
+        let mut scope = self.scope(&rows, RecordSpan::Whole, false, |_| true);
+        scope.records.rate = Some(self.rate.max(SEARCH_RATE));
+        let late = |_| Err(Error::transient("the topics are too long"));
+        let searched = timeout(SEARCH_TIMEOUT, compare(self.config, scope)).await;
+        let summary = match searched.unwrap_or_else(late) {
+            Ok(summary) => summary,
+            Err(e) => {
+                let why = e.line();
+                tracing::warn!("could not search the whole topics for missing events: {why}");
+                return Ok(());
+            }
+        };
+        let found = self.unlist(summary.into_found()?).await?;
+        let report = &mut self.report;
+        report.unverified_events = report.unverified_events.saturating_sub(found);
+        let (_, mut first) = UnverifiedFilter::default()
+            .select(client, name, 1, false)
+            .await?;
+        report.first_unverified = first.pop().filter(|_| report.unverified_events > 0);
+        Ok(())
     }
 
     /// Confirms [`PassTable::has_original_xids`] once the statistics have caught up.
@@ -253,14 +289,26 @@ impl Pass<'_> {
     }
 
     async fn compare(
-        &mut self,
+        &self,
         rows: RowCondition<'_>,
         span: RecordSpan,
         looks_back: bool,
         keep: fn(Verdict) -> bool,
     ) -> Result<Summary> {
-        let scope = Scope {
+        compare(self.config, self.scope(rows, span, looks_back, keep)).await
+    }
+
+    fn scope<'s>(
+        &'s self,
+        rows: RowCondition<'s>,
+        span: RecordSpan,
+        looks_back: bool,
+        keep: fn(Verdict) -> bool,
+    ) -> Scope<'s> {
+        Scope {
             condition: Some(rows),
+            rows_max: self.rows_max,
+            timer: Some(self.timer),
             committed_before: Some(self.committed_before),
             records: RecordScope {
                 span,
@@ -271,10 +319,7 @@ impl Pass<'_> {
             wait: TRANSACTION_WAIT,
             keep: Some(keep),
             ..Scope::default()
-        };
-        let summary = compare(self.config, scope).await?;
-        self.report.scan_time += summary.scan_time;
-        Ok(summary)
+        }
     }
 
     fn entry(&self, event: ComparedEvent) -> UnverifiedEvent {
