@@ -17,7 +17,9 @@ use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::state::deletes::unexplained_deletes;
 use crate::state::verification::{self, VerificationMode};
-use crate::state::{not_streamed, position::PositionRow, quarantine, recovery::RecoveryFacts};
+use crate::state::{
+    not_streamed, position::PositionRow, quarantine, recovery::RecoveryFacts, watermark,
+};
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -61,6 +63,13 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
             "nothing, if these events were delivered in another way or are not wanted",
             hint,
         );
+    }
+
+    if purpose == Purpose::Run
+        && let Some(found) = watermark::check_age(client, config).await?
+    {
+        let needed = "rows that are less than 2^32 transactions old";
+        findings.explain(Note::NeverPruned, &found, needed);
     }
 
     if let Err(missing) = verification::check(client, config).await {

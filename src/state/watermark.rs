@@ -11,7 +11,8 @@
 use std::time::{Duration, SystemTime};
 
 use super::{forks::full_xid, notes::NoteKind};
-use crate::core::Lsn;
+use crate::config::Config;
+use crate::core::{Diagnostic, Lsn};
 use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
 
@@ -75,6 +76,28 @@ pub(crate) async fn has_copies(client: &impl Query, slot: &str) -> Result<bool> 
     );
     let notes = NoteKind::Origin.prefix(slot);
     client.one(READ, &sql, &[&slot, &notes]).await
+}
+
+/// Says so if nothing has pruned for 2^31 transactions. After 2^32, an old row's `xmin` appears to be
+/// recent: see [`is_older`].
+pub(crate) async fn check_age(client: &impl Query, config: &Config) -> Result<Option<Diagnostic>> {
+    if config.prune.retention.is_some() {
+        return Ok(None);
+    }
+    let sql = format!(
+        "SELECT coalesce(max(taken_at) > (SELECT coalesce(max(at), '-infinity') FROM outbox_tailer.audit WHERE action = 'prune'), false)
+         FROM outbox_tailer.watermark w
+         WHERE {} AND pg_snapshot_xmax(pg_current_snapshot())::text::bigint - pg_snapshot_xmin(snapshot)::text::bigint >= 2147483648",
+        is_own()
+    );
+    let slot = &config.postgres.slot;
+    let notes = NoteKind::Origin.prefix(slot);
+    let is_old: bool = client.one(READ, &sql, &[slot, &notes]).await?;
+    Ok(is_old.then(|| {
+        Diagnostic::new("nothing has pruned the outbox for 2^31 transactions")
+            .with_detail("after 2^32, old rows can appear to be new, so a recovery repeats their expired events, and verification calls them missing")
+            .with_hint("set prune.retention")
+    }))
 }
 
 /// Returns the `xmin` and the LSN of a watermark without recording it.
