@@ -54,17 +54,7 @@ impl NumberGaps {
         let (Some(_), [number]) = (&table.number_header, &*table.order) else {
             return Ok(NumberGaps::default());
         };
-        let is_kept = table.standings.any("true", |standing| match standing {
-            Standing::Parked
-            | Standing::Skipped
-            | Standing::PartialDeadLetter
-            | Standing::Pollers
-            | Standing::NotStreamed
-            | Standing::DeadLetter
-            | Standing::Bypassed
-            | Standing::Disputed => true,
-            Standing::Polled | Standing::Unproven | Standing::Acknowledged => false,
-        });
+        let is_kept = is_kept(table);
         // If most numbers are not their predecessor plus one, the column is not a per-key counter,
         // and no gaps are reported.
         let sql = format!(
@@ -186,19 +176,44 @@ pub(crate) fn range_text(from: i64, to: i64) -> String {
     }
 }
 
+/// Returns the SQL condition that `prune` keeps row `r` although it deletes later ones.
+fn is_kept(table: &StoredTable) -> String {
+    table.standings.any("true", |standing| match standing {
+        Standing::Parked
+        | Standing::Skipped
+        | Standing::PartialDeadLetter
+        | Standing::Pollers
+        | Standing::NotStreamed
+        | Standing::DeadLetter
+        | Standing::Bypassed
+        | Standing::Disputed => true,
+        Standing::Polled | Standing::Unproven | Standing::Acknowledged => false,
+    })
+}
+
 /// Returns whether the `order` column counts each key's events, so that a missing number is a
-/// missing event. That is assumed if fewer than a quarter of the stored events skip a number.
+/// missing event. `is_covered` is the SQL condition that the slot has streamed past row `r`.
+///
+/// That is assumed if no delivered row skips a number. If no delivered row has a predecessor to show
+/// that, fewer than a quarter of all rows may skip one.
 pub(crate) async fn numbers_consecutively(
     client: &impl Query,
     table: &StoredTable,
+    is_covered: &str,
 ) -> Result<bool> {
     let [number] = &*table.order else {
         return Ok(false);
     };
+    let is_delivered = table.standings.any(is_covered, |standing| {
+        matches!(standing, Standing::Acknowledged | Standing::Polled)
+    });
     let sql = format!(
-        "SELECT count(*) FILTER (WHERE step > 1) * 4 < count(step)
-         FROM (SELECT {number}::bigint - lag({number}::bigint) OVER (PARTITION BY {} ORDER BY {number}) AS step FROM {}) steps",
-        table.key, table.from
+        "SELECT coalesce(bool_and(step <= 1) FILTER (WHERE is_proven), count(*) FILTER (WHERE step > 1) * 4 < count(step))
+         FROM (SELECT {number}::bigint - lag({number}::bigint) OVER events AS step, {is_delivered} AND NOT lag({}) OVER events AS is_proven
+               FROM {} WINDOW events AS (PARTITION BY {} ORDER BY {number})) steps",
+        is_kept(table),
+        table.from,
+        table.key
     );
     client.one(READ_TABLE, &sql, &[]).await
 }

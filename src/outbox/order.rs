@@ -68,7 +68,7 @@ impl fmt::Display for EventOrder {
             }
             EventOrder::Unreliable(column, why) => write!(
                 f,
-                "column {column} is configured to order the events of each key, but {why}; {ORDER_HINT}"
+                "column {column} is configured to order the events of each key, but {why}"
             ),
             EventOrder::Column(column) => write!(
                 f,
@@ -81,7 +81,7 @@ impl fmt::Display for EventOrder {
             ),
             EventOrder::CommitTimes => write!(
                 f,
-                "commit timestamps order the events of each key, but only if no row is updated and no two events of a key are written in one transaction; {ORDER_HINT}"
+                "commit timestamps order the events of each key, but only if no row is updated and no two events of a key are written in one transaction"
             ),
             EventOrder::Chosen(order) => write!(
                 f,
@@ -89,7 +89,7 @@ impl fmt::Display for EventOrder {
             ),
             EventOrder::Unknown => write!(
                 f,
-                "no column orders the events of each key, so several missing events of a key need `outbox-tailer recover --order-by`, whose order is not certain; {ORDER_HINT}"
+                "no column orders the events of each key, so several missing events of a key need `outbox-tailer recover --order-by`, whose order is not certain"
             ),
         }
     }

@@ -61,7 +61,7 @@ impl StoredTable {
             }
             // Only a warning: the application may supply better values than the default.
             EventOrder::Unreliable(..) => {
-                tracing::warn!("table {}: {}", self.name, self.order_source);
+                tracing::warn!("table {}: {}; {ORDER_HINT}", self.name, self.order_source);
                 Ok(())
             }
             EventOrder::Column(_) | EventOrder::PrimaryKey(_) => {
@@ -103,22 +103,23 @@ impl StoredTable {
         condition: &str,
         is_wanted: impl Fn(Digest) -> bool,
     ) -> Result<()> {
-        // A unique index can guarantee that no two events of a key have the same order value.
-        let sql = "SELECT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = $1 AND i.indisunique AND i.indpred IS NULL AND i.indexprs IS NULL
-                     AND (SELECT bool_and(a.attnotnull AND a.attname::text = ANY ($2::text[])) FROM pg_attribute a
-                          WHERE a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey::int2[])))";
-        let mut columns = self.order_source.columns().to_vec();
-        columns.push(self.columns[self.key_at].name.clone());
-        if transaction
-            .one(READ_TABLE, sql, &[&self.oid, &columns])
-            .await?
-        {
+        if self.has_unique_order(transaction).await? {
             return Ok(());
         }
         let columns = self.order.join(", ");
         let sort_key = format!("CASE WHEN num_nulls({columns}) = 0 THEN ROW({columns})::text END");
         self.check_sort_key(transaction, &sort_key, condition, is_wanted)
             .await
+    }
+
+    /// Returns whether an index guarantees that no two rows of a key have the same order value.
+    pub(crate) async fn has_unique_order(&self, client: &impl Query) -> Result<bool> {
+        let sql = "SELECT EXISTS (SELECT FROM pg_index i WHERE i.indrelid = $1 AND i.indisunique AND i.indisvalid AND i.indpred IS NULL AND i.indexprs IS NULL
+                     AND (SELECT bool_and(a.attnotnull AND a.attname::text = ANY ($2::text[])) FROM pg_attribute a
+                          WHERE a.attrelid = i.indrelid AND a.attnum = ANY (i.indkey::int2[])))";
+        let mut columns = self.order_source.columns().to_vec();
+        columns.push(self.columns[self.key_at].name.clone());
+        client.one(READ_TABLE, sql, &[&self.oid, &columns]).await
     }
 
     /// Fails if a key has several events and their values of the SQL expression `sort_key` are

@@ -18,6 +18,8 @@ use crate::state::watermark::Watermark;
 /// The newest watermark that the position has passed, which proves that older rows were delivered.
 pub(crate) struct PassedWatermark {
     watermark: Watermark,
+    /// A time before which the watermark covers every transaction that had begun, if one is known.
+    pub covers_until: Option<SystemTime>,
     /// A time before which no event that the watermark does not cover was published, if one is
     /// known.
     pub since: Option<SystemTime>,
@@ -39,12 +41,11 @@ impl PassedWatermark {
         // The watermark proves nothing about transactions that were open when it was taken. Before
         // the first of those began, none of their events or later ones can have been published.
         let taken_at = watermark.proves_all_until(client, slot).await?;
-        let since = taken_at
-            .filter(|_| reattached.is_empty())
-            .map(|taken_at| taken_at - CLOCK_SKEW);
+        let covers_until = taken_at.map(|taken_at| taken_at - CLOCK_SKEW);
         Ok(Some(PassedWatermark {
             watermark,
-            since,
+            covers_until,
+            since: covers_until.filter(|_| reattached.is_empty()),
             reattached,
         }))
     }

@@ -16,7 +16,7 @@ use crate::recovery::plan::RecoveryPlan;
 #[derive(Debug)]
 pub(super) struct Doubt {
     reason: Decline,
-    /// The finding, with counts. Its hints are the operator's choices.
+    /// The finding, with counts. Its steps are the operator's choices.
     finding: Diagnostic,
     stops: Stops,
 }
@@ -130,10 +130,7 @@ fn problem(reason: Decline) -> &'static str {
 pub(super) fn declined(reason: Decline, evidence: Option<Diagnostic>) -> Error {
     let mut error = Error::refusal(Refusal::Gap, problem(reason));
     if let Some(evidence) = evidence {
-        error = evidence
-            .hint()
-            .into_iter()
-            .fold(error.because(evidence.cause()), Error::with_hint);
+        error = error.because(evidence.cause()).with_steps(evidence.steps());
     }
     error.with_detail(json!({ DECLINED: reason.name() }))
 }

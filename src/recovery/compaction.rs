@@ -1,5 +1,8 @@
 //! Finds the missing events that must not be published to a compacted topic, because their key has
 //! a later record there. Consumers would take such an event for the key's latest state.
+//!
+//! A low rank alone does not show that an event is old. With a sequence, it can have committed after
+//! the delivered one. With a revision, its key can have been deleted and created again.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -8,17 +11,19 @@ use tokio_postgres::Transaction;
 use crate::error::Result;
 use crate::outbox::reading::{self, Scan};
 use crate::outbox::records::{Digest, digest_of};
-use crate::outbox::{order::EventOrder, rows::StoredTable, unproven::PassedWatermark};
+use crate::outbox::{order::EventOrder, rows::StoredTable};
 use crate::recovery::{deliveries::Delivery, rows::OutboxRows, topics::TopicSearch};
 use crate::state::standing::Standing;
 
 /// The missing events whose key has a later record.
 #[derive(Default)]
 pub(super) struct Superseded {
+    /// The events that might be old, and that come first by a revision which cannot be repeated.
     pub certain: Vec<Digest>,
-    /// The events that a sequence puts first, and that no watermark can show to be old or new.
+    /// The other events that might be old, and that come first.
     pub probable: Vec<Digest>,
-    /// By topic, the events for which the topic's cleanup policy or the order is unknown.
+    /// By topic, the events for which the topic's cleanup policy or the order is unknown, and
+    /// those that come first although they appear to be new.
     pub possible: BTreeMap<String, Vec<Digest>>,
 }
 
@@ -38,6 +43,8 @@ struct KeyRows {
     missing: Vec<(Rank, Digest)>,
     /// The highest rank of a delivered row, if there is one.
     delivered: Option<Rank>,
+    /// The highest rank of a row that the watermark covers.
+    acknowledged: Rank,
 }
 
 impl Superseded {
@@ -56,9 +63,11 @@ impl Superseded {
         }
         let mut compacted = HashMap::<_, _>::from_iter(topics);
         compacted.retain(|_, topic| topic.is_compacted != Some(false));
-        let may_be_old =
+        let renewed =
             (compacted.values()).flat_map(|topic| topic.rewritten.iter().chain(&topic.updated));
-        let may_be_old = HashSet::<&Digest>::from_iter(may_be_old);
+        let renewed = HashSet::<&Digest>::from_iter(renewed);
+        let passed = compacted.values().flat_map(|topic| &topic.passed);
+        let passed = HashSet::<&Digest>::from_iter(passed);
         for (at, table) in rows.tables.iter().enumerate() {
             if !(compacted.keys()).any(|topic| table.topic.may_route_to(topic)) {
                 continue;
@@ -67,17 +76,22 @@ impl Superseded {
                 table.order_source,
                 EventOrder::Configured { .. } | EventOrder::Column(_) | EventOrder::PrimaryKey(_)
             );
-            // With a sequence, a row of the gap can precede a delivered one, and yet commit later.
-            let is_commit_order = table.order_source.is_revision();
+            let is_revision = table.order_source.is_revision();
+            let is_commit_order = is_revision && table.has_unique_order(transaction).await?;
             let mut judge = |by_topic: HashMap<String, KeyRows>| {
                 for (topic, of_key) in by_topic {
                     let is_known = is_ordered && topics[&topic].is_compacted.is_some();
-                    found.add(&topic, of_key, |event| match (is_known, is_commit_order) {
-                        (true, true) => Confidence::Certain,
-                        (true, false) if !is_proven || may_be_old.contains(&event) => {
-                            Confidence::Probable
+                    let acknowledged = of_key.acknowledged;
+                    found.add(&topic, of_key, |event, rank| {
+                        // A revision that was streamed after the watermark exceeds those before it.
+                        let may_be_streamed =
+                            is_revision && passed.contains(&event) && Some(rank) > acknowledged;
+                        let may_be_old = !is_proven || renewed.contains(&event) || may_be_streamed;
+                        match (is_known && may_be_old, is_commit_order) {
+                            (true, true) => Confidence::Certain,
+                            (true, false) => Confidence::Probable,
+                            (false, _) => Confidence::Possible,
                         }
-                        _ => Confidence::Possible,
                     });
                 }
             };
@@ -96,6 +110,9 @@ impl Superseded {
                 };
                 let (event, rank, is_acknowledged) = (digest_of(&row, 0), row.get(1), row.get(2));
                 let of_key = by_topic.entry(label.topic).or_default();
+                if is_acknowledged {
+                    of_key.acknowledged = of_key.acknowledged.max(rank);
+                }
                 match (is_acknowledged, rows.events.of(event)) {
                     (true, _) | (_, Some(Delivery::Delivered)) => {
                         of_key.delivered = of_key.delivered.max(Some(rank));
@@ -110,14 +127,14 @@ impl Superseded {
     }
 
     /// `judge` is asked about the events whose rank is below that of a delivered one.
-    fn add(&mut self, topic: &str, of_key: KeyRows, judge: impl Fn(Digest) -> Confidence) {
+    fn add(&mut self, topic: &str, of_key: KeyRows, judge: impl Fn(Digest, i64) -> Confidence) {
         let Some(delivered) = of_key.delivered else {
             return;
         };
         for (rank, event) in of_key.missing {
             let confidence = match rank.zip(delivered) {
                 Some((rank, delivered)) if rank > delivered => continue,
-                Some((rank, delivered)) if rank < delivered => judge(event),
+                Some((rank, delivered)) if rank < delivered => judge(event, rank),
                 _ => Confidence::Possible,
             };
             let events = match confidence {
@@ -134,7 +151,7 @@ impl Superseded {
 /// It selects the digest, the [`Rank`], whether the row is acknowledged, and `label`.
 fn select(rows: &OutboxRows<'_>, table: &StoredTable, label: &str) -> String {
     let StoredTable { from, key, .. } = table;
-    let is_covered = (rows.passed.as_ref()).map_or("false".into(), PassedWatermark::covers);
+    let is_covered = rows.is_covered();
     let is_acknowledged =
         (table.standings).any(&is_covered, |standing| standing == Standing::Acknowledged);
     let order = match table.order_source.columns() {

@@ -3,8 +3,9 @@
 use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
+use crate::core::quote::{self, Command};
 use crate::core::recovery::{Decline, Evidence, approve};
-use crate::core::{Diagnostic, fork::HistoryLoss, plural::counted_as, quote};
+use crate::core::{Diagnostic, Step, fork::HistoryLoss, plural::counted_as, step::Role};
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::registry::RegistryErrorKind;
 use crate::outbox::gaps::numbers_consecutively;
@@ -59,7 +60,7 @@ impl Examination<'_, '_> {
                 && let Some(found) =
                     find_departed(self.transaction, &row.descriptor, self.now, passed).await?
             {
-                assessment.add(Doubt::new(Decline::DeletedRows, found));
+                assessment.add(self.doubt_departed(found));
             }
             self.check_bypassed_rows(assessment).await?;
             let filtered = updated_out_of_filter(self.rows, client, self.transaction).await?;
@@ -181,6 +182,19 @@ impl Examination<'_, '_> {
         Ok(())
     }
 
+    /// Makes the command stop if a partition can be attached again. Afterwards, nothing could tell its
+    /// missing events from the delivered ones.
+    fn doubt_departed(&self, mut found: Diagnostic) -> Doubt {
+        let plan = self.rows.plan;
+        let is_settled = found.steps().is_empty() || plan.args.unproven.omit_unproven;
+        if !is_settled && plan.automatic.is_none() {
+            let omit =
+                "or, to leave its events unpublished without any record, add --omit-unproven";
+            found = found.with_step(Step::new(omit).lossy());
+        }
+        Doubt::new(Decline::DeletedRows, found).needs_choice(is_settled)
+    }
+
     /// Returns whether `handover` has ended the stream, which explains another database.
     fn is_sealed(&self) -> bool {
         (self.rows.plan.row.as_ref()).is_some_and(|row| row.seal.is_some())
@@ -201,7 +215,10 @@ impl Examination<'_, '_> {
                         "this database is a copy, and would publish to the topics of the original",
                     )
                     .with_hint("if you meant the original, correct postgres.url")
-                    .with_hint("to publish from this copy from now on, add --accept-identity"),
+                    .with_step(
+                        Step::new("to publish from this copy from now on, add --accept-identity")
+                            .lossy(),
+                    ),
                 false => found,
             };
             assessment.add(Doubt::new(Decline::OtherDatabase, found).needs_choice(!is_copy));
@@ -216,11 +233,17 @@ impl Examination<'_, '_> {
             && plan.row.as_ref().is_some_and(|row| row.seal.is_none())
             && watermark::has_copies(self.transaction, slot).await?
         {
-            let found = Diagnostic::new("logical replication or a dump has copied the watermarks")
-                .with_detail("copied events whose records have expired are published again")
-                .with_hint(
-                    "to avoid that, run `outbox-tailer handover --seal` against the old server",
-                );
+            let found = Diagnostic::new(
+                "logical replication, a dump or pg_repack has copied the watermarks",
+            )
+            .with_detail("copied events whose records have expired are published again")
+            .with_step(
+                Step::with(
+                    "to avoid that after a move, run",
+                    Command::tailer("handover --seal"),
+                )
+                .followed_by(" against the old server"),
+            );
             assessment.add(Doubt::new(Decline::UnknownDelivery, found));
         }
         Ok(())
@@ -294,7 +317,7 @@ impl Examination<'_, '_> {
             // A key's first event need not have the number 1.
             let mut missing = self.report.missing.iter();
             if let Some(gap) = missing.find(|gap| gap.table == table.name && gap.from > 1)
-                && numbers_consecutively(self.transaction, table).await?
+                && numbers_consecutively(self.transaction, table, &self.rows.is_covered()).await?
             {
                 return Ok(Some(Diagnostic::new(format!(
                     "event number {} of key {} is neither in table {} nor in Kafka",
@@ -341,8 +364,10 @@ impl Examination<'_, '_> {
         }
         let found = unexplained_deletes(self.transaction, &self.rows.oids()).await?;
         Ok(found.first().map(|deletes| {
-            Diagnostic::new(deletes.to_string()).with_hint(format!(
-                "once nothing but prune deletes rows, a superuser can allow later automatic recoveries with `SELECT pg_stat_reset_single_table_counters({})`", deletes.oid))
+            let reset = format!("SELECT pg_stat_reset_single_table_counters({})", deletes.oid);
+            let lead = "once nothing but prune deletes rows, a superuser can allow later automatic recoveries with";
+            let step = Step::with(lead, Command::sql(&reset)).by(Role::Superuser);
+            Diagnostic::new(deletes.to_string()).with_step(step.giving_up("discards this evidence"))
         }))
     }
 

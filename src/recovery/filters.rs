@@ -76,7 +76,7 @@ pub(super) async fn updated_out_of_filter(
             table.name
         ));
         findings.push(finding.with_detail("recover does not publish such rows").with_hint(
-            "if the application changes the filter's columns, check whether Kafka has these events, and insert the missing ones again",
+            "if the application changes the filter's columns, check whether Kafka has these events, and insert the missing ones again unless a compacted topic has a later event of their key",
         ));
     }
     Ok(findings)

@@ -25,7 +25,7 @@ use crate::postgres::{
     catalog::event::{has_updates, output},
 };
 use crate::recovery::sightings::{Candidate, Sightings};
-use crate::recovery::{assessment::Assessment, uncertain::Decision};
+use crate::recovery::{assessment::Assessment, omissions::SafeBound, uncertain::Decision};
 use crate::recovery::{
     deliveries::Delivery, report::RecoveryReport, rows::OutboxRows, topics::Findings,
 };
@@ -89,7 +89,11 @@ pub(super) async fn find_missing(
             .extend(gaps.missing(&table.name, has_all_records));
     }
     report.delivered = search.rows.events.delivered();
+    let covered = (search.rows.passed.as_ref()).filter(|_| !plan.has_unstreamed_relation(now));
+    let safe_bound =
+        SafeBound::new(transaction, covered.and_then(|passed| passed.covers_until)).await?;
     let decision = Decision {
+        safe_bound,
         has_lost_proof: plan.has_lost_proof(now),
         has_start: search.since.is_some(),
         unidentifiable: search.unidentifiable,
@@ -151,8 +155,14 @@ impl Search<'_, '_> {
         let event = &stored.standings.event;
         let is_sealed = sealed.as_deref().unwrap_or("false");
         let any_value = any_value(self.rows, stored);
+        let has_pollers = stored.standings.owner_column.is_some();
+        let is_counted = format!("SELECT {}", has_updates("$1::oid"));
+        let is_counted = is_checked
+            && transaction
+                .one(READ_TABLE, &is_counted, &[&stored.oid])
+                .await?;
         let [is_passed, is_rewritten, is_updated] = match is_checked {
-            true => may_be_published(self.rows, stored),
+            true => may_be_published(self.rows, stored, is_counted),
             false => ["false"; 3].map(String::from),
         };
         let (labels, found) = (&mut self.rows.labels[table], &mut self.found);
@@ -216,9 +226,11 @@ impl Search<'_, '_> {
                 event,
             }));
             let topic = found.topics.entry(label.topic).or_default();
+            topic.unproven.push(event);
             topic.passed.extend(is_passed.then_some(event));
             topic.rewritten.extend(is_rewritten.then_some(event));
             topic.updated.extend(is_updated.then_some(event));
+            topic.has_counted_updates |= is_counted && !has_pollers;
         }
         if !nameless.is_empty() && is_checked {
             self.unidentifiable.push((stored.name.clone(), nameless));
@@ -257,7 +269,7 @@ impl Search<'_, '_> {
         let mut with_losses = Vec::new();
         for (table, gaps) in self.rows.tables.iter().zip(&mut self.found.gaps) {
             if !gaps.missing(&table.name, false).is_empty()
-                && numbers_consecutively(self.transaction, table).await?
+                && numbers_consecutively(self.transaction, table, &self.rows.is_covered()).await?
             {
                 with_losses.push(table);
             }
@@ -269,7 +281,8 @@ impl Search<'_, '_> {
             // Repeating an updated row would break `exactly_once`, or roll a compacted key back.
             let is_strict = self.rows.config.kafka.exactly_once || topic.is_compacted == Some(true);
             let may_be_old = topic.rewritten.iter().any(has_no_record)
-                || is_strict && topic.updated.iter().any(has_no_record);
+                || (is_strict || topic.has_counted_updates)
+                    && topic.updated.iter().any(has_no_record);
             topic.is_incomplete && (with_losses.contains(*name) || may_be_old)
         });
         self.compare(in_doubt.map(|(name, _)| name.clone()).collect(), None)
@@ -435,30 +448,24 @@ fn any_value(rows: &OutboxRows<'_>, table: &StoredTable) -> String {
 }
 
 /// Returns the SQL conditions for the fields `passed`, `rewritten` and `updated` of a `TopicSearch`.
-fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable) -> [String; 3] {
-    let exactly_once = rows.config.kafka.exactly_once;
-    let is_older = position::is_older_than_position(&rows.config.postgres.slot);
-    let is_passed = format!(
-        "({exactly_once} AND ({} OR {is_older}))",
-        rows.is_witness_ahead
-    );
+/// `is_counted`: PostgreSQL has counted updates of the table.
+fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable, is_counted: bool) -> [String; 3] {
+    let is_passed = position::is_older_than_position(&rows.config.postgres.slot);
     // Rows that a watermark still covers show that a rewrite has kept `xmin`, as VACUUM FULL does.
     let is_rewritten = format!(
         "CASE WHEN EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND age(c.xmin) BETWEEN 0 AND age(r.xmin))
               THEN r.tableoid NOT IN (SELECT DISTINCT r.tableoid FROM {} WHERE {}) ELSE false END",
         table.from,
-        rows.passed.as_ref().map_or("false".into(), PassedWatermark::covers)
+        rows.is_covered()
     );
-    // The updates of pollers say nothing about the rows that the stream owns. A promoted server has
-    // counted none of its primary's.
+    // A promoted server has counted none of its primary's updates, and a crash resets the counts.
     let is_updated = format!(
-        "({} AND ({} OR {} OR {}))",
+        "({is_counted} OR {} AND ({} OR {}))",
         table.standings.owner_column.is_none(),
         rows.was_promoted,
         rows.passed
             .as_ref()
-            .map_or("false".into(), PassedWatermark::precedes_statistics),
-        has_updates(&format!("{}::oid", table.oid))
+            .map_or("false".into(), PassedWatermark::precedes_statistics)
     );
     [is_passed, is_rewritten, is_updated]
 }

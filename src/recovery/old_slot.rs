@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use postgres_protocol::escape::escape_literal;
 use tokio_postgres::{Client, Transaction};
 
 use crate::config::{Config, DroppedTable};
-use crate::core::{Diagnostic, Lsn, plural::counted_as};
+use crate::core::quote::{self, Command};
+use crate::core::{Diagnostic, Lsn, Step, plural::counted_as};
 use crate::error::{Destructive, Refusal, Result};
 use crate::outbox::{reading::READ_TABLE, slot_changes};
 use crate::output::note;
@@ -123,10 +123,11 @@ pub(super) async fn check<'a>(
         let condition = "to keep the slot, so that the worker publishes what it still holds";
         diagnostic = Destructive::AcceptGap.suggest(diagnostic, condition);
     }
-    Ok(Err(diagnostic.with_hint(format!(
-        "or, to discard the deleted events and publish those in the table, drop the slot with `SELECT pg_drop_replication_slot({})`, and run this command again",
-        escape_literal(slot)
-    ))))
+    let drop = format!("SELECT pg_drop_replication_slot({})", quote::literal(slot));
+    let lead =
+        "or, to discard the deleted events and publish those in the table, drop the slot with";
+    let step = Step::with(lead, Command::sql(&drop)).followed_by(", and run this command again");
+    Ok(Err(diagnostic.with_step(step.lossy())))
 }
 
 /// Returns the configuration in which every recorded table that is not recovered from counts as

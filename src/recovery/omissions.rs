@@ -1,13 +1,14 @@
 //! The operator's choices for events that might have been published before their topic lost them.
 
 use std::fmt::Write as _;
+use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Transaction;
 
 use crate::config::TableConfig;
 use crate::core::event::Time;
-use crate::core::quote;
+use crate::core::{Step, quote};
 use crate::error::{Error, Result};
 use crate::outbox::reading::{self, READ_TABLE};
 use crate::outbox::{records::Digest, rows::StoredTable};
@@ -32,11 +33,44 @@ pub struct UnprovenOptions {
     pub since_column: Option<String>,
 }
 
-/// The hint for events that an operator can only publish or omit.
-pub(super) const CHOICES: &str = "to publish all such events at the risk of duplicates, add --repeat-unproven; or, to leave them unpublished and listed in outbox_tailer.not_streamed until you have examined them, add --omit-unproven";
+/// Returns the steps for events that an operator can only publish or omit.
+pub(super) fn choices(may_be_compacted: bool) -> [Step; 2] {
+    let omit = "to leave them unpublished and listed in outbox_tailer.not_streamed until you have examined them, add --omit-unproven";
+    let steps = match may_be_compacted {
+        true => [
+            omit.to_owned(),
+            "or, only if they are new, because an old event would roll its key back in a compacted topic, add --repeat-unproven".to_owned(),
+        ],
+        false => [
+            "to publish all such events at the risk of duplicates, add --repeat-unproven".to_owned(),
+            format!("or, {omit}"),
+        ],
+    };
+    steps.map(|text| Step::new(text).lossy())
+}
 
-/// The hint that precedes [`CHOICES`] for events that might have expired.
-pub(super) const BOUND_CHOICE: &str = "to publish only those from a time or number on, add --since";
+/// A value for `--since` that precedes every transaction of the gap, if a watermark provides one.
+pub(super) struct SafeBound(Option<String>);
+
+impl SafeBound {
+    pub(super) async fn new(client: &impl Query, time: Option<SystemTime>) -> Result<Self> {
+        let sql = "SELECT to_char($1::timestamptz AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI') || 'Z'";
+        Ok(SafeBound(client.one("format a time", sql, &[&time]).await?))
+    }
+
+    /// Returns the step that precedes the [`choices`] for events that might have expired.
+    pub(super) fn step(&self) -> Step {
+        match &self.0 {
+            Some(time) => Step::new(format!(
+                "to publish only the recent ones, name a column with the time of the insert in --since-column, and add {}",
+                quote::option("--since", time)
+            ))
+            .giving_up("misses no transaction that took less than an hour, but repeats the events since then whose records are gone"),
+            None => Step::new("to publish only those from a time or number on, add --since with a value from before any transaction of the gap began")
+                .giving_up("counts the earlier events as delivered"),
+        }
+    }
+}
 
 impl UnprovenOptions {
     /// Returns the SQL condition for the rows that precede `--since`, if that is set. Fails if the
@@ -60,7 +94,9 @@ impl UnprovenOptions {
         let probe = format!("SELECT FROM {} WHERE {condition} LIMIT 0", table.from);
         match client.script(READ_TABLE, &probe).await {
             // PostgreSQL would silently ignore the zone.
-            Ok(()) if has_time_zone(since) && is_local_time(client, table, column).await? => {
+            Ok(())
+                if has_time_zone(since) && has_type(client, table, column, "timestamp").await? =>
+            {
                 Err(unusable()
                     .because(format!("column {} has no time zone", quote::value(column)))
                     .with_hint("omit the zone, and give the time as the column stores it"))
@@ -77,6 +113,31 @@ impl UnprovenOptions {
             Err(e) => Err(e),
         }
     }
+
+    /// Warns if `--since` is a time after `safe`. Call it once [`Self::precedes_bound`] has accepted the value.
+    pub(super) async fn warn_if_late(
+        &self,
+        client: &impl Query,
+        settings: &TableConfig,
+        table: &StoredTable,
+        safe: &SafeBound,
+    ) -> Result<()> {
+        let column = (self.since_column.as_ref()).or(default_column(settings, table));
+        let (Some(since), Some(safe), Some(column)) = (&self.since, &safe.0, column) else {
+            return Ok(());
+        };
+        let is_later = "SELECT $1::text::timestamptz > $2::text::timestamptz";
+        if has_type(client, table, column, "timestamptz, timestamp, date").await?
+            && client.one(READ_TABLE, is_later, &[since, safe]).await?
+        {
+            tracing::warn!(
+                "--since is later than {safe}, the last time that is known to be safe for table {}: if a transaction began before {} and committed during the gap, its events can count as delivered, and prune then deletes them",
+                table.name,
+                quote::value(since)
+            );
+        }
+        Ok(())
+    }
 }
 
 /// Returns whether a zone or an offset follows the time of day.
@@ -85,10 +146,15 @@ fn has_time_zone(timestamp: &str) -> bool {
     rest.contains(|c: char| c.is_alphabetic() || c == '+' || c == '-')
 }
 
-/// Returns whether a column is a timestamp without a time zone, or a domain over one.
-async fn is_local_time(client: &impl Query, table: &StoredTable, column: &str) -> Result<bool> {
+/// Returns whether a column has one of the comma-separated `types`, or a domain over one.
+async fn has_type(
+    client: &impl Query,
+    table: &StoredTable,
+    column: &str,
+    types: &str,
+) -> Result<bool> {
     let sql = format!(
-        "SELECT pg_typeof(coalesce((SELECT {} FROM {} LIMIT 0), NULL)) = 'timestamp'::regtype",
+        "SELECT pg_typeof(coalesce((SELECT {} FROM {} LIMIT 0), NULL)) = ANY ('{{{types}}}'::regtype[])",
         reading::column(column),
         table.from
     );

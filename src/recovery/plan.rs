@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use crate::core::{Diagnostic, Lsn, fork::HistoryLoss, quote::Command};
+use crate::core::{Diagnostic, Lsn, Step, fork::HistoryLoss, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result, with_refreshed_copy_hint};
 use crate::kafka::witness::WitnessRecord;
 use crate::outbox::order::TransactionOrder;
@@ -88,9 +88,9 @@ pub(crate) struct AutomaticRun {
 }
 
 fn identity_error(what: &str) -> Error {
-    let hint = "to publish from this server from now on, add --accept-identity";
+    let accept = Step::new("to publish from this server from now on, add --accept-identity");
     let diagnostic = Diagnostic::new(what).with_detail_after("; ", "nothing was published");
-    let diagnostic = with_refreshed_copy_hint(diagnostic.with_hint(hint));
+    let diagnostic = with_refreshed_copy_hint(diagnostic.with_step(accept.lossy()));
     Error::refusal(Refusal::Identity, diagnostic)
 }
 
@@ -137,9 +137,10 @@ impl RecoveryPlan {
                 return Err(Error::usage(format!(
                     "{what}: a worker is streaming, so there is nothing to recover"
                 ))
-                .with_hint(
-                    "if events seem to be missing, look for them with `outbox-tailer verify`",
-                ));
+                .with_step(Step::with(
+                    "if events seem to be missing, look for them with",
+                    Command::tailer("verify"),
+                )));
             }
             Err(
                 problem @ (StartProblem::NotSetUp(_)
@@ -246,6 +247,17 @@ impl RecoveryPlan {
         })
     }
 
+    /// Returns whether a table is new or a partition was detached, so that rows of any age can have
+    /// escaped the stream.
+    pub(super) fn has_unstreamed_relation(&self, now: &Descriptor) -> bool {
+        let Some(row) = &self.row else { return true };
+        now.tables.keys().any(|name| {
+            let mut partitions = now.partitions_of(name);
+            row.descriptor.table(name).is_none()
+                || partitions.any(|(_, key, leaf)| row.was_detached(key, leaf))
+        })
+    }
+
     /// Returns the OID of the recorded table `name`, if it has become a partition of the table that
     /// has this name and its row filter now.
     pub(super) fn former_table(&self, now: &Descriptor, name: &str) -> Option<u32> {
@@ -270,10 +282,9 @@ impl RecoveryPlan {
                     .one("read the system catalogs", exists, &[&table.oid])
                     .await?
             {
-                let init = Command::tailer("init");
                 return Err(Error::usage(format!("table {name} is published through this replication slot but is no longer configured"))
-                    .with_hint(format!("restore its [[outbox]] section and run this command again; afterwards, remove the section and run `{init}`"))
-                    .suggesting(init));
+                    .with_hint("restore its [[outbox]] section and run this command again")
+                    .with_step(Step::with("afterwards, remove the section and run", Command::tailer("init"))));
             }
         }
         // A mistyped name would create a second publication and switch to it. A renamed publication

@@ -6,9 +6,9 @@ use std::fmt;
 use serde::Serialize;
 
 use crate::config::Config;
-use crate::core::hazards::Hazards;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command};
+use crate::core::{Step, hazards::Hazards};
 use crate::error::{Destructive, Error, Refusal};
 use crate::outbox::{gaps::MissingRange, reused_ids::ReusedIds};
 use crate::output::{Report, visible};
@@ -130,7 +130,7 @@ impl fmt::Display for RecoveryReport {
                 "",
                 "event stays",
                 "events stay",
-                " unpublished, and listed in outbox_tailer.not_streamed; see `outbox-tailer backfill --not-streamed`",
+                " unpublished, and listed in outbox_tailer.not_streamed; see `outbox-tailer status`",
             ),
             (
                 self.keys_out_of_order,
@@ -213,9 +213,9 @@ impl LostMessages {
             .because("they exist only in the WAL, and nothing was changed");
         if plan.is_slot_intact {
             let accept = Command::tailer("accept-gap --dry-run");
-            error = error
-                .with_hint(format!("the slot still holds them: run `{accept}` to see whether streaming can resume from it"))
-                .suggesting(accept);
+            let step = Step::with("the slot still holds them: run", accept);
+            error =
+                error.with_step(step.followed_by(" to see whether streaming can resume from it"));
         }
         error.or_give_up("to replace the slot anyway", Destructive::AbandonMessages)
     }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use tokio_postgres::{Client, Transaction};
 
 use crate::config::{Config, qualified};
-use crate::core::Sources;
+use crate::core::{Sources, Step, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::outbox::order::TransactionOrder;
@@ -175,9 +175,14 @@ impl<'a> OutboxRows<'a> {
         Ok(events)
     }
 
+    /// Returns the SQL condition that a watermark proves the delivery of row `r`.
+    pub(super) fn is_covered(&self) -> String {
+        (self.passed.as_ref()).map_or("false".into(), PassedWatermark::covers)
+    }
+
     /// Returns the SQL condition for the rows that must be published unless Kafka has them.
     pub(super) fn unproven(&self, table: &StoredTable) -> String {
-        let is_covered = (self.passed.as_ref()).map_or("false".into(), |passed| passed.covers());
+        let is_covered = self.is_covered();
         let unproven = table.standings.any(&is_covered, |standing| match standing {
             Standing::Unproven => true,
             Standing::Bypassed => self.plan.includes_bypassed,
@@ -268,10 +273,10 @@ impl<'a> OutboxRows<'a> {
         }
         for order in TransactionOrder::available(transaction).await? {
             if self.plan.args.order_by != Some(*order) {
-                let option = order.option();
-                error = error.with_hint(format!(
-                    "or run `outbox-tailer recover {option}` to order them by {order}"
-                ));
+                let recover = Command::tailer("recover").flag(order.option());
+                let step = Step::with("or run", recover)
+                    .followed_by(&format!(" to order them by {order}"));
+                error = error.with_step(step.lossy());
             }
         }
         Ok(error)
@@ -428,10 +433,13 @@ async fn choose_order(
             .because(
                 "track_commit_timestamp is off, and turning it on affects only later transactions",
             )
-            .with_hint(format!(
-                "use {} to order the events by {other}",
-                other.option()
-            )));
+            .with_step(
+                Step::new(format!(
+                    "use {} to order the events by {other}",
+                    other.option()
+                ))
+                .lossy(),
+            ));
     }
     for table in tables {
         let is_chosen = table.choose_order(order);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use serde_json::{Value, json};
 
-use crate::core::quote;
+use crate::core::{Step, quote};
 use crate::error::{Error, Result};
 use crate::outbox::records::Digest;
 use crate::output::note;
@@ -82,13 +82,13 @@ impl<'a> Skips<'a> {
                 "to choose one, add the key: {}",
                 Vec::from_iter(options).join(" or ")
             );
-            return Err(Error::usage(problem).with_hint(hint));
+            return Err(Error::usage(problem).with_step(Step::new(hint).lossy()));
         }
         let mut events = BTreeSet::new();
         for ((table, id, _), rows) in self.named.values().flatten() {
             if *rows > 1 {
                 note(&format!(
-                    "{rows} events have id {} and the same key, and all are skipped; `outbox-tailer backfill --include-skipped` can publish them later",
+                    "{rows} events have id {} and the same key, and all are skipped",
                     quote::value(id)
                 ));
             }

@@ -36,12 +36,16 @@ pub(super) struct TopicSearch {
     pub is_cut: bool,
     /// `None` if the topic's cleanup policy cannot be read.
     pub is_compacted: Option<bool>,
-    /// With `exactly_once`, the events that the stream might have passed.
+    /// The events that are searched for.
+    pub unproven: Vec<Digest>,
+    /// The events whose transaction began before the position last moved.
     pub passed: Vec<Digest>,
     /// The events whose rows a table rewrite might have given a newer `xmin`.
     pub rewritten: Vec<Digest>,
     /// The events whose rows might have been updated.
     pub updated: Vec<Digest>,
+    /// Whether PostgreSQL has counted updates of such rows that no poller explains.
+    pub has_counted_updates: bool,
     /// The events whose timestamp precedes `oldest_ms`, if the topic is incomplete.
     pub expired: Vec<Digest>,
     /// The lowest timestamp of the records that were read, in milliseconds since 1970.

@@ -5,13 +5,13 @@ use std::collections::HashSet;
 use tokio_postgres::Transaction;
 
 use crate::core::plural::{counted, counted_as};
-use crate::core::{Diagnostic, recovery::Decline};
+use crate::core::{Diagnostic, Step, recovery::Decline};
 use crate::error::{Error, Result};
 use crate::outbox::reading::Scan;
 use crate::outbox::records::{Digest, digest_of};
 use crate::output::note;
 use crate::recovery::assessment::{Assessment, Doubt};
-use crate::recovery::omissions::{BOUND_CHOICE, CHOICES};
+use crate::recovery::omissions::{SafeBound, choices};
 use crate::recovery::{compaction::Superseded, deliveries::Delivery, topics::Findings};
 use crate::recovery::{report::RecoveryReport, rows::OutboxRows};
 
@@ -25,6 +25,7 @@ pub(super) struct Decision<'a, 'r> {
     pub has_start: bool,
     /// Whether the watermark does not count for some table that might have old rows.
     pub has_lost_proof: bool,
+    pub safe_bound: SafeBound,
     pub report: &'a mut RecoveryReport,
     pub assessment: &'a mut Assessment,
     /// The events that stay unpublished, and must be recorded.
@@ -47,7 +48,7 @@ impl Decision<'_, '_> {
         for (topic, events) in superseded.possible {
             self.ask(events, false, |count| {
                 format!(
-                    "{} not in topic {topic}, and compaction might be the reason: the topic has other events with the same key, but its cleanup policy or the order of the events is unknown; if consumers keep only the last record of each key, prefer --omit-unproven, because an old event would become that record",
+                    "{} not in topic {topic}, and compaction might be the reason: the topic has other events with the same key, but its cleanup policy or the order of the events is unknown, as for a key that was created again",
                     counted_as(count, "event is", "events are")
                 )
             });
@@ -81,7 +82,8 @@ impl Decision<'_, '_> {
         if self.rows.plan.automatic.is_none() {
             finding = finding
                 .with_detail("such rows stay unpublished and listed, because publishing an old event would make it the latest of its key")
-                .with_hint("to count old rows as delivered, add --since with a value from before any transaction of the gap began; once they are listed, delete the old ones before any `backfill --not-streamed`");
+                .with_hint("have the application emit the current state of their keys again")
+                .with_step(Step::new("to count old rows as delivered instead of listing them, add --since with a value from before any transaction of the gap began").lossy());
         }
         self.assessment
             .add(Doubt::new(Decline::UnknownDelivery, finding));
@@ -122,6 +124,10 @@ impl Decision<'_, '_> {
             let Some(precedes) = bound.await? else {
                 return Ok(());
             };
+            if !options.omit_unproven {
+                (options.warn_if_late(transaction, &config.tables[at], table, &self.safe_bound))
+                    .await?;
+            }
             let sql = format!(
                 "SELECT {}, {} FROM {} WHERE {precedes} AND {}",
                 table.standings.event.digest(),
@@ -172,17 +178,23 @@ impl Decision<'_, '_> {
         let is_bounded = is_about_age && options.since.is_some();
         let is_chosen = is_bounded || options.repeat_unproven || options.omit_unproven;
         if !is_chosen && plan.automatic.is_none() {
-            let choices = is_about_age
-                .then_some(BOUND_CHOICE)
-                .into_iter()
-                .chain([CHOICES]);
-            finding = choices.fold(finding, Diagnostic::with_hint);
+            finding = finding
+                .with_steps(is_about_age.then(|| self.safe_bound.step()))
+                .with_steps(choices(self.may_be_compacted(&events)));
         }
         let doubt = Doubt::new(Decline::UnknownDelivery, finding);
         self.assessment.add(doubt.needs_choice(is_chosen));
         if options.omit_unproven && !is_bounded {
             self.omit_and_list(events);
         }
+    }
+
+    /// Returns whether one of the sorted `events` belongs to a topic that might be compacted.
+    fn may_be_compacted(&self, events: &[Digest]) -> bool {
+        (self.found.topics.values())
+            .filter(|topic| topic.is_compacted != Some(false))
+            .flat_map(|topic| &topic.unproven)
+            .any(|event| events.binary_search(event).is_ok())
     }
 
     /// Asks about the events whose records cannot be found, or might have left their topic.
@@ -226,7 +238,11 @@ impl Decision<'_, '_> {
             .with_detail(format!("a record has the same event id, but its key has schema id {id} and cannot be read with the registry's schemas"));
         let args = &self.rows.plan.args;
         if !args.dry_run && !args.unproven.repeat_unproven {
-            return Err(Error::transient(problem).with_hint("restore that schema; or, to publish the events at the risk of duplicates, add --repeat-unproven"));
+            let repeat =
+                "or, to publish the events at the risk of duplicates, add --repeat-unproven";
+            return Err(Error::transient(problem)
+                .with_hint("restore that schema")
+                .with_step(Step::new(repeat).lossy()));
         }
         note(&problem.to_string());
         Ok(())
@@ -241,8 +257,17 @@ impl Decision<'_, '_> {
                 counted(ambiguous, "event")
             ));
         }
-        for (name, topic) in self.found.topics.iter().filter(|(_, topic)| topic.is_cut) {
-            let passed = topic.passed.iter();
+        let exactly_once = self.rows.config.kafka.exactly_once;
+        for (name, topic) in self
+            .found
+            .topics
+            .iter()
+            .filter(|(_, topic)| exactly_once && topic.is_cut)
+        {
+            let passed = match self.rows.is_witness_ahead {
+                true => topic.unproven.iter(),
+                false => topic.passed.iter(),
+            };
             if let count @ 1.. = passed.filter(|event| self.has_no_record(**event)).count() {
                 tracing::warn!(
                     "{} might be repeated: retention has removed records from topic {name} that can be as recent as the last watermark",
@@ -251,7 +276,7 @@ impl Decision<'_, '_> {
             }
         }
         let different = events.count(Delivery::Different);
-        if different > 0 && self.rows.config.kafka.exactly_once {
+        if different > 0 && exactly_once {
             let events = counted_as(different, "event has", "events have");
             let found =
                 format!("{events} the same key and id as a record in Kafka, but a different value");

@@ -19,7 +19,8 @@ use super::deliveries::{Deliveries, Delivery};
 use super::skips::Skips;
 use crate::config::TableConfig;
 use crate::core::pgoutput::{Message, Value, decode};
-use crate::core::{Diagnostic, Lsn, fork::is_random_id, plural::counted, quote};
+use crate::core::quote::{self, Command};
+use crate::core::{Diagnostic, Lsn, Step, fork::is_random_id, plural::counted};
 use crate::error::{Error, Result};
 use crate::outbox::reading::{self, READ_TABLE, Scan, bytes};
 use crate::outbox::records::{Digest, digest_of};
@@ -133,7 +134,7 @@ impl WithheldRows {
             if entry.skips_all || digests.len() <= 1 && !is_key_unsure {
                 held.extend(digests);
             } else if !entry.is_dead_letter {
-                // The search of the dead-letter topic shows which row a dead letter belongs to.
+                // All rows that might be a dead letter are published, which at worst repeats it.
                 self.contests.push(Contest {
                     table: table.name.clone(),
                     id: entry.id.clone(),
@@ -204,7 +205,13 @@ impl Contest {
             quote::value(&self.id)
         ))
         .with_detail("recover takes the oldest for that event, and publishes any others")
-        .with_hint("if that is the wrong row, publish it afterwards with `outbox-tailer backfill --include-skipped`")
+        .with_step(
+            Step::with(
+                "if that is the wrong row, and the topic is not compacted, publish it afterwards with",
+                Command::tailer("backfill --include-skipped").option("--id", &self.id),
+            )
+            .giving_up("repeats the other events with that id"),
+        )
     }
 }
 

@@ -17,7 +17,7 @@ use serde_json::json;
 
 use crate::core::plural::counted_as;
 use crate::error::{Error, Result};
-use crate::outbox::order::{EventOrder, order_of};
+use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
 use crate::outbox::reading::{Restarts, lock_tables};
 use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
@@ -185,7 +185,7 @@ async fn warn_of_unknown_order(ctx: &Context<'_>, now: &Descriptor) -> Result<()
             | EventOrder::CommitTimes) = order_of(ctx.client(), table, found.oid).await?
         {
             outln!(
-                "note: `outbox-tailer recover` needs the order of the events in table {name}: {order}"
+                "note: `outbox-tailer recover` needs the order of the events in table {name}: {order}; {ORDER_HINT}"
             );
         }
     }

@@ -157,28 +157,22 @@ fn with_decline(gap: &Error, decline: &Error) -> Error {
     let (found, why) = (gap.diagnostic(), decline.diagnostic());
     let name = decline.detail[DECLINED].as_str();
     let reason = why.cause();
-    let mut diagnostic = Diagnostic::new(found.cause())
-        .with_detail_after("; ", format!("automatic recovery has declined: {reason}"));
-    if name == Some(PRECONDITION) {
-        let hints = why
-            .hint()
-            .into_iter()
-            .chain(["the worker then recovers by itself"]);
-        diagnostic = hints.fold(diagnostic, Diagnostic::with_hint);
-    } else {
-        // The hints of other errors name options of the command, which reports them again.
-        let hints = why
-            .hint()
-            .filter(|_| name.is_some())
-            .into_iter()
-            .chain(found.hint());
-        diagnostic = hints.fold(diagnostic, Diagnostic::with_hint);
-        diagnostic = found
-            .commands()
-            .iter()
-            .cloned()
-            .fold(diagnostic, Diagnostic::suggesting);
-    }
+    let steps = match name {
+        Some(PRECONDITION) => {
+            let mut steps = why.steps();
+            let last = steps.pop();
+            steps.extend(
+                last.map(|step| step.followed_by(", after which the worker recovers by itself")),
+            );
+            steps
+        }
+        Some(_) => [why.steps(), found.steps()].concat(),
+        // The steps of other errors name options of the command, which reports them again.
+        None => found.steps(),
+    };
+    let diagnostic = Diagnostic::new(found.cause())
+        .with_detail_after("; ", format!("automatic recovery has declined: {reason}"))
+        .with_steps(steps);
     let mut detail = gap.detail.as_object().cloned().unwrap_or_default();
     let name = name.unwrap_or(match decline.kind {
         ErrorKind::Refusal(refusal) => refusal.name(),

@@ -3,6 +3,7 @@
 
 use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::Config;
+use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Result;
 use crate::output::{note, print};
 use crate::postgres::catalog::{columns::check_columns, descriptor::Descriptor};
@@ -62,9 +63,12 @@ async fn follow_replaced_tables(
         if !ctx.dry_run {
             ownership.transfer(client, oids).await?;
         }
-        note(&format!(
-            "warning: table {name} was replaced by one without the cutover trigger, so pollers see its new rows, and the worker will halt at the first; after the recovery, run `outbox-tailer cutover`, or `outbox-tailer cutover --for-good` if the pollers are gone"
-        ));
+        let warning = Diagnostic::new(format!(
+            "table {name} was replaced by one without the cutover trigger, so pollers see its new rows, and the worker will halt at the first"
+        ))
+        .with_step(Step::with("after the recovery, run", Command::tailer("cutover")))
+        .with_step(Step::with("or, if the pollers are gone, run", Command::tailer("cutover --for-good")));
+        note(&format!("warning: {warning}"));
     }
     Ok(())
 }

@@ -210,6 +210,26 @@ fn a_deleted_event_is_left_to_an_operator_even_after_a_restart() {
 }
 
 #[apply(test)]
+fn a_skipped_revision_is_no_loss_if_a_delivered_row_has_skipped_one() {
+    let mut env = environment("");
+    let insert = |revisions: &str| {
+        format!(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+             SELECT 1, revision, 'E', '{{}}' FROM generate_series({revisions}) revision WHERE revision % 10 <> 5"
+        )
+    };
+    let mut worker = env.start_streaming();
+    env.sql(&insert("1, 10"));
+    watermark_passed(&mut env);
+    worker.stop();
+    drop_slot(&mut env);
+    env.sql(&insert("11, 20"));
+    let mut worker = env.start();
+    assert_eq!(recovers(&mut worker), 9);
+    worker.stop();
+}
+
+#[apply(test)]
 #[before_release]
 fn check_says_beforehand_what_would_make_it_decline() {
     let mut env = environment("");
@@ -220,7 +240,8 @@ fn check_says_beforehand_what_would_make_it_decline() {
     env.sql("DELETE FROM outbox_event WHERE revision = 5; SELECT pg_stat_force_next_flush()");
     assert!(finding(&env, "recovery_deletes").contains("1 deleted row"));
     let mut worker = declines(&mut env, "1 deleted row");
-    assert!(finding(&env, "recovery_declined").contains("1 deleted row"));
+    let declined = finding(&env, "recovery_declined");
+    assert!(declined.contains("1 deleted row") && declined.contains("ON CONFLICT DO NOTHING"));
     assert_eq!(
         scrape(&mut worker)["recoveries_total{result=\"declined\"}"],
         1.0

@@ -207,6 +207,49 @@ fn recover_asks_if_it_is_unknown_which_event_of_a_compacted_key_is_later() {
     assert_recovers(&env, &["--omit-unproven"], &expected);
 }
 
+/// A compacted topic has revision 3 of a key that is created again during the gap. No index keeps
+/// revisions from being repeated.
+fn after_a_key_is_created_again() -> TestEnv {
+    let mut env = environment_on(Arc::new(Postgres::start(&[])), COMPACT);
+    env.sql("ALTER TABLE outbox_event DROP CONSTRAINT outbox_order_revision_key");
+    let topic = &env.topic.name;
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\norder = 'revision'\n"
+    )));
+    let insert =
+        "INSERT INTO outbox_event (order_id, event_type, payload, revision) VALUES (1, 'E', '{}',";
+    deliver_and_lose_slot(&mut env, |env| env.sql(&format!("{insert} 3)")));
+    env.sql(&format!("{insert} 1); {insert} 2)"));
+    env
+}
+
+#[apply(test)]
+fn recover_asks_about_a_compacted_key_that_was_created_again() {
+    let mut env = after_a_key_is_created_again();
+    let expected = [
+        "2 events are not in topic",
+        "created again",
+        "roll its key back",
+    ];
+    env.assert_usage_error(&["recover"], &expected);
+    turn_on(&mut env, "");
+    declines(&mut env, "created again").stop();
+    let expected = json!({ "published": 2, "superseded": 0 });
+    assert_recovers(&env, &["--repeat-unproven"], &expected);
+    assert_eq!(last_revisions(&mut env)["1"], 2);
+}
+
+#[apply(test)]
+fn a_revision_that_might_be_old_or_repeated_is_kept() {
+    let mut env = after_a_key_is_created_again();
+    env.sql(UPDATE);
+    let output = recovers(&env, &["--dry-run"]);
+    assert!(!format!("{output:?}").contains("backfill"), "{output:#?}");
+    let expected = json!({ "published": 0, "superseded": 0, "not_streamed": 2 });
+    assert_recovers(&env, &[], &expected);
+    assert_eq!(rows_after_pruning(&mut env), 2);
+}
+
 /// A compacted topic has the event with number 2. The one with number 1 has committed during the
 /// gap. `meanwhile` runs between the two.
 fn after_a_slow_writer(meanwhile: &str) -> TestEnv {
@@ -313,6 +356,24 @@ fn a_lower_bound_keeps_expired_events_from_being_repeated() {
 }
 
 #[apply(test)]
+fn the_advised_lower_bound_includes_a_long_transaction() {
+    let mut env = after_a_copy();
+    // The last event is from a transaction that began while the worker was still streaming.
+    env.sql("UPDATE outbox_event SET created_at = created_at - CASE n WHEN 7 THEN interval '10 minutes' WHEN 6 THEN '0' ELSE '1 day' END");
+    let since = |value| ["--since-column", "created_at", "--since", value];
+    let now: String = env.value("SELECT now()::text");
+    let late = recovers(&env, &[&since(&now)[..], &["--dry-run"]].concat());
+    assert!(late.stderr.contains("--since is later than"), "{late:#?}");
+
+    let refused = env.run(&["recover"]);
+    let (_, advice) = refused.stderr.split_once("add --since '").expect("a value");
+    let (advised, _) = advice.split_once('\'').unwrap();
+    let output = recovers(&env, &since(advised));
+    assert!(!output.stderr.contains("is later than"), "{output:#?}");
+    assert_eq!(env.topic.read().len(), 2);
+}
+
+#[apply(test)]
 fn omitted_events_are_listed_and_kept_for_backfill() {
     let mut env = after_a_copy();
     let expected = json!({ "published": 0, "not_streamed": 7 });
@@ -369,6 +430,9 @@ fn a_lower_bound_never_counts_a_row_of_the_gap_as_delivered() {
     }
     let expected = json!({ "published": 0, "assumed_delivered": 0, "not_streamed": 3 });
     assert_recovers(&env, &since("2999-01-31 12:00"), &expected);
+    // The watermarks date the five delivered rows. If those were recent, `prune` would keep them as missing.
+    env.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '1 year'");
+    assert_eq!(rows_after_pruning(&mut env), 3);
 }
 
 #[apply(test)]
@@ -385,7 +449,8 @@ fn an_upgrade_without_the_slot_is_recovered_from_a_time_on() {
     env.insert(1, 2);
     env.postgres.stop("fast");
     env.move_to(Arc::new(Postgres::upgraded(&env.postgres, &[])));
-    env.assert_usage_error(&["recover", "--accept-identity"], &["--since"]);
+    let rule = "--since with a value from before any transaction of the gap began";
+    env.assert_usage_error(&["recover", "--accept-identity"], &[rule]);
     let arguments = ["--accept-identity", "--since", &since, "--omit-unproven"];
     assert_recovers(
         &env,

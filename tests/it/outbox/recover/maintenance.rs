@@ -65,6 +65,28 @@ fn a_recovery_does_not_postpone_pruning() {
 }
 
 #[apply(test)]
+fn check_and_status_note_an_outbox_that_is_never_pruned() {
+    let postgres = Arc::new(Postgres::start(&[]));
+    for next in [60_000, 70_000] {
+        postgres.skip_transactions(next * 32_768);
+    }
+    let mut env = environment_on(postgres);
+    env.run_ok(&["init", "--wait", "100"]);
+    let is_noted = |env: &TestEnv| {
+        let outputs = ["check"].map(|command| env.run(&[command]).stdout);
+        outputs.map(|output| output.contains("nothing has pruned"))
+    };
+    assert_eq!(is_noted(&env), [false]);
+    env.sql(&format!(
+        "INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at) VALUES ('{}', '0/1', '1000:1000:', now() - interval '1 year')",
+        env.slot
+    ));
+    assert_eq!(is_noted(&env), [true]);
+    env.configure(set().worker("[prune]\nretention = '7d'"));
+    assert_eq!(is_noted(&env), [false]);
+}
+
+#[apply(test)]
 #[before_release]
 fn a_recovery_discards_the_watermarks_of_a_logical_copy() {
     for copy in [
@@ -195,6 +217,37 @@ fn an_updated_row_that_is_older_than_its_topic_is_repeated_only_on_request() {
     env.insert(2, 1);
     let expected = ["2 events are not in topic", "--repeat-unproven"];
     env.assert_usage_error(&["recover"], &expected);
+}
+
+const MIGRATE: &str =
+    "UPDATE outbox_event SET payload = payload; SELECT pg_stat_force_next_flush()";
+
+#[apply(test)]
+fn updated_rows_are_searched_for_in_the_whole_topic() {
+    let mut env = environment();
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
+    let_hours_pass(&mut env);
+    env.sql(MIGRATE);
+    env.insert(2, 1);
+    assert_eq!(report(&env, &[])["published"], 1);
+}
+
+#[apply(test)]
+fn with_exactly_once_updated_rows_are_searched_for_after_a_cutover() {
+    let mut env = environment();
+    env.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
+    env.configure(set().kafka("delivery = 'exactly_once'"));
+    env.run_ok(&["cutover", "--drain", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    env.insert(1, 5);
+    watermark_passed(&mut env);
+    worker.stop();
+    drop_slot(&mut env);
+    let_hours_pass(&mut env);
+    env.sql(MIGRATE);
+    env.insert(2, 1);
+    assert_eq!(report(&env, &[])["published"], 1);
 }
 
 #[apply(test)]

@@ -77,6 +77,8 @@ fn partitions_that_leave_during_a_gap_are_named() {
     assert_declines(&mut env, names);
     let output = env.run_ok(&["recover", "--dry-run"]);
     assert!(output.stderr.contains(names), "{output:#?}");
+    env.assert_usage_error(&["recover"], &[names, "attach it again", "--omit-unproven"]);
+    assert_eq!(env.topic.count(), 4);
     env.sql("ALTER TABLE outbox_event ATTACH PARTITION one FOR VALUES FROM (1) TO (2)");
     let report = report(&env, &[]);
     assert_eq!(report["published"], 4);
@@ -89,6 +91,16 @@ fn partitions_that_leave_during_a_gap_are_named() {
     drop_slot(&mut env);
     env.insert(3, 1);
     assert_recovers(&env);
+}
+
+#[apply(test)]
+fn the_events_of_a_detached_partition_are_omitted_only_on_request() {
+    let (mut env, worker) = streaming(BY_KEY);
+    lose_slot(&mut env, worker);
+    env.insert(1, 3);
+    env.sql("ALTER TABLE outbox_event DETACH PARTITION one");
+    env.assert_usage_error(&["recover"], &["public.one (detached"]);
+    assert_eq!(report(&env, &["--omit-unproven"])["published"], 1);
 }
 
 #[apply(test)]
