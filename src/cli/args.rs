@@ -338,6 +338,9 @@ pub struct RepairArgs {
     /// Also republish the events whose record differs from their row
     #[arg(long)]
     pub different: bool,
+    /// Publish to a compacted topic, although an old event can then replace its key's current state
+    #[arg(long)]
+    pub allow_rollback: bool,
     /// Maximum number of events to publish per second
     #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
@@ -359,6 +362,10 @@ pub struct BackfillArgs {
     /// Publish the events with these IDs although an operator has skipped them
     #[arg(long, hide_short_help = true, requires = "id")]
     pub include_skipped: bool,
+    /// Let --not-streamed publish to a compacted topic, although an old event can then replace its
+    /// key's current state
+    #[arg(long)]
+    pub allow_rollback: bool,
     /// Publish to this topic instead of the configured one
     #[arg(long, value_name = "NAME")]
     pub topic: Option<String>,

@@ -6,7 +6,7 @@
 //! long-lived snapshot holds back vacuum, so a new one is taken periodically, between two keys. The
 //! resume point is stored in the audit record: a key before which every event is acknowledged.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use postgres_protocol::escape::escape_literal;
@@ -17,8 +17,12 @@ use crate::check::{Purpose, hazards, require_privileges};
 use crate::cli::args::BackfillArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::event::{Header, NullKey};
-use crate::core::{Lsn, outbox::ColumnName, plural::counted, quote, topics::TopicPattern};
+use crate::core::quote::{self, Command};
+use crate::core::{
+    Lsn, Step, outbox::ColumnName, plural::counted, step::Role, topics::TopicPattern,
+};
 use crate::error::Result;
+use crate::outbox::backfill::rollback::{self, Destination};
 use crate::outbox::backfill::{BackfillCounts, Clearing, omission};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::prune;
@@ -82,6 +86,7 @@ pub(crate) async fn backfill(
     check_encoding(config, &mut selected).await?;
     ctx.disable_statement_timeout().await?;
     let counts = count(client, args, &selected).await?;
+    let destinations = destinations(ctx, args, &selected).await?;
     if args.dry_run {
         let due = |table: &TableConfig| {
             let parts = selected
@@ -92,6 +97,7 @@ pub(crate) async fn backfill(
                 .reduce(|a, b| a + " OR " + &b)
         };
         hazards::warn(hazards::try_rows(config, due).await);
+        check_rollback(config, args, &destinations).await?;
         return counts.emit(args.json).map(|_| Vec::new());
     }
     let mut marked = config.clone();
@@ -114,6 +120,7 @@ pub(crate) async fn backfill(
     if args.topic.is_some() {
         publisher.store_no_offsets();
     }
+    check_rollback(config, args, &destinations).await?;
 
     // This lock keeps `prune` from deleting the rows, which it never does to those listed in not_streamed.
     let lock = &format!(
@@ -135,14 +142,11 @@ pub(crate) async fn backfill(
     } else {
         counts.events
     };
-    for TableSelection {
-        stored, condition, ..
-    } in &mut selected
-    {
-        stored.extra_value = Some(run.id.to_string());
-        let topics =
-            topics_of_matching_rows(client, config, &stored.topic, &stored.from, condition).await?;
-        publisher.add_topics(topics).await?;
+    for part in &mut selected {
+        part.stored.extra_value = Some(run.id.to_string());
+    }
+    for destination in destinations {
+        publisher.add_topics(destination.topics).await?;
     }
     let mut backfill = Backfill {
         ctx,
@@ -158,6 +162,74 @@ pub(crate) async fn backfill(
     interruptible(backfill.publish(&mut reader.client, &mut selected)).await?;
     backfill.report(&counts)?;
     Ok(backfill.sent)
+}
+
+/// Returns the topics that a backfill with these arguments would publish to.
+pub(super) async fn topics(config: &Config, args: &BackfillArgs) -> Result<BTreeSet<String>> {
+    let config = &args.selection.restrict(config)?;
+    let ctx = &Context::open(config, &[], args.dry_run, args.wait).await?;
+    let mut selected = select(ctx, args, &ctx.describe().await?).await?;
+    check_encoding(config, &mut selected).await?;
+    ctx.disable_statement_timeout().await?;
+    let destinations = destinations(ctx, args, &selected).await?;
+    Ok(destinations.into_iter().flat_map(|to| to.topics).collect())
+}
+
+/// Returns a destination for each table that has rows to publish.
+async fn destinations(
+    ctx: &Context<'_>,
+    args: &BackfillArgs,
+    selected: &[TableSelection],
+) -> Result<Vec<Destination>> {
+    let (client, mut destinations) = (ctx.client(), Vec::new());
+    for TableSelection {
+        stored,
+        condition,
+        keyless,
+        ..
+    } in selected
+    {
+        let StoredTable { topic, from, .. } = stored;
+        let has_rows = format!("SELECT EXISTS (SELECT FROM {from} WHERE {condition})");
+        if client.one(READ_TABLE, &has_rows, &[]).await? {
+            let is_guarded = args.not_streamed && !args.allow_rollback && !keyless;
+            destinations.push(Destination {
+                topics: topics_of_matching_rows(client, ctx.config, topic, from, condition).await?,
+                release: is_guarded.then(|| release_step(ctx.slot_name(), stored)),
+            });
+        }
+    }
+    Ok(destinations)
+}
+
+/// Warns that the events can be out of order. Refuses `--not-streamed` on a compacted topic.
+async fn check_rollback(
+    config: &Config,
+    args: &BackfillArgs,
+    destinations: &[Destination],
+) -> Result<()> {
+    // Only `repair` has `id_keys`, and it checks all its tables at once.
+    if destinations.is_empty() || !args.selection.id_keys.is_empty() {
+        return Ok(());
+    }
+    rollback::check(&config.kafka, destinations, args.dry_run).await?;
+    if args.topic.is_none() {
+        rollback::warn_of_order("the republished events can");
+    }
+    Ok(())
+}
+
+/// Returns the step that removes a table's entries from `outbox_tailer.not_streamed`.
+fn release_step(slot: &str, table: &StoredTable) -> Step {
+    let delete = Command::sql(&format!(
+        "DELETE FROM outbox_tailer.not_streamed WHERE slot = {} AND table_oid = {}::oid;",
+        quote::literal(slot),
+        table.oid
+    ));
+    let name = quote::text(&table.name);
+    Step::with(&format!("to release all such rows of {name}, run"), delete)
+        .by(Role::TableOwner)
+        .giving_up("lets prune delete them unpublished")
 }
 
 /// Returns the rows of each outbox table that the command-line arguments select.

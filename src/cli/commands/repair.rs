@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::backfill::backfill;
+use super::backfill::{backfill, topics};
 use crate::cli::args::{BackfillArgs, RepairArgs};
 use crate::config::Config;
-use crate::core::plural::counted;
+use crate::core::{Step, plural::counted, quote::Command};
 use crate::error::{Error, Refusal, Result};
+use crate::outbox::backfill::rollback::{self, Destination};
 use crate::outbox::verification::verdict::{Verdict, label};
 use crate::outbox::verification::{self, summary::ComparedEvent};
 use crate::output::{outln, print};
@@ -18,6 +19,8 @@ use crate::state::not_streamed;
 
 /// The ids go into one SQL statement and one audit record, which limits their number.
 const EVENTS_MAX: usize = 100_000;
+/// The number of events that are named, except in a dry run.
+const LISTED_MAX: usize = 20;
 
 pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     config.require_table("repair")?;
@@ -35,8 +38,14 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     };
     let count = summary.count(is_repaired);
     if count > EVENTS_MAX as u64 {
-        return Err(Error::usage(format!("{count} events need repair, but one run is limited to {EVENTS_MAX}"))
-            .with_hint("select fewer events with --from-key and --to-key, or republish all with `outbox-tailer backfill`"));
+        return Err(Error::usage(format!(
+            "{count} events need repair, but one run is limited to {EVENTS_MAX}"
+        ))
+        .with_hint("select fewer events with --from-key and --to-key")
+        .with_step(
+            Step::with("or republish all with", Command::tailer("backfill"))
+                .giving_up("repeats the delivered events"),
+        ));
     }
     let others = summary.count(|verdict| {
         !is_repaired(verdict) && (verdict.is_discrepancy() || verdict.is_inconclusive())
@@ -68,35 +77,36 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         );
     }
 
-    let mut events: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for event in summary
-        .events
-        .iter()
-        .filter(|event| is_repaired(event.verdict))
-    {
-        let late = if event.has_newer {
-            "; it will arrive after newer events with its key"
-        } else {
-            ""
-        };
-        outln!("{}: {event}{late}", label(event.verdict.class()));
-        events.entry(&event.table).or_default().push(event);
+    let events = Vec::from_iter((summary.events.iter()).filter(|event| is_repaired(event.verdict)));
+    let mut by_table: BTreeMap<&str, Vec<&ComparedEvent>> = BTreeMap::new();
+    for &event in &events {
+        by_table.entry(&event.table).or_default().push(event);
     }
-    let identity =
-        |event: &ComparedEvent| (event.id.clone(), event.key.clone().unwrap_or_default());
+    let mut destinations = Vec::new();
+    for (table, events) in &by_table {
+        destinations.push(Destination {
+            topics: topics(config, &backfill_args(args, table, events)).await?,
+            release: (!args.allow_rollback).then(|| release_step(table)),
+        });
+    }
+    rollback::check(&config.kafka, &destinations, args.dry_run).await?;
+
+    let listed = if args.dry_run { EVENTS_MAX } else { LISTED_MAX };
+    for event in events.iter().take(listed) {
+        outln!("{}: {event}", label(event.verdict.class()));
+    }
+    if events.len() > listed {
+        outln!("and {} more", events.len() - listed);
+    }
+    match events.iter().filter(|event| event.has_newer).count() {
+        0 if events.is_empty() => {}
+        0 => rollback::warn_of_order("the republished events can"),
+        late => rollback::warn_of_order(&format!("{} will", counted(late, "event"))),
+    }
+
     let mut unrepaired = 0;
-    for (table, events) in events {
-        let mut selection = args.selection.clone();
-        selection.table = Some(table.to_owned());
-        (selection.id, selection.id_keys) = events.iter().copied().map(identity).unzip();
-        let backfill_args = BackfillArgs {
-            selection,
-            rate: args.rate,
-            again: true,
-            dry_run: args.dry_run,
-            wait: args.wait,
-            ..BackfillArgs::default()
-        };
+    for (table, events) in by_table {
+        let backfill_args = backfill_args(args, table, &events);
         // A count would not do: rows that share an id and a key could make up for an omitted event.
         let published = BTreeSet::from_iter(backfill(config, &backfill_args).await?);
         for event in events {
@@ -112,4 +122,34 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
             .with_hint("save the list of events above, because `outbox-tailer verify` cannot report a deleted row"));
     }
     Ok(())
+}
+
+fn identity(event: &ComparedEvent) -> (String, String) {
+    (event.id.clone(), event.key.clone().unwrap_or_default())
+}
+
+/// Returns the arguments of the backfill that publishes these events of one table.
+fn backfill_args(args: &RepairArgs, table: &str, events: &[&ComparedEvent]) -> BackfillArgs {
+    let mut selection = args.selection.clone();
+    selection.table = Some(table.to_owned());
+    (selection.id, selection.id_keys) = events.iter().copied().map(identity).unzip();
+    BackfillArgs {
+        selection,
+        rate: args.rate,
+        again: true,
+        dry_run: args.dry_run,
+        wait: args.wait,
+        ..BackfillArgs::default()
+    }
+}
+
+fn release_step(table: &str) -> Step {
+    let release = Command::tailer("unverified --release --verdict missing")
+        .option("--table", table)
+        .option("--reason", "compacted");
+    Step::with(
+        "to release the rows, if continuous verification has listed them, run",
+        release,
+    )
+    .giving_up("lets prune delete them unpublished")
 }

@@ -549,8 +549,8 @@ fn a_backfill_with_another_key_schema_changes_neither_the_stream_nor_the_order()
     delete_records(&env, 0);
     produce(&env.topic, &[newer, newest]);
     pin_key_version(&mut env, &registry, 1);
-    let plan = env.run_ok(&["repair", "--dry-run"]).stdout;
-    assert!(plan.contains("after newer events"), "{plan}");
+    let plan = env.run_ok(&["repair", "--dry-run"]).stderr;
+    assert!(plan.contains("will arrive after newer events"), "{plan}");
 }
 
 #[apply(test)]

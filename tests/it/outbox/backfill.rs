@@ -11,7 +11,7 @@ use crate::support::oracle::{self, Committed, Event, Message, Topic};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv};
-use crate::support::worker::{self, CommandOutput};
+use crate::support::worker::{self, CommandOutput, Worker};
 
 fn backfill_ok(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
     env.run_ok(&[&["backfill"], arguments].concat())
@@ -343,6 +343,65 @@ fn not_streamed_rows_are_published_and_removed_from_not_streamed() {
         "{}",
         output.stdout
     );
+    worker.stop();
+}
+
+/// Returns an environment with a compacted topic, whose key 1 has 30 events that were not streamed
+/// and then one that was.
+fn compacted_after_init_from_now() -> (TestEnv, Worker) {
+    let mut env = new_env();
+    env.exempt(
+        &[Invariant::Topic],
+        "the first events are older than the test's own slot",
+    );
+    env.topic.set("cleanup.policy", "compact");
+    env.insert(1, 30);
+    env.init_with(&["--from-now"]);
+    let worker = env.start_streaming();
+    env.insert(1, 1);
+    env.topic.wait_for_count(1);
+    (env, worker)
+}
+
+#[apply(test)]
+fn not_streamed_rows_roll_a_compacted_key_back_only_on_request() {
+    let (mut env, mut worker) = compacted_after_init_from_now();
+    let says = ["is compacted", "rolls its key back", "--allow-rollback"];
+    env.assert_usage_error(&["backfill", "--not-streamed"], &says);
+    let plan = backfill_ok(&env, &["--not-streamed", "--dry-run"]).stderr;
+    assert!(plan.contains("--allow-rollback"), "{plan}");
+    backfill_ok(&env, &["--not-streamed", "--key", "2"]);
+    assert_eq!(env.topic.count(), 1);
+
+    backfill_ok(&env, &["--not-streamed", "--allow-rollback"]);
+    assert_eq!(env.topic.count(), 31);
+    let warnings = backfill_ok(&env, &[]).stderr;
+    assert!(
+        warnings.contains("is compacted") && warnings.contains("after newer events"),
+        "{warnings}"
+    );
+    worker.stop();
+}
+
+#[apply(test)]
+fn repair_rolls_a_compacted_key_back_only_on_request_and_warns_once() {
+    let (mut env, mut worker) = compacted_after_init_from_now();
+    // Once the rows are released as advised, they are missing until `prune` deletes them.
+    let refused = env.assert_usage_error(&["backfill", "--not-streamed"], &["to release"]);
+    env.sql(refused.line().split('`').nth(1).unwrap());
+    let says = ["is compacted", "unverified --release", "--allow-rollback"];
+    let refused = env.run_retrying_timeouts(&["repair"]);
+    assert!(
+        refused.code == Some(2) && says.iter().all(|text| refused.stderr.contains(text)),
+        "{refused:#?}"
+    );
+    assert_eq!(env.topic.count(), 1);
+
+    let repaired = env.run_ok(&["repair", "--allow-rollback"]);
+    let text = repaired.stdout + &repaired.stderr;
+    assert_eq!(text.matches("after newer events").count(), 1, "{text}");
+    assert!(text.contains("and 10 more"), "{text}");
+    assert_eq!(env.topic.count(), 31);
     worker.stop();
 }
 

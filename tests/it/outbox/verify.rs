@@ -127,15 +127,13 @@ fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
     let before = env.topic.count();
     env.run_ok(&["repair", "--dry-run"]);
     assert_eq!(env.topic.count(), before);
-    let repaired = env.run_ok(&["repair"]).stdout;
-    let is_late = |id: &str| {
-        repaired
-            .lines()
-            .find(|line| line.contains(id))
-            .unwrap()
-            .contains("after newer")
-    };
-    assert!(is_late(&ids[0]) && !is_late(&ids[9]), "{repaired}");
+    let repaired = env.run_ok(&["repair"]);
+    assert!(
+        repaired.stdout.contains(&ids[0])
+            && repaired.stdout.contains(&ids[9])
+            && repaired.stderr.contains("1 event will arrive after newer"),
+        "{repaired:#?}"
+    );
     assert_eq!(env.topic.count(), before + 2);
     assert_eq!(named(&verify(&env, &[], 3)), lines(&expected[1..5]));
     env.run_ok(&["repair", "--different"]);
