@@ -364,7 +364,7 @@ pub(super) async fn cutover_trigger(
         } else if expects_trigger && is_outdated(client, oid).await? {
             server.report(
                 Note::OldTrigger,
-                format!("an earlier release created the cutover trigger on table {name}: renaming a column that it sets would make every INSERT fail"),
+                format!("an earlier release created the cutover trigger on table {name}: it can take a poller's failed attempt for a delivery, or make every INSERT fail once a column is renamed"),
                 "the current cutover trigger",
                 "run `outbox-tailer cutover` again, while the worker keeps running",
             );

@@ -228,6 +228,10 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if needs_trigger && !ctx.dry_run {
         install_trigger(ctx, tables, column, keys_move).await?;
     }
+    // Later, such a row is one that an operator has given up in the way of an earlier release.
+    if !ctx.dry_run && (needs_slot || ctx.row().await?.is_some_and(|row| row.instance.is_none())) {
+        clear_failed_attempts(ctx, tables).await?;
+    }
     grant_to_worker(ctx, setup).await?;
     if needs_slot && ctx.dry_run {
         let oids = Vec::from_iter(tables.iter().map(|table| table.oid));
@@ -281,7 +285,22 @@ async fn set_timestamps(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()
         mark_delivered(ctx, table, &which).await?;
     }
     for values in FlagValues::of(ctx, tables) {
-        values.refuse_pending_with_timestamp().await?; // recheck: the updates can take hours
+        values.refuse_undelivered_with_timestamp().await?; // recheck: the updates can take hours
+    }
+    Ok(())
+}
+
+/// Clears the timestamps that failed attempts have written between the last check and the creation
+/// of the trigger, so that the cutover waits for these rows.
+async fn clear_failed_attempts(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
+    for table in tables {
+        if let Some(which) = table.only_stamped()
+            && table.count(ctx.client(), &which).await? > 0
+        {
+            let update = update_sql(table, &table.table, "NULL", &which);
+            let what = "clear the timestamps of undelivered events";
+            ctx.client().write(what, &update, &[]).await?;
+        }
     }
     Ok(())
 }
@@ -444,7 +463,7 @@ async fn finish_pollers(
             (before, idle_since) = (left, Instant::now());
         } else if idle_since.elapsed() >= IDLE_POLLERS {
             note(&format!(
-                "no poller has delivered an event for {} s, and {} still pending; restart the pollers, or stop them all and run this command with --drain; to skip an event that the pollers have abandoned, set its ownership column to the current time",
+                "no poller has delivered an event for {} s, and {} still pending; restart the pollers, or stop them all and run this command with --drain; to give up an event that the pollers have abandoned, mark its row as delivered, as they would",
                 IDLE_POLLERS.as_secs(),
                 counted_as(left, "event is", "events are")
             ));

@@ -11,7 +11,7 @@ use tokio_postgres::error::SqlState;
 
 use self::dependents::{Dependency, Dependent, dependents};
 pub(crate) use self::function::TriggerMode;
-use self::function::{Equality, HANDLER};
+use self::function::{ATTEMPT_COMMENT, Equality, HANDLER};
 use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
 use crate::core::{Diagnostic, quote};
@@ -223,6 +223,26 @@ impl CutoverTable {
         ))
     }
 
+    /// Returns the SQL condition for rows that have a delivery timestamp but are not flagged as
+    /// delivered, or `None` without a flag column.
+    pub(crate) fn only_stamped(&self) -> Option<String> {
+        let [flag, _, delivered] = self.flag.as_ref()?.quoted();
+        Some(format!(
+            "NOT {} AND NOT {} AND (r.{flag} = {delivered}) IS NOT TRUE",
+            self.column.is_pending(),
+            self.column.is_marked()
+        ))
+    }
+
+    /// Returns the SET list that marks a pending row as delivered.
+    pub(crate) fn set_delivered(&self) -> String {
+        let time = self.column.quoted();
+        match self.flag.as_ref().map(FlagColumn::quoted) {
+            Some([flag, _, delivered]) => format!("{flag} = {delivered}, {time} = now()"),
+            None => format!("{time} = now()"),
+        }
+    }
+
     /// Counts the rows that match `which`, an SQL condition on the alias `r`.
     pub(crate) async fn count(&self, client: &impl Query, which: &str) -> Result<i64> {
         let sql = format!("SELECT count(*) FROM {} r WHERE {which}", self.table);
@@ -402,13 +422,19 @@ pub(crate) async fn has_cutover_trigger(client: &impl Query, table: u32) -> Resu
     client.one(READ_TRIGGERS, &sql, &[&table, &TRIGGER]).await
 }
 
-/// Returns whether an earlier release has created a table's cutover trigger, so that renaming one of
-/// its columns would make every INSERT fail.
+/// Returns whether an earlier release has created a table's cutover trigger. Such a trigger takes the
+/// timestamp of a failed attempt for a delivery, or fails once one of its columns is renamed.
 pub(crate) async fn is_outdated(client: &impl Query, table: u32) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_trigger JOIN pg_proc f ON f.oid = tgfoid
-                              WHERE tgrelid = $1 AND tgname = $2::text::name AND strpos(f.prosrc, $3) = 0)";
+                              WHERE tgrelid = $1 AND tgname = $2::text::name
+                                AND (strpos(f.prosrc, $3) = 0
+                                     OR strpos(obj_description(f.oid, 'pg_proc'), '\"delivered\":') > 0 AND strpos(f.prosrc, $4) = 0))";
     client
-        .one(READ_TRIGGERS, sql, &[&table, &TRIGGER, &HANDLER])
+        .one(
+            READ_TRIGGERS,
+            sql,
+            &[&table, &TRIGGER, &HANDLER, &ATTEMPT_COMMENT],
+        )
         .await
 }
 

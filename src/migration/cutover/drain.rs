@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Transaction};
 
-use super::shared::{position_row, update_sql};
+use super::shared::position_row;
 use crate::core::plural::counted;
 use crate::error::{Error, Result};
 use crate::outbox::publisher::Publisher;
@@ -141,13 +141,12 @@ async fn deliver_batch(
     let located = "r.ctid = ANY ($2::text[]::tid[])
            AND (r.tableoid, r.ctid) IN (SELECT * FROM unnest($1::oid[], $2::text[]::tid[]))";
     let what = "mark the published events as delivered";
-    let marked = transaction
-        .run(
-            what,
-            &update_sql(table, &table.table, "now()", located),
-            &[&heaps, &ctids],
-        )
-        .await?;
+    let update = format!(
+        "UPDATE {} r SET {} WHERE {located}",
+        table.table,
+        table.set_delivered()
+    );
+    let marked = transaction.run(what, &update, &[&heaps, &ctids]).await?;
     transaction.commit().await.could_not(what)?;
     if marked == 0 && !ctids.is_empty() {
         return Err(Error::bug(format!("could not {what}: no row was updated")));

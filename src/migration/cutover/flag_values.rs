@@ -7,8 +7,7 @@ use std::time::Duration;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::sleep;
 
-use super::shared::update_sql;
-use crate::core::plural::counted_as;
+use crate::core::{Step, plural::counted_as, quote::Command, step::Role};
 use crate::error::{Error, Result};
 use crate::output::note;
 use crate::postgres::Query;
@@ -167,7 +166,7 @@ impl<'a> FlagValues<'a> {
             .because(format!("the values found are {found}"))
             .with_hint("specify the pollers' values with --pending and --delivered"));
         }
-        self.refuse_pending_with_timestamp().await?;
+        self.refuse_undelivered_with_timestamp().await?;
         self.wait_for_rows_in_progress().await?;
         // Neither a row nor the column default need confirm the --pending value, because pollers
         // that keep up leave no pending row.
@@ -188,35 +187,12 @@ impl<'a> FlagValues<'a> {
                 "warning: no row has {flag} = {pending}, and that is not the column's default; check that the pollers select this value, because `outbox-tailer handback` writes it into pending rows"
             ));
         }
-        // A delayed row with a delivery timestamp could not be left to the pollers.
-        if let Some(is_delayed) = target.is_delayed("r") {
-            let which = format!("{} AND {is_delayed}", target.column.is_settled());
-            let hint = "add a timestamp column that nothing else uses, and name it in --column";
-            self.refuse_rows(&which, "delayed", hint).await?;
-        }
         Ok(())
     }
 
-    /// Fails if a row is pending by its flag but has a delivery timestamp, because the cutover
-    /// would treat it as delivered. The error includes the statement that clears the timestamps.
-    pub(super) async fn refuse_pending_with_timestamp(&self) -> Result<()> {
-        let Self {
-            target,
-            flag,
-            time,
-            pending,
-            ..
-        } = self;
-        let which = format!("r.{time} IS NOT NULL AND r.{flag} = {pending}");
-        let hint = format!(
-            "check whether --pending and --delivered are swapped; if not, and the events are to be published, drop any default of column {time} and run {}",
-            update_sql(target, &target.table, "NULL", &which)
-        );
-        self.refuse_rows(&which, "pending", &hint).await
-    }
-
-    /// Fails if rows match `which`, whose flag says `state` although they have a delivery timestamp.
-    async fn refuse_rows(&self, which: &str, state: &str, hint: &str) -> Result<()> {
+    /// Fails if a row has a delivery timestamp but not the delivered flag, because the cutover would
+    /// treat it as delivered. Some pollers write that timestamp at every attempt.
+    pub(super) async fn refuse_undelivered_with_timestamp(&self) -> Result<()> {
         let Self {
             ctx,
             target,
@@ -224,14 +200,30 @@ impl<'a> FlagValues<'a> {
             time,
             ..
         } = self;
-        match target.count(ctx.client(), which).await? {
-            0 => Ok(()),
-            rows => Err(Error::usage(format!(
-                "{} {state} according to column {flag}, but delivered according to column {time}",
-                counted_as(rows, "event is", "events are")
-            ))
-            .with_hint(hint)),
-        }
+        let Some(which) = target.only_stamped() else {
+            return Ok(());
+        };
+        let Some(found) = self.values(&which).await? else {
+            return Ok(());
+        };
+        let events = counted_as(
+            target.count(ctx.client(), &which).await?,
+            "event is",
+            "events are",
+        );
+        Err(Error::usage(format!(
+            "{events} undelivered according to column {flag} ({found}), but delivered according to column {time}"
+        ))
+        .with_hint("check whether --pending and --delivered are swapped")
+        .with_hint("if not, add a timestamp column that nothing else uses, and name it in --column")
+        .with_step(self.give_up("or, to give such a row up")))
+    }
+
+    /// Returns the step that gives up undelivered rows.
+    fn give_up(&self, lead: &str) -> Step {
+        Step::new(format!("{lead}, set {}", self.target.set_delivered()))
+            .by(Role::TableOwner)
+            .giving_up("lets prune delete it unpublished")
     }
 
     /// Waits for rows whose flag is neither pending nor delivered. A poller may use a third value
@@ -297,18 +289,19 @@ impl<'a> FlagValues<'a> {
         let Self {
             target,
             flag,
-            time,
             pending,
-            delivered,
             ..
         } = self;
+        let list = format!(
+            "SELECT * FROM {} r WHERE {}",
+            target.table,
+            self.has_other_value()
+        );
         Error::usage(format!("events are stuck with {found} in column {flag}"))
             .because("that is neither the --pending nor the --delivered value, and streaming cannot start until they are resolved")
-            .with_hint(format!(
-                "set {flag} = {pending} in the rows that should be published, and {time} = now() in the others (with {flag} = {delivered} if a constraint requires it); list them with: SELECT * FROM {} r WHERE {}",
-                target.table,
-                self.has_other_value()
-            ))
+            .with_step(Step::with("to list them, run", Command::sql(&list)))
+            .with_hint(format!("set {flag} = {pending} in the rows that should be published"))
+            .with_step(self.give_up("to give a row up"))
     }
 
     /// Returns up to five distinct flag values of the rows that match `which`, or `None` if no row

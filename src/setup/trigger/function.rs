@@ -20,6 +20,9 @@ const IS_INSERT: &str = "TG_OP OPERATOR(pg_catalog.=) 'INSERT'";
 /// transaction id.
 pub(super) const HANDLER: &str = "EXCEPTION WHEN undefined_column OR datatype_mismatch OR invalid_text_representation OR invalid_schema_name OR undefined_object OR undefined_function";
 
+/// Begins the step that ignores the timestamp of a failed attempt, which earlier releases lack.
+pub(super) const ATTEMPT_COMMENT: &str = "-- only the flag says that a poller has delivered a row";
+
 /// The value that the cutover trigger writes into the ownership column of new rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TriggerMode {
@@ -129,20 +132,24 @@ impl Parts<'_> {
     ///
     /// It leaves a new or pending row to the pollers if it has one of the `delayed` values. The row
     /// keeps its flag, and has the marker `held` until a poller delivers it. That distinguishes it
-    /// from a row that a handback holds, whose flag is the delivered value. In other rows, it
-    /// converts a delivered flag into a timestamp, even one set before the trigger existed.
+    /// from a row that a handback holds, whose flag is the delivered value.
+    ///
+    /// Any other row of the pollers has a timestamp exactly if its flag is the delivered value, even
+    /// one set before the trigger existed. Some pollers also write the timestamp when an attempt fails.
     fn read_flag(&self, [flag, pending, delivered]: &[String; 3], mode: TriggerMode) -> String {
         let (column, Equality(equals)) = (&self.column, self.flag_equality);
-        let held = marker(HELD_FOR_POLLERS);
+        let (ours, held) = (marker(STREAM_OWNED), marker(HELD_FOR_POLLERS));
         let is_delivered = format!("NEW.{flag}{equals} {delivered}");
         let was_undelivered = format!("(OLD.{flag}{equals} {delivered}) IS NOT TRUE");
         let marks = matches!(mode, TriggerMode::StreamOwned | TriggerMode::Held);
         let waiting = if marks { &held } else { "NULL" };
         let inserted = match &self.is_delayed {
-            Some(is_delayed) if marks => format!(
-                "{is_delayed} AND ({IS_INSERT} OR OLD.{column} IS NULL AND (NEW.{column} IS NULL OR NEW.{column} {EQUALS} {held}))\n     OR "
-            ),
+            Some(is_delayed) if marks => format!("{is_delayed} AND OLD.{column} IS NULL\n     OR "),
             _ => String::new(),
+        };
+        let is_unmarked = match marks {
+            true => format!("NOT {IS_INSERT} AND "),
+            false => String::new(),
         };
         // The trigger overwrites the flag, so the worker cannot notice such a value.
         let warning = if mode == TriggerMode::StreamOwned {
@@ -166,6 +173,12 @@ impl Parts<'_> {
     END IF;
     RETURN NEW;
   END IF;{warning}
+  {ATTEMPT_COMMENT}
+  IF {is_unmarked}({is_delivered}) IS NOT TRUE
+     AND (OLD.{column} IS NULL OR {was_undelivered} AND NOT OLD.{column} {EQUALS} {ours}) THEN
+    NEW.{column} := NULL;
+    RETURN NEW;
+  END IF;
   IF {is_delivered} AND NEW.{column} IS NULL AND (OLD.{column} IS NULL OR {was_undelivered}) THEN
     NEW.{column} := pg_catalog.now();
   END IF;"

@@ -344,10 +344,39 @@ fn a_row_with_a_pending_flag_and_a_timestamp_is_not_treated_as_delivered() {
     let mut env = with_a_flag(servers::short_transaction_postgres());
     env.sql("UPDATE outbox_event SET published_at = now()"); // as a column default would
     let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
-    let refused = env.assert_usage_error(&cutover, &["6 events are pending according to column"]);
-    env.sql(refused.line().split_once("and run ").unwrap().1);
-    env.run_ok(&cutover);
+    let says = ["6 events are undelivered", "column that nothing else uses"];
+    env.assert_usage_error(&cutover, &says);
+    env.sql("UPDATE outbox_event SET sent = NULL WHERE NOT sent"); // a third status
+    env.assert_usage_error(&cutover, &says);
+
+    env.sql("UPDATE outbox_event SET sent = false WHERE sent IS NULL; ALTER TABLE outbox_event ADD own timestamptz");
+    env.run_ok(&[&cutover[..], &["--column", "own"]].concat());
     assert_eq!(env.topic.count(), 6);
+    assert_eq!(count(&mut env, "sent AND own IS NOT NULL"), 10);
+}
+
+#[apply(test)]
+fn the_timestamp_of_a_failed_attempt_is_not_a_delivery() {
+    let mut env = with_a_flag(servers::short_transaction_postgres());
+    // This attempt fails after the last check, and before the trigger exists.
+    env.sql(
+        "CREATE FUNCTION attempt() RETURNS event_trigger LANGUAGE plpgsql AS
+           'BEGIN UPDATE public.outbox_event SET published_at = now() WHERE order_id = 5; END';
+         CREATE EVENT TRIGGER attempt ON ddl_command_end WHEN TAG IN ('CREATE PUBLICATION') EXECUTE FUNCTION attempt()",
+    );
+    let mut cutover = worker::spawn(&env.config, &["cutover", "--flag", "sent", "--wait", "60"]);
+    let mut lines = BufReader::new(cutover.stdout.take().unwrap())
+        .lines()
+        .map_while(Result::ok);
+    let waiting = lines.find(|line| line.contains("still to be delivered"));
+
+    env.sql("UPDATE outbox_event SET published_at = now() WHERE order_id = 6");
+    env.sql("UPDATE outbox_event SET published_at = now(), sent = NULL WHERE order_id = 7");
+    let pending = count(&mut env, "sent IS NOT TRUE AND published_at IS NULL");
+    env.sql("UPDATE outbox_event SET published_at = now(), sent = true WHERE sent IS NOT TRUE");
+    assert!(cutover.wait().unwrap().success());
+    assert_eq!(pending, 6);
+    assert!(waiting.unwrap().starts_with("6 events"));
 }
 
 #[apply(test)]
@@ -384,7 +413,7 @@ fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
     assert!(reported.any(|line| line.starts_with("warning: no row has \"sent\" = 'NEW'")));
     waits.wait().unwrap();
 
-    env.sql("UPDATE outbox_event SET published_at = now() WHERE sent = 'TAKEN'");
+    env.sql("UPDATE outbox_event SET sent = 'SENT', published_at = now() WHERE sent = 'TAKEN'");
     env.sql("ALTER TABLE outbox_event ALTER sent SET DEFAULT 'NEW'");
     misplace_keys(&env);
     let output = env.run_ok(&with(&["--wait", "60"]));
@@ -492,9 +521,9 @@ fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
         .take(6)
         .find(|line| line.starts_with("events are stuck with NULL"))
         .unwrap();
-    let rows = line.split_once("list them with: ").unwrap().1;
+    let rows = line.split('`').nth(1).unwrap();
     env.sql(&format!(
-        "UPDATE outbox_event SET published_at = now() WHERE order_id = (SELECT order_id FROM ({rows}) r)"
+        "UPDATE outbox_event SET sent = true WHERE order_id = (SELECT order_id FROM ({rows}) r)"
     ));
     assert!(cutover.wait().unwrap().success());
 }

@@ -142,6 +142,19 @@ fn the_trigger_takes_no_transaction_id_and_only_a_cutover_upgrades_an_old_one() 
 }
 
 #[apply(test)]
+fn cutover_replaces_a_trigger_that_takes_a_failed_attempt_for_a_delivery() {
+    let mut env = polled("", "text");
+    cut_over(&env, FLAG);
+    assert!(finding(&env, "run", "old_trigger").is_none());
+    let definition: String = env
+        .value("SELECT pg_get_functiondef(tgfoid) FROM pg_trigger WHERE tgname = '~outbox_tailer'");
+    env.sql(&definition.replace("-- only the flag", "--"));
+    assert!(finding(&env, "run", "old_trigger").is_some());
+    env.run_ok(&["cutover"]);
+    assert!(finding(&env, "run", "old_trigger").is_none());
+}
+
+#[apply(test)]
 fn a_copy_of_the_table_is_cut_over_again() {
     let mut env = polled("SELECT", "text");
     cut_over(&env, FLAG);

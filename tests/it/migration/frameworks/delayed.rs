@@ -308,7 +308,10 @@ fn cutover_refuses_a_delayed_row_with_a_timestamp() {
     insert(&mut env, 2, "Delayed");
     let refused = env.run_retrying_timeouts(&[&CUTOVER[..], &["--column", "ExpiresAt"]].concat());
     assert!(
-        refused.code == Some(2) && refused.stderr.contains("1 event is delayed according to"),
+        refused.code == Some(2)
+            && refused
+                .stderr
+                .contains("according to column \"StatusName\" ('Delayed')"),
         "{refused:#?}"
     );
     env.run_ok(&CUTOVER);
