@@ -171,6 +171,8 @@ pub(crate) enum Warning {
     ClientSizeLimit,
     /// CloudNativePG does not synchronize the replication slot to its standby servers.
     CloudnativepgSlot,
+    /// The payload is a large object, or a `spread` column cannot hold a JSON object.
+    ColumnType,
     /// A dead-letter topic deletes old records.
     DeadLetterRetention,
     /// Rows that are meant for later would be published before they are due.

@@ -13,7 +13,7 @@ use crate::error::{AFTER_RENAME, ErrorKind, Result};
 use crate::outbox::order::{EventOrder, order_of};
 use crate::outbox::reused_ids::numbered_tables;
 use crate::postgres::Query;
-use crate::postgres::catalog::columns::{check_columns, read_all_columns};
+use crate::postgres::catalog::columns::{check_columns, read_all_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, descriptor::Descriptor};
 use crate::setup::trigger::{
     check_ownership_column, has_cutover_trigger, is_outdated, overwritten_delayed_values,
@@ -100,6 +100,12 @@ pub(super) async fn prefixes(server: &Server) -> Result<()> {
 /// the worker.
 pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
     let client = &server.sql.client;
+    for problem in unsuitable_types(client, &server.config.tables).await? {
+        let needed = "columns whose types suit their roles, without which init and cutover refuse a new table";
+        server
+            .findings
+            .explain(Warning::ColumnType, &problem, needed);
+    }
     let are_valid = check_columns(client, &server.config.tables).await.is_ok();
     for (table, oid) in server.tables(now) {
         if !are_valid && let Err(e) = check_columns(client, std::slice::from_ref(table)).await {

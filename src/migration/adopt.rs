@@ -29,7 +29,7 @@ use crate::debezium::{compare::compare, connector};
 use crate::error::{Error, ErrorKind, Result};
 use crate::output::{note, outln, print, print_verbatim, visible};
 use crate::postgres::Query;
-use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, check_table_kinds};
 use crate::postgres::catalog::slot::database;
 use crate::setup::open_transactions::{open_transactions, xid_after_open_transactions};
@@ -344,6 +344,9 @@ async fn check_preconditions(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<D
         ),
     )?;
     check_columns(client, &ctx.config.tables).await?;
+    for warning in unsuitable_types(client, &ctx.config.tables).await? {
+        note(&format!("warning: {warning}"));
+    }
     let now = ctx.describe().await?;
     check_table_kinds(&now)?;
     // Debezium has not published a table that its publication lacks, so the file might describe

@@ -9,7 +9,9 @@ use crate::core::{plural::counted, start_check::Slot};
 use crate::error::{Error, Result};
 use crate::output::{note, out_sql, outln};
 use crate::postgres::catalog::{
-    columns::check_columns, descriptor::check_table_kinds, row_filters,
+    columns::{check_columns, check_new_tables},
+    descriptor::check_table_kinds,
+    row_filters,
 };
 use crate::setup::guard::{Cleared, Step, Undelivered, undelivered};
 use crate::setup::open_transactions::wait_for_open_transactions;
@@ -51,6 +53,12 @@ pub(crate) async fn validate(ctx: &Context<'_>, args: &InitOptions) -> Result<Ex
         }
     }
     let slot = ctx.slot().await?;
+    let mut new = config.tables.clone();
+    new.retain(|table| match &row {
+        Some(row) => !row.descriptor.tables.contains_key(&table.name()),
+        None => slot.is_none(),
+    });
+    check_new_tables(client, &new).await?;
     preconditions::check(ctx, args, row.as_ref(), slot.as_ref()).await?;
     let changes = match (&row, &slot) {
         (Some(row), Some(_)) if !args.start_over => SourceChanges::find(ctx, args, row).await?,

@@ -22,7 +22,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::existing_rows::{ExistingRows, about_table, faulty_table};
 use crate::outbox::reading::{Restarts, disable_timeouts};
 use crate::output::{Waiter, out_sql, outln};
-use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::columns::{check_columns, check_new_tables};
 use crate::postgres::catalog::descriptor::{Descriptor, describe};
 use crate::postgres::{CouldNot, Query};
 use crate::setup::existing_rows::{self, CHOICES, is_matched, restricted};
@@ -78,6 +78,7 @@ async fn check_suitable(client: &Client, table: &TableConfig, now: &Descriptor) 
         return Err(Error::usage(problem));
     }
     check_columns(client, std::slice::from_ref(table)).await?;
+    check_new_tables(client, std::slice::from_ref(table)).await?;
     let is_foreign = "SELECT EXISTS (SELECT FROM pg_class WHERE oid = $1 AND NOT pg_has_role(relowner, 'USAGE'))";
     if !is_member(now, table)
         && client

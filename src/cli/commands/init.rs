@@ -7,7 +7,7 @@ use crate::config::{Config, TableConfig};
 use crate::error::Result;
 use crate::outbox::existing_rows::faulty_table;
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
-use crate::postgres::catalog::{delayed, slot::database};
+use crate::postgres::catalog::{columns::unsuitable_types, delayed, slot::database};
 use crate::setup::options::{InitOptions, Policy};
 use crate::setup::{
     existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions, verification,
@@ -83,7 +83,9 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     if !args.dry_run {
         kafka::report_missing_topics(&ctx).await?;
     }
-    for warning in delayed::warnings(ctx.client(), config).await? {
+    let mut warnings = delayed::warnings(ctx.client(), config).await?;
+    warnings.extend(unsuitable_types(ctx.client(), &config.tables).await?);
+    for warning in warnings {
         note(&visible(&format!("warning: {warning}")));
     }
     if args.json {

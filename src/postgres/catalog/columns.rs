@@ -7,7 +7,8 @@ use postgres_types::Type;
 use super::attributes::{self, Attribute};
 use super::members::MemberSql;
 use crate::config::TableConfig;
-use crate::core::{Diagnostic, convert::Column, event::Time};
+use crate::core::event::{Header, Time};
+use crate::core::{Diagnostic, convert::Column, outbox::ColumnName};
 use crate::error::{Error, Result};
 use crate::postgres::Query;
 
@@ -86,6 +87,72 @@ pub(crate) async fn check_columns(client: &impl Query, tables: &[TableConfig]) -
         check_delayed_values(table, &all)?;
     }
     Ok(())
+}
+
+/// Describes each column whose type does not suit its role in the record.
+///
+/// A table that is already streamed must keep working, so these are errors only for a new one.
+pub(crate) async fn unsuitable_types(
+    client: &impl Query,
+    tables: &[TableConfig],
+) -> Result<Vec<Diagnostic>> {
+    let mut problems = Vec::new();
+    for (table, all) in tables
+        .iter()
+        .zip(attributes::read(client, tables, false).await?)
+    {
+        let find = |names: &ColumnName| {
+            let named = |name: &String| {
+                all.iter()
+                    .find(|column| !column.is_system && column.name == *name)
+            };
+            names.0.iter().find_map(named)
+        };
+        let describe = |column: &Attribute| {
+            Diagnostic::new(format!(
+                "column {:?} of table {} has type {}",
+                column.name,
+                table.name(),
+                column.type_name
+            ))
+        };
+        if let Some(payload) =
+            find(&table.payload).filter(|column| column.type_oid == Type::OID.oid())
+        {
+            problems.push(
+                describe(payload)
+                    .with_detail("a record would have the number of a large object instead of its content, and prune would delete the only reference to it")
+                    .with_hint("store the payload in a bytea, text or jsonb column (see docs/frameworks.md)"),
+            );
+        }
+        for header in &table.headers {
+            if let Header::Spread(names) | Header::SpreadBase64(names) = header
+                && let Some(column) = find(names).filter(|column| !can_hold_object(column))
+            {
+                problems.push(
+                    describe(column)
+                        .with_detail("spread needs a JSON object, so an event with another value in it is unpublishable")
+                        .with_hint("use a column of type json, jsonb or text, or give the header a name instead of spread"),
+                );
+            }
+        }
+    }
+    Ok(problems)
+}
+
+/// Returns whether a column's text can be a JSON object. That of an extension's type might be.
+fn can_hold_object(column: &Attribute) -> bool {
+    match Type::from_oid(column.type_oid) {
+        Some(Type::JSON | Type::JSONB | Type::TEXT | Type::VARCHAR | Type::BPCHAR) => true,
+        Some(_) => false,
+        None => !column.type_name.ends_with("[]") && !column.type_name.ends_with("hstore"),
+    }
+}
+
+/// Fails if a table that is about to be streamed has one of the [`unsuitable_types`].
+pub(crate) async fn check_new_tables(client: &impl Query, tables: &[TableConfig]) -> Result<()> {
+    let problem = unsuitable_types(client, tables).await?.into_iter().next();
+    problem.map_or(Ok(()), |problem| Err(Error::usage(problem)))
 }
 
 /// Checks that each of `delayed.values` is a text that its column can have. With any other, delayed

@@ -19,7 +19,7 @@ use crate::kafka::transactions::transactional_id;
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::output::Throttle;
 use crate::postgres::SqlSession;
-use crate::postgres::catalog::columns::check_columns;
+use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::slot::{active_pid, read_slot};
 use crate::postgres::catalog::{delayed, row_filters};
@@ -253,6 +253,7 @@ impl<'a> Steps<'a> {
         row_filters::check_keys(client, config).await?;
         let mut warnings = delayed::warnings(client, config).await?;
         warnings.extend(overwritten_delayed_values(client, &config.tables).await?);
+        warnings.extend(unsuitable_types(client, &config.tables).await?);
         for warning in warnings {
             tracing::warn!("{warning}");
         }

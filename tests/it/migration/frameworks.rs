@@ -2,6 +2,7 @@
 //! those that the framework's own relay would send. The comments name the source files that the
 //! tables, rows and records were derived from.
 
+mod column_types;
 mod commands;
 mod delayed;
 mod members;

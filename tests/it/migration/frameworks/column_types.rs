@@ -1,0 +1,39 @@
+//! Columns whose type does not suit their role, such as Hibernate's `oid` for a `@Lob`.
+
+use super::{findings, with_tables};
+use crate::support::settings::set;
+use crate::support::test_env::TestEnv;
+
+fn configure(env: &mut TestEnv, settings: &str) {
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'id'\nkey = 'id'\n{settings}\n",
+        env.topic.name
+    )));
+}
+
+#[apply(test)]
+fn a_large_object_payload_or_a_spread_array_is_refused_only_in_a_new_table() {
+    let mut env = with_tables(
+        "CREATE TABLE events (id text NOT NULL, payload text, lob oid, tags text[], published_at timestamptz)",
+    );
+    let warns = |env: &TestEnv| findings(env).iter().any(|found| found == "column_type");
+    let large_object = "payload = 'lob'\nheaders = []";
+    for (settings, says) in [
+        (large_object, "large object"),
+        ("headers = [{ column = 'tags', spread = true }]", "text[]"),
+    ] {
+        configure(&mut env, settings);
+        env.assert_usage_error(&["init"], &[says]);
+        env.assert_usage_error(&["cutover"], &[says]);
+        assert!(warns(&env));
+    }
+
+    configure(&mut env, "headers = []");
+    assert!(!warns(&env));
+    env.run_ok(&["init", "--wait", "100"]);
+    configure(&mut env, large_object);
+    assert!(env.run_ok(&["init"]).stderr.contains("large object"));
+    let mut worker = env.start_streaming();
+    assert_eq!(worker.wait_for_log("large object")["level"], "WARN");
+    worker.stop();
+}
