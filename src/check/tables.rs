@@ -8,8 +8,9 @@ use super::{CheckArgs, finding::Finding, grants::Purpose, server::Server};
 use crate::config::qualified;
 use crate::core::event::{NullKey, OnPoison};
 use crate::core::plural::{counted, counted_as};
-use crate::core::quote::{self, quoted_identifier};
-use crate::error::{AFTER_RENAME, ErrorKind, Result};
+use crate::core::quote::{self, Command, quoted_identifier};
+use crate::core::{Diagnostic, Step};
+use crate::error::{ErrorKind, Result};
 use crate::outbox::order::{EventOrder, order_of};
 use crate::outbox::reused_ids::numbered_tables;
 use crate::postgres::Query;
@@ -350,15 +351,26 @@ pub(super) async fn cutover_trigger(
         if let Err(obstacle) =
             check_ownership_column(client, table, oid, column, args.flag.to_flag().as_ref()).await?
         {
-            server.report(
+            let mut problem = Diagnostic::new(format!("table {name}: {}", obstacle.cause()))
+                .with_steps(obstacle.steps());
+            if problem.hint().is_none() {
+                problem = problem.with_hint("correct --column and --flag, or alter the table");
+            }
+            if shared.is_none() {
+                problem = problem.with_step(Step::with(
+                    "alternatively, let the pollers deliver every row, stop them, and run",
+                    Command::tailer("init --from-now"),
+                ));
+            } else if !has_column && problem.commands().is_empty() {
+                problem = problem.with_step(Step::with(
+                    "if the column was dropped, stop the pollers permanently, stop the worker, and run",
+                    Command::tailer("cutover --for-good"),
+                ));
+            }
+            server.findings.explain(
                 Warning::Unfenceable.fault_if(expects_trigger || (has_column && is_cutover)),
-                format!("table {name}: {obstacle}"),
+                &problem,
                 "a timestamp column that the trigger of `outbox-tailer cutover` can set, to hide new rows from the pollers",
-                if shared.is_some() && (!has_column || obstacle.contains(AFTER_RENAME)) {
-                    "unless you rename the column back: stop the pollers permanently, stop the worker, run `outbox-tailer cutover --for-good`, then restart the worker"
-                } else {
-                    "correct --column and --flag, or alter the table; alternatively, let the pollers deliver every row, stop them, and run `outbox-tailer init --from-now`"
-                },
             );
         } else if expects_trigger && !has_cutover_trigger(client, oid).await? {
             server.report(

@@ -20,9 +20,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::check::require_replication;
 use crate::config::{self, Config, Overrides, reject_if, reject_with_hint};
-use crate::core::Lsn;
 use crate::core::quote::Command;
 use crate::core::start_check::{Slot, WORKER_NAME};
+use crate::core::{Diagnostic, Lsn, Step};
 use crate::debezium::differences::{self, RecordDifference};
 use crate::debezium::plan::AdoptionPlan;
 use crate::debezium::{compare::compare, connector};
@@ -172,13 +172,17 @@ fn output_configuration(plan: &AdoptionPlan, to: Option<&Path>) -> Result<()> {
 
 /// Returns instructions for creating a second slot if Debezium's slot uses an output plugin other
 /// than pgoutput.
-fn second_slot_advice(plan: &AdoptionPlan) -> Option<String> {
+fn second_slot_advice(plan: &AdoptionPlan) -> Option<Diagnostic> {
     let plugin = plan.other_plugin.as_ref()?;
-    Some(format!(
-        "replication slot {} uses output plugin {}, which only Debezium can read, so it cannot be taken over; run `outbox-tailer init --from-now` to create a second slot, wait until the confirmed_flush_lsn of Debezium's slot has passed the position that it prints, then stop the connector permanently and start the worker",
+    let problem = format!(
+        "replication slot {} uses output plugin {}, which only Debezium can read, so it cannot be taken over",
         visible(&plan.slot),
         visible(plugin)
-    ))
+    );
+    Some(Diagnostic::new(problem)
+        .with_step(Step::run(Command::tailer("init --from-now")).followed_by(" to create a second slot"))
+        .with_hint("wait until the confirmed_flush_lsn of Debezium's slot has passed the position that it prints")
+        .with_hint("then stop the connector permanently and start the worker"))
 }
 
 async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Result<()> {
@@ -480,11 +484,9 @@ async fn check_no_other_client(ctx: &Context<'_>) -> Result<()> {
     };
     let drop = Command::tailer("drop --keep-slot");
     Err(
-        Error::transient(format!("replication slot {} {what}", ctx.slot_name()))
-            .with_hint(format!(
-                "stop the Debezium connector permanently, then run `{drop}`"
-            ))
-            .suggesting(drop),
+        Error::transient(format!("replication slot {} {what}", ctx.slot_name())).with_step(
+            Step::with("stop the Debezium connector permanently, then run", drop),
+        ),
     )
 }
 

@@ -30,6 +30,7 @@ use self::shared::{mark_delivered, triggers_sql, update_sql};
 use crate::check::{hazards, require_replication};
 use crate::config::{Config, TableConfig};
 use crate::core::plural::{counted, counted_as};
+use crate::core::{Step, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{delayed, descriptor::check_table_kinds};
@@ -150,7 +151,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if config.postgres.row_filter {
         return Err(Error::usage("cutover does not support postgres.row_filter")
             .because("a single replication slot must take over the whole outbox")
-            .with_hint("remove postgres.row_filter and the publication's row filter, and run this command again; once the pollers are gone, run `outbox-tailer cutover --for-good`; only then split the outbox with row filters"));
+            .with_hint("remove postgres.row_filter and the publication's row filter, and run this command again")
+            .with_step(Step::with("once the pollers are gone, run", Command::tailer("cutover --for-good")))
+            .with_hint("only then split the outbox with row filters"));
     }
     tables.iter().try_for_each(flag_values::check_delayed)?;
     tables.iter().for_each(flag_values::warn_of_delayed);
@@ -272,8 +275,9 @@ async fn is_done(
         ))
         .because("such rows were inserted while the trigger did not fire, and this command can take them over only while no worker is streaming")
         .with_hint(format!(
-            "stop the worker (backend PID {pid}) and run this command again; then start the worker"
-        ))),
+            "stop the worker (backend PID {pid}) and run this command again"
+        ))
+        .with_hint("then start the worker")),
         (_, None) => Ok(false),
     }
 }
@@ -415,7 +419,8 @@ async fn settle_pollers_rows(
             if passes == PASSES {
                 let rows = counted(rows, "delivered event");
                 return Err(Error::transient(format!("could not set the delivery timestamp of {rows} in {}", table.table))
-                    .with_hint("check for a trigger, rule or policy that suppresses updates of the table, or a concurrent VACUUM FULL or CLUSTER; then run this command again"));
+                    .with_hint("check for a trigger, rule or policy that suppresses updates of the table, or a concurrent VACUUM FULL or CLUSTER")
+.with_hint("then run this command again"));
             }
             mark_delivered(ctx, table, &which).await?;
             passes += 1;

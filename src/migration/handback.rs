@@ -20,13 +20,13 @@ use super::cutover::shared::{mark_delivered, position_row, script, triggers_sql,
 use crate::check::{Purpose, require_privileges};
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};
-use crate::core::{Lsn, quote::Command};
+use crate::core::{Diagnostic, Lsn, Step, quote::Command};
 use crate::error::{Destructive, Error, Refusal, Result};
 use crate::outbox::{catch_up::nudge, reading::READ_TABLE};
 use crate::output::{Waiter, note, out_sql, outln};
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
 use crate::setup::errors::kept_dead_letters;
-use crate::setup::guard::{self, Cleared, Step};
+use crate::setup::guard::{self, Cleared};
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, alter_tables, execute_with_retry, lock_command};
 use crate::setup::publication::unneeded_publication;
 use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
@@ -77,7 +77,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
     let Some(ownership) = Ownership::read(client, slot).await? else {
         return Err(Error::usage(
             "there are no pollers to hand the outbox back to: it was never taken over with `outbox-tailer cutover`, or the cutover was made permanent with --for-good",
-        ).with_hint("to stop streaming without a handback, stop the worker and run `outbox-tailer drop`"));
+        ).with_step(Step::with("to stop streaming without a handback, stop the worker and run", Command::tailer("drop"))));
     };
     let Some(row) = row else {
         outln!("nothing to do: the pollers already deliver the outbox");
@@ -99,7 +99,9 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         .because(format!(
             "handback drops replication slot {slot}, so they would no longer be published"
         ))
-        .with_hint("remove the prefix with `outbox-tailer init` first"));
+        .with_step(
+            Step::with("remove the prefix with", Command::tailer("init")).followed_by(" first"),
+        ));
     }
     guard::require_recorded_sources(config, &row, &now)?;
     for name in config.tables.iter().map(|table| table.name()) {
@@ -109,7 +111,8 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         {
             return Err(Error::usage(format!("cannot hand the outbox back, because table {name} never had pollers"))
                 .because(format!("handback drops replication slot {slot}, so the table's events would no longer be published"))
-                .with_hint("give the table its own slot, publication and configuration first (see docs/scaling.md); then run this command again"));
+                .with_hint("give the table its own slot, publication and configuration first (see docs/scaling.md)")
+.with_hint("then run this command again"));
         }
     }
     let tables =
@@ -127,13 +130,25 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
     }
     if ownership.phase == Draining && row.instance.is_some() {
         return Err(Error::usage("a repeated cutover is still waiting for the pollers to deliver the events that bypassed the cutover trigger")
-            .with_hint("run `outbox-tailer cutover` to finish it first")
-            .suggesting(Command::tailer("cutover")));
+            .with_step(Step::run(Command::tailer("cutover")).followed_by(" to finish it first")));
     }
     let mut holds_events = false;
-    match interruptible(run_steps(ctx, tables, ownership, gives_up, &mut holds_events)).await {
-        Err(e) if holds_events => Err(Error::new(e.kind, e.diagnostic())
-            .with_hint("new events are held back until the handback finishes, so run `outbox-tailer handback` again")),
+    match interruptible(run_steps(
+        ctx,
+        tables,
+        ownership,
+        gives_up,
+        &mut holds_events,
+    ))
+    .await
+    {
+        Err(e) if holds_events => Err(Error::new(e.kind, e.diagnostic()).with_step(
+            Step::with(
+                "new events are held back until the handback finishes, so run",
+                Command::tailer("handback"),
+            )
+            .followed_by(" again"),
+        )),
         result => result,
     }
 }
@@ -220,7 +235,11 @@ async fn run_steps(
     // Make the worker release the slot, unless a stream-owned event is undelivered. Until this
     // commits, the worker can park an event and `accept-gap` can leave one out.
     let lost_topics = find_lost_topics(ctx).await?;
-    let step = if gives_up { Step::GiveUp } else { Step::Forget };
+    let step = if gives_up {
+        guard::Step::GiveUp
+    } else {
+        guard::Step::Forget
+    };
     let mut cleared = Cleared::check(client, config, step, ctx.wait)
         .await?
         .map_err(|left| stored_copies_error(slot, &left.owed))?;
@@ -280,9 +299,10 @@ async fn run_steps(
             e.kind,
             format!(
                 "the pollers deliver the outbox again and the replication slot was dropped, but the cutover trigger, publication and position row could not be removed: {}",
-                e.line()
+                e.cause()
             ),
         )
+        .with_steps(e.diagnostic().steps())
     })
 }
 
@@ -299,9 +319,14 @@ async fn check_rows(ctx: &Context<'_>, tables: &[CutoverTable], owed: &Owed) -> 
             .because("a handback would mark those rows as delivered")
     } else if let missing @ 1.. = owed.missing_events() {
         let events = counted_as(missing, "event is", "events are");
-        Error::usage(format!("{events} missing from Kafka, and the pollers would treat their rows as delivered"))
-            .with_hint("first run `outbox-tailer repair`, and wait until `outbox-tailer unverified` no longer lists them")
-            .suggesting(Command::tailer("repair"))
+        Error::usage(format!(
+            "{events} missing from Kafka, and the pollers would treat their rows as delivered"
+        ))
+        .with_step(Step::with("first run", Command::tailer("repair")))
+        .with_step(
+            Step::with("then wait until", Command::tailer("unverified"))
+                .followed_by(" no longer lists them"),
+        )
     } else {
         return check_not_streamed(ctx, tables).await;
     };
@@ -345,8 +370,7 @@ async fn check_not_streamed(ctx: &Context<'_>, tables: &[CutoverTable]) -> Resul
                 "table {} has {rows} that the pollers would treat as delivered",
                 table.config.name()
             ))
-            .with_hint("run `outbox-tailer backfill --not-streamed` first")
-            .suggesting(Command::tailer("backfill --not-streamed"));
+            .with_step(Step::run(Command::tailer("backfill --not-streamed")).followed_by(" first"));
             return Err(or_give_up(error, slot));
         }
     }
@@ -359,23 +383,31 @@ async fn wait_for_worker(ctx: &Context<'_>) -> Result<()> {
     let slot = ctx.slot_name();
     let mut waiting = ctx.waiter();
     while ctx.active_pid().await?.is_none() {
-        let why = match position::read(ctx.client(), slot)
+        let refusal = position::read(ctx.client(), slot)
             .await?
-            .and_then(|row| row.refusal)
-        {
-            Some(refusal) => format!(
-                "the worker of replication slot {slot} has halted: {}",
-                refusal.message()
-            ),
-            None => format!(
-                "no worker is streaming from replication slot {slot}; start one, and run this command again"
+            .and_then(|row| row.refusal);
+        let (why, steps) = match refusal {
+            Some(refusal) => {
+                let halt = refusal.error();
+                let why = format!(
+                    "the worker of replication slot {slot} has halted: {}",
+                    halt.cause()
+                );
+                (why, halt.diagnostic().steps())
+            }
+            None => (
+                format!("no worker is streaming from replication slot {slot}"),
+                vec![Step::new("start one, and run this command again")],
             ),
         };
         if waiting.has_timed_out() {
-            return Err(Error::transient(format!(
-                "handback needs a running worker and has changed nothing: {why}"
-            )));
+            return Err(Error::transient(
+                "handback needs a running worker and has changed nothing",
+            )
+            .because(why)
+            .with_steps(steps));
         }
+        let why = Diagnostic::new(why).with_steps(steps).to_string();
         waiting.note_once(&why, || format!("waiting for a worker: {why}"));
         sleep(POLL_INTERVAL).await;
     }
@@ -469,8 +501,7 @@ fn stored_copies_error(slot: &str, owed: &Owed) -> Error {
     Error::usage(format!(
         "{parked} parked and would never be delivered after a handback"
     ))
-    .with_hint("first run `outbox-tailer parked --retry`")
-    .suggesting(Command::tailer("parked --retry"))
+    .with_step(Step::with("first run", Command::tailer("parked --retry")))
     .or_give_up(
         "for an event that can never be published",
         Destructive::GiveUpParked,

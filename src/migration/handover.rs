@@ -25,7 +25,9 @@ use tokio_postgres::{Client, Transaction};
 
 use crate::check::{Purpose, publication::subscription, require_privileges};
 use crate::config::Config;
-use crate::core::{Diagnostic, Lsn, plural::counted_as, start_check::WORKER_NAME};
+use crate::core::{
+    Diagnostic, Lsn, Step, plural::counted_as, quote::Command, start_check::WORKER_NAME,
+};
 use crate::error::{Destructive::AcceptIdentity, Error, Result};
 use crate::kafka::witness;
 use crate::outbox::{
@@ -37,7 +39,7 @@ use crate::postgres::catalog::{
 };
 use crate::postgres::{CouldNot, Query};
 use crate::recovery::{RecoverOptions, UnprovenOptions};
-use crate::setup::guard::{self, Cleared, Step};
+use crate::setup::guard::{self, Cleared};
 use crate::setup::{
     errors::slot_in_use, kafka::prepare_witness, locks::lock_out_writers,
     open_transactions::wait_for_emitters, position::create_position_row,
@@ -136,7 +138,11 @@ async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
         };
         return Err(
             Error::usage("cannot seal the stream during a cutover or handback")
-                .with_hint(format!("to finish the {command}, run `outbox-tailer {command}`; then run this command again")),
+                .with_step(Step::with(
+                    &format!("to finish the {command}, run"),
+                    Command::tailer(command),
+                ))
+                .with_hint("then run this command again"),
         );
     }
     let now = ctx.describe().await?;
@@ -165,15 +171,26 @@ async fn seal(ctx: &mut Context<'_>, row: PositionRow) -> Result<String> {
             "sealed replication slot {slot} at {end}: every event is published, and no worker will stream from it\n\
              next, stop the server and upgrade it, or move its data; then run `outbox-tailer handover --accept` against the new server\n"
         )),
-        Ok(SealOutcome::LateEvents(events)) => Err(Error::usage(format!("could not seal replication slot {slot}"))
-            .because(format!(
-                "{} written to the outbox during the handover, so the worker resumes streaming",
-                counted_as(events, "event was", "events were")
-            ))
-            .with_hint("stop the applications that write to the outbox, then run this command again")),
-        Err(e) => Err(Error::new(e.kind, e.diagnostic()).with_hint(
-            "streaming has stopped on this server, so run `outbox-tailer handover --seal` again to complete the seal, or `outbox-tailer handover --accept` to resume streaming here",
-        )),
+        Ok(SealOutcome::LateEvents(events)) => Err(Error::usage(format!(
+            "could not seal replication slot {slot}"
+        ))
+        .because(format!(
+            "{} written to the outbox during the handover, so the worker resumes streaming",
+            counted_as(events, "event was", "events were")
+        ))
+        .with_hint("stop the applications that write to the outbox, then run this command again")),
+        Err(e) => Err(Error::new(e.kind, e.diagnostic())
+            .with_step(
+                Step::with(
+                    "streaming has stopped on this server, so run",
+                    Command::tailer("handover --seal"),
+                )
+                .followed_by(" again to complete the seal"),
+            )
+            .with_step(
+                Step::with("or run", Command::tailer("handover --accept"))
+                    .followed_by(" to resume streaming here"),
+            )),
     }
 }
 
@@ -202,7 +219,7 @@ async fn complete_seal(
 ) -> Result<SealOutcome> {
     let (config, slot) = (ctx.config, ctx.slot_name());
     disconnect_worker(ctx).await?;
-    let late = match Cleared::check(ctx.client(), config, Step::Seal, ctx.wait).await? {
+    let late = match Cleared::check(ctx.client(), config, guard::Step::Seal, ctx.wait).await? {
         Err(left) => left.in_slot?,
         Ok(cleared) => {
             write_seal(writer, config, Some(now)).await?;
@@ -217,7 +234,7 @@ async fn complete_seal(
                     &[],
                 )
                 .await?;
-            let late = guard::undelivered(ctx.client(), config, Step::Seal)
+            let late = guard::undelivered(ctx.client(), config, guard::Step::Seal)
                 .await?
                 .in_slot?;
             if late == 0 {
@@ -314,11 +331,14 @@ async fn disconnect_worker(ctx: &Context<'_>) -> Result<()> {
         }
         let given_up = || {
             format!(
-                "replication slot {} is still in use (PID {pid}); stop the worker or other client that is using it",
+                "replication slot {} is still in use (PID {pid})",
                 ctx.slot_name()
             )
         };
-        waiting.pause(Duration::from_millis(200), given_up).await?;
+        waiting
+            .pause(Duration::from_millis(200), given_up)
+            .await
+            .map_err(|e| e.with_hint("stop the worker or other client that is using it"))?;
     }
     Ok(())
 }
@@ -338,8 +358,10 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
                 "nothing to accept: replication slot {name} is not sealed, and its position already belongs to this server\n"
             )));
         }
-        let problem = Diagnostic::new(format!("replication slot {name} is not sealed"))
-            .with_hint("run `outbox-tailer handover --seal` against the old server first");
+        let problem = Diagnostic::new(format!("replication slot {name} is not sealed")).with_step(
+            Step::run(Command::tailer("handover --seal"))
+                .followed_by(" against the old server first"),
+        );
         return refuse(problem, "if that server is gone");
     };
     let now = ctx.describe().await?;
@@ -353,9 +375,14 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
         .with_hint("disable or drop it once it has caught up"));
     }
     if seal.held.is_none() && !is_same_server {
-        let problem = Diagnostic::new(format!("`handover --seal` did not finish for replication slot {name}"))
-            .with_detail("some events might not have been published")
-            .with_hint("run `outbox-tailer handover --seal` against the old server again, then move the data again");
+        let problem = Diagnostic::new(format!(
+            "`handover --seal` did not finish for replication slot {name}"
+        ))
+        .with_detail("some events might not have been published")
+        .with_step(
+            Step::run(Command::tailer("handover --seal"))
+                .followed_by(" against the old server again, then move the data again"),
+        );
         return refuse(problem, "if that server is gone");
     }
     // A later witness record shows which server has accepted the handover.

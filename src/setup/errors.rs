@@ -1,7 +1,7 @@
 //! Errors that several commands report in the same words.
 
 use crate::core::quote::Command;
-use crate::core::{Diagnostic, plural::counted};
+use crate::core::{Diagnostic, Step, plural::counted};
 use crate::error::Error;
 use crate::state::owed::Owed;
 
@@ -13,9 +13,10 @@ pub(crate) fn slot_in_use(slot: &str, pid: impl std::fmt::Display) -> Error {
 
 /// Returns the error for a command that cannot run until an interrupted `handback` has finished.
 pub(crate) fn handback_unfinished() -> Error {
-    Error::usage("the handback of the outbox to the pollers has not finished")
-        .with_hint("run `outbox-tailer handback` to finish it first, which also drops the replication slot")
-        .suggesting(Command::tailer("handback"))
+    Error::usage("the handback of the outbox to the pollers has not finished").with_step(
+        Step::run(Command::tailer("handback"))
+            .followed_by(" to finish it first, which also drops the replication slot"),
+    )
 }
 
 /// Says that a command would delete the kept values of dead letters.
@@ -25,8 +26,8 @@ pub(crate) fn kept_dead_letters(owed: &Owed) -> Diagnostic {
         .with_detail(
             "it did not fit into the dead-letter topic, so the database might have the only copy",
         )
-        .with_hint(
-            "list the dead letters with `outbox-tailer parked`, and save the events that you need",
+        .with_step(
+            Step::with("list the dead letters with", Command::tailer("parked"))
+                .followed_by(", and save the events that you need"),
         )
-        .suggesting(Command::tailer("parked"))
 }

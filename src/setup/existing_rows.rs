@@ -4,6 +4,7 @@ use tokio_postgres::Transaction;
 
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::plural::counted;
+use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
 use crate::outbox::existing_rows::{self, ExistingRows};
 use crate::output::{note, outln};
@@ -12,8 +13,13 @@ use crate::postgres::catalog::{descriptor::Descriptor, event::EventSql, row_filt
 use crate::setup::options::{InitOptions, Policy, RowCounts};
 use crate::state::{context::Context, expired, not_streamed};
 
-/// The hint for a table that has rows, if neither option was given.
-pub(super) const CHOICES: &str = "add --publish-existing to publish the existing rows first, or --from-now to leave them unpublished and record their ids";
+/// Returns the steps for a table that has rows, if neither option was given.
+pub(super) fn choices() -> [Step; 2] {
+    [
+        Step::new("add --publish-existing to publish the existing rows first"),
+        Step::new("or add --from-now to leave them unpublished and record their ids").lossy(),
+    ]
+}
 
 /// Returns whether the table is configured by a pattern rather than by its name.
 pub(crate) fn is_matched(table: &TableConfig) -> bool {
@@ -58,8 +64,17 @@ pub(super) async fn check(
             let name = table.name();
             let oid = now.table(&name).map_or(0, |table| table.oid);
             if has_rows(client, table, &filters.condition(oid)).await? {
-                return Err(Error::usage(format!("table {name} already contains rows that the replication slot will never stream"))
-                    .with_hint(format!("{CHOICES}; to migrate from pollers that mark delivered rows, run `outbox-tailer cutover` instead")));
+                return Err(Error::usage(format!(
+                    "table {name} already contains rows that the replication slot will never stream"
+                ))
+                .with_steps(choices())
+                .with_step(
+                    Step::with(
+                        "to migrate from pollers that mark delivered rows, run",
+                        Command::tailer("cutover"),
+                    )
+                    .followed_by(" instead"),
+                ));
             }
         }
         client.script(what, "RESET statement_timeout").await?;

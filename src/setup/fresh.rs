@@ -21,7 +21,7 @@ use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
 use crate::outbox::reading::{Restarts, lock_tables};
 use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
-use crate::setup::existing_rows::{self, CHOICES, NotStreamedChange};
+use crate::setup::existing_rows::{self, NotStreamedChange};
 use crate::setup::new_slot::{self, TemporarySlot};
 use crate::setup::options::{InitOptions, Policy, RowCounts};
 use crate::setup::{
@@ -118,7 +118,7 @@ async fn create_slot_and_position(
     }
     if existing.unexpected > 0 {
         let rows = counted_as(existing.unexpected, "row was", "rows were");
-        return Err(Error::usage(format!("{rows} committed to the outbox just before the replication slot was created and would never be streamed")).with_hint(CHOICES));
+        return Err(Error::usage(format!("{rows} committed to the outbox just before the replication slot was created and would never be streamed")).with_steps(existing_rows::choices()));
     }
     if let Some(rows) = &mut rows {
         // This ends the transaction that exported the snapshot, which would idle meanwhile.

@@ -5,7 +5,7 @@
 use postgres_protocol::escape::escape_literal;
 use serde_json::json;
 
-use crate::core::{plural::counted, start_check::Slot};
+use crate::core::{Step, plural::counted, quote::Command, start_check::Slot};
 use crate::error::{Error, Result};
 use crate::output::{note, out_sql, outln};
 use crate::postgres::catalog::{
@@ -13,7 +13,7 @@ use crate::postgres::catalog::{
     descriptor::check_table_kinds,
     row_filters,
 };
-use crate::setup::guard::{Cleared, Step, Undelivered, undelivered};
+use crate::setup::guard::{self, Cleared, Undelivered, undelivered};
 use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::options::{InitOptions, SetupOutcome};
 use crate::setup::publication::publication_may_be_newer;
@@ -135,8 +135,9 @@ pub(crate) async fn complete(
                 _ => "init",
             };
             outcome.existing_rows = fresh::create(ctx, args, epoch).await.map_err(|e| {
-                let gone = format!("the old replication slot and its position row are already dropped, so continue with `outbox-tailer {again}`, without --start-over");
-                Error::new(e.kind, e.diagnostic().with_hint(gone))
+                let gone = "the old replication slot and its position row are already dropped, so continue with";
+                let step = Step::with(gone, Command::tailer(again)).followed_by(", without --start-over");
+                Error::new(e.kind, e.diagnostic().with_step(step))
             })?;
         }
         (Some(row), Some(_)) => outcome = keep(ctx, args, &row, changes).await?,
@@ -231,7 +232,7 @@ async fn start_over(
         .as_ref()
         .and_then(|slot| Some(slot.confirmed?.to_string()));
     // A slot that cannot be read is a usual reason to start over.
-    let Undelivered { in_slot, owed } = undelivered(client, config, Step::Seal).await?;
+    let Undelivered { in_slot, owed } = undelivered(client, config, guard::Step::Seal).await?;
     let in_slot = in_slot.ok();
     let detail = json!({ "position": was, "slot_confirmed": confirmed, "undelivered": in_slot, "owed": owed });
     let record = AuditAction::StartOver.insert_sql(name, Some(&detail));
@@ -252,9 +253,14 @@ async fn start_over(
         }
         out_sql!("{forget};");
     } else {
-        let cleared = Cleared::check(client, config, Step::GiveUp, std::time::Duration::ZERO)
-            .await?
-            .map_err(|_| Error::bug("abandoned events were counted"))?;
+        let cleared = Cleared::check(
+            client,
+            config,
+            guard::Step::GiveUp,
+            std::time::Duration::ZERO,
+        )
+        .await?
+        .map_err(|_| Error::bug("abandoned events were counted"))?;
         cleared.drop_slot().await?;
         cleared.commit("delete the position row", &forget).await?;
     }

@@ -174,13 +174,11 @@ impl LockRetry {
         } else {
             holders.join(", ")
         };
-        let given_up = || {
-            format!(
-                "the outbox table is locked by {holders}; run this command again once the lock is released"
-            )
-        };
         if self.waiting.has_timed_out() {
-            return Err(Error::transient(given_up()));
+            return Err(
+                Error::transient(format!("the outbox table is locked by {holders}"))
+                    .with_hint("run this command again once the lock is released"),
+            );
         }
         // The server cancels an autovacuum only for a session that has waited for
         // `deadlock_timeout`.
@@ -194,8 +192,7 @@ impl LockRetry {
         self.waiting.note_once(&format!("{pids:?}"), || {
             format!("waiting for a lock on the outbox table, held by {holders}")
         });
-        self.waiting
-            .pause(Duration::from_millis(500), given_up)
-            .await
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        Ok(())
     }
 }

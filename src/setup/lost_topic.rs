@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::core::Step;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Result};
 use crate::output::outln;
@@ -67,10 +68,15 @@ pub(crate) async fn accept(ctx: &mut Context<'_>, topic: &str) -> Result<()> {
         });
         let timed_out = || {
             format!(
-                "the running worker has not recorded the loss of topic {topic}, so nothing was accepted; run this command again, if necessary with the worker stopped"
+                "the running worker has not recorded the loss of topic {topic}, so nothing was accepted"
             )
         };
-        waiting.pause(RETRY_INTERVAL, timed_out).await?;
+        waiting
+            .pause(RETRY_INTERVAL, timed_out)
+            .await
+            .map_err(|e| {
+                e.with_hint("run this command again, if necessary with the worker stopped")
+            })?;
         loss = find_loss(ctx, topic).await?;
     }
 }
@@ -103,7 +109,8 @@ async fn find_loss(ctx: &Context<'_>, topic: &str) -> Result<TopicLoss> {
             "cannot apply --accept-lost-topic: topic {} is not known to have lost events",
             quote::text(topic)
         ))
-        .with_hint("run `outbox-tailer status` to list the topics that have")
-        .suggesting(Command::tailer("status")))
+        .with_step(
+            Step::run(Command::tailer("status")).followed_by(" to list the topics that have"),
+        ))
     }
 }

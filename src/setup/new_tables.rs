@@ -25,7 +25,7 @@ use crate::output::{Waiter, out_sql, outln};
 use crate::postgres::catalog::columns::{check_columns, check_new_tables};
 use crate::postgres::catalog::descriptor::{Descriptor, describe};
 use crate::postgres::{CouldNot, Query};
-use crate::setup::existing_rows::{self, CHOICES, is_matched, restricted};
+use crate::setup::existing_rows::{self, is_matched, restricted};
 use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, names};
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
 use crate::setup::publication::describe_suitable;
@@ -239,7 +239,7 @@ async fn add_under_lock(
             return Err(Error::usage(format!(
                 "the added tables already contain {rows} that would never be streamed"
             ))
-            .with_hint(CHOICES));
+            .with_steps(existing_rows::choices()));
         }
         let (mut published, mut expired) = (0, 0);
         if let Some(rows) = &mut rows {

@@ -137,8 +137,10 @@ pub(crate) async fn wait_for_emitters(client: &Client, wait: Duration) -> Result
         if waiting.needs_note(Duration::from_secs(5)) {
             waiting.note_once("", || format!("waiting for {what}"));
         }
-        let given_up =
-            || format!("timed out waiting for {what}; run this command again when they have ended");
-        waiting.pause(Duration::from_millis(100), given_up).await?;
+        let given_up = || format!("timed out waiting for {what}");
+        waiting
+            .pause(Duration::from_millis(100), given_up)
+            .await
+            .map_err(|e| e.with_hint("run this command again when they have ended"))?;
     }
 }

@@ -3,7 +3,7 @@
 use tokio_postgres::types::Json;
 
 use crate::config::TableConfig;
-use crate::core::{event::prefix_name, start_check::Slot};
+use crate::core::{Step, event::prefix_name, quote::Command, start_check::Slot};
 use crate::error::{Destructive, Error, Result};
 use crate::postgres::{Query, catalog::slot::database};
 use crate::setup::errors::{handback_unfinished, slot_in_use};
@@ -25,7 +25,10 @@ pub(crate) async fn refuse_after_handback(ctx: &Context<'_>) -> Result<()> {
         }
         let error = Error::usage("the outbox was handed back to the pollers")
             .because("streaming alongside them would publish every event twice")
-            .with_hint("to take over from them, run `outbox-tailer cutover`");
+            .with_step(Step::with(
+                "to take over from them, run",
+                Command::tailer("cutover"),
+            ));
         return Err(if left.has_slot {
             error.or_give_up("before that", Destructive::DropSlot(name))
         } else {
@@ -72,7 +75,8 @@ pub(crate) async fn refuse_other_stream(ctx: &Context<'_>) -> Result<()> {
     }
     Err(Error::usage(format!("replication slot {slot} already streams another outbox ({})", tables::list(&streamed)))
         .because("this configuration shares neither a table nor a topic with it")
-        .with_hint("set postgres.slot and postgres.publication to other names; to replace that outbox on purpose, add the new one in one run of init, and remove the old one in the next"))
+        .with_hint("set postgres.slot and postgres.publication to other names")
+.with_hint("to replace that outbox on purpose, add the new one in one run of init, and remove the old one in the next"))
 }
 
 /// Checks the options against the existing slot, position row, publication and rows.
@@ -110,10 +114,11 @@ pub(super) async fn check(
         Some(StartProblem::SlotMissing(what) | StartProblem::SlotLost(what))
             if config.recover.automatic =>
         {
-            return Err(Error::transient(what).with_hint("a running worker recovers by itself (recover.automatic), so run this command again afterwards; if it has declined, `outbox-tailer status` says why"));
+            return Err(Error::transient(what).with_hint("a running worker recovers by itself (recover.automatic), so run this command again afterwards")
+.with_step(Step::with("if it has declined,", Command::tailer("status")).followed_by(" says why")));
         }
         Some(problem @ StartProblem::SlotMissing(_)) => {
-            return Err(usage(problem).with_hint("to abandon the events that were not streamed yet instead, add --start-over --from-now"));
+            return Err(usage(problem).with_step(Step::new("to abandon the events that were not streamed yet instead, add --start-over --from-now").lossy()));
         }
         // Without its publication the slot cannot be adopted, which is reported below.
         Some(StartProblem::PositionMissing { .. })

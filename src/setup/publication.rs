@@ -6,7 +6,10 @@ use serde_json::{Value, json};
 use tokio_postgres::Client;
 
 use crate::config::Config;
-use crate::core::quote;
+use crate::core::{
+    Step,
+    quote::{self, Command},
+};
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::{
@@ -155,10 +158,11 @@ pub(crate) async fn check_slot_return(
     if let Some((table, statement)) = missing(client, name, now).await? {
         let table = quote::sql(&table);
         let name = quote::text(name);
-        let statement = quote::sql(&statement);
         return Err(Error::usage("the Debezium connector would lose events")
-                .because(format!("{table} is not in its publication {name}"))
-                .with_hint(format!("run `{statement}`, let the worker run for a minute, stop it, and run this command again")));
+            .because(format!("{table} is not in its publication {name}"))
+            .with_step(Step::run(Command::sql(&statement)).followed_by(
+                ", let the worker run for a minute, stop it, and run this command again",
+            )));
     }
     if version(client, name).await?.as_deref() != publication["version"].as_str()
         && publication_may_be_newer(client, name, slot).await?

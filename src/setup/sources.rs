@@ -10,11 +10,12 @@ use serde_json::json;
 use crate::config::{self, DroppedTable, TableConfig, qualified};
 use crate::core::event::prefix_name;
 use crate::core::plural::{counted, counted_as};
+use crate::core::{Step, quote::Command};
 use crate::error::{Destructive, Error, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::existing_rows::{self, restricted};
-use crate::setup::guard::{Cleared, Step};
+use crate::setup::guard::{self, Cleared};
 use crate::setup::{locks::lock_command, new_tables, options::InitOptions};
 use crate::state::audit::AuditAction;
 use crate::state::context::Context;
@@ -195,7 +196,7 @@ pub(super) async fn remove(
             .with_hint("let the worker catch up, stop it, and run this command again"));
     }
     let is_prefix = matches!(source, Source::Prefix(_));
-    let step = Step::Remove {
+    let step = guard::Step::Remove {
         id,
         name: &source.name(),
         remaining: ctx.config,
@@ -206,8 +207,18 @@ pub(super) async fn remove(
         Ok(cleared) => cleared,
         Err(left) if left.owed.parked_events > 0 => {
             return Err(cannot
-                .because(counted_as(left.owed.parked_events, "event is parked", "events are parked"))
-                .with_hint("restore its [[outbox]] section for now; publish the events with `outbox-tailer parked --retry`, or abandon them with its option --give-up; then remove the section, and run this command again"));
+                .because(counted_as(
+                    left.owed.parked_events,
+                    "event is parked",
+                    "events are parked",
+                ))
+                .with_hint("restore its [[outbox]] section for now")
+                .with_step(Step::with(
+                    "publish the events with",
+                    Command::tailer("parked --retry"),
+                ))
+                .with_step(Step::new("or abandon them with its option --give-up").lossy())
+                .with_hint("then remove the section, and run this command again"));
         }
         Err(left) => {
             let left = left.in_slot?;

@@ -14,8 +14,9 @@ pub(crate) use self::function::TriggerMode;
 use self::function::{ATTEMPT_COMMENT, Equality, HANDLER};
 use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
-use crate::core::{Diagnostic, quote};
-use crate::error::{AFTER_RENAME, Error, Result};
+use crate::core::quote::{self, Command};
+use crate::core::{Diagnostic, Step, step::Role};
+use crate::error::{Error, Result};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::{CouldNot, Query, apply, from_row};
 use crate::state::ownership::{OwnerColumn, midnight};
@@ -99,20 +100,23 @@ impl FlagColumn {
         client: &impl Query,
         table: u32,
         known: Option<&Self>,
-    ) -> Result<Option<String>> {
+    ) -> Result<Option<Diagnostic>> {
+        let problem = |fact: String| Some(Diagnostic::new(format!("--flag: {fact}")));
         match known {
             Some(known) if known == self => return Ok(None),
-            Some(other) => return Ok(Some(format!("this cutover was started with {}", other.options()))),
+            Some(other) => return Ok(problem(format!("this cutover was started with {}", other.options()))),
             None if has_cutover_trigger(client, table).await? => return Ok(Some(
-                "this cutover was started without that option, so pollers that select rows by the flag also publish every event; to undo it, run `outbox-tailer handback`; then repeat the cutover with --flag".to_owned(),
+                Diagnostic::new("--flag: this cutover was started without that option, so pollers that select rows by the flag also publish every event")
+                    .with_step(Step::with("to undo it, run", Command::tailer("handback")))
+                    .with_hint("then repeat the cutover with --flag"),
             )),
             None => {}
         }
         let name = &self.column;
         let kind = match ColumnFacts::read(client, table, name).await? {
-            None => return Ok(Some(format!("the table has no column {name:?}"))),
+            None => return Ok(problem(format!("the table has no column {name:?}"))),
             Some(found) if found.is_generated => {
-                return Ok(Some(format!("column {name:?} is generated")));
+                return Ok(problem(format!("column {name:?} is generated")));
             }
             Some(found) => found.type_name,
         };
@@ -122,14 +126,14 @@ impl FlagColumn {
         );
         Ok(match client.query_one(&differ, &[&json!(self)]).await {
             Ok(row) if row.get(0) => None,
-            Ok(_) => Some(format!(
+            Ok(_) => problem(format!(
                 "--pending and --delivered are the same value in column {name:?}"
             )),
             Err(e) => {
                 let why = e
                     .as_db_error()
                     .map_or_else(|| e.to_string(), |e| e.message().to_owned());
-                Some(format!(
+                problem(format!(
                     "--pending and --delivered must be valid values of column {name:?}: {why}"
                 ))
             }
@@ -177,7 +181,8 @@ impl CutoverTable {
                 .await?
                 .map_err(|obstacle| {
                     Error::usage(format!("cannot use the cutover trigger on table {name}"))
-                        .because(obstacle)
+                        .because(obstacle.cause())
+                        .with_steps(obstacle.steps())
                 })?;
             let function = function_name(client, oid).await?;
             let (flag, installed_delayed) = match read_comment(client, table).await? {
@@ -388,7 +393,7 @@ pub(crate) async fn overwritten_delayed_values(
             warnings.push(
                 Diagnostic::new(fact)
                     .with_detail("the cutover trigger was created before delayed named that value, and overwrites it")
-                    .with_hint("run `outbox-tailer cutover` again"),
+                    .with_step(Step::run(Command::tailer("cutover")).followed_by(" again")),
             );
         }
     }
@@ -474,49 +479,56 @@ pub(crate) async fn check_ownership_column(
     oid: u32,
     column: &str,
     given: Option<&FlagColumn>,
-) -> Result<Result<(), String>> {
+) -> Result<Result<(), Diagnostic>> {
     let Some(found) = ColumnFacts::read(client, oid, column).await? else {
         if has_cutover_trigger(client, oid).await? {
-            return Ok(Err(format!(
-                "the table has a cutover trigger, but no column {column:?}; if it was renamed, {AFTER_RENAME}"
-            )));
+            let problem = format!("the table has a cutover trigger, but no column {column:?}");
+            return Ok(Err(after_rename(problem)));
         }
-        return Ok(Err(format!(
-            "the table has no column {column:?} in which pollers mark delivered rows; use --column to name another column, or \
-             --after-id if the pollers track the highest published id; if they set a flag or a status, add the column \
-             with type timestamptz and name their column with --flag"
-        )));
+        return Ok(Err(
+            Diagnostic::new(format!("the table has no column {column:?} in which pollers mark delivered rows"))
+                .with_hint("use --column to name another column, or --after-id if the pollers track the highest published id")
+                .with_hint("if they set a flag or a status, add the column with type timestamptz and name their column with --flag"),
+        ));
     };
     let comment = read_comment(client, table).await?;
     let known = comment.as_ref().map(|comment| &comment.flag);
     let type_name = found.type_name;
     let obstacle = if found.is_generated {
-        format!(
-            "column {column:?} is generated, so a trigger cannot write it; use --column to name an ordinary column in which the pollers mark delivered rows"
+        Diagnostic::new(format!(
+            "column {column:?} is generated, so a trigger cannot write it"
+        ))
+        .with_hint(
+            "use --column to name an ordinary column in which the pollers mark delivered rows",
         )
     } else if !found.is_time {
-        format!(
-            "column {column:?} has type {type_name}, but the ownership column, which holds the time of delivery, must be timestamptz, timestamp or date; if it is a flag \
-             or a status, name it with --flag, add a separate timestamptz column, and name that with --column"
-        )
+        Diagnostic::new(format!(
+            "column {column:?} has type {type_name}, but the ownership column, which holds the time of delivery, must be timestamptz, timestamp or date"
+        ))
+        .with_hint("if it is a flag or a status, name it with --flag, add a separate timestamptz column, and name that with --column")
     } else if found.attnotnull {
-        format!(
-            "column {column:?} is NOT NULL, but pending rows are identified by NULL; use --column to name a column that is NULL until a poller has delivered the row"
+        Diagnostic::new(format!(
+            "column {column:?} is NOT NULL, but pending rows are identified by NULL"
+        ))
+        .with_hint(
+            "use --column to name a column that is NULL until a poller has delivered the row",
         )
     } else if let Some(later) = found.later_trigger {
-        format!(
-            "trigger {later:?} fires after the cutover trigger and could overwrite the ownership column; use ALTER TRIGGER ... RENAME TO to give it a name that does not begin with '~'"
-        )
+        Diagnostic::new(format!("trigger {later:?} fires after the cutover trigger and could overwrite the ownership column"))
+            .with_hint("use ALTER TRIGGER ... RENAME TO to give it a name that does not begin with '~'")
     } else if found.row_security_active {
-        "row-level security hides some of the table's rows from this role; run ALTER ROLE ... BYPASSRLS".to_owned()
+        Diagnostic::new("row-level security hides some of the table's rows from this role")
+            .with_step(Step::new("run ALTER ROLE ... BYPASSRLS").by(Role::Superuser))
     } else if let Some(FlagColumn { column: flag, .. }) = known
         && ColumnFacts::read(client, oid, flag).await?.is_none()
     {
-        format!("the cutover trigger sets column {flag:?}, which has been renamed; {AFTER_RENAME}")
+        after_rename(format!(
+            "the cutover trigger sets column {flag:?}, which has been renamed"
+        ))
     } else if let Some(flag) = given
         && let Some(obstacle) = flag.obstacle(client, oid, known).await?
     {
-        format!("--flag: {obstacle}")
+        obstacle
     } else if let Some(obstacle) = conflicting_dependent(client, oid, column, given).await? {
         obstacle
     } else if let Some(obstacle) = conflicting_constraint(client, oid, column, known, given).await?
@@ -526,6 +538,21 @@ pub(crate) async fn check_ownership_column(
         return Ok(Ok(()));
     };
     Ok(Err(obstacle))
+}
+
+/// Describes a problem with a missing column that the cutover trigger writes.
+fn after_rename(problem: String) -> Diagnostic {
+    let again = Step::with(
+        "if it was renamed, rename it back and run",
+        Command::tailer("cutover"),
+    );
+    let for_good = Command::tailer("cutover --for-good");
+    Diagnostic::new(problem)
+        .with_step(again.followed_by(" again"))
+        .with_step(Step::with(
+            "or stop the pollers permanently and run",
+            for_good,
+        ))
 }
 
 fn written_columns<'a>(column: &'a str, flag: Option<&'a FlagColumn>) -> Vec<&'a str> {
@@ -538,7 +565,7 @@ async fn conflicting_dependent(
     table: u32,
     column: &str,
     given: Option<&FlagColumn>,
-) -> Result<Option<String>> {
+) -> Result<Option<Diagnostic>> {
     let mut found = dependents(client, table, &written_columns(column, given)).await?;
     if has_cutover_trigger(client, table).await? {
         // The application's INSERTs already test the other kinds, which must not prevent a handback.
@@ -591,7 +618,7 @@ async fn conflicting_constraint(
     column: &str,
     known: Option<&FlagColumn>,
     given: Option<&FlagColumn>,
-) -> Result<Option<String>> {
+) -> Result<Option<Diagnostic>> {
     let flag = known.or(given);
     let marker = midnight(STREAM_OWNED);
     let (mut stamp, mut pending) = (json!({ column: marker }), json!({ column: null }));
@@ -638,20 +665,24 @@ async fn conflicting_constraint(
             format!(" with {} = {}", flag.column, flag.delivered)
         });
         let value = format!("the value that the cutover trigger writes, {marker}{written}");
-        let with_flag = match flag.is_none() && found.has_several_columns {
-            true => {
-                "; if the constraint requires a status column to change too, name that with --flag"
-            }
-            false => "",
-        };
+        let with_flag = (flag.is_none() && found.has_several_columns).then(|| {
+            Step::new(
+                "if the constraint requires a status column to change too, name that with --flag",
+            )
+        });
         return Ok(Some(match holds {
             Some(true) => continue,
-            Some(false) => format!(
-                "constraint {name:?} rejects {value}{with_flag}; if the pollers mark delivered rows in another column, name that with --column; otherwise change the constraint to allow that value"
-            ),
-            None => format!(
-                "no existing row can be used to test whether constraint {name:?} allows {value}; try again while an event is pending{with_flag}"
-            ),
+            Some(false) => Diagnostic::new(format!("constraint {name:?} rejects {value}"))
+                .with_steps(with_flag)
+                .with_hint(
+                    "if the pollers mark delivered rows in another column, name that with --column",
+                )
+                .with_hint("otherwise change the constraint to allow that value"),
+            None => Diagnostic::new(format!(
+                "no existing row can be used to test whether constraint {name:?} allows {value}"
+            ))
+            .with_hint("try again while an event is pending")
+            .with_steps(with_flag),
         }));
     }
     Ok(None)

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
 use crate::outbox::verification::pass::start_implicit;
 use crate::output::{note, outln};
@@ -12,16 +13,18 @@ use crate::state::{audit::AuditAction, context::Context, schema};
 pub(crate) async fn validate(ctx: &Context<'_>) -> Result<()> {
     let explicit = read_explicit(ctx).await?;
     match explicit.and_then(|row| row.status.problem()) {
-        Some(problem) if ctx.config.verify.is_none() => Err(Error::usage(
-            "cannot turn continuous verification off",
-        )
-        .because(format!(
-            "the configuration has no verify.interval, but {}",
-            problem.message()
-        ))
-        .with_hint(
-            "set verify.interval, or resolve the events that `outbox-tailer unverified` lists",
-        )),
+        Some(problem) if ctx.config.verify.is_none() => {
+            Err(Error::usage("cannot turn continuous verification off")
+                .because(format!(
+                    "the configuration has no verify.interval, but {}",
+                    problem.message()
+                ))
+                .with_hint("set verify.interval")
+                .with_step(
+                    Step::with("or resolve the events that", Command::tailer("unverified"))
+                        .followed_by(" lists"),
+                ))
+        }
         _ => Ok(()),
     }
 }

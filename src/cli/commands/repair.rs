@@ -117,9 +117,15 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         }
     }
     if unrepaired > 0 {
-        return Err(Error::refusal(Refusal::Gap, format!("could not republish {unrepaired} of {}", counted(count, "event")))
-            .because("the rows were deleted or changed after the comparison, or backfill omits them")
-            .with_hint("save the list of events above, because `outbox-tailer verify` cannot report a deleted row"));
+        return Err(Error::refusal(
+            Refusal::Gap,
+            format!(
+                "could not republish {unrepaired} of {}",
+                counted(count, "event")
+            ),
+        )
+        .because("the rows were deleted or changed after the comparison, or backfill omits them")
+        .with_hint("save the list of events above, because verify cannot report a deleted row"));
     }
     Ok(())
 }

@@ -11,6 +11,7 @@ use super::preflight;
 use crate::config::{TableConfig, qualified};
 use crate::core::member::MemberType;
 use crate::core::plural::counted;
+use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable};
 use crate::output::{note, outln};
@@ -33,7 +34,11 @@ pub(super) async fn cutover(
     let slot = ctx.slot_name();
     let [table] = &*ctx.config.tables else {
         return Err(Error::usage("--after-id supports only one outbox table")
-            .with_hint("cut over with one table configured, then configure the others and run `outbox-tailer init` to add them"));
+            .with_hint("cut over with one table configured")
+            .with_step(
+                Step::with("then configure the others and run", Command::tailer("init"))
+                    .followed_by(" to add them"),
+            ));
     };
     let row = ctx.row().await?;
     let mut begun = None;

@@ -7,7 +7,7 @@ use super::drain::begin;
 use crate::check::brokers::KeySample;
 use crate::config::{TableConfig, WitnessConfig, qualified};
 use crate::core::quote::{self, Command};
-use crate::core::{plural::counted, router::Partitioner, row::EventOrigin};
+use crate::core::{Step, plural::counted, router::Partitioner, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
@@ -75,8 +75,11 @@ async fn require_none(ctx: &Context<'_>, sql: &str, parameters: Params<'_>) -> R
     }
     Err(Error::usage("permission denied")
         .because(format!("the role lacks {}", missing.join(", ")))
-        .with_hint("run `outbox-tailer check --for cutover` to list every missing privilege, or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner")
-        .suggesting(Command::tailer("check --for cutover")))
+        .with_step(
+            Step::run(Command::tailer("check --for cutover"))
+                .followed_by(" to list every missing privilege"),
+        )
+        .with_hint("or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner"))
 }
 
 /// Fails if the witness record cannot be read or the witness file cannot be written. A dry run

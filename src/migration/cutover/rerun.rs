@@ -2,7 +2,7 @@
 
 use super::preflight;
 use crate::core::quote::{self, Command};
-use crate::core::{Lsn, plural::counted};
+use crate::core::{Lsn, Step, plural::counted};
 use crate::error::{Error, Result};
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable, slot_changes};
 use crate::output::{out_sql, outln};
@@ -85,8 +85,12 @@ pub(super) async fn earlier_cutover(
         .because(format!(
             "replication slot {name} was created by init and has streamed every new event since"
         ))
-        .with_hint("if no pollers deliver this outbox, no cutover is needed; if they do, stop the worker and remove its replication slot with `outbox-tailer drop`; then run this command again")
-        .suggesting(Command::tailer("drop"))),
+        .with_hint("if no pollers deliver this outbox, no cutover is needed")
+        .with_step(Step::with(
+            "if they do, stop the worker and remove its replication slot with",
+            Command::tailer("drop"),
+        ))
+        .with_hint("then run this command again")),
         _ => Ok(None),
     }
 }
@@ -205,8 +209,7 @@ pub(super) async fn check_order(ctx: &Context<'_>, tables: &[CutoverTable]) -> R
         if transaction.one(READ_TABLE, &sql, &[]).await? {
             return Err(Error::usage(format!("--drain would publish the events of table {name} out of order"))
                 .because("events that bypassed the cutover trigger alternate with events of the same key that the worker must publish")
-                .with_hint("run `outbox-tailer recover`, which publishes all of them in order")
-                .suggesting(Command::tailer("recover")));
+                .with_step(Step::run(Command::tailer("recover")).followed_by(", which publishes all of them in order")));
         }
     }
     Ok(())

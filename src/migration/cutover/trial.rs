@@ -239,7 +239,10 @@ fn is_conclusive<T>(outcome: SqlResult<T>, problem: String) -> Result<bool> {
             e.as_db_error()
                 .map_or(e.to_string(), |e| server_text(e.message())),
         )
-        .with_hint("change the table so that PostgreSQL allows this write, and run this command again; or, if --column or --flag names the wrong column, correct it"))
+        .with_hint(
+            "change the table so that PostgreSQL allows this write, and run this command again",
+        )
+        .with_hint("or, if --column or --flag names the wrong column, correct it"))
 }
 
 /// Checks a table on which no INSERT could be tested. Fails if the catalogs show an object that

@@ -10,7 +10,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::event::has_updates;
 use crate::config::{Config, TableConfig};
-use crate::core::quote;
+use crate::core::Step;
+use crate::core::quote::{self, Command};
 use crate::error::{Error, Result};
 use crate::postgres::Query;
 
@@ -108,7 +109,8 @@ pub(crate) async fn check_keys(client: &impl Query, config: &Config) -> Result<(
         if table.has_other_rows && !config.postgres.row_filter {
             return Err(Error::usage(format!("other_rows is set for table {name}"))
                 .because("it declares that the table also has rows that are not events, but without a row filter those are published too")
-                .with_hint("set postgres.row_filter, and create a publication with a row filter that selects the events; or remove other_rows if every row is an event"));
+                .with_hint("set postgres.row_filter, and create a publication with a row filter that selects the events")
+.with_hint("or remove other_rows if every row is an event"));
         }
         if config.postgres.row_filter
             && !table.has_other_rows
@@ -125,7 +127,7 @@ pub(crate) async fn check_keys(client: &impl Query, config: &Config) -> Result<(
                 quote::text(&column)
             ))
             .because("an event with a NULL key matches no row filter and would be lost silently")
-            .with_hint(format!("run `{}`", quote::sql(&fix))));
+            .with_step(Step::run(Command::sql(&fix))));
         }
     }
     Ok(())

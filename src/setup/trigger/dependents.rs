@@ -1,5 +1,6 @@
 //! Database objects that depend on a column that the cutover trigger writes, and that could make an INSERT fail.
 
+use crate::core::Diagnostic;
 use crate::error::Result;
 use crate::postgres::Query;
 
@@ -105,13 +106,13 @@ pub(crate) async fn dependents(
 
 impl Dependent {
     /// Returns why the object rules out the trigger, or `None` if a trial INSERT can decide that.
-    pub(crate) fn obstacle(&self) -> Option<String> {
+    pub(crate) fn obstacle(&self) -> Option<Diagnostic> {
         let Dependent { name, column, .. } = self;
         let consequence = match self.dependency {
             Dependency::PartitionKey => {
-                return Some(format!(
-                    "column {column:?} is part of the partition key of {name}: the trigger would move new rows to another partition, and every INSERT would fail; use --column to name a column that is not part of it"
-                ));
+                return Some(Diagnostic::new(format!("column {column:?} is part of the partition key of {name}"))
+.with_detail("the trigger would move new rows to another partition, and every INSERT would fail")
+.with_hint("use --column to name a column that is not part of it"));
             }
             Dependency::UniqueIndex | Dependency::ExclusionConstraint => {
                 "the trigger writes the same value into every new row"
@@ -123,9 +124,11 @@ impl Dependent {
                 return None;
             }
         };
-        Some(format!(
-            "{self}: {consequence}; if the application can do without it, drop it"
-        ))
+        Some(
+            Diagnostic::new(self.to_string())
+                .with_detail(consequence)
+                .with_hint("if the application can do without it, drop it"),
+        )
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Descriptor, PartitionDefinition};
-use crate::core::{Diagnostic, quote::Command};
+use crate::core::{Diagnostic, Step, quote::Command};
 
 /// The result of comparing the current publication definition with the accepted one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +20,7 @@ impl Descriptor {
     pub fn difference(&self, now: &Descriptor, publication: &str) -> DescriptorDiff {
         if let Some(change) = self
             .publication_change(now, publication)
+            .map(Diagnostic::new)
             .or_else(|| self.table_change(now, publication))
         {
             // The command that clears the refusal recreates a dropped publication. The operator
@@ -33,8 +34,8 @@ impl Descriptor {
                 .as_ref()
                 .and_then(|_| expected.problem(publication)?.fix);
             return DescriptorDiff::Changed(match fix {
-                Some(fix) => Diagnostic::new(change).fixed_by(Command::sql(&fix)),
-                None => change.into(),
+                Some(fix) => change.fixed_by(Command::sql(&fix)),
+                None => change,
             });
         }
         if let Some(change) = self
@@ -102,9 +103,9 @@ impl Descriptor {
         Some(format!("publication {name} {change}"))
     }
 
-    fn table_change(&self, now: &Descriptor, publication: &str) -> Option<String> {
+    fn table_change(&self, now: &Descriptor, publication: &str) -> Option<Diagnostic> {
         for (name, was) in &self.tables {
-            return Some(match (was, now.tables.get(name)) {
+            let change = match (was, now.tables.get(name)) {
                 (_, None) => format!(
                     "table {name} is set up for this slot but missing from this worker's configuration (it might have been added with another configuration file)"
                 ),
@@ -116,7 +117,7 @@ impl Descriptor {
                 }
                 (Some(was), Some(Some(is))) => {
                     match (is.problem_message(name), &was.member, &is.member) {
-                        (Some(problem), ..) => problem,
+                        (Some(problem), ..) => return Some(problem),
                         (.., Some(is)) if is.excluded => format!(
                             "table {name} is now in the EXCEPT list of publication {publication}"
                         ),
@@ -132,15 +133,22 @@ impl Descriptor {
                         _ => continue,
                     }
                 }
-                _ => format!(
-                    "table {name} no longer exists (if it was renamed, put its new name into [[outbox]] and restart the worker)"
-                ),
-            });
+                _ => {
+                    let hint = "if it was renamed, put its new name into [[outbox]] and restart the worker";
+                    return Some(
+                        Diagnostic::new(format!("table {name} no longer exists")).with_hint(hint),
+                    );
+                }
+            };
+            return Some(change.into());
         }
         let name = now.tables_not_in(self).next()?;
-        Some(format!(
-            "table {name} is in the configuration but has not been set up for this slot (`outbox-tailer init` adds it)"
-        ))
+        let change =
+            format!("table {name} is in the configuration but has not been set up for this slot");
+        Some(
+            Diagnostic::new(change)
+                .with_step(Step::with("to add it, run", Command::tailer("init"))),
+        )
     }
 }
 

@@ -1,15 +1,16 @@
 //! Checks that the publication and its tables will stream every outbox row.
 
 use super::{Descriptor, TableDefinition};
-use crate::core::Diagnostic;
 use crate::core::quote::{Command, quoted_identifier};
+use crate::core::{Diagnostic, Step};
 use crate::error::{Error, Result};
 
 /// A defect of a publication or its tables, with the SQL statement that fixes it if there is one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicationProblem {
     pub kind: Defect,
-    pub what: String,
+    /// It has steps only if there is no `fix`.
+    pub what: Diagnostic,
     pub fix: Option<String>,
 }
 
@@ -28,18 +29,12 @@ impl Descriptor {
     /// Describes the first problem with the publication or its tables, with the fix as the hint.
     pub fn problem_message(&self, publication: &str) -> Option<Diagnostic> {
         let PublicationProblem { what, fix, .. } = self.problem(publication)?;
-        let problem = Diagnostic::new(what);
-        Some(match fix.as_deref().map(Command::sql) {
-            Some(fix) => problem
-                .with_hint(format!("to fix it, run `{fix}`"))
-                .suggesting(fix),
-            None => problem,
-        })
+        Some(what.with_steps(fix.map(|fix| Step::with("to fix it, run", Command::sql(&fix)))))
     }
 
     /// Returns the first problem that could keep outbox rows from being streamed.
     pub fn problem(&self, publication: &str) -> Option<PublicationProblem> {
-        let without_fix = |kind, what| {
+        let without_fix = |kind, what: Diagnostic| {
             Some(PublicationProblem {
                 kind,
                 what,
@@ -47,10 +42,10 @@ impl Descriptor {
             })
         };
         let alter = format!("ALTER PUBLICATION {}", quoted_identifier(publication));
-        let with_fix = |kind, what, change: &str| {
+        let with_fix = |kind, what: String, change: &str| {
             Some(PublicationProblem {
                 kind,
-                what,
+                what: what.into(),
                 fix: Some(format!("{alter} {change};")),
             })
         };
@@ -62,7 +57,7 @@ impl Descriptor {
             };
             return without_fix(
                 Defect::Other,
-                format!("publication {publication} does not exist{by_hand}"),
+                format!("publication {publication} does not exist{by_hand}").into(),
             );
         };
         if !p.insert {
@@ -74,7 +69,7 @@ impl Descriptor {
         }
         for (name, table) in &self.tables {
             let Some(table) = table else {
-                return without_fix(Defect::Other, format!("table {name} does not exist"));
+                return without_fix(Defect::Other, format!("table {name} does not exist").into());
             };
             if let Some(problem) = table.problem_message(name) {
                 return without_fix(Defect::Other, problem);
@@ -89,9 +84,9 @@ impl Descriptor {
                 Some(member) if member.excluded => {
                     return without_fix(
                         Defect::Excluded,
-                        format!(
-                            "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published; remove it from that list"
-                        ),
+                        Diagnostic::new(format!(
+                            "table {name} is in the EXCEPT list of publication {publication}, so its rows are not published"
+                        )).with_hint("remove it from that list"),
                     );
                 }
                 None if !p.all_tables => {
@@ -137,7 +132,8 @@ impl Descriptor {
             Defect::Other,
             self.leaves
                 .iter()
-                .find_map(|(name, leaf)| leaf.problem_message(name))?,
+                .find_map(|(name, leaf)| leaf.problem_message(name))?
+                .into(),
         )
     }
 
@@ -167,22 +163,33 @@ impl Descriptor {
 }
 
 impl TableDefinition {
-    pub fn problem_message(&self, name: &str) -> Option<String> {
-        Some(match (&*self.kind, &*self.persistence) {
-            ("r", "p") if self.children => format!(
-                "table {name} has child tables (INHERITS), whose rows are replicated under their own names and would be missed; configure them as separate outbox tables, or convert {name} to a partitioned table"
+    pub fn problem_message(&self, name: &str) -> Option<Diagnostic> {
+        let (problem, hint) = match (&*self.kind, &*self.persistence) {
+            ("r", "p") if self.children => (
+                format!(
+                    "table {name} has child tables (INHERITS), whose rows are replicated under their own names and would be missed"
+                ),
+                "configure them as separate outbox tables, or convert it to a partitioned table",
             ),
-            ("r" | "p", "p") if self.child => format!(
-                "table {name} is a partition or child of another table, so its rows might be replicated under the parent's name; configure the parent table instead"
+            ("r" | "p", "p") if self.child => (
+                format!(
+                    "table {name} is a partition or child of another table, so its rows might be replicated under the parent's name"
+                ),
+                "configure the parent table instead",
             ),
             ("r" | "p", "p") => return None,
-            ("r" | "p", _) => format!(
-                "table {name} is not WAL-logged (it is UNLOGGED or temporary), so its rows cannot be replicated; use ALTER TABLE ... SET LOGGED, which locks and rewrites it"
+            ("r" | "p", _) => (
+                format!(
+                    "table {name} is not WAL-logged (it is UNLOGGED or temporary), so its rows cannot be replicated"
+                ),
+                "use ALTER TABLE ... SET LOGGED, which locks and rewrites it",
             ),
-            (kind, _) => format!(
-                "{name} is not a table (relkind {kind}); name the table that stores the events in [[outbox]]"
+            (kind, _) => (
+                format!("{name} is not a table (relkind {kind})"),
+                "name the table that stores the events in [[outbox]]",
             ),
-        })
+        };
+        Some(Diagnostic::new(problem).with_hint(hint))
     }
 }
 
