@@ -19,7 +19,7 @@ mod topics;
 mod undelivered;
 pub(crate) mod worker;
 
-pub(crate) use finding::{Finding, Severity, without_advice_to_run};
+pub(crate) use finding::{Finding, Severity};
 pub(crate) use grants::Purpose;
 
 use std::{cmp::Reverse, time::Duration};
@@ -27,6 +27,8 @@ use std::{cmp::Reverse, time::Duration};
 use tokio::time::timeout;
 
 use crate::config::{Config, WitnessConfig};
+use crate::core::Step;
+use crate::core::quote::Command;
 use crate::core::start_check::Slot;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::topics::is_other_cluster;
@@ -339,7 +341,17 @@ async fn try_postgres(
         let twin = Finding::of(kind, &twin, "one slot for each table and topic");
         let mut list = findings.list();
         if let Some(not_set_up) = list.iter_mut().find(|found| found.name == NOT_SET_UP) {
-            not_set_up.fix = format!("{}; for a second slot, {}", twin.fix, not_set_up.fix);
+            let second = Step::with(
+                "for a second slot, run",
+                Command::tailer(if purpose == Purpose::Cutover {
+                    "cutover"
+                } else {
+                    "init"
+                }),
+            );
+            *not_set_up = not_set_up
+                .clone()
+                .advising([&twin.steps[..], &[second]].concat());
         }
         list.insert(0, twin);
     }
@@ -385,25 +397,29 @@ fn start_finding(problem: StartProblem, purpose: Purpose, recovers: bool) -> Opt
         }
         _ => Severity::Fault,
     };
-    let mut finding = Finding {
+    let finding = Finding {
         severity,
         ..problem.into()
     };
-    let fix = match finding.name {
-        NOT_SET_UP if purpose == Purpose::Cutover => {
-            "run `outbox-tailer cutover` with the --column or --flag that your pollers use; try it with --dry-run first"
-        }
-        NOT_SET_UP => {
-            "run `outbox-tailer init`; to migrate from pollers, run `outbox-tailer cutover` instead; from Debezium, `outbox-tailer adopt CONNECTOR_FILE`"
-        }
+    let cutover = Command::tailer("cutover");
+    let steps = match finding.name {
+        NOT_SET_UP if purpose == Purpose::Cutover => vec![Step::run(cutover).followed_by(
+            " with the --column or --flag that your pollers use, and with --dry-run first",
+        )],
+        NOT_SET_UP => vec![
+            Step::run(Command::tailer("init")),
+            Step::with("to migrate from pollers, run", cutover).followed_by(" instead"),
+            Step::with("from Debezium,", Command::tailer("adopt CONNECTOR_FILE")),
+        ],
         "slot_missing" | "slot_lost" | "gap" if recovers => {
-            finding.commands.clear();
-            "start a worker if none is running: it recovers by itself (recover.automatic)"
+            vec![
+                "start a worker if none is running: it recovers by itself (recover.automatic)"
+                    .into(),
+            ]
         }
         _ => return Some(finding),
     };
-    finding.fix = fix.to_owned();
-    Some(finding)
+    Some(finding.advising(steps))
 }
 
 fn unusable_witness(findings: &Findings, found: String) {
@@ -454,13 +470,10 @@ fn require_no_faults(server: &Server, alternative: Option<&str>) -> Result<()> {
     let mut error = Error::usage(found.join("; "));
     error = alternative.into_iter().fold(error, Error::with_hint);
     let mut or = if alternative.is_some() { "or " } else { "" };
-    for Finding { fix, .. } in &faults {
-        let is_sql = ["GRANT ", "ALTER ", "/* "]
-            .iter()
-            .any(|start| fix.starts_with(start));
-        error = match is_sql && !fix.contains('`') {
-            true => error.with_hint(format!("{or}run `{fix}`")),
-            false => error.with_hint(format!("{or}{fix}")),
+    for step in faults.iter().flat_map(|fault| &fault.steps) {
+        error = match step.command() {
+            Some(command) => error.with_step(Step::with(&format!("{or}run"), command.clone())),
+            None => error.with_hint(format!("{or}{}", step.text())),
         };
         or = if alternative.is_some() { "and " } else { "" };
     }

@@ -265,7 +265,7 @@ impl Error {
         self
     }
 
-    /// Attaches a command that the hint mentions.
+    /// Attaches a command that the last step mentions.
     pub(crate) fn suggesting(mut self, command: Command) -> Self {
         *self.diagnostic = self.diagnostic.suggesting(command);
         self
@@ -274,11 +274,6 @@ impl Error {
     /// Adds the last hint; see [`Destructive::suggest`].
     pub(crate) fn or_give_up(mut self, condition: &str, how: Destructive<'_>) -> Self {
         *self.diagnostic = how.suggest(*self.diagnostic, condition);
-        self
-    }
-
-    pub(crate) fn suggesting_first(mut self, command: Command) -> Self {
-        *self.diagnostic = self.diagnostic.suggesting_first(command);
         self
     }
 
@@ -339,6 +334,18 @@ pub(crate) const UNMARKED: &str = "unmarked";
 /// The advice after a column that the cutover trigger writes has been renamed.
 pub(crate) const AFTER_RENAME: &str = "rename it back and run `outbox-tailer cutover` again; or stop the pollers permanently and run `outbox-tailer cutover --for-good`";
 
+/// Returns the steps after a column that the cutover trigger writes has been renamed.
+pub(crate) fn after_rename(condition: &str) -> [Step; 2] {
+    let rename = format!("{condition}rename it back and run");
+    [
+        Step::with(&rename, Command::tailer("cutover")).followed_by(" again"),
+        Step::with(
+            "or stop the pollers permanently and run",
+            Command::tailer("cutover --for-good"),
+        ),
+    ]
+}
+
 /// Keys in a refusal's detail: the name of the reason why automatic recovery has declined, and its
 /// description.
 pub(crate) const DECLINED: &str = "declined";
@@ -351,30 +358,32 @@ pub(crate) fn from_relay_error(error: RelayError) -> Error {
     match error {
         RelayError::Decode { .. } | RelayError::Protocol(_) => Error::transient(problem),
         RelayError::Columns { source: BindError::NoOwner(_), .. } => Error::refusal(Refusal::Columns, problem)
-            .with_hint(format!("if it was renamed, {AFTER_RENAME}"))
-            .suggesting(Command::tailer("cutover"))
-            .suggesting(Command::tailer("cutover --for-good"))
+            .with_steps(after_rename("if it was renamed, "))
             .with_detail(json!({ UNMARKED: true })),
         RelayError::Columns { .. } => Error::refusal(Refusal::Columns, problem)
-            .with_hint("if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker; or revert the change to the table and run `outbox-tailer recover`")
-            .suggesting(recover),
+            .with_hint("if the column was renamed, list both its old and its new name in [[outbox]] and restart the worker")
+            .with_step(Step::with("or revert the change to the table and run", recover)),
         RelayError::Renamed { at, .. } => Error::refusal(Refusal::Publication, problem)
             .because("these rows were not published")
-            .with_hint("if the table was renamed, set its new name in [[outbox]] and restart the worker; if another table now has its name, add that table to the publication; then run `outbox-tailer recover`")
-            .suggesting(recover)
+            .with_hint("if the table was renamed, set its new name in [[outbox]] and restart the worker")
+            .with_hint("if another table now has its name, add that table to the publication")
+            .with_step(Step::with("then run", recover))
             .with_detail(json!({ RENAMED_AT: at.to_string() })),
         RelayError::Swapped { .. } => Error::refusal(Refusal::Publication, problem.run(recover)),
         RelayError::Unmet(_) => Error::refusal(Refusal::Identity, with_wrong_server_hint(problem))
             .with_detail(json!({ LAST_EVENT_NOT_REPLAYED: true })),
         RelayError::Unfenced { .. } => Error::refusal(Refusal::Fence, problem)
-            .with_hint("run `outbox-tailer cutover` again to publish the rows that the pollers own and resume streaming")
-            .suggesting(Command::tailer("cutover")),
-        RelayError::Poison(poison) => poison_error(&poison, None),
+            .with_step(Step::with("to publish the rows that the pollers own and resume streaming, rerun", Command::tailer("cutover"))),
+        RelayError::Poison(poison) => poison_error(&poison, []),
     }
 }
 
-/// Returns the refusal for an unpublishable event. `remedy` precedes the advice to skip it.
-pub(crate) fn poison_error(event: &UnpublishableEvent, remedy: Option<&str>) -> Error {
+/// Returns the refusal for an unpublishable event. `remedy` precedes the step to skip it, and
+/// has a default.
+pub(crate) fn poison_error(
+    event: &UnpublishableEvent,
+    remedy: impl IntoIterator<Item = Step>,
+) -> Error {
     Error::refusal(Refusal::Poison, halted_at(event, &event.why, remedy)).with_detail(json!({
         "event_id": event.event_id,
         "table": event.table,
@@ -385,28 +394,28 @@ pub(crate) fn poison_error(event: &UnpublishableEvent, remedy: Option<&str>) -> 
     }))
 }
 
-/// The effect of every refusal of a worker.
-pub(crate) const HALTED: &str = "no later event is published until this is resolved";
-
 /// Describes the event at which the stream halts.
 pub(crate) fn halted_at(
     event: &UnpublishableEvent,
     why: impl fmt::Display,
-    remedy: Option<&str>,
+    remedy: impl IntoIterator<Item = Step>,
 ) -> Diagnostic {
-    let diagnostic = Diagnostic::new(format!(
+    let mut diagnostic = Diagnostic::new(format!(
         "event {} of {} (key {}, commit LSN {}) cannot be published",
         quote::value(&event.event_id),
         quote::text(&event.table),
         quote::value(event.key.as_deref().unwrap_or("NULL")),
         event.place.commit_lsn
     ))
-    .with_detail(format!("{why}; {HALTED}"))
-    .with_hint(remedy.unwrap_or(match event.why {
-        Unpublishable::TooLarge { .. } => "raise that limit and restart the worker",
-        Unpublishable::Refused(_) => "if the cause can be removed, do that and restart the worker",
-        _ => "to keep the event and continue, set on_poison = \"park_key\" or \"dead_letter\" in [[outbox]], run init and restart the worker",
-    }));
+    .with_detail(why)
+    .with_steps(remedy);
+    if diagnostic.hint().is_none() {
+        diagnostic = diagnostic.with_hint(match event.why {
+            Unpublishable::TooLarge { .. } => "raise that limit and restart the worker",
+            Unpublishable::Refused(_) | Unpublishable::Rejected { .. } => "if the cause can be removed, do that and restart the worker",
+            _ => "to keep the event and continue, set on_poison = \"park_key\" or \"dead_letter\" in [[outbox]], run init and restart the worker",
+        });
+    }
     Destructive::Skip(event).suggest(diagnostic, "as a last resort")
 }
 

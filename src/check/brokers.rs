@@ -303,9 +303,11 @@ pub(super) async fn partitioning(
     } = check;
     let mut own = vec![config.kafka.partitioner];
     if let Some(row) = row {
-        findings
-            .list()
-            .extend(diagnosis::kafka(row, now).into_iter().map(Finding::from));
+        findings.list().extend(
+            diagnosis::kafka(config, row, now)
+                .into_iter()
+                .map(Finding::from),
+        );
         if let Err(e) = row.check_partitioner(config) {
             findings.explain(
                 Fault::PartitionerChanged,

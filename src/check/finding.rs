@@ -7,34 +7,17 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use super::kinds::{Fault, Note, Warning};
-use crate::core::{Diagnostic, quote::Command};
+use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Error;
 use crate::output::visible;
 use crate::state::diagnosis::StartProblem;
 
-/// Removes the hint if it advises running `subcommand`, so that a command does not recommend
-/// itself.
-pub(crate) fn without_advice_to_run(subcommand: &str, diagnostic: Diagnostic) -> Diagnostic {
-    // Backticks in data are escaped, so only a suggested command can match.
-    let advice = format!("`outbox-tailer {subcommand}");
-    // Some texts, such as those of earlier releases, have the advice as the last clause of the message.
-    if let Some((before, _)) = diagnostic.message().split_once(&advice)
-        && let Some(end) = before.rfind("; ").max(before.rfind(": "))
-    {
-        return Diagnostic::new(&before[..end]);
-    }
-    if !diagnostic.hint().is_some_and(|hint| hint.contains(&advice)) {
-        return diagnostic;
-    }
-    diagnostic
-        .detail()
-        .into_iter()
-        .fold(diagnostic.message().into(), Diagnostic::with_detail)
-}
-
 /// Returns an error as the `found` text of a finding, without any advice to run `check`.
 pub(crate) fn error_text(error: &Error) -> String {
-    without_advice_to_run("check", error.diagnostic()).to_string()
+    error
+        .diagnostic()
+        .without_advice_to_run("check")
+        .to_string()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -103,8 +86,10 @@ pub struct Finding {
     pub name: &'static str,
     pub found: String,
     pub needed: String,
+    /// The texts of the steps.
     pub fix: String,
-    /// The commands suggested by the diagnostic that this finding was created from.
+    pub steps: Vec<Step>,
+    /// The commands of the steps.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub commands: Vec<Command>,
     /// Whether this is a warning that `check --accept` names, which does not affect the exit code.
@@ -117,29 +102,39 @@ impl Finding {
         kind: impl Into<Kind>,
         found: impl Display,
         needed: &str,
-        fix: impl Display,
+        fix: impl Into<Step>,
     ) -> Self {
         let (severity, name) = kind.into();
-        Finding {
+        let finding = Finding {
             severity,
             name,
             found: found.to_string(),
             needed: needed.to_owned(),
-            fix: fix.to_string(),
+            fix: String::new(),
+            steps: Vec::new(),
             commands: Vec::new(),
             accepted: false,
+        };
+        finding.advising(vec![fix.into()])
+    }
+
+    /// Reports the diagnostic's cause as what was found, and its steps as the fix.
+    pub(super) fn of(kind: impl Into<Kind>, diagnostic: &Diagnostic, needed: &str) -> Self {
+        let see = Step::with("see the worker's log and", Command::tailer("status"));
+        let finding = Self::new(kind, diagnostic.cause(), needed, see);
+        match diagnostic.clone().without_advice_to_run("check").steps() {
+            steps if steps.is_empty() => finding,
+            steps => finding.advising(steps),
         }
     }
 
-    /// Reports the diagnostic's cause as what was found, and its hint as the fix.
-    pub(super) fn of(kind: impl Into<Kind>, diagnostic: &Diagnostic, needed: &str) -> Self {
-        let diagnostic = without_advice_to_run("check", diagnostic.clone());
-        let fix = diagnostic
-            .hint()
-            .unwrap_or("see the worker's log and `outbox-tailer status`");
+    /// Replaces the fix.
+    pub(super) fn advising(self, steps: Vec<Step>) -> Self {
         Finding {
-            commands: diagnostic.commands().to_vec(),
-            ..Self::new(kind, diagnostic.cause(), needed, fix)
+            fix: Vec::from_iter(steps.iter().map(Step::text)).join("; "),
+            commands: Vec::from_iter(steps.iter().filter_map(Step::command).cloned()),
+            steps,
+            ..self
         }
     }
 
@@ -194,7 +189,7 @@ impl Findings {
         kind: impl Into<Kind>,
         found: impl Display,
         needed: &str,
-        fix: impl Display,
+        fix: impl Into<Step>,
     ) {
         self.list().push(Finding::new(kind, found, needed, fix));
     }
@@ -228,19 +223,7 @@ mod tests {
             |command| Finding::of(Fault::Gap, &failed().run(Command::tailer(command)), "");
         let circular = finding("check");
         assert_eq!(circular.found, "could not write: timed out");
-        assert!(
-            !circular.fix.contains("check") && circular.commands.is_empty(),
-            "{circular}"
-        );
-        assert!(finding("recover").fix.contains("`outbox-tailer recover`"));
-        for text in [
-            "it is stuck; run `outbox-tailer check` to see why",
-            "it is stuck: see `outbox-tailer check`",
-        ] {
-            assert_eq!(
-                Finding::of(Fault::Gap, &text.into(), "").found,
-                "it is stuck"
-            );
-        }
+        assert!(!circular.fix.contains("check"), "{circular}");
+        assert_eq!(finding("recover").commands, [Command::tailer("recover")]);
     }
 }

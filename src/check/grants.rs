@@ -7,6 +7,8 @@ use super::finding::Finding;
 use super::kinds::{Fault, Note, Warning};
 use super::server::{REPLICATION_ADVICE, Server};
 use crate::core::Diagnostic;
+use crate::core::Step;
+use crate::core::quote::Command;
 use crate::core::quote::{self, quoted_identifier};
 use crate::error::Result;
 use crate::outbox::reused_ids::{NumberedTable, numbered_tables};
@@ -390,7 +392,7 @@ impl<'a> RolePrivileges<'a> {
                 Fault::Privileges,
                 format!("role {role} lacks these privileges: {}", lacks.join(" and ")),
                 &format!("the privileges that `outbox-tailer {purpose}` uses, or another role in OUTBOX_TAILER_DATABASE_URL"),
-                rather.to_owned() + &self.grants(&lacks),
+                Step::sql(&(rather.to_owned() + &self.grants(&lacks))),
             );
         }
         for (object, owner, is_superuser) in of_others {
@@ -406,7 +408,7 @@ impl<'a> RolePrivileges<'a> {
                 Fault::Ownership,
                 format!("{object} is owned by {owner}, not by {role}"),
                 &format!("ownership, which `outbox-tailer {purpose}` requires and no privilege can replace"),
-                format!("/* log in as {owner}, or */ {statement} TO {role};"),
+                Step::sql(&format!("/* log in as {owner}, or */ {statement} TO {role};")),
             );
         }
         self.check_row_security("row_security_active(c.oid)").await
@@ -431,7 +433,7 @@ impl<'a> RolePrivileges<'a> {
             Fault::RoleReplication,
             format!("role {role} lacks the REPLICATION attribute, which GRANT cannot give"),
             needed,
-            format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}"),
+            Step::sql(&format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}")),
         ),
         _ => {}
     }
@@ -472,7 +474,7 @@ impl<'a> RolePrivileges<'a> {
                 Fault::RowSecurity,
                 format!("row-level security may hide rows of {hidden} from role {role}"),
                 &format!("access to every row, which `outbox-tailer {purpose}` requires and GRANT cannot give"),
-                format!("ALTER ROLE {role} BYPASSRLS; -- requires a superuser; alternatively, log in as the table's owner"),
+                Step::sql(&format!("ALTER ROLE {role} BYPASSRLS; -- requires a superuser; alternatively, log in as the table's owner")),
             );
         }
         Ok(())
@@ -526,7 +528,9 @@ pub(crate) async fn missing_role(
         Some(role) if attributes(client, role).await?.is_none() => quoted_identifier(role),
         _ => return Ok(None),
     };
-    Ok(Some(Diagnostic::new(format!("the worker's role {role} does not exist")).with_hint(format!(
-        "correct --worker-role or postgres.worker_role, or have a superuser run `CREATE ROLE {role} LOGIN REPLICATION;`"
-    ))))
+    let create = Command::sql(&format!("CREATE ROLE {role} LOGIN REPLICATION;"));
+    let missing = Diagnostic::new(format!("the worker's role {role} does not exist"))
+        .with_hint("correct --worker-role or postgres.worker_role")
+        .with_step(Step::with("or run", create));
+    Ok(Some(missing))
 }

@@ -10,6 +10,7 @@ use tokio_postgres::error::SqlState;
 use super::finding::{Findings, Kind, error_text};
 use super::kinds::{Fault, Note, Warning};
 use crate::config::{Config, PostgresConfig, TableConfig};
+use crate::core::Step;
 use crate::core::quote::quoted_identifier;
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::{self, Endpoint, Query, SqlSession, login, tls};
@@ -69,7 +70,7 @@ impl Server {
         kind: impl Into<Kind>,
         found: impl Display,
         needed: &str,
-        fix: impl Display,
+        fix: impl Into<Step>,
     ) {
         self.findings.add(kind, found, needed, fix);
     }
@@ -133,7 +134,9 @@ impl Server {
                         Fault::RoleReplication,
                         error_text(&e),
                         "a role with REPLICATION",
-                        format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}"),
+                        Step::sql(&format!(
+                            "ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}"
+                        )),
                     );
                 }
                 return Ok(None);
@@ -379,12 +382,12 @@ impl Platform {
     }
 
     /// Works like [`Self::reload_with`], for a setting that takes effect at a restart.
-    pub(super) fn restart_with(self, name: &str, value: impl Display, remark: &str) -> String {
-        let restart = match self {
-            SelfManaged => " -- then restart the server",
-            _ => ", which takes effect at a restart",
-        };
-        with_remark(self.step(name, value) + restart, "; ", remark)
+    pub(super) fn restart_with(self, name: &str, value: impl Display, remark: &str) -> Step {
+        let then = |restart| with_remark(self.step(name, &value) + restart, "; ", remark);
+        match self {
+            SelfManaged => Step::sql(&then(" -- then restart the server")),
+            _ => Step::new(then(", which takes effect at a restart")),
+        }
     }
 
     fn step(self, name: &str, value: impl Display) -> String {

@@ -50,7 +50,7 @@ pub(super) async fn routed(config: &Config, findings: &Findings) -> RoutedTopics
         }
         findings.add(
             Fault::TopicsMax,
-            too_many_topics(config, routed.all.len()),
+            too_many_topics(config, routed.all.len()).message(),
             &format!("at most {}", counted(config.kafka.topics_max, "topic")),
             "correct `topic` in [[outbox]], or raise kafka.topics_max",
         );

@@ -271,7 +271,7 @@ impl KafkaConfig {
                 "{EXTENSIONS} cannot be sent with a token from kafka.oauth_token_file or kafka.oauth_token_command"
             ),
             format!(
-                "use {METHOD} = \"oidc\", which sends them, or another SASL mechanism; or remove the property if the brokers do not need it"
+                "use {METHOD} = \"oidc\", which sends them, or another SASL mechanism, or remove the property if the brokers do not need it"
             ),
         )
     }

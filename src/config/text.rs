@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
 /// The limit in MiB. It is many times the size of a system's CA bundle, and parsing that much TOML is still quick.
@@ -51,11 +52,11 @@ pub(super) fn read(path: &Path, what: &str) -> Result<String> {
             .with_source(e)
             .with_hint("correct the path, or make the file readable by this user")
     })?;
-    decode(&bytes).map_err(|e| Error::usage(format!("{file}{e}")))
+    decode(&bytes).map_err(|e| Error::usage(e.prefixed(file)))
 }
 
-/// Decodes UTF-8, or UTF-16 with a byte order mark. The error is text to append to the file's name.
-pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
+/// Decodes UTF-8, or UTF-16 with a byte order mark. The error's message continues the file's name.
+pub(crate) fn decode(bytes: &[u8]) -> Result<String, Diagnostic> {
     let as_utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units = bytes.as_chunks().0.iter().copied().map(unit);
         String::from_utf16(&Vec::from_iter(units)).or(Err(" is not valid UTF-16".to_owned()))
@@ -66,7 +67,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String, String> {
         [0xfe, 0xff, rest @ ..] => as_utf16(rest, u16::from_be_bytes),
         _ => as_utf8(bytes),
     }
-    .map_err(|problem| problem + "; save the file as UTF-8")
+    .map_err(|problem| Diagnostic::new(problem).with_hint("save the file as UTF-8"))
 }
 
 fn as_utf8(bytes: &[u8]) -> Result<String, String> {
@@ -117,12 +118,13 @@ mod tests {
         }
         let latin1 = b"a = 1\nb = '\xe4'\n";
         assert_eq!(
-            decode(latin1).unwrap_err(),
+            decode(latin1).unwrap_err().to_string(),
             ", line 2: invalid UTF-8; save the file as UTF-8"
         );
         assert!(
             decode(&little)
                 .unwrap_err()
+                .message()
                 .contains("UTF-16 without a byte order mark")
         );
     }

@@ -39,12 +39,7 @@ pub(crate) fn reject_with_hint(
 
 /// Begins the message of a configuration error with the section or key that it is about.
 pub(super) fn within<T>(place: &str, result: Result<T>) -> Result<T> {
-    result.map_err(|e| {
-        usage_error(
-            format!("{place}: {}", e.cause()),
-            e.diagnostic().hint().unwrap_or_default(),
-        )
-    })
+    result.map_err(|e| Error::usage(e.diagnostic().prefixed(&format!("{place}: "))))
 }
 
 pub(super) fn reject_zero<T: Default + PartialEq>(value: T, key: &str) -> Result<()> {

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 
-use super::validation::{check_topic_name, from_text, millis, reject_if, reject_zero};
+use super::validation::{
+    check_topic_name, from_text, millis, reject_if, reject_with_hint, reject_zero,
+};
 use crate::core::quarantine::Limit;
 use crate::error::{Error, Result};
 
@@ -195,9 +197,10 @@ pub struct RecoverConfig {
 
 impl RecoverConfig {
     pub(super) fn validate(self) -> Result<Self> {
-        reject_if(
+        reject_with_hint(
             self.max_per_day == 0,
-            "recover.max_per_day = 0: must be at least 1; to turn automatic recovery off, set recover.automatic = false",
+            "recover.max_per_day = 0: must be at least 1",
+            "to turn automatic recovery off, set recover.automatic = false",
         )?;
         Ok(self)
     }
@@ -208,7 +211,7 @@ impl RecoverConfig {
 #[serde(deny_unknown_fields)]
 pub struct VerifyConfig {
     /// The pause between two passes.
-    #[serde(default, deserialize_with = "interval")]
+    #[serde(default = "never", deserialize_with = "interval")]
     pub interval: Duration,
     /// The maximum number of records that a pass reads from Kafka per second.
     pub rate: u32,
@@ -218,17 +221,21 @@ impl VerifyConfig {
     /// Returns `None` if no interval is set.
     pub(super) fn validate(self) -> Result<Option<Self>> {
         reject_zero(self.rate, "verify.rate")?;
-        Ok((!self.interval.is_zero()).then_some(self))
+        reject_with_hint(
+            self.interval.is_zero(),
+            "verify.interval must be at least 1s",
+            "remove the key to turn verification off",
+        )?;
+        Ok((self.interval != never()).then_some(self))
     }
 }
 
+fn never() -> Duration {
+    Duration::MAX
+}
+
 fn interval<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-    from_text(from, |text| match duration(text)? {
-        Duration::ZERO => {
-            Err("must be at least 1s; remove the key to turn verification off".into())
-        }
-        interval => Ok(interval),
-    })
+    from_text(from, duration)
 }
 
 /// Parses a duration such as `90s`, `45min`, `12h` or `7d`. The error describes the expected

@@ -155,10 +155,20 @@ impl Diagnostic {
         steps
     }
 
+    /// Puts `prefix`, such as the name of a file, before the message.
+    pub fn prefixed(mut self, prefix: &str) -> Self {
+        self.message = format!("{prefix}{}", self.message());
+        self.reason.insert_str(0, prefix);
+        self
+    }
+
     /// Removes the steps that run `subcommand`, so that a command does not recommend itself.
     pub fn without_advice_to_run(self, subcommand: &'static str) -> Self {
         let own = Command::tailer(subcommand).to_string();
-        let is_own = |step: &Step| step.command().is_some_and(|it| it.to_string() == own);
+        let is_own = |step: &Step| {
+            step.command()
+                .is_some_and(|it| it.to_string().starts_with(&own))
+        };
         let (own, others): (Vec<_>, Vec<_>) = self.steps().into_iter().partition(is_own);
         if own.is_empty() {
             return self;
@@ -177,6 +187,7 @@ impl Diagnostic {
 
     /// Removes the line breaks, and escapes the other control characters, that came from servers and files.
     pub fn printable(mut self) -> Self {
+        self.steps = self.steps();
         let optional = self.detail.iter_mut().chain(&mut self.hint);
         for text in [&mut self.reason, &mut self.message]
             .into_iter()
@@ -213,5 +224,47 @@ impl From<Explanation> for Diagnostic {
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(diagnostic: &Diagnostic) -> Vec<String> {
+        Vec::from_iter(diagnostic.steps().iter().map(|step| step.text().to_owned()))
+    }
+
+    #[test]
+    fn a_step_that_gives_something_up_is_not_first_if_another_exists() {
+        let lossy = Diagnostic::new("halted").with_step(Step::new("skip it").lossy());
+        assert_eq!(texts(&lossy), ["skip it"]);
+        assert_eq!(
+            texts(&lossy.with_hint("fix it").with_hint("restart")),
+            ["fix it", "skip it", "restart"]
+        );
+    }
+
+    #[test]
+    fn the_hint_of_an_earlier_release_is_one_step() {
+        let earlier = Diagnostic {
+            hint: Some("fix it; or run `outbox-tailer recover`".to_owned()),
+            commands: vec![Command::tailer("recover")],
+            ..Diagnostic::new("halted")
+        };
+        assert_eq!(texts(&earlier), ["fix it; or run `outbox-tailer recover`"]);
+    }
+
+    #[test]
+    fn the_hint_and_the_commands_follow_the_steps() {
+        let both = Diagnostic::new("halted")
+            .with_hint("wait")
+            .run(Command::tailer("status"));
+        assert_eq!(both.hint(), Some("wait; run `outbox-tailer status`"));
+        assert_eq!(both.commands(), [Command::tailer("status")]);
+        assert_eq!(
+            both.without_advice_to_run("status"),
+            Diagnostic::new("halted").with_hint("wait")
+        );
     }
 }

@@ -200,6 +200,8 @@ pub struct Driver {
     scratch: Scratch,
     /// The partition for which the last event was [`Outcome::Blocked`].
     pub(crate) blocked_on: Option<Partition>,
+    /// The last event for which the quarantine had no capacity.
+    full_at: Option<EventPosition>,
     pub(crate) has_failed: bool,
     /// The next driver should send records one by one, to find the one that the broker rejects.
     pub suspects_batch: bool,
@@ -220,6 +222,7 @@ impl Driver {
             waits_for_first_records: true,
             scratch: Scratch::default(),
             blocked_on: None,
+            full_at: None,
             has_failed: false,
             suspects_batch: false,
         }
@@ -253,6 +256,12 @@ impl Driver {
     pub(crate) fn is_blocked(&self) -> bool {
         self.blocked_on
             .is_some_and(|partition| self.window.blocked.contains(&partition))
+    }
+
+    /// Returns whether the event at `place` was the last for which the quarantine had no capacity.
+    #[doc(hidden)]
+    pub fn exceeds_quarantine(&self, place: EventPosition) -> bool {
+        self.full_at == Some(place)
     }
 
     /// Returns the Avro schema that the event at `place` did not fit, if that was the last such event.
@@ -333,6 +342,7 @@ impl Driver {
             RoutingDecision::DeadLetter(routed, aside) => (aside, Some(routed)),
         };
         if let Err(full) = asides.check_capacity(&quarantined) {
+            self.full_at = Some(event.origin.place);
             return Outcome::Unpublishable(
                 router.unpublishable_event(event, Unpublishable::Refused(full.to_string())),
             );

@@ -208,17 +208,12 @@ impl Quarantine {
         if events < self.limit.events && bytes + event.bytes <= self.limit.bytes {
             return Ok(());
         }
-        let (count, remedy) = match event.way {
-            Disposition::Parked => (
-                counted(events, "parked event"),
-                "publish the parked events with `outbox-tailer parked --retry`, or ",
-            ),
-            Disposition::DeadLetter => {
-                (counted(events, "dead letter") + " in the last 24 hours", "")
-            }
+        let count = match event.way {
+            Disposition::Parked => counted(events, "parked event"),
+            Disposition::DeadLetter => counted(events, "dead letter") + " in the last 24 hours",
         };
         Err(QuarantineFull(format!(
-            "{}; the event cannot be quarantined because a limit is reached: {count} ({}), worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}; {remedy}raise the limit and restart the worker",
+            "{}; the event cannot be quarantined because a limit is reached: {count} ({}), worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}",
             event
                 .why
                 .as_deref()

@@ -44,6 +44,11 @@ impl Step {
         Step::new(format!("{lead} `{command}`")).running(command)
     }
 
+    /// Creates a step whose whole text is SQL, for a reader who pastes it into psql.
+    pub fn sql(statement: &str) -> Self {
+        Step::new(statement).running(Command::sql(statement))
+    }
+
     /// Sets the command, and the role that it usually needs.
     pub(super) fn running(self, command: Command) -> Self {
         Step {
@@ -80,6 +85,13 @@ impl Step {
         &self.text
     }
 
+    /// Returns the text before and after the command. All of it comes before, if it does not have the command.
+    pub fn around_command(&self) -> (&str, &str) {
+        let mention = self.command.as_ref().map(|command| format!("`{command}`"));
+        let parts = mention.and_then(|mention| self.text.split_once(&mention));
+        parts.unwrap_or((&self.text, ""))
+    }
+
     pub fn command(&self) -> Option<&Command> {
         self.command.as_ref()
     }
@@ -98,6 +110,13 @@ impl Step {
 impl<T: Into<String>> From<T> for Step {
     fn from(text: T) -> Self {
         Step::new(text)
+    }
+}
+
+/// The step's whole text is the command.
+impl From<Command> for Step {
+    fn from(command: Command) -> Self {
+        Step::new(command.to_string()).running(command)
     }
 }
 

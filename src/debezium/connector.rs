@@ -34,7 +34,7 @@ pub(crate) async fn read(
     if let Some(list) = settings.get("table.whitelist").cloned() {
         settings.entry(INCLUDE_LIST.into()).or_insert(list);
     }
-    let invalid = |why: String| file::invalid(path, &why);
+    let invalid = |why: String| file::invalid(path, why);
     check(settings).map_err(invalid)?;
     let database = match ours {
         Some(ours) => Ok(ConnectorDatabase::open(ours).await?),

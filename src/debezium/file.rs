@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::settings::ConnectSettings;
 use crate::config::{self, is_listed};
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
 /// The variables that Debezium's image accepts without the `CONNECT_` prefix.
@@ -49,11 +50,11 @@ pub(super) fn read(path: &Path, worker: Option<&Path>) -> Result<ConnectorFile> 
     let text = read_text(path, |text| {
         is_connector(&properties(text)) || other_format(text).is_some()
     })?;
-    let mut connector = parse(&text).map_err(|why| invalid(path, &why))?;
+    let mut connector = parse(&text).map_err(|why| invalid(path, why))?;
     if let Some(path) = worker {
         connector.worker = parse_worker(&read_text(path, |_| true)?).ok_or(invalid(
             path,
-            "key.converter is not set in this file; pass the Kafka Connect worker's configuration, such as connect-distributed.properties",
+            Diagnostic::new("key.converter is not set in this file").with_hint("pass the Kafka Connect worker's configuration, such as connect-distributed.properties"),
         ))?;
         connector.brokers = connector
             .worker
@@ -65,8 +66,8 @@ pub(super) fn read(path: &Path, worker: Option<&Path>) -> Result<ConnectorFile> 
 }
 
 /// Reports a problem with the content of a file.
-pub(super) fn invalid(path: &Path, why: &str) -> Error {
-    Error::usage(format!("{}: {why}", path.display()))
+pub(super) fn invalid(path: &Path, why: impl Into<Diagnostic>) -> Error {
+    Error::usage(why.into().prefixed(&format!("{}: ", path.display())))
 }
 
 /// Reads a file. JSON and YAML are Unicode, but Kafka Connect reads a properties file as Latin-1
@@ -79,7 +80,7 @@ fn read_text(path: &Path, may_be_latin1: fn(&str) -> bool) -> Result<String> {
         let latin1 = String::from_iter(bytes.into_iter().map(char::from));
         may_be_latin1(&latin1)
             .then_some(latin1)
-            .ok_or(Error::usage(format!("{name}{why}")))
+            .ok_or(Error::usage(why.prefixed(&name.to_string())))
     })
 }
 
@@ -123,16 +124,19 @@ fn is_json(text: &str) -> bool {
     text.trim_start().starts_with(['{', '['])
 }
 
-pub(super) fn parse(text: &str) -> Result<ConnectorFile, String> {
+pub(super) fn parse(text: &str) -> Result<ConnectorFile, Diagnostic> {
     parse_connector(text).map_err(|why| match other_format(text) {
-        Some(format) if !is_connector(&properties(text)) => format!(
-            "the file is {format}, which is not supported; save the JSON that Kafka Connect returns for GET /connectors/NAME, and use that file"
+        Some(format) if !is_connector(&properties(text)) => Diagnostic::new(format!(
+            "the file is {format}, which is not supported"
+        ))
+        .with_hint(
+            "save the JSON that Kafka Connect returns for GET /connectors/NAME, and use that file",
         ),
         _ => why,
     })
 }
 
-fn parse_connector(text: &str) -> Result<ConnectorFile, String> {
+fn parse_connector(text: &str) -> Result<ConnectorFile, Diagnostic> {
     let found = if is_json(text) {
         // serde's message gives a line and column and never a value, so it cannot leak a password.
         let invalid =
@@ -144,7 +148,7 @@ fn parse_connector(text: &str) -> Result<ConnectorFile, String> {
         match (in_yaml(text), properties(text)) {
             (found, _) if !found.is_empty() => found,
             (_, settings) if has_class(&settings) => vec![settings],
-            _ => return Err("connector.class was not found; provide Kafka Connect JSON (without comments), a Strimzi KafkaConnector (YAML without tabs), or a properties file".into()),
+            _ => return Err(Diagnostic::new("connector.class was not found").with_hint("provide Kafka Connect JSON (without comments), a Strimzi KafkaConnector (YAML without tabs), or a properties file")),
         }
     };
     let (found, workers): (Vec<_>, _) = found.into_iter().partition(has_class);
@@ -156,7 +160,10 @@ fn parse_connector(text: &str) -> Result<ConnectorFile, String> {
         .pop()
         .ok_or("the file defines no Debezium PostgreSQL connector")?;
     if !connectors.is_empty() {
-        return Err("the file defines several Debezium PostgreSQL connectors; put each into its own file and adopt them one at a time".into());
+        return Err(
+            Diagnostic::new("the file defines several Debezium PostgreSQL connectors")
+                .with_hint("put each into its own file and adopt them one at a time"),
+        );
     }
     if let [worker] = &workers[..] {
         connector.brokers = worker.get("bootstrap.servers").cloned();
@@ -513,6 +520,7 @@ mod tests {
             parse(&two)
                 .err()
                 .unwrap()
+                .message()
                 .contains("several Debezium PostgreSQL connectors")
         );
     }
@@ -602,6 +610,7 @@ mod tests {
             parse(&file.replace("type=kafka", "type=kinesis"))
                 .err()
                 .unwrap()
+                .message()
                 .contains("publishes to Kafka only")
         );
     }

@@ -16,6 +16,7 @@ use super::overview::Overview;
 use super::polled_producer::PolledProducer;
 use super::topics::{ClusterMetadata, Retention, TopicDescription};
 use crate::config::KafkaConfig;
+use crate::core::Step;
 use crate::core::quote::Command;
 use crate::error::{Error, Result, blocking};
 
@@ -34,11 +35,16 @@ pub(crate) async fn existing_topics(
 
 /// Returns whether a topic exists.
 pub(crate) async fn exists(kafka: &KafkaConfig, topic: &str) -> Result<bool> {
+    Ok(partition_count(kafka, topic).await?.is_some())
+}
+
+/// Returns the partition count of a topic, or `None` if it does not exist.
+pub(crate) async fn partition_count(kafka: &KafkaConfig, topic: &str) -> Result<Option<usize>> {
     let topic = topic.to_owned();
     let leaders = metadata::with_client(kafka, &[], move |client| {
         metadata::partition_leaders(client, &topic, &mut BTreeSet::new(), REQUEST_TIMEOUT)
     });
-    Ok(leaders.await??.is_some())
+    Ok(leaders.await??.map(|leaders| leaders.len()))
 }
 
 /// Returns the current settings of the topics, or nothing if the brokers do not report them now.
@@ -155,9 +161,7 @@ impl Cluster {
         self.fetch(topics, |kafka, topic| {
             let missing = Error::transient(format!("topic {topic} does not exist on Kafka at {}", kafka.brokers));
             Err(match kafka.new_topics {
-                Some(_) => missing
-                    .with_hint("run `outbox-tailer init` to create it with the settings in kafka.new_topics")
-                    .suggesting(Command::tailer("init")),
+                Some(_) => missing.with_step(Step::run(Command::tailer("init")).followed_by(" to create it with the settings in kafka.new_topics")),
                 None => missing.with_hint("correct its name in [[outbox]], create it, or set kafka.new_topics to have it created"),
             })
         })

@@ -21,9 +21,9 @@ pub(super) struct RejectionContext {
     /// The `kafka-acls.sh` command that grants the Write ACL to the worker's user, without its
     /// `--topic` option.
     pub allow: Command,
-    /// The diagnostic of the first write that an ACL denied. [`DeliveryError`] can carry only its
-    /// text.
-    pub denied: OnceLock<Diagnostic>,
+    /// The diagnostic of the first rejection that is no fault of the event, such as a missing ACL.
+    /// [`DeliveryError`] can carry only its text.
+    pub untaken: OnceLock<Diagnostic>,
     /// The first topic that has rejected a batch for its size.
     pub too_large_for: OnceLock<String>,
 }
@@ -52,6 +52,7 @@ impl RejectionContext {
         let current = limit.map(|limit| format!(" (currently {})", limit.ms));
         let time_limit = format!("{name} of topic {topic}{}", current.unwrap_or_default());
         let rejection = Rejection::of(code, age);
+        let untaken = |why: Diagnostic| self.untaken.get_or_init(|| why).to_string();
         let reason = match rejection {
             Rejection::Size => {
                 self.too_large_for.get_or_init(|| topic.to_owned());
@@ -65,22 +66,22 @@ impl RejectionContext {
                 format!("{code}: the topic's {name} is {limit}")
             }
             Rejection::Record => code.to_string(),
-            Rejection::Timestamp => format!(
-                "its timestamp is {problem} for the topic; raise {time_limit}, then restart the worker"
-            ),
-            Rejection::Clock => format!(
-                "Kafka rejected the timestamp of an event as invalid; check the clocks of the worker, the database and the broker, and {time_limit}"
+            Rejection::Timestamp => format!("its timestamp is {problem} for the topic, which limits it by {time_limit}"),
+            Rejection::Clock => untaken(
+                Diagnostic::new("Kafka rejected the timestamp of an event as invalid")
+                    .with_hint(format!("check the clocks of the worker, the database and the broker, and {time_limit}")),
             ),
             Rejection::Authorization => {
                 let message = format!(
                     "this Kafka user is not authorized to write to topic {topic} (the Write ACL is required)"
                 );
                 let allow = self.allow.clone().option("--topic", topic);
-                let denied = || Diagnostic::new(message).with_detail(code).fixed_by(allow);
-                self.denied.get_or_init(denied).to_string()
+                untaken(Diagnostic::new(message).with_detail(code).fixed_by(allow))
             }
-            Rejection::Settings => format!(
-                "Kafka rejects all events for topic {topic}: {code}; check the topic's configuration and [kafka.properties]"
+            Rejection::Settings => untaken(
+                Diagnostic::new(format!("Kafka rejects all events for topic {topic}"))
+                    .with_detail(code)
+                    .with_hint("check the topic's configuration and [kafka.properties]"),
             ),
             Rejection::Policy => format!(
                 "Kafka rejects events for topic {topic} with POLICY_VIOLATION: the broker is throttling this client or enforcing a policy"

@@ -12,6 +12,7 @@ use rdkafka::producer::Producer as _;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
+use super::broker_errors::ConnectionFailure;
 use super::broker_loss::client_lost;
 use super::client::{RECOVERY_STRATEGY, REQUEST_TIMEOUT};
 use super::fenced;
@@ -47,7 +48,7 @@ impl WatchedTopics {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct KafkaHealth {
     /// The reason why events cannot be delivered, if there is one.
-    pub fault: Option<String>,
+    pub fault: Option<Diagnostic>,
     /// Whether `fault` is that a broker does not answer.
     is_unreachable: bool,
     /// The partition count of each topic whose metadata was received.
@@ -68,8 +69,12 @@ impl KafkaHealth {
             throttle_time: errors.throttle_time(),
             ..KafkaHealth::default()
         };
-        let unreachable = |health, cause| KafkaHealth {
-            fault: Some(format!("Kafka does not answer: {cause}")),
+        let unreachable = |health, cause: ConnectionFailure| KafkaHealth {
+            fault: Some(
+                cause
+                    .into_error("Kafka does not answer".to_owned())
+                    .diagnostic(),
+            ),
             is_unreachable: true,
             ..health
         };
@@ -101,13 +106,13 @@ impl KafkaHealth {
                 }
                 _ if !is_required => health.deleted.push(topic),
                 Err(UnknownTopicOrPartition) => {
-                    health.fault = Some(format!("topic {topic} no longer exists; recreate it"));
+                    let gone = Diagnostic::new(format!("topic {topic} no longer exists"));
+                    health.fault = Some(gone.with_hint("recreate it"));
                     health.missing.push(topic);
                 }
                 Err(error) => {
-                    health.fault = Some(format!(
-                        "could not read the metadata of topic {topic}: {error}"
-                    ))
+                    let unread = format!("could not read the metadata of topic {topic}");
+                    health.fault = Some(Diagnostic::new(unread).with_detail(error));
                 }
             }
         }
@@ -255,8 +260,8 @@ impl Producer {
     /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
     /// text `line`.
     pub(crate) fn diagnose(&self, line: String) -> Diagnostic {
-        match self.client.queue().rejections().denied.get() {
-            Some(denied) if denied.to_string() == line => denied.clone(),
+        match self.client.queue().rejections().untaken.get() {
+            Some(untaken) if untaken.to_string() == line => untaken.clone(),
             _ => line.into(),
         }
     }

@@ -63,7 +63,8 @@ impl PreviousPrefix {
         Diagnostic::new("cannot fence the worker that published before kafka.transactional_id_prefix changed")
             .with_detail(format!("this Kafka user is not authorized to use transactional ids that begin with {prefix}"))
             .with_hint(format!(
-                "grant the Write and Describe ACLs on the TransactionalId prefix {prefix} until a worker has started with the new prefix; or stop every worker, and run one with delivery = \"at_least_once\" until it has published an event"
+                "grant the Write and Describe ACLs on the TransactionalId prefix {prefix} until a worker has started with the new prefix"
             ))
+            .with_hint("or stop every worker, and run one with delivery = \"at_least_once\" until it has published an event")
     }
 }

@@ -1,7 +1,7 @@
 //! Builds the commands for Kafka's own tools that messages suggest.
 
 use crate::config::KafkaConfig;
-use crate::core::{quote::Command, router::Unpublishable};
+use crate::core::{Step, quote::Command, router::Unpublishable};
 
 /// The operations that the worker needs on a topic of events.
 pub(crate) const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeConfigs"];
@@ -50,25 +50,24 @@ pub(crate) fn alter_topic(kafka: &KafkaConfig, topic: &str, settings: String) ->
         .option("--add-config", settings)
 }
 
-/// Returns the hint and the command to raise the limit of `topic`, if that is the limit which the event exceeds.
+/// Returns the step that applies higher size limits to a topic.
+pub(crate) fn raise_step(kafka: &KafkaConfig, topic: &str, limits: String) -> Step {
+    let lead = format!("raise the limit of topic {topic} with");
+    Step::with(&lead, alter_topic(kafka, topic, limits))
+}
+
+/// Returns the step that raises the limit of `topic`, if that is the limit which the event exceeds.
 pub(crate) fn raise_limit(
     kafka: &KafkaConfig,
     topic: Option<&str>,
     why: &Unpublishable,
-) -> Option<(String, Command)> {
+) -> Option<Step> {
     let (Some(topic), &Unpublishable::TooLarge { bytes, limits }) = (topic, why) else {
         return None;
     };
     limits.exceeded_topic_limit(bytes)?;
-    let raise = alter_topic(
-        kafka,
-        topic,
-        format!("max.message.bytes={}", limit_for(bytes)),
-    );
-    Some((
-        format!("raise the limit of topic {topic} with `{raise}`"),
-        raise,
-    ))
+    let limit = format!("max.message.bytes={}", limit_for(bytes));
+    Some(raise_step(kafka, topic, limit))
 }
 
 /// Returns whether a suggested command changes ACLs, as those of [`allow`] do.

@@ -6,9 +6,11 @@ use std::str::FromStr;
 
 use rdkafka::admin::ConfigResource;
 
-use crate::core::Diagnostic;
+use super::tools;
+use crate::config::KafkaConfig;
 use crate::core::plural::counted;
 use crate::core::quote::{self, Command};
+use crate::core::{Diagnostic, Step};
 use crate::error::{Error, Refusal, Result};
 
 /// Kafka's default `max.message.bytes`.
@@ -131,30 +133,47 @@ impl ClusterMetadata {
     }
 }
 
+/// A key in a refusal's detail: the topic that lacks partitions, and its recorded count.
+pub(crate) const MISSING_PARTITIONS: &str = "missing_partitions";
+
 /// Returns the refusal for a topic that has fewer partitions than the partitioner's recorded count.
-pub(crate) fn fewer_partitions(topic: &str, found: i32, recorded: i32) -> Error {
+pub(crate) fn fewer_partitions(
+    kafka: &KafkaConfig,
+    topic: &str,
+    found: i32,
+    recorded: i32,
+) -> Error {
     let fewer = format!(
         "topic {topic} has {} instead of the recorded {recorded}",
         counted(found, "partition")
     );
-    kafka_changed(Diagnostic::new(fewer).with_detail("the topic might have been recreated"))
+    let restore = tools::command(kafka, "kafka-topics.sh")
+        .flag("--alter")
+        .option("--topic", topic)
+        .option("--partitions", recorded);
+    let accept = Command::tailer("init --accept-kafka");
+    Error::refusal(Refusal::Kafka, fewer)
+        .because("the topic might have been recreated")
+        .with_step(
+            Step::with("restore its partitions with", restore)
+                .followed_by(", after which a halted worker resumes by itself"),
+        )
+        .with_step(
+            Step::with("or, if this change is intended, run", accept)
+                .giving_up("moves keys to other partitions"),
+        )
+        .with_detail(serde_json::json!({ MISSING_PARTITIONS: [topic, recorded] }))
 }
 
 /// Returns the refusal for a change that moves keys or events, and that an operator must accept.
 pub(crate) fn kafka_changed(change: Diagnostic) -> Error {
     let accept = Command::tailer("init --accept-kafka");
-    let hint = format!("if this change is intended, run `{accept}`");
-    Error::refusal(Refusal::Kafka, change.with_hint(hint).suggesting(accept))
+    Error::refusal(Refusal::Kafka, change)
+        .with_step(Step::with("if this change is intended, run", accept))
 }
 
-/// Returns the partition count that the partitioner uses for each topic: the recorded one, or the
-/// current one for a new topic. Returns a refusal if the cluster id has changed, or a topic has
-/// fewer partitions than recorded.
-pub(crate) fn check_partition_counts(
-    recorded_cluster: Option<&str>,
-    recorded: &BTreeMap<String, i32>,
-    now: &ClusterMetadata,
-) -> Result<BTreeMap<String, i32>> {
+/// Returns a refusal if the cluster id has changed.
+pub(crate) fn check_cluster(recorded_cluster: Option<&str>, now: &ClusterMetadata) -> Result<()> {
     if let Some(cluster) = recorded_cluster
         && is_other_cluster(cluster, &now.cluster)
     {
@@ -164,11 +183,21 @@ pub(crate) fn check_partition_counts(
         );
         return Err(kafka_changed(changed.into()));
     }
+    Ok(())
+}
+
+/// Returns the partition count that the partitioner uses for each topic: the recorded one, or the
+/// current one for a new topic. Returns a refusal if a topic has fewer partitions than recorded.
+pub(crate) fn check_partition_counts(
+    kafka: &KafkaConfig,
+    recorded: &BTreeMap<String, i32>,
+    now: &ClusterMetadata,
+) -> Result<BTreeMap<String, i32>> {
     let mut placement = BTreeMap::new();
     for (topic, &TopicDescription { partitions, .. }) in &now.topics {
         let recorded = *recorded.get(topic).unwrap_or(&partitions);
         if recorded > partitions {
-            return Err(fewer_partitions(topic, partitions, recorded));
+            return Err(fewer_partitions(kafka, topic, partitions, recorded));
         }
         if recorded < partitions {
             tracing::warn!(
@@ -198,9 +227,7 @@ mod tests {
             cluster: cluster.to_owned(),
             topics: BTreeMap::new(),
         };
-        let passes = |recorded, cluster| {
-            check_partition_counts(recorded, &BTreeMap::new(), &now(cluster)).is_ok()
-        };
+        let passes = |recorded, cluster| check_cluster(recorded, &now(cluster)).is_ok();
         assert!(
             passes(Some("a"), "")
                 && passes(Some(""), "a")

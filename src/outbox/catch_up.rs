@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
+use crate::core::Diagnostic;
 use crate::core::Lsn;
+use crate::core::Step;
+use crate::core::quote::Command;
 use crate::error::Result;
 use crate::output::Waiter;
 use crate::postgres::Query;
@@ -40,9 +43,9 @@ pub(crate) async fn wait_until_published(
         }
         let given_up = || {
             let position = position.map_or("missing".to_owned(), |lsn| lsn.to_string());
-            format!(
-                "the worker of replication slot {slot} has not published all events committed before LSN {end}: its position is {position}; run `outbox-tailer status` to see why"
-            )
+            Diagnostic::new(format!("the worker of replication slot {slot} has not published all events committed before LSN {end}"))
+                .with_detail(format!("its position is {position}"))
+                .with_step(Step::run(Command::tailer("status")).followed_by(" to see why"))
         };
         waiting.pause(Duration::from_millis(50), given_up).await?;
     }

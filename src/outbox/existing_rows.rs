@@ -20,6 +20,7 @@ use super::reading::{self, READ_TABLE, Scan};
 use super::rows::StoredTable;
 use super::topics::topics_of_matching_rows;
 use crate::config::{Config, TableConfig};
+use crate::core::Step;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::{offsets::checks::Destination, witness};
 use crate::output::ProgressMeter;
@@ -521,7 +522,7 @@ async fn check_order(
         }
         let hint = "or add --any-order to accept any order (the table was not added)";
         about_table(
-            Error::usage(e.diagnostic().with_hint_after(", ", hint)),
+            Error::usage(e.diagnostic().with_step(Step::new(hint).lossy())),
             &table.name,
         )
     })

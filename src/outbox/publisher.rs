@@ -144,7 +144,7 @@ impl Publisher {
         let (producer, cluster) = producer(config, client, purpose).await?;
         let counts = match row {
             Some(row) => row.placement(config, &cluster)?,
-            None => kafka::check_partition_counts(None, &BTreeMap::new(), &cluster)?,
+            None => kafka::check_partition_counts(&config.kafka, &BTreeMap::new(), &cluster)?,
         };
         let sources = tables(
             client,
@@ -454,10 +454,10 @@ impl Publisher {
     /// Returns the refusal for an event that has no record. A stored row can be older than its schema.
     fn not_routed(&self, event: &UnpublishableEvent) -> Error {
         let error = unpublishable_error(event);
-        if let Some((hint, raise)) =
+        if let Some(raise) =
             tools::raise_limit(&self.config.kafka, self.driver.halted_topic(), &event.why)
         {
-            return error.with_hint(hint).suggesting(raise);
+            return error.with_step(raise);
         }
         let is_refused = matches!(event.why, Unpublishable::Refused(_));
         let table = self
@@ -530,7 +530,7 @@ impl Publisher {
             };
             counts.insert(name.clone(), partitions);
         }
-        kafka::check_partition_counts(None, &counts, &found)?;
+        kafka::check_partition_counts(&self.config.kafka, &counts, &found)?;
         let limit = self.producer.max_message_bytes;
         for (name, facts) in &found.topics {
             let topic = topic(config, name, counts[name], facts.max_message_bytes, limit);

@@ -8,6 +8,7 @@ use postgres_protocol::escape::escape_identifier;
 
 use super::reading::{READ_TABLE, select_list};
 use crate::config::{Config, TableConfig};
+use crate::core::Diagnostic;
 use crate::core::outbox::ColumnName;
 use crate::core::plural::counted;
 use crate::core::topics::TopicPattern;
@@ -114,11 +115,12 @@ pub(crate) fn check_topic_count(config: &Config, topics: &BTreeSet<String>) -> R
     ))
 }
 
-/// Returns the error message for stored rows whose topics exceed `kafka.topics_max`.
-pub(crate) fn too_many_topics(config: &Config, topics: usize) -> String {
-    format!(
-        "the stored rows are routed to {}, which exceeds kafka.topics_max ({}); check that `topic` in [[outbox]] uses the right column",
+/// Describes stored rows whose topics exceed `kafka.topics_max`.
+pub(crate) fn too_many_topics(config: &Config, topics: usize) -> Diagnostic {
+    Diagnostic::new(format!(
+        "the stored rows are routed to {}, which exceeds kafka.topics_max ({})",
         counted(topics, "topic"),
         config.kafka.topics_max
-    )
+    ))
+    .with_hint("check that `topic` in [[outbox]] uses the right column")
 }

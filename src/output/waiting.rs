@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::output::note;
 
@@ -47,10 +48,10 @@ impl Waiter {
 
     /// Sleeps until the next poll, or returns a transient error with the given text after the
     /// timeout.
-    pub(crate) async fn pause(
+    pub(crate) async fn pause<D: Into<Diagnostic>>(
         &self,
         pause: Duration,
-        given_up: impl FnOnce() -> String,
+        given_up: impl FnOnce() -> D,
     ) -> Result<()> {
         if self.has_timed_out() {
             return Err(Error::transient(given_up()));

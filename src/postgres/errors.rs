@@ -2,7 +2,9 @@
 
 use std::sync::OnceLock;
 
+use crate::core::Step;
 use crate::core::quote;
+use crate::core::quote::Command;
 use crate::error::{Error, ErrorKind};
 
 pub(crate) const CONNECT_DIRECTLY: &str =
@@ -79,10 +81,13 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         "42501" if db.routine() == Some("check_enable_rls") => error.with_hint(
             "connect as a role that row-level security exempts, or have a superuser give this one the attribute BYPASSRLS",
         ),
-        "42501" => error.with_hint(format!(
-            "grant the missing privileges as the table's owner, after listing them with `outbox-tailer check --for {}`; or, for one command, set OUTBOX_TAILER_DATABASE_URL to connect as that owner",
-            COMMAND.get().map_or("init", String::as_str)
-        )),
+        "42501" => {
+            let check = Command::tailer("check").option("--for", COMMAND.get().map_or("init", String::as_str));
+            error
+                .with_hint("grant the missing privileges as the table's owner")
+                .with_step(Step::with("to list them, run", check))
+                .with_hint("or, for one command, set OUTBOX_TAILER_DATABASE_URL to connect as that owner")
+        }
         _ if is_shared_session(code) => error.because("a connection pooler probably shares this session with other clients").with_hint(CONNECT_DIRECTLY),
         "42P01" | "3F000" if SETTING_UP.try_with(|()| ()).is_err() => error.with_hint(
             "check that this database has been set up, by `outbox-tailer init` or, when migrating from a poller, by `outbox-tailer cutover`",

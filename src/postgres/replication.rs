@@ -154,13 +154,13 @@ impl ReplicationSession {
         };
         // With channel_binding=require, send no response to any other method, as in libpq
         // (`check_expected_areq` in `fe-auth.c`).
-        let allow_unbound = |what| {
-            match url.get_channel_binding() {
+        let allow_unbound = |what| match url.get_channel_binding() {
             tokio_postgres::config::ChannelBinding::Require => Err(Error::usage(format!(
                 "channel_binding=require, but PostgreSQL at {endpoint} {what}"
-            )).with_hint("connect over TLS with scram-sha-256 in pg_hba.conf; or, if you trust the network, remove channel_binding from postgres.url")),
+            ))
+            .with_hint("connect over TLS with scram-sha-256 in pg_hba.conf")
+            .with_hint("or, if you trust the network, remove channel_binding from postgres.url")),
             _ => Ok(()),
-        }
         };
         loop {
             let (kind, data) = self.auth_request().await?;

@@ -75,10 +75,10 @@ pub(crate) async fn connect(settings: &PostgresConfig) -> Result<SqlSession> {
     Err(sqlstate.into_iter().fold(error, Error::with_sqlstate))
 }
 
-/// Appends the failure of another host: its cause to the detail, and its hint to the hint.
+/// Appends the failure of another host: its cause to the detail, and its steps to the steps.
 fn append(earlier: Diagnostic, next: Diagnostic) -> Diagnostic {
     let both = earlier.with_detail_after("; ", next.cause());
-    next.hint().into_iter().fold(both, Diagnostic::with_hint)
+    both.with_steps(next.steps())
 }
 
 /// Connects to one host, and also returns whether it is in recovery. Every SQL session starts here,

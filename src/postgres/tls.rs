@@ -20,6 +20,7 @@ use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream}
 use super::Endpoint;
 use crate::config::tls::{client_context, load_cas};
 use crate::config::{TlsConfig, TlsMode};
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
 /// The `sslrootcert` value that selects the system's trusted CAs instead of a file (PostgreSQL
@@ -74,14 +75,15 @@ const UNEXPECTED_EOF: i32 = 294;
 /// The reason why the server's certificate was rejected.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct CertificateRejected(String);
+struct CertificateRejected(Diagnostic);
 
 /// Returns a configuration error if `error` concerns the certificate or the TLS protocol, and
 /// `None` if the connection was merely lost.
 pub(crate) fn configuration_error(what: &str, error: &io::Error) -> Option<Error> {
     let cause = error.get_ref()?;
-    if let Some(refused) = cause.downcast_ref::<CertificateRejected>() {
-        return Some(Error::usage(format!("{what} over TLS: {refused}")));
+    if let Some(CertificateRejected(why)) = cause.downcast_ref() {
+        let error = Error::usage(format!("{what} over TLS")).because(why.cause());
+        return Some(error.with_steps(why.steps()));
     }
     let failure: &ssl::Error = cause.downcast_ref()?;
     let errors = failure.ssl_error()?.errors();
@@ -130,10 +132,9 @@ impl TlsConnector {
                     "set postgres.tls_ca_file (sslrootcert) to the certificate of the CA that signed it"
                 }
             };
-            let why = format!(
-                "the server's certificate is not trusted: {}; {remedy}",
-                verdict.error_string()
-            );
+            let why = Diagnostic::new("the server's certificate is not trusted")
+                .with_detail(verdict.error_string())
+                .with_hint(remedy);
             return Err(io::Error::other(CertificateRejected(why)));
         }
         connected.map_err(|e| e.into_io_error().unwrap_or_else(io::Error::other))?;
@@ -144,10 +145,9 @@ impl TlsConnector {
             .map(CertificateNames::of)
             .unwrap_or_default();
         if self.checks_name && !names.match_host(host) {
-            return Err(io::Error::other(CertificateRejected(format!(
-                "the server's certificate is for {}, not for {host}; use one of the certificate's names in postgres.url, or issue a certificate for this host",
-                names.list()
-            ))));
+            let why = Diagnostic::new(format!("the server's certificate is for {}, not for {host}", names.list()))
+                .with_hint("use one of the certificate's names in postgres.url, or issue a certificate for this host");
+            return Err(io::Error::other(CertificateRejected(why)));
         }
         let chain = stream.ssl().verified_chain().into_iter().flatten();
         let chain = chain.chain(stream.ssl().peer_cert_chain().into_iter().flatten());

@@ -1,15 +1,14 @@
 //! The problems that keep a worker from streaming: how they are detected, without I/O, and the
 //! message that all commands print for each.
 
-use std::collections::BTreeMap;
-
 use super::{position::PositionRow, refusal::LastRefusal, schema, tables};
 use crate::config::{Config, PostgresConfig};
 use crate::core::Diagnostic;
+use crate::core::Step;
 use crate::core::quote::{self, Command};
 use crate::core::start_check::{Server, Slot, StartError};
 use crate::error::{Error, ErrorKind, Refusal, with_refreshed_copy_hint, with_wrong_server_hint};
-use crate::kafka::{ClusterMetadata, check_partition_counts, topics::fewer_partitions};
+use crate::kafka::topics::{ClusterMetadata, check_cluster, fewer_partitions};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 
 /// A reason why a worker cannot stream. A `String` is the message, including the relevant names and
@@ -99,17 +98,22 @@ impl StartProblem {
     pub(crate) fn explain(self) -> ProblemDescription {
         let recover = |what| needs_recover(Refusal::Gap, Diagnostic::new(what));
         let mismatch = |what, sources| {
-            let init = Command::tailer("init");
-            let hint = format!(
-                "run `{init}` to add or remove {sources}, or correct [[outbox]] and restart the worker"
-            );
+            let init = Step::run(Command::tailer("init"));
             Error::refusal(Refusal::Publication, what)
-                .with_hint(hint)
-                .suggesting(init)
+                .with_step(init.followed_by(&format!(" to add or remove {sources}")))
+                .with_hint("or correct [[outbox]] and restart the worker")
         };
         let ((name, needed), error) = match self {
             Self::NotSetUp(what) => (SET_UP, schema::needs_init(what)),
-            Self::Pollers(what) => (SET_UP, Error::usage(what).with_hint("if the pollers should keep delivering, nothing needs doing; to stream instead, run `outbox-tailer cutover`")),
+            Self::Pollers(what) => (
+                SET_UP,
+                Error::usage(what)
+                    .with_hint("if the pollers should keep delivering, nothing needs doing")
+                    .with_step(Step::with(
+                        "to stream instead, run",
+                        Command::tailer("cutover"),
+                    )),
+            ),
             Self::NotReady(what) => (READY, Error::transient(what)),
             Self::InUse(what) => (READY, Error::new(ErrorKind::Standby, what)),
             Self::SlotKind(what) => (
@@ -135,12 +139,16 @@ impl StartProblem {
             ),
             Self::PositionMissing { what, slot } => {
                 let adopt = Command::tailer("init").option("--adopt-slot", slot);
-                let hint = format!(
-                    "to take over the slot at its confirmed_flush_lsn, run `{adopt}`; if it belongs to a Debezium connector, run `outbox-tailer adopt CONNECTOR_FILE` instead"
-                );
+                let debezium = Command::tailer("adopt CONNECTOR_FILE");
                 let error = Error::refusal(Refusal::Gap, what)
-                    .with_hint(hint)
-                    .suggesting(adopt);
+                    .with_step(Step::with(
+                        "to take over the slot at its confirmed_flush_lsn, run",
+                        adopt,
+                    ))
+                    .with_step(Step::with(
+                        "if it belongs to a Debezium connector, instead run",
+                        debezium,
+                    ));
                 (
                     (
                         "position_missing",
@@ -374,18 +382,20 @@ pub(crate) fn missing_publication(
 
 /// Compares the current Kafka cluster and partition counts with those that the position row
 /// records.
-pub(crate) fn kafka(row: &PositionRow, now: &ClusterMetadata) -> Vec<StartProblem> {
+pub(crate) fn kafka(
+    config: &Config,
+    row: &PositionRow,
+    now: &ClusterMetadata,
+) -> Vec<StartProblem> {
     let mut problems = Vec::new();
-    // Without recorded counts, only the cluster id is compared.
-    if let Err(error) = check_partition_counts(row.kafka_cluster.as_deref(), &BTreeMap::new(), now)
-    {
+    if let Err(error) = check_cluster(row.kafka_cluster.as_deref(), now) {
         problems.push(StartProblem::OtherCluster(error.diagnostic().into()));
     }
     for (topic, found) in &now.topics {
         if let Some(&recorded) = row.partitions.get(topic)
             && found.partitions < recorded
         {
-            let error = fewer_partitions(topic, found.partitions, recorded);
+            let error = fewer_partitions(&config.kafka, topic, found.partitions, recorded);
             problems.push(StartProblem::FewerPartitions(error.diagnostic().into()));
         }
     }
@@ -394,25 +404,23 @@ pub(crate) fn kafka(row: &PositionRow, now: &ClusterMetadata) -> Vec<StartProble
 
 pub(crate) fn seal(slot: &str, row: &PositionRow) -> Option<StartProblem> {
     let accept = Command::tailer("handover --accept");
-    let (is, hint) = match row.seal.as_ref()?.held {
-        Some(_) => (
-            "is",
-            format!("run `{accept}` on the server that the worker will use from now on"),
-        ),
-        None => (
-            "is being",
-            format!(
-                "if `outbox-tailer handover --seal` was interrupted, run it again; to resume on this server, run `{accept}`"
-            ),
-        ),
+    let sealed = |is| {
+        Diagnostic::new(format!(
+            "replication slot {slot} {is} sealed for a move to another server"
+        ))
     };
-    let what = format!("replication slot {slot} {is} sealed for a move to another server");
-    Some(StartProblem::Sealed(
-        Diagnostic::new(what)
-            .with_hint(hint)
-            .suggesting(accept)
-            .into(),
-    ))
+    let what = match row.seal.as_ref()?.held {
+        Some(_) => sealed("is").with_step(
+            Step::run(accept).followed_by(" on the server that the worker will use from now on"),
+        ),
+        None => sealed("is being")
+            .with_step(Step::with(
+                "if it was interrupted, rerun",
+                Command::tailer("handover --seal"),
+            ))
+            .with_step(Step::with("to resume on this server, run", accept)),
+    };
+    Some(StartProblem::Sealed(what.into()))
 }
 
 /// Compares the current publication and tables (`now`) with those that the position row records.
@@ -433,8 +441,7 @@ pub(crate) fn publication(
             "postgres.publication is {publication}, but replication slot {slot} was set up with publication {recorded}"
         );
         let value = quote::lines(&serde_json::json!(recorded).to_string()).replace('`', r"\u0060");
-        let what = Diagnostic::new(what)
-            .with_hint_after("; set ", format!("postgres.publication = {value}"));
+        let what = Diagnostic::new(what).with_hint(format!("set postgres.publication = {value}"));
         return vec![StartProblem::PublicationName(what.into())];
     }
     let (accepted, now) = &tables::comparable(config, &row.descriptor, now);

@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 use self::journal::JournalEntry;
 use super::notes::NoteKind;
 use crate::config::{Config, TableConfig};
+use crate::core::Step;
+use crate::core::quote::Command;
 use crate::core::{Diagnostic, event::OnPoison};
 use crate::error::{Destructive, Result};
 use crate::kafka::client::REQUEST_TIMEOUT;
@@ -184,10 +186,13 @@ pub(crate) fn has_dead_letters(tables: &[TableConfig], topic: &str) -> bool {
 
 /// Describes the loss and the operator's two choices.
 pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
-    let hint = if has_dead_letters(tables, topic) {
-        "backfill does not republish dead letters, so their outbox rows are the last copy: list them with `outbox-tailer parked` and save those that you need"
+    let remedy = if has_dead_letters(tables, topic) {
+        let lead = "backfill does not republish dead letters, so their outbox rows are the last copy: list them with";
+        Step::with(lead, Command::tailer("parked")).followed_by(" and save those that you need")
     } else {
-        "republish the events with `outbox-tailer backfill` if you need them"
+        Step::with("republish the events with", Command::tailer("backfill")).followed_by(
+            " if you need them, which puts them behind newer events and repeats those that the topic has",
+        )
     };
     let message = format!(
         "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their outbox rows"
@@ -198,7 +203,7 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
         diagnostic = diagnostic
             .with_detail("logical decoding messages have no rows, and cannot be republished");
     }
-    Destructive::AcceptLostTopic(topic).suggest(diagnostic.with_hint(hint), "after that")
+    Destructive::AcceptLostTopic(topic).suggest(diagnostic.with_step(remedy), "after that")
 }
 
 /// What the current role may do with notes.

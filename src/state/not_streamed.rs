@@ -9,7 +9,9 @@ use std::fmt;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
 
+use crate::core::Step;
 use crate::core::plural::counted_as;
+use crate::core::quote::Command;
 use crate::core::quote::quoted_identifier;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
@@ -20,6 +22,13 @@ const UPDATE: &str = "update outbox_tailer.not_streamed";
 
 /// The hint that accompanies any message about events that were not streamed.
 pub(crate) const HINT: &str = "run `outbox-tailer backfill --not-streamed` to publish those that are still in the outbox table";
+
+/// Returns the step that accompanies any message about events that were not streamed.
+pub(crate) fn remedy() -> Step {
+    Step::run(Command::tailer("backfill --not-streamed")).followed_by(
+        " to publish those that are still in the outbox table, which puts them behind newer events and repeats any that the topic has",
+    )
+}
 
 /// Counting stops here, so that `status` answers in time.
 const COUNT_MAX: i64 = 1_000_000;
@@ -98,13 +107,12 @@ pub(crate) async fn require_writable(client: &impl Query) -> Result<()> {
         return Ok(());
     }
     let role = quoted_identifier(&role);
+    let grant = format!("GRANT INSERT, UPDATE, DELETE ON outbox_tailer.not_streamed TO {role};");
     Err(Error::usage(format!(
         "role {role} lacks the privileges to record the events that stay unpublished"
     ))
     .with_hint("name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL")
-    .with_hint(format!(
-        "or run `GRANT INSERT, UPDATE, DELETE ON outbox_tailer.not_streamed TO {role};`"
-    )))
+    .with_step(Step::with("or run", Command::sql(&grant))))
 }
 
 /// Returns the message that `init` prints when it has recorded `rows` existing rows as not

@@ -109,7 +109,7 @@ impl LastRefusal {
                     why,
                 },
                 reason,
-                None,
+                [],
             );
         }
         // A final clause that advises running `recover` becomes the hint, which `recover` does not print.

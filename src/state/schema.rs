@@ -3,6 +3,7 @@
 use postgres_protocol::escape::escape_literal;
 
 use crate::config::Config;
+use crate::core::Step;
 use crate::core::{Diagnostic, quote::Command};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
@@ -80,7 +81,10 @@ pub(crate) async fn is_current(client: &impl Query, needed: i32) -> Result<bool>
 pub(crate) async fn check(client: &impl Query) -> Result<()> {
     let found = version(client).await.map_err(|e| match e.sqlstate() {
         Some(code @ ("42P01" | "3F000")) => needs_init("schema outbox_tailer is not set up")
-            .with_hint("to migrate from a poller, run `outbox-tailer cutover` instead")
+            .with_step(Step::with(
+                "to migrate from a poller, instead run",
+                Command::tailer("cutover"),
+            ))
             .with_sqlstate(code),
         _ => e,
     })?;

@@ -44,13 +44,14 @@ pub(crate) async fn find(
                 quote::text(&topic)
             );
             let hint = format!(
-                "to continue that stream, set postgres.slot to {slot} and postgres.publication to {}; with Helm, set the stream's slot and publication",
+                "to continue that stream, set postgres.slot to {slot} and postgres.publication to {}",
                 quote::value(&row.publication)
             );
             return Ok(Some(
                 Diagnostic::new(found)
                     .with_detail("with a second slot, every event is published twice")
-                    .with_hint(hint),
+                    .with_hint(hint)
+                    .with_hint("with Helm, set the stream's slot and publication"),
             ));
         }
     }

@@ -6,17 +6,34 @@ use std::collections::BTreeMap;
 use tokio_postgres::Client;
 
 use super::observe::status::PartitionCounts;
+use super::refused::HALTED_POLL_INTERVAL;
 use super::task::{AbortOnDrop, spawn};
-use crate::config::Config;
+use crate::config::{Config, KafkaConfig};
 use crate::core::Sources;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::kafka::{ClusterMetadata, Leaders, Producer, WatchedTopics};
+use crate::kafka::{cluster::partition_count, topics::MISSING_PARTITIONS};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{add_unstored, tables};
 use crate::state::position;
 
 /// A background task that creates a producer and fetches the cluster's metadata.
 pub(crate) type PendingProducer = AbortOnDrop<Result<(Producer, ClusterMetadata)>>;
+
+/// Returns once the topic whose partitions have caused `refusal` has them again. Never returns for
+/// any other refusal.
+pub(crate) async fn partitions_restored(kafka: &KafkaConfig, refusal: &Error) {
+    let missing = refusal.detail[MISSING_PARTITIONS].clone();
+    let Ok((topic, recorded)) = serde_json::from_value::<(String, usize)>(missing) else {
+        return std::future::pending().await;
+    };
+    loop {
+        tokio::time::sleep(HALTED_POLL_INTERVAL).await;
+        if (partition_count(kafka, &topic).await).is_ok_and(|count| count >= Some(recorded)) {
+            return tracing::info!(topic, "the topic has its partitions again");
+        }
+    }
+}
 
 /// Starts creating a producer. With a `transactional_id`, the producer publishes in Kafka
 /// transactions. It avoids a fenced broker, unless no other broker answers in time.

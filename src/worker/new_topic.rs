@@ -14,6 +14,7 @@ use tokio_postgres::Client;
 use super::observe::status::{PartitionCounts, SharedStatus};
 use super::task::{AbortOnDrop, spawn};
 use crate::config::Config;
+use crate::core::Diagnostic;
 use crate::core::router::TopicMetadata;
 use crate::core::routing::Router;
 use crate::error::{Error, ErrorKind, Refusal, Result};
@@ -64,7 +65,7 @@ struct Context {
     /// librdkafka's `message.max.bytes`.
     client_limit_bytes: usize,
     /// Why the request is still waiting.
-    wait_reason: watch::Sender<Option<String>>,
+    wait_reason: watch::Sender<Option<Diagnostic>>,
 }
 
 #[derive(Default)]
@@ -102,8 +103,12 @@ impl TopicResolver {
         let context = self.context.clone();
         let most = context.config.kafka.topics_max;
         if self.discovered.len() >= most && !self.discovered.contains(&name) {
-            return Err(Error::refusal(Refusal::Kafka, format!("topic {name} would exceed kafka.topics_max ({most})"))
-                .with_hint("check that `topic` in [[outbox]] uses the right column; if it does, raise kafka.topics_max"));
+            return Err(Error::refusal(
+                Refusal::Kafka,
+                format!("topic {name} would exceed kafka.topics_max ({most})"),
+            )
+            .with_hint("check that `topic` in [[outbox]] uses the right column")
+            .with_hint("if it does, raise kafka.topics_max"));
         }
         let known = (!std::mem::replace(&mut self.has_prefetched, true))
             .then(|| &self.discovered | &BTreeSet::from([name.clone()]));
@@ -136,7 +141,7 @@ impl TopicResolver {
     }
 
     /// Returns why the stream is waiting for a topic, if it is.
-    pub(super) fn wait_reason(&self) -> Option<String> {
+    pub(super) fn wait_reason(&self) -> Option<Diagnostic> {
         self.context.wait_reason.borrow().clone()
     }
 
@@ -215,8 +220,8 @@ impl Context {
                     Err(e) => error = e,
                 }
             }
-            let (line, waited) = (error.line(), seconds(began.elapsed().as_secs_f64()));
-            let mut text = format!("{line}; an event has been waiting for this topic for {waited}");
+            let waited = seconds(began.elapsed().as_secs_f64());
+            let mut text = format!("an event has been waiting for this topic for {waited}");
             if let Ok(client) = open.client(config).await
                 && let Ok(Some(count)) = unconfirmed_bytes(client, &config.postgres.slot).await
             {
@@ -225,13 +230,14 @@ impl Context {
                     bytes(count)
                 );
             }
-            if log.allows(&line) {
+            let waiting = error.diagnostic().with_detail_after("; ", text);
+            if log.allows(&error.line()) {
                 if let Some(why) = kafka::collision(settings, &name).await {
                     return Ok(TopicResolution::Rejected { topic: name, why });
                 }
-                tracing::warn!(ready = false, topic = name, "{text}");
+                tracing::warn!(ready = false, topic = name, "{waiting}");
             }
-            self.wait_reason.send_replace(Some(text));
+            self.wait_reason.send_replace(Some(waiting));
             sleep(POLL_INTERVAL).await;
         };
         if log.reset() {
@@ -269,7 +275,12 @@ impl Context {
             let used =
                 position::pin_partition_count(client, slot, self.epoch, &name, current).await?;
             if used > current {
-                return Err(kafka::topics::fewer_partitions(&name, current, used));
+                return Err(kafka::topics::fewer_partitions(
+                    &config.kafka,
+                    &name,
+                    current,
+                    used,
+                ));
             }
             pinned.push((
                 topic(config, &name, used, limit, self.client_limit_bytes),

@@ -12,8 +12,8 @@ use crate::error::{Error, Refusal, Result};
 use crate::postgres;
 use crate::state::{audit, position, refusal};
 
-/// How often a halted worker checks whether an operator has run a command.
-const DECISION_POLL: Duration = Duration::from_secs(2);
+/// How often a halted worker checks whether an operator has run a command or removed the cause.
+pub(super) const HALTED_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Halt<'a> {
@@ -56,7 +56,7 @@ impl Halt<'_> {
                     "an operator has asked to retry or skip parked events; checking whether the worker can resume"
                 );
             }
-            if timeout(DECISION_POLL, stop.changed()).await.is_ok() {
+            if timeout(HALTED_POLL_INTERVAL, stop.changed()).await.is_ok() {
                 return;
             }
             polled = self.record_and_poll().await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::carry_over::CarryOver;
+use super::destination::partitions_restored;
 use super::observe::status::{SharedStatus, WorkerState};
 use super::recovery::{preconditions_met, repair};
 use super::refused::Halt;
@@ -47,10 +48,12 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
     let mut failed_recoveries = 0;
     let mut wait_log = Throttle::default();
     while !*stop.borrow() {
+        let mut is_blocked = false;
         let mut error = match run_session(config, &mut carry, &mut stop).await {
             Ok(None) => return Ok(()),
             Ok(Some(outcome)) => {
                 has_started = true;
+                is_blocked = carry.blocked_reason.is_some();
                 // Each event that the broker rejects ends a session, and one transaction can have
                 // many, so do not back off.
                 if outcome.advanced || outcome.rejected_event.is_some() {
@@ -84,11 +87,7 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
             }
         }
         status.lock().record_failure(&error);
-        if carry
-            .blocked_reason
-            .as_ref()
-            .is_some_and(|why| why.to_string() == error.line())
-        {
+        if is_blocked && error.kind == ErrorKind::Transient {
             status.set_state(WorkerState::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
@@ -111,6 +110,7 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
                 }
                 tokio::select! {
                     () = limit_raised(&config.kafka, &error) => {}
+                    () = partitions_restored(&config.kafka, &error) => {}
                     () = halt.wait_for_decision(&mut stop) => {}
                     () = preconditions_met(config, &error) => {}
                     () = new_version_registered(config, &error) => {}

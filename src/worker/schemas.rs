@@ -14,6 +14,7 @@ use super::observe::status::SharedStatus;
 use super::task::{AbortOnDrop, spawn};
 use crate::check::schemas::warnings;
 use crate::config::Config;
+use crate::core::Step;
 use crate::core::schemas::{SchemaCache, SchemaName, SchemaRequest, SchemaVersion, UnfitSchema};
 use crate::core::{Diagnostic, Lsn, UnpublishableEvent, quote};
 use crate::error::{Error, Result, poison_error};
@@ -44,7 +45,7 @@ pub(crate) fn unfit_error(
         "if the {part} is correct, register a version of subject {} that fits it, {then}",
         quote::value(&name.subject)
     );
-    let mut error = poison_error(event, Some(&remedy));
+    let mut error = poison_error(event, [Step::new(remedy)]);
     if name.follows_latest() {
         error.detail[UNFIT_SCHEMA] = serde_json::json!([name.subject, id]);
     }
@@ -83,7 +84,7 @@ pub(crate) struct SchemaResolver {
     /// The schema for which an event waits, and since when.
     awaited: Option<(SchemaName, Instant)>,
     /// Why the last attempt to fetch that schema has failed.
-    failure: watch::Receiver<Option<String>>,
+    failure: watch::Receiver<Option<Diagnostic>>,
     /// `None` if no table uses Avro.
     task: Option<AbortOnDrop<()>>,
 }
@@ -137,14 +138,15 @@ impl SchemaResolver {
     }
 
     /// Returns why the stream is waiting for a schema, unless that is merely a request in progress.
-    pub(crate) fn wait_reason(&self) -> Option<String> {
+    pub(crate) fn wait_reason(&self) -> Option<Diagnostic> {
         let (name, since) = self.awaited.as_ref()?;
-        let slow = (since.elapsed() >= SLOW_AFTER).then_some("the schema registry does not answer");
-        let failure = self.failure.borrow();
-        let why = failure.as_deref().or(slow)?;
+        let slow =
+            (since.elapsed() >= SLOW_AFTER).then(|| "the schema registry does not answer".into());
+        let why: Diagnostic = self.failure.borrow().clone().or(slow)?;
         let waited = seconds(since.elapsed().as_secs_f64());
-        Some(format!(
-            "{why}; an event has been waiting for {name} for {waited}"
+        Some(why.with_detail_after(
+            "; ",
+            format!("an event has been waiting for {name} for {waited}"),
         ))
     }
 
@@ -169,7 +171,7 @@ struct SchemaTask {
     cache: Arc<Mutex<SchemaCache>>,
     status: SharedStatus,
     results: mpsc::UnboundedSender<FetchedSchema>,
-    failure: watch::Sender<Option<String>>,
+    failure: watch::Sender<Option<Diagnostic>>,
 }
 
 impl SchemaTask {
@@ -227,7 +229,7 @@ impl SchemaTask {
                 }
                 Err(error) => {
                     let why = self.count_failure(error);
-                    if log.allows(&why) {
+                    if log.allows(&why.to_string()) {
                         tracing::warn!(ready = false, "{why}; an event is waiting for {name}");
                     }
                     self.failure.send_replace(Some(why));
@@ -263,11 +265,11 @@ impl SchemaTask {
         }
     }
 
-    fn count_failure(&self, error: FetchError) -> String {
+    fn count_failure(&self, error: FetchError) -> Diagnostic {
         if matches!(error, FetchError::Registry(_)) {
             self.status.lock().registry_errors += 1;
         }
-        error.into_error().line()
+        error.into_error().diagnostic()
     }
 
     fn deliver(&self, name: SchemaName, schema: SchemaVersion, requested_at: Option<Lsn>) {

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use super::refused::HALTED_POLL_INTERVAL;
 use crate::config::KafkaConfig;
-use crate::core::UnpublishableEvent;
 use crate::core::router::Unpublishable;
+use crate::core::{Step, UnpublishableEvent};
 use crate::error::{Error, poison_error};
 use crate::kafka::cluster::current_settings;
 use crate::kafka::tools;
 
 /// A key in a refusal's detail: the topic that is too small for the event, with its limit.
 const SMALL_TOPIC: &str = "small_topic";
-const HALTED_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const STREAMING_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// A batch size that was learned from a rejection is tried out again after this long, which can duplicate events.
 const LEARNED_LIFETIME: Duration = Duration::from_secs(3600);
@@ -61,17 +61,25 @@ impl Oversized {
             [false, true] => format!("segment.bytes={needed}"),
             [_, false] => format!("max.message.bytes={needed}"),
         };
-        let raise = tools::alter_topic(kafka, topic, change);
+        let raise = tools::raise_step(kafka, topic, change);
         let limit = settings.batch_bytes();
-        let then = match limit {
-            _ if matches!(event.why, Unpublishable::TooLarge { bytes, limits } if limits.needs_both_raised(bytes)) => {
-                "; then raise message.max.bytes in [kafka.properties] too, and restart the worker"
+        let remedy = match limit {
+            _ if matches!(event.why, Unpublishable::TooLarge { bytes, limits } if limits.needs_both_raised(bytes)) =>
+            {
+                vec![
+                    raise,
+                    Step::new(
+                        "then raise message.max.bytes in [kafka.properties] too, and restart the worker",
+                    ),
+                ]
             }
-            Some(_) => ", after which a halted worker resumes by itself",
-            None => "; then restart the worker, which cannot read the limit",
+            Some(_) => vec![raise.followed_by(", after which a halted worker resumes by itself")],
+            None => vec![
+                raise,
+                Step::new("then restart the worker, which cannot read the limit"),
+            ],
         };
-        let remedy = format!("raise the limit of topic {topic} with `{raise}`{then}");
-        let mut error = poison_error(event, Some(&remedy)).suggesting_first(raise);
+        let mut error = poison_error(event, remedy);
         if let Some(limit) = limit {
             error.detail[SMALL_TOPIC] = serde_json::json!({ topic: limit });
         }

@@ -15,6 +15,7 @@ use tokio_postgres::error::SqlState;
 
 use crate::cli::args::AcceptGapArgs;
 use crate::config::Config;
+use crate::core::Step;
 use crate::core::start_check::consistent_point::{
     ConsistencyCheck, ConsistencyGap, Signal, Verdict,
 };
@@ -77,9 +78,14 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         && ownership.phase == OwnershipPhase::Streaming
         && let pending @ 1.. = ownership.pending(&transaction).await?
     {
-        return Err(Error::usage(format!("{} bypassed the cutover trigger and would never be published if the gap were accepted", counted(pending, "event")))
-            .with_hint("run `outbox-tailer recover` instead, which publishes such events together with those in the gap")
-            .suggesting(Command::tailer("recover")));
+        return Err(Error::usage(format!(
+            "{} bypassed the cutover trigger and would never be published if the gap were accepted",
+            counted(pending, "event")
+        ))
+        .with_step(
+            Step::with("instead, run", Command::tailer("recover"))
+                .followed_by(", which publishes such events together with those in the gap"),
+        ));
     }
     let gap = known.gap(config, &now)?;
     let resume = gap.resume.unwrap_or(here);
@@ -212,9 +218,10 @@ impl GapEvidence {
                 "there is no gap to accept: replication slot {} is in use (PID {pid})",
                 ctx.slot_name()
             ))
-            .with_hint(
-                "to see whether that is a worker, and its state, run `outbox-tailer status`",
-            ));
+            .with_step(Step::with(
+                "to see whether that is a worker, and its state, run",
+                Command::tailer("status"),
+            )));
         }
         let snapshot = snapshot.require_witness()?;
         let (slot_ahead, modified) = match snapshot.start() {
@@ -264,8 +271,7 @@ impl GapEvidence {
         let accepted = &self.row.descriptor.without(|name| config.is_dropped(name));
         if !accepted.tables.keys().eq(now.tables.keys()) {
             return Err(Error::usage(format!("the configured outbox tables differ from those recorded for replication slot {name}"))
-                .with_hint("run `outbox-tailer init` to apply the change")
-                .suggesting(Command::tailer("init")));
+                .with_step(Step::run(Command::tailer("init")).followed_by(" to apply the change")));
         }
         if let Some(what) = accepted.prefix_change(now) {
             return Err(Error::usage(

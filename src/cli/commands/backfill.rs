@@ -132,7 +132,7 @@ pub(crate) async fn backfill(
         let given_up =
             "`outbox-tailer prune` is running and might delete the rows selected for this backfill";
         waiting
-            .pause(Duration::from_millis(100), || given_up.into())
+            .pause(Duration::from_millis(100), || given_up)
             .await?;
     }
     let mut run = BackfillRun::begin(client, config, &selection(config, args), args.again).await?;

@@ -10,13 +10,14 @@ use serde_json::json;
 use crate::check::{Purpose, require_privileges};
 use crate::cli::args::DropArgs;
 use crate::config::Config;
+use crate::core::Step;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::Command;
 use crate::error::{Destructive, Error, Refusal, Result};
 use crate::output::{out_sql, outln};
 use crate::postgres::catalog::slot::database;
 use crate::setup::errors::{handback_unfinished, kept_dead_letters, slot_in_use};
-use crate::setup::guard::{self, Cleared, Step, Undelivered};
+use crate::setup::guard::{self, Cleared, Undelivered};
 use crate::setup::publication::{check_slot_return, unneeded_publication};
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
@@ -50,11 +51,20 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     }
     if let Some(ownership) = Ownership::read(client, name).await? {
         if ownership.phase != OwnershipPhase::Returned {
-            return Err(Error::usage("cannot drop the replication slot while the cutover trigger is installed")
-                .because("the trigger hides new rows from the pollers, so they would never be published")
-                .with_hint("run `outbox-tailer handback` to return the outbox to the pollers, or `outbox-tailer cutover --for-good` to remove the trigger")
-                .suggesting(Command::tailer("handback"))
-                .suggesting(Command::tailer("cutover --for-good")));
+            return Err(Error::usage(
+                "cannot drop the replication slot while the cutover trigger is installed",
+            )
+            .because(
+                "the trigger hides new rows from the pollers, so they would never be published",
+            )
+            .with_step(Step::with(
+                "to return the outbox to the pollers, run",
+                Command::tailer("handback"),
+            ))
+            .with_step(Step::with(
+                "or, to remove the trigger, run",
+                Command::tailer("cutover --for-good"),
+            )));
         }
         // While the position row exists, the handback might still be holding back new events.
         if row.is_some() {
@@ -67,14 +77,14 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
             .await?
             .is_some();
     let mut step = if begun || args.keep_slot {
-        Step::Forget
+        guard::Step::Forget
     } else {
-        Step::Drop
+        guard::Step::Drop
     };
     let gives_up = guard::gives_up(config, args.give_up_undelivered.as_deref())?;
     let left = guard::undelivered(client, config, step).await?;
     if gives_up {
-        step = Step::GiveUp;
+        step = guard::Step::GiveUp;
     }
     if !left.allows(step) {
         return Err(refusal(name, left));
@@ -171,8 +181,10 @@ fn refusal(slot: &str, left: Undelivered) -> Error {
                 Refusal::Poison,
                 format!("{events} parked and would never be published"),
             )
-            .with_hint("publish parked events with `outbox-tailer parked --retry`")
-            .suggesting(Command::tailer("parked --retry"))
+            .with_step(Step::with(
+                "publish parked events with",
+                Command::tailer("parked --retry"),
+            ))
         }
         _ if left.owed.kept_dead_letters > 0 => {
             Error::refusal(Refusal::Poison, kept_dead_letters(&left.owed))
@@ -190,7 +202,7 @@ fn refusal(slot: &str, left: Undelivered) -> Error {
             "could not verify that every event was delivered",
         )
         .because(e.cause())
-        .with_hint("run `outbox-tailer status` to see how to fix that"),
+        .with_step(Step::run(Command::tailer("status")).followed_by(" to see how to fix that")),
     };
     error.or_give_up(
         "to drop the slot anyway",

@@ -8,6 +8,9 @@ use tokio_postgres::Client;
 
 use crate::cli::args::ParkedArgs;
 use crate::config::Config;
+use crate::core::Diagnostic;
+use crate::core::Step;
+use crate::core::quote::Command;
 use crate::core::{plural::counted_as, quote};
 use crate::error::{Destructive, Error, Refusal, Result};
 use crate::output::{Waiter, outln, print, seconds, visible};
@@ -53,7 +56,10 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
             "no event with key {} is parked",
             quote::value(&key)
         ))
-        .with_hint("to list the parked keys, run `outbox-tailer parked`"));
+        .with_step(Step::with(
+            "to list the parked keys, run",
+            Command::tailer("parked"),
+        )));
     }
     outln!("no events are parked");
     Ok(())
@@ -82,8 +88,9 @@ async fn unescape(client: &Client, slot: &str, argument: &String) -> Result<Stri
 async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) -> Result<()> {
     let what = "give up the parked event";
     let not_parked = || {
-        Error::usage(format!("event {} is not parked", quote::value(event_id)))
-            .with_hint("run `outbox-tailer parked` without options to list the parked events")
+        Error::usage(format!("event {} is not parked", quote::value(event_id))).with_step(
+            Step::with("to list the parked events, run", Command::tailer("parked")),
+        )
     };
     if !quarantine::table_exists(client).await? {
         return Err(not_parked());
@@ -115,7 +122,13 @@ async fn report_outcome(
     let waiting = Waiter::new(Duration::from_secs(wait));
     while parked::has_request(client, slot).await? {
         let late = || {
-            "no worker has finished this request for the parked events yet; it stays queued until one does; if no worker is running, start one; otherwise wait, and see what is left with `outbox-tailer parked`".to_owned()
+            Diagnostic::new("no worker has finished this request for the parked events yet")
+                .with_detail_after("; ", "it stays queued until one does")
+                .with_hint("if no worker is running, start one")
+                .with_step(Step::with(
+                    "otherwise wait, and list the remaining events with",
+                    Command::tailer("parked"),
+                ))
         };
         waiting.pause(POLL_INTERVAL, late).await?;
     }

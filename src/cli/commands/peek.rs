@@ -356,10 +356,7 @@ impl Preview<'_> {
                 Outcome::Unpublishable(poison) => {
                     let topic = self.relay.driver.halted_topic();
                     let raise = kafka::tools::raise_limit(&self.config.kafka, topic, &poison.why);
-                    return Err(poison_error(
-                        &poison,
-                        raise.as_ref().map(|(hint, _)| &**hint),
-                    ));
+                    return Err(poison_error(&poison, raise));
                 }
                 Outcome::Blocked { .. } => unreachable!("no record is in flight"),
                 omitted => {

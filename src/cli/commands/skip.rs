@@ -2,7 +2,9 @@
 
 use crate::cli::args::SkipArgs;
 use crate::config::Config;
+use crate::core::Step;
 use crate::core::quote;
+use crate::core::quote::Command;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::{note, outln};
 use crate::postgres;
@@ -18,7 +20,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
     let not_stopped = |doing: &str| {
         Err(Error::usage(format!(
             "cannot skip event {wanted}, because it has not stopped the worker of replication slot {slot}: the worker has {doing}"
-        )).with_hint("to see whether an event blocks the stream, run `outbox-tailer status`"))
+        )).with_step(Step::with("to see whether an event blocks the stream, run", Command::tailer("status"))))
     };
     let is_halted = row.refusal.is_some();
     let (refusal, verb) = match row.refusal {

@@ -3,6 +3,7 @@
 //! It queries PostgreSQL, Kafka and the worker concurrently and changes nothing. Each has a short
 //! timeout, after which it is reported as unreachable.
 
+mod alarms;
 mod query;
 mod screen;
 
@@ -12,17 +13,16 @@ use StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Unreachable, 
 use query::{PostgresStatus, SlotProgress, duration};
 
 use crate::check::slot::{FailoverRisk, failover_risks};
-use crate::check::without_advice_to_run;
 use crate::check::worker::{SlotMetrics, WorkerState, WorkerStatus, fetch_status};
 use crate::cli::args::StatusArgs;
 use crate::cli::terminal::problem::Problem;
 use crate::config::Config;
-use crate::core::{Diagnostic, plural::counted_as, quote};
+use crate::core::{Diagnostic, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::ClusterMetadata;
 use crate::output::{Report, bytes, print_verbatim, seconds, visible};
+use crate::state::ownership::HELD_BACK;
 use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning};
-use crate::state::{ownership::HELD_BACK, tables};
 
 /// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;
@@ -166,7 +166,7 @@ fn own_worker(
             "the worker at observe.listen belongs to another database",
         ));
     }
-    worker.diagnostic = without_advice_to_run("status", worker.diagnostic);
+    worker.diagnostic = worker.diagnostic.without_advice_to_run("status");
     Ok(worker)
 }
 
@@ -336,51 +336,15 @@ impl<'a> StatusReport<'a> {
             Ok(summary) => summary,
             Err(failure) => (failure.level, failure.line()),
         };
-        for (instead_of_fine, remark) in self.remarks() {
-            line = format!("{line}; {remark}");
+        for alarm in self.alarms() {
+            if let Some(remark) = alarm.remark {
+                line = format!("{line}; {remark}");
+            }
             if level == Fine {
-                level = instead_of_fine;
+                level = alarm.level;
             }
         }
         (level, line)
-    }
-
-    /// Returns what else needs attention, each with the level to which it lowers `Fine`.
-    fn remarks(&self) -> Vec<(StatusLevel, String)> {
-        // All of it comes from PostgreSQL, or is reported only for a slot that exists.
-        let Ok(server) = &self.server else {
-            return Vec::new();
-        };
-        let mut remarks = Vec::new();
-        if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
-            remarks.push((Waiting, unstreamed.to_string()));
-        }
-        if let parked @ 1.. = server.parked_events() {
-            let parked = counted_as(parked, "event is", "events are");
-            let remark = format!("{parked} parked, run `outbox-tailer parked` for details");
-            remarks.push((Incomplete, remark));
-        }
-        if let Some(topic) = self.lost_topics.first() {
-            let which = match self.lost_topics.len() - 1 {
-                0 => "has",
-                more => &format!("and {more} more have"),
-            };
-            let remark = format!(
-                "topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"
-            );
-            remarks.push((Incomplete, remark));
-        }
-        let verification = server.verification.as_ref();
-        if let Some(problem) = verification.and_then(|status| status.problem()) {
-            remarks.push((Incomplete, problem.message().to_owned()));
-        }
-        if let Some(FailoverRisk { host, .. }) = self.failover_risks.first() {
-            let remark = format!(
-                "a failover to {host} may lose the slot, run `outbox-tailer check` for details"
-            );
-            remarks.push((Fine, remark));
-        }
-        remarks
     }
 
     /// Returns the level and a summary of how events are being published, or why they are not.
@@ -422,7 +386,7 @@ impl<'a> StatusReport<'a> {
             return Err(Box::new(Failure {
                 level: Refused,
                 lead,
-                problem: Problem::of_halt(kind, without_advice_to_run("status", refusal)),
+                problem: Problem::of_halt(kind, refusal.without_advice_to_run("status")),
             }));
         }
         let lost = self

@@ -45,11 +45,7 @@ impl RegistryError {
     /// Makes `message` the primary message, and the previous message its detail.
     pub(crate) fn within(self, message: String) -> Self {
         let diagnostic = Diagnostic::new(message).with_detail(self.diagnostic.cause());
-        let diagnostic = self
-            .diagnostic
-            .hint()
-            .into_iter()
-            .fold(diagnostic, Diagnostic::with_hint);
+        let diagnostic = diagnostic.with_steps(self.diagnostic.steps());
         self.kind.because(diagnostic.printable())
     }
 }

@@ -160,7 +160,7 @@ pub(super) async fn stored_events(
                 let remedy = raise.map_or(
                     "correct the row so that it can be published, and run this command again"
                         .to_owned(),
-                    |(hint, _)| hint,
+                    |step| step.text().to_owned(),
                 );
                 let (id, table) = (quote::value(&event.event_id), quote::text(&event.table));
                 return Err(Error::refusal(

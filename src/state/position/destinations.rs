@@ -13,6 +13,8 @@ use tokio_postgres::types::Json;
 
 use super::row::PositionRow;
 use crate::config::{Config, TableConfig};
+use crate::core::Step;
+use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn, quote};
 use crate::error::Result;
 use crate::postgres::Query;
@@ -268,9 +270,12 @@ pub(crate) async fn unrecorded_change(
         return Ok(None);
     }
     let changes = Vec::from_iter(changed.into_iter().map(describe_route)).join(", ");
-    let note = Diagnostic::new(format!("init has not recorded a change of topic: {changes}"))
-        .with_detail("events that went to an earlier topic count as missing")
-        .with_hint("run `outbox-tailer init` if the change is intended; otherwise correct `topic` in [[outbox]]");
+    let note = Diagnostic::new(format!(
+        "init has not recorded a change of topic: {changes}"
+    ))
+    .with_detail("events that went to an earlier topic count as missing")
+    .with_step(Step::run(Command::tailer("init")).followed_by(" if the change is intended"))
+    .with_hint("otherwise correct `topic` in [[outbox]]");
     Ok(Some(note))
 }
 

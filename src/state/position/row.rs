@@ -6,9 +6,10 @@ use serde::de::DeserializeOwned;
 use tokio_postgres::Row;
 
 use crate::config::Config;
+use crate::core::Step;
 use crate::core::{Diagnostic, Lsn, quote::Command, router::Partitioner, start_check::Persisted};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::topics::{ClusterMetadata, check_partition_counts, kafka_changed};
+use crate::kafka::topics::{ClusterMetadata, check_cluster, check_partition_counts, kafka_changed};
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{PARTITIONERS_SQL, SEAL_SQL};
@@ -128,7 +129,8 @@ impl PositionRow {
         now: &ClusterMetadata,
     ) -> Result<BTreeMap<String, i32>> {
         self.check_partitioner(config)?;
-        check_partition_counts(self.kafka_cluster.as_deref(), &self.partitions, now)
+        check_cluster(self.kafka_cluster.as_deref(), now)?;
+        check_partition_counts(&config.kafka, &self.partitions, now)
     }
 
     /// Returns the fields that the start check needs.
@@ -156,8 +158,7 @@ pub(crate) async fn require(client: &impl Query, slot: &str) -> Result<PositionR
         Error::usage(format!(
             "replication slot {slot} has no position row in this database"
         ))
-        .with_hint("run `outbox-tailer init` to set it up")
-        .suggesting(Command::tailer("init"))
+        .with_step(Step::run(Command::tailer("init")).followed_by(" to set it up"))
     })
 }
 

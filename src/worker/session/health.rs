@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use super::publish::Pipeline;
+use crate::core::Step;
+use crate::core::quote::Command;
 use crate::core::session_state::SessionState;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::Result;
@@ -21,7 +23,12 @@ const STUCK_AFTER: Duration = Duration::from_secs(8);
 /// A broker may report a topic as missing for a while, before it has caught up with the cluster's metadata.
 const MISSING_TOPIC_AFTER: Duration = Duration::from_secs(20);
 
-const WITNESS_STALLED: &str = "the position has not been written to the witness, so it is not confirmed to the slot; run `outbox-tailer check` to find the cause";
+fn witness_stalled() -> Diagnostic {
+    Diagnostic::new(
+        "the position has not been written to the witness, so it is not confirmed to the slot",
+    )
+    .with_step(Step::run(Command::tailer("check")).followed_by(" to find the cause"))
+}
 
 #[derive(Default)]
 pub(crate) struct Health {
@@ -89,10 +96,10 @@ impl Health {
     fn obstacle(&self, pipeline: &Pipeline, carry: &CarryOver) -> Option<Diagnostic> {
         let kafka = pipeline.kafka.borrow();
         let stuck = || {
-            format!(
+            Diagnostic::new(format!(
                 "Kafka has not acknowledged the oldest event{}",
                 likely_cause(&kafka)
-            )
+            ))
         };
         if let Some(why) = wait_reason(pipeline)
             .or_else(|| kafka.fault.clone())
@@ -100,13 +107,16 @@ impl Health {
         {
             Some(match &pipeline.counters.notes.lock().blocked {
                 Some(event) => event.append_to(why),
-                None => why.into(),
+                None => why,
             })
         } else if carry.blocked_reason.is_some() && !self.is_accepting {
             carry.blocked_reason.clone()
         } else {
-            self.is_stalled()
-                .then(|| self.busy.as_deref().unwrap_or(WITNESS_STALLED).into())
+            self.is_stalled().then(|| {
+                self.busy
+                    .as_ref()
+                    .map_or_else(witness_stalled, Diagnostic::new)
+            })
         }
     }
 
@@ -201,7 +211,7 @@ impl Health {
         let is_held_up = self.busy.is_none() && confirmed < persisted && self.is_stalled();
         match (self.is_stall_logged, is_held_up) {
             (false, true) => {
-                tracing::warn!(ready = false, position = %persisted, "{WITNESS_STALLED}")
+                tracing::warn!(ready = false, position = %persisted, "{}", witness_stalled())
             }
             (true, false) => tracing::info!(ready = true, "writes to the witness succeed again"),
             _ => {}
@@ -237,7 +247,7 @@ impl Health {
             .is_stuck
             .then(|| pipeline.counters.unacknowledged.blocked_event(state));
         let blocked = unacknowledged.flatten().or_else(|| {
-            wait_reason(pipeline)?;
+            _ = wait_reason(pipeline)?;
             Some(BlockedEvent::new(&*state.relay.waiting_event()?, None))
         });
         let mut notes = pipeline.counters.notes.lock();
@@ -249,7 +259,7 @@ impl Health {
 }
 
 /// Returns why the next event is waiting for its topic or its schema, if it is.
-fn wait_reason(pipeline: &Pipeline) -> Option<String> {
+fn wait_reason(pipeline: &Pipeline) -> Option<Diagnostic> {
     pipeline
         .topics
         .wait_reason()

@@ -2,10 +2,13 @@
 
 use super::counters::Counters;
 use crate::config::Config;
+use crate::core::Step;
 use crate::core::driver::DeliveryFault;
+use crate::core::quote::Command;
 use crate::core::router::Unpublishable;
 use crate::core::session_state::SessionState;
 use crate::core::{RelayError, UnpublishableEvent};
+use crate::error::poison_error;
 use crate::error::{Error, ErrorKind, Refusal, Result, from_relay_error};
 use crate::kafka::Producer;
 use crate::postgres::{self, encoding::is_untranslatable};
@@ -86,6 +89,16 @@ impl SessionOutcome {
             && limits.exceeded_topic_limit(bytes).is_some()
         {
             self.oversized = Oversized::new(&event, driver.halted_topic(), bytes);
+        }
+        if driver.exceeds_quarantine(event.place) {
+            let raise = Step::new("raise the limit that is reached, and restart the worker");
+            let retry = (state.relay.quarantine().parked_count() > 0).then(|| {
+                Step::with(
+                    "or publish the parked events with",
+                    Command::tailer("parked --retry"),
+                )
+            });
+            return poison_error(&event, [raise].into_iter().chain(retry));
         }
         match driver.unfit_schema(event.place) {
             Some(schema) => unfit_error(&event, schema),

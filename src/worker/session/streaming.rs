@@ -4,7 +4,9 @@
 use bytes::Bytes;
 use tokio_postgres::error::SqlState;
 
+use crate::core::Step;
 use crate::core::fallback::FallbackReason;
+use crate::core::quote::Command;
 use crate::core::session_state::{SessionState, StatusUpdate};
 use crate::core::streaming::Replay;
 use crate::core::{Lsn, quote};
@@ -155,6 +157,6 @@ pub(super) fn unsendable_row(state: &SessionState, error: &Error) -> Option<Erro
     Some(Error::refusal(Refusal::Poison, problem)
         .because("no later event is published until the slot is replaced")
         .with_hint(format!("find the row with WHERE xmin = '{}', copy it into another table, and delete it", begin.xid))
-        .with_hint("then drop the slot and run `outbox-tailer recover`, which gives up the slot's logical decoding messages and the events whose rows are deleted")
+        .with_step(Step::with("then drop the slot and run", Command::tailer("recover")).giving_up("gives up the slot's logical decoding messages and the events whose rows are deleted"))
         .with_hint("see docs/operations.md#a-row-that-postgresql-cannot-send"))
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
 use crate::config::{Config, WitnessConfig};
+use crate::core::Diagnostic;
 use crate::core::quarantine::Quarantine;
 use crate::core::routing::RouterOptions;
 use crate::core::start_check::consistent_point::ConsistencyCheck;
@@ -41,7 +42,7 @@ use crate::worker::{parked, publication, reused_ids};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without a producer id for its transactions, the worker reports that it is blocked.
 const FENCE_SLOW: Duration = Duration::from_secs(8);
-const NO_COORDINATOR: &str = "Kafka's transaction coordinator is not answering; check that the brokers can create topic __transaction_state and that its replicas are in sync (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
+const COORDINATOR_HINT: &str = "check that the brokers can create topic __transaction_state and that its replicas are in sync (transaction.state.log.replication.factor, transaction.state.log.min.isr)";
 
 pub(super) struct Steps<'a> {
     config: &'a Config,
@@ -429,12 +430,14 @@ impl<'a> Steps<'a> {
                 .take_if(|since| since.elapsed() >= FENCE_SLOW)
                 .is_some()
             {
-                self.report_blocked(NO_COORDINATOR);
+                let silent = Diagnostic::new("Kafka's transaction coordinator is not answering");
+                self.report_blocked(silent.with_hint(COORDINATOR_HINT));
             }
         }
     }
 
-    fn report_blocked(&self, why: &str) {
+    fn report_blocked(&self, why: impl Into<Diagnostic>) {
+        let why = why.into();
         tracing::warn!(ready = false, "{why}");
         self.carry.status.set_state(WorkerState::Blocked, why);
     }
@@ -459,7 +462,7 @@ impl<'a> Steps<'a> {
         let mut log = Throttle::default();
         let warn = |text: &str| {
             if log.allows("") {
-                self.report_blocked(&format!("PostgreSQL sent a notice: {text}"));
+                self.report_blocked(format!("PostgreSQL sent a notice: {text}"));
             }
         };
         let gap = consistent_point::verify(&mut stream, client, config, check, warn).await?;

@@ -320,6 +320,35 @@ fn accepting_fewer_partitions_does_not_accept_the_lost_events() {
     worker.stop();
 }
 
+#[apply(test)]
+fn restoring_the_partitions_ends_the_halt_but_not_the_alarm() {
+    let (mut env, mut worker) = delivered("");
+    worker.stop();
+    recreate(&mut env, 1);
+    env.wait_slot_released();
+    let mut worker = env.start();
+    worker.wait_for_refusal("kafka");
+    env.wait_refusal_recorded();
+    let halt = &status(&env)["problems"][0];
+    let restore = format!("--alter --topic {} --partitions 6", env.topic.name);
+    let (first, second) = (&halt["steps"][0], &halt["steps"][1]);
+    assert!(
+        first["command"].as_str().unwrap().ends_with(&restore)
+            && first["role"] == "kafka_administrator"
+            && first["gives_up"] == false
+            && second["gives_up"] == true,
+        "{halt:#}"
+    );
+
+    env.topic.grow(6);
+    env.insert(2, 1);
+    env.topic.wait_for_count(1);
+    worker.wait_for_log(LOST);
+    assert_rows_are_kept(&mut env);
+    assert_eq!(status(&env)["problems"][0]["name"], "lost_topic");
+    worker.stop();
+}
+
 /// The last stable offset of a partition is below its acknowledged offsets for as long as the transaction is open.
 #[apply(test)]
 fn an_open_transaction_of_another_producer_is_not_a_loss() {

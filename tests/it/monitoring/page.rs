@@ -166,7 +166,7 @@ fn the_page_escapes_data_and_tolerates_unknown_values() {
 fn backticks_in_a_fix_and_in_a_hint_are_rendered_as_code() {
     let mut refused = status("refused", "halted");
     let advice = "run `outbox-tailer skip <b>x</b>` now";
-    refused["hint"] = advice.into();
+    refused["steps"] = json!([{ "text": advice }]);
     refused["findings"] = json!([{ "severity": "fault", "name": "a", "found": "b", "needed": advice, "fix": advice }]);
     let page = dom(&serve(&refused, usize::MAX));
     let body = page.split("<script").next().unwrap();
@@ -253,7 +253,9 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
     let text = page
         .replace("<code class=\"command\">", "`")
         .replace("</code>", "`")
-        .replace("<span class=\"\">", "");
+        .replace("<span class=\"step\">", "")
+        .replace("(as the table owner) ", "");
+    assert!(page.contains("run (as the table owner) <code"), "{page}");
     for (id, field) in [("reason", "message"), ("hint", "hint")] {
         let expected = status[field].as_str().unwrap();
         assert!(

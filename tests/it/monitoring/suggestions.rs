@@ -69,6 +69,41 @@ fn by_default_a_suggested_command_has_its_own_line() {
 }
 
 #[apply(test)]
+fn advice_about_a_file_is_a_step_whichever_word_it_begins_with() {
+    let env = TestEnv::new();
+    let (path, connector) = (
+        env.config.with_file_name("bad.toml"),
+        env.config.with_file_name("connector"),
+    );
+    std::fs::write(&connector, "name=shop").unwrap();
+    let cases: [(&[u8], &[&str], &str); 4] = [
+        (b"# f\xfcr\n", &["status"], "save the file as UTF-8"),
+        (b"verify.interval = '0s'\n", &["status"], "remove the key"),
+        (
+            b"recover.max_per_day = 0\n",
+            &["status"],
+            "to turn automatic recovery off",
+        ),
+        (
+            b"",
+            &["adopt", connector.to_str().unwrap()],
+            "provide Kafka Connect JSON",
+        ),
+    ];
+    let url = env.postgres.url(&env.database);
+    for (text, command, advice) in cases {
+        std::fs::write(&path, text).unwrap();
+        let file = ["--log-format", "auto", "-c", path.to_str().unwrap()];
+        let servers = ["--database-url", &url, "--brokers", &env.brokers];
+        let output = run_in(&[], &[&file[..], &servers, command].concat());
+        assert!(
+            output.stderr.contains(&format!("\n  fix     1. {advice}")),
+            "{output:#?}"
+        );
+    }
+}
+
+#[apply(test)]
 fn a_setup_command_does_not_advise_running_itself_for_a_missing_table() {
     let mut env = TestEnv::new();
     env.run_ok(&["init", "--wait", "100"]);

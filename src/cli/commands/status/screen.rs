@@ -9,11 +9,12 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use strum::VariantArray as _;
 
-use super::StatusLevel::{Fine, Incomplete, Lagging, Waiting};
+use super::StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Waiting};
 use super::StatusReport;
 use super::query::{PostgresStatus, duration};
 use crate::check::worker::{Quantiles, WorkerStatus};
 use crate::cli::terminal::problem;
+use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind};
 use crate::output::{bytes, seconds, visible};
@@ -76,6 +77,7 @@ impl Serialize for StatusReport<'_> {
             "slot": slot,
             "position": position,
             "refusal": refusal,
+            "problems": self.problems(),
             "recovering": server.map(|server| server.is_recovering),
             "last_automatic_recovery": server.map(|server| &server.last_recovery),
             "owed": owed,
@@ -119,7 +121,7 @@ impl Display for StatusReport<'_> {
         match self.publishing() {
             Err(failure) if !problem::is_one_line() => {
                 writeln!(f, "{word}: {}{}", failure.lead, failure.problem)?;
-                for (_, remark) in self.remarks() {
+                for remark in self.alarms().into_iter().filter_map(|alarm| alarm.remark) {
                     screen.text += &format!("{:<10}{}\n", "also", visible(&remark));
                 }
             }
@@ -173,6 +175,26 @@ impl Display for StatusReport<'_> {
 }
 
 impl StatusReport<'_> {
+    /// Returns why no events are being published, and then the alarms, each as a diagnostic with a name.
+    fn problems(&self) -> Vec<Value> {
+        let failure = self.publishing().err().map(|failure| {
+            let name = match failure.level {
+                Refused => "halt",
+                ConfigError => "configuration",
+                _ => "outage",
+            };
+            (name, failure.problem.diagnostic)
+        });
+        let alarms = self.alarms().into_iter();
+        let alarms = alarms.map(|alarm| (alarm.name, alarm.diagnostic));
+        let named = |(name, diagnostic): (&str, Diagnostic)| {
+            let mut problem = json!(diagnostic.printable());
+            problem["name"] = name.into();
+            problem
+        };
+        failure.into_iter().chain(alarms).map(named).collect()
+    }
+
     /// Returns what the slot still owes, with the lost topics that no worker has recorded yet.
     fn owed(&self) -> Option<Owed> {
         Some(Owed {
@@ -260,7 +282,7 @@ impl StatusReport<'_> {
             screen.line("owed", &owed);
             if owed.not_streamed.events > 0 {
                 screen.line("left out", owed.not_streamed);
-                screen.more(not_streamed::HINT);
+                screen.more(not_streamed::remedy().text());
             }
         }
     }

@@ -1,0 +1,113 @@
+//! What needs an operator's attention, whether or not events are being published.
+
+use super::StatusLevel::{self, Fine, Incomplete, Waiting};
+use super::StatusReport;
+use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
+use crate::error::Destructive;
+use crate::state::{lost_topics, not_streamed, tables};
+
+pub(super) struct Alarm {
+    /// The name under `problems` in JSON.
+    pub name: &'static str,
+    /// The level to which it lowers `Fine`.
+    pub level: StatusLevel,
+    /// What the summary says about it.
+    pub remark: Option<String>,
+    pub diagnostic: Diagnostic,
+}
+
+impl StatusReport<'_> {
+    /// Returns the alarms, the most urgent first.
+    pub(super) fn alarms(&self) -> Vec<Alarm> {
+        // All of it comes from PostgreSQL, or is reported only for a slot that exists.
+        let Ok(server) = &self.server else {
+            return Vec::new();
+        };
+        let mut alarms = Vec::new();
+        let mut add = |name, level, remark, diagnostic| {
+            alarms.push(Alarm {
+                name,
+                level,
+                remark,
+                diagnostic,
+            });
+        };
+        if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
+            add(
+                "unstreamed_tables",
+                Waiting,
+                Some(unstreamed.to_string()),
+                unstreamed,
+            );
+        }
+        if let count @ 1.. = server.parked_events() {
+            let parked = parked(count);
+            let remark = format!(
+                "{}, run `outbox-tailer parked` for details",
+                parked.message()
+            );
+            add("parked", Incomplete, Some(remark), parked);
+        }
+        let entries = Vec::from_iter(self.config.entries().cloned());
+        let mut remark = self.lost_topics_remark();
+        for topic in &self.lost_topics {
+            add(
+                "lost_topic",
+                Incomplete,
+                remark.take(),
+                lost_topics::describe(&entries, topic),
+            );
+        }
+        if let Some(problem) = server.verification.as_ref().and_then(|it| it.problem()) {
+            add(
+                "unverified",
+                Incomplete,
+                Some(problem.message().to_owned()),
+                problem,
+            );
+        }
+        if let Some(risk) = self.failover_risks.first() {
+            let lost = format!("a failover to {} may lose the slot", risk.host);
+            let check = Step::run(Command::tailer("check")).followed_by(" for details");
+            let remark = format!("{lost}, {}", check.text());
+            add(
+                "failover",
+                Fine,
+                Some(remark),
+                Diagnostic::new(lost).with_step(check),
+            );
+        }
+        if let Some(owed) = server
+            .owed
+            .as_ref()
+            .filter(|owed| owed.not_streamed.events > 0)
+        {
+            let left_out = Diagnostic::new(owed.not_streamed.to_string());
+            add(
+                "not_streamed",
+                Fine,
+                None,
+                left_out.with_step(not_streamed::remedy()),
+            );
+        }
+        alarms
+    }
+
+    fn lost_topics_remark(&self) -> Option<String> {
+        let topic = self.lost_topics.first()?;
+        let which = match self.lost_topics.len() - 1 {
+            0 => "has",
+            more => &format!("and {more} more have"),
+        };
+        Some(format!(
+            "topic {topic} {which} lost acknowledged events, so their outbox rows are not pruned"
+        ))
+    }
+}
+
+fn parked(count: u64) -> Diagnostic {
+    let lead = "fix the cause that `outbox-tailer parked` shows, and run";
+    Diagnostic::new(counted_as(count, "event is parked", "events are parked"))
+        .with_step(Step::with(lead, Command::tailer("parked --retry")))
+        .with_step(Destructive::GiveUpParked.step("as a last resort"))
+}
