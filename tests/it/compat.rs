@@ -5,6 +5,7 @@
 mod baseline;
 #[path = "../compat/released.rs"]
 mod documents;
+mod live;
 mod parked;
 mod stored;
 mod surface;

@@ -1,5 +1,5 @@
-//! The interfaces and the stored state of releases 81b2427 and 5ee84c2c. The tests use only the
-//! program, so they also run with a release's, which records its expected files.
+//! The interfaces and the stored state of releases 81b2427, 5ee84c2c and 81a38d31. The tests use
+//! only the program, so they also run with a release's, which records its expected files.
 
 mod inputs;
 
@@ -82,6 +82,8 @@ release!(
     "tests/compat/5ee84c2c",
     "partitioner = 'crc32'"
 );
+
+release!(release_81a38d31, "tests/compat/81a38d31", "producers = 2");
 
 /// Orders are parked, invoices halt the worker, and the topic of refunds loses its records.
 const TABLES: &str = "

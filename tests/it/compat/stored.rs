@@ -173,6 +173,18 @@ pub fn save_rows(env: &mut TestEnv, file: Fixture) {
     save(env, file, WITNESS, record);
 }
 
+/// From 81a38d31 on, the row also names its writer, and the first transaction that was compared in each heap.
+const RESTORE_VERIFICATION: &str = r#"
+UPDATE outbox_tailer.verification SET verified_before = pg_current_xact_id()::text::bigint,
+  tables = regexp_replace(regexp_replace(tables::text, '"since": \d+', '"since": 0', 'g'),
+                          '"written_by": "\d+"', '"written_by": "' || pg_current_xact_id()::xid || '"')::jsonb"#;
+
+/// An origin note names the transaction that wrote it. The hash of a last record covers a timestamp,
+/// which a restored record does not have; `compat::live` tests those notes.
+const RESTORE_NOTES: &str = r"
+UPDATE outbox_tailer.watermark SET slot = regexp_replace(slot, '\d+$', xmin::text) WHERE slot LIKE '%/origin/%';
+DELETE FROM outbox_tailer.watermark WHERE slot LIKE '%/offset/%' AND lsn <> '0/0'";
+
 /// Restores the database and the witness record, and creates a slot. `since` writes the events that
 /// were not yet published.
 pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
@@ -218,8 +230,9 @@ pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
         .unwrap_or_else(|e| panic!("{ROWS}: {e:?}"));
     // Transaction ids differ between servers. The last pass has covered the restored rows.
     if rows.contains("INSERT INTO outbox_tailer.verification ") {
-        env.sql("UPDATE outbox_tailer.verification SET verified_before = pg_current_xact_id()::text::bigint");
+        env.sql(RESTORE_VERIFICATION);
     }
+    env.sql(RESTORE_NOTES);
     since(env);
 
     let topic = Topic::create(
