@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use super::kinds::{Fault, Note, Warning};
 use super::{grants::Purpose, server::Server};
 use crate::config::WitnessConfig;
-use crate::core::plural::counted_as;
+use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command, step::Role};
 use crate::error::{ErrorKind, Result};
 use crate::kafka::watchdog::reading;
 use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
@@ -21,6 +21,7 @@ use crate::state::{
     not_streamed, position::PositionRow, quarantine, recovery::RecoveryFacts, watermark,
 };
 
+const REMOVE_CAUSE: &str = "remove the cause, after which the worker continues by itself";
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
@@ -36,33 +37,36 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
             Fault::SetAsideMissing,
             missing.cause(),
             "table outbox_tailer.set_aside, which records parked and dead-lettered events",
-            "run `outbox-tailer init`",
+            Step::run(Command::tailer("init")),
         );
     }
     if let parked @ 1.. = quarantine::count_parked(client, slot).await? {
-        findings.add(
+        let found = Diagnostic::new(counted_as(parked, "event is", "events are") + " parked")
+            .with_detail(
+                "an unpublishable event is held back together with all later events of its key",
+            )
+            .with_step(Step::run(Command::tailer("parked")).followed_by(" to see the cause"))
+            .with_step(Step::with(
+                "fix it, then run",
+                Command::tailer("parked --retry"),
+            ));
+        findings.explain(
             Warning::Parked,
-            counted_as(parked, "event is", "events are") + " parked: an unpublishable event is held back together with all later events of its key",
+            &found,
             "an operator's decision on the parked events",
-            "run `outbox-tailer parked` to see the cause, fix it, then run `outbox-tailer parked --retry`",
         );
     }
 
     // This is only a note: an operator has chosen to leave these events out, or Debezium has published them.
     let count = not_streamed::count(client, slot).await?;
     if count.events > 0 {
-        let mut hint = not_streamed::HINT.to_owned();
+        let mut found = Diagnostic::new(count.to_string()).with_step(not_streamed::remedy());
         if !count.is_readable {
-            hint += &format!(
-                ". For an exact count: GRANT SELECT ON outbox_tailer.not_streamed TO {role};"
-            );
+            let grant = format!("GRANT SELECT ON outbox_tailer.not_streamed TO {role};");
+            found = found.with_step(Step::with("for an exact count, run", Command::sql(&grant)));
         }
-        findings.add(
-            Note::NotStreamed,
-            count,
-            "nothing, if these events were delivered in another way or are not wanted",
-            hint,
-        );
+        let needed = "nothing, if these events were delivered in another way or are not wanted";
+        findings.explain(Note::NotStreamed, &found, needed);
     }
 
     if purpose == Purpose::Run
@@ -94,19 +98,20 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
         .filter(|status| status.mode == VerificationMode::Explicit)
     {
         if config.verify.is_none() && purpose == Purpose::Run {
-            findings.add(
-                Warning::VerificationStopped,
-                "continuous verification is on in the database, but this configuration has no verify.interval",
-                "a worker that verifies, because prune deletes only verified rows",
-                "set verify.interval again, or run `outbox-tailer init` to turn verification off",
-            );
+            let turn_off = Step::with("or run", Command::tailer("init"))
+                .followed_by(" to turn verification off");
+            let found = Diagnostic::new("continuous verification is on in the database, but this configuration has no verify.interval")
+                .with_hint("set verify.interval again")
+                .with_step(turn_off.lossy());
+            let needed = "a worker that verifies, because prune deletes only verified rows";
+            findings.explain(Warning::VerificationStopped, &found, needed);
         }
         if let Some(failure) = &status.failure {
             findings.add(
                 Warning::VerificationDelayed,
                 format!("the current verification pass is not complete: {failure}"),
                 "complete passes, because prune deletes only verified rows",
-                "remove the cause; the worker then continues by itself",
+                REMOVE_CAUSE,
             );
         }
     } else if config.verify.is_none()
@@ -114,18 +119,16 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
     {
         let is_for_worker = purpose == Purpose::Run && config.verifies_implicitly();
         let (why, fix) = match status.and_then(|status| status.failure) {
-            _ if !config.prune.verify => {
-                ("prune.verify is false".to_owned(), "remove that setting")
-            }
+            _ if !config.prune.verify => (
+                "prune.verify is false".to_owned(),
+                Step::new("remove that setting"),
+            ),
             _ if !is_for_worker => return Ok(()),
             _ if !verification::may_store(client).await? => (
                 format!("role {role} cannot record the results of verification"),
-                "run `outbox-tailer init --worker-role ROLE` as the owner",
+                Step::run(Command::tailer("init --worker-role ROLE")).followed_by(" as the owner"),
             ),
-            Some(failure) => (
-                failure,
-                "remove the cause; the worker then continues by itself",
-            ),
+            Some(failure) => (failure, Step::new(REMOVE_CAUSE)),
             None => return Ok(()),
         };
         findings.add(
@@ -197,7 +200,7 @@ pub(super) async fn automatic_recovery(
             Warning::RecoveryDeletes,
             format!("{first}: automatic recovery would decline"),
             needed,
-            format!("SELECT pg_stat_reset_single_table_counters(t) FROM unnest('{{{oids}}}'::oid[]) t; -- as a superuser, once nothing but prune deletes rows"),
+            Step::sql(&format!("SELECT pg_stat_reset_single_table_counters(t) FROM unnest('{{{oids}}}'::oid[]) t; -- as a superuser, once nothing but prune deletes rows")).by(Role::Superuser),
         );
     }
     match facts {
@@ -210,7 +213,8 @@ pub(super) async fn automatic_recovery(
                 "the position row was created in database {name}, so this database counts as a copy"
             ),
             needed,
-            "when the slot is lost, run `outbox-tailer recover` once",
+            Step::with("when the slot is lost, run", Command::tailer("recover"))
+                .followed_by(" once"),
         ),
         Some(facts) if facts.started >= config.recover.max_per_day => findings.add(
             Warning::RecoveryUnavailable,
@@ -229,7 +233,7 @@ pub(super) async fn automatic_recovery(
             Warning::RecoveryWitness,
             "witness.kind is none: a restarted worker would take a restored copy for the original database, and recover from it",
             needed,
-            "remove kind = \"none\" from [witness], and run `outbox-tailer init`",
+            Step::with("remove kind = \"none\" from [witness], and run", Command::tailer("init")),
         );
     }
     // Only a fetch shows that the Read ACL is missing, so an empty topic passes. The Kafka checks report

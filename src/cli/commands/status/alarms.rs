@@ -90,6 +90,10 @@ impl StatusReport<'_> {
                 left_out.with_step(not_streamed::remedy()),
             );
         }
+        if let Some(found) = &server.never_pruned {
+            let remark = found.message().to_owned();
+            add("never_pruned", Fine, Some(remark), found.clone());
+        }
         alarms
     }
 

@@ -25,6 +25,7 @@ use crate::state::recovery::{self, PastRecovery};
 use crate::state::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
 use crate::state::verification::{self, VerificationStatus};
+use crate::state::watermark;
 use crate::worker::observe::slot::{self, IDLE_BYTES, SampledSlot, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 
@@ -58,6 +59,8 @@ pub(super) struct PostgresStatus {
     pub verification: Option<VerificationStatus>,
     /// `None` if the worker does not prune, or has not tried yet.
     pub pruning: Option<PruningStatus>,
+    /// Set if nothing has pruned for so long that old rows will appear to be new.
+    pub never_pruned: Option<Diagnostic>,
     pub refusal: Option<Error>,
     /// Whether a worker or a command is recovering the slot. Only read with `recover.automatic`.
     pub is_recovering: bool,
@@ -274,6 +277,7 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
             .await
             .unwrap_or(None)
             .filter(|_| config.prune.retention.is_some()),
+        never_pruned: watermark::check_age(client, config).await.unwrap_or(None),
         topic_notes: TopicNotes::read(client, config, name)
             .await
             .unwrap_or_default(),
@@ -445,6 +449,7 @@ pub(super) mod tests {
             topic_notes: TopicNotes::default(),
             verification: None,
             pruning: None,
+            never_pruned: None,
             refusal: None,
             is_recovering: false,
             last_recovery: None,

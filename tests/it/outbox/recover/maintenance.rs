@@ -73,17 +73,17 @@ fn check_and_status_note_an_outbox_that_is_never_pruned() {
     let mut env = environment_on(postgres);
     env.run_ok(&["init", "--wait", "100"]);
     let is_noted = |env: &TestEnv| {
-        let outputs = ["check"].map(|command| env.run(&[command]).stdout);
+        let outputs = ["check", "status"].map(|command| env.run(&[command]).stdout);
         outputs.map(|output| output.contains("nothing has pruned"))
     };
-    assert_eq!(is_noted(&env), [false]);
+    assert_eq!(is_noted(&env), [false; 2]);
     env.sql(&format!(
         "INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at) VALUES ('{}', '0/1', '1000:1000:', now() - interval '1 year')",
         env.slot
     ));
-    assert_eq!(is_noted(&env), [true]);
+    assert_eq!(is_noted(&env), [true; 2]);
     env.configure(set().worker("[prune]\nretention = '7d'"));
-    assert_eq!(is_noted(&env), [false]);
+    assert_eq!(is_noted(&env), [false; 2]);
 }
 
 #[apply(test)]
