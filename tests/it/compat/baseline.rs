@@ -83,7 +83,7 @@ release!(
     "partitioner = 'crc32'"
 );
 
-release!(release_81a38d31, "tests/compat/81a38d31", "producers = 2");
+release!(release_81a38d31, "tests/compat/81a38d31", "");
 
 /// Orders are parked, invoices halt the worker, and the topic of refunds loses its records.
 const TABLES: &str = "
