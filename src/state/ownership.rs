@@ -381,15 +381,6 @@ impl OwnerColumn {
         format!("({} OR {})", self.is_stream_owned(), self.is_held())
     }
 
-    /// Returns the condition for rows that a poller has delivered or that are stream-owned.
-    pub(crate) fn is_settled(&self) -> String {
-        format!(
-            "(r.{} IS NOT NULL AND NOT {})",
-            self.quoted(),
-            self.is_held()
-        )
-    }
-
     fn has_marker(&self, marker: &str) -> String {
         let column = self.quoted();
         format!(
