@@ -331,9 +331,6 @@ pub(crate) const LAST_EVENT_NOT_REPLAYED: &str = "unmet";
 /// A key in a refusal's detail: a row lacks the ownership column, so the cutover trigger has not marked it.
 pub(crate) const UNMARKED: &str = "unmarked";
 
-/// The advice after a column that the cutover trigger writes has been renamed.
-pub(crate) const AFTER_RENAME: &str = "rename it back and run `outbox-tailer cutover` again; or stop the pollers permanently and run `outbox-tailer cutover --for-good`";
-
 /// Returns the steps after a column that the cutover trigger writes has been renamed.
 pub(crate) fn after_rename(condition: &str) -> [Step; 2] {
     let rename = format!("{condition}rename it back and run");

@@ -9,7 +9,7 @@ use crate::config::qualified;
 use crate::core::event::{NullKey, OnPoison};
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command, quoted_identifier};
-use crate::core::{Diagnostic, Step};
+use crate::core::{Diagnostic, Step, step::Role};
 use crate::error::{ErrorKind, Result};
 use crate::outbox::order::{EventOrder, order_of};
 use crate::outbox::reused_ids::numbered_tables;
@@ -36,7 +36,10 @@ pub(super) async fn patterns(server: &Server) -> Result<()> {
             Warning::PatternUnmatched,
             tables::describe_unmatched(pattern),
             "at least one table for each pattern",
-            "correct `table` in [[outbox]], or create the table and run `outbox-tailer init`",
+            Step::with(
+                "correct `table` in [[outbox]], or create the table and run",
+                Command::tailer("init"),
+            ),
         );
     }
     if let Some(mut unstreamed) = tables::describe_unstreamed(&config.matches.unstreamed_names()) {
@@ -82,7 +85,7 @@ pub(super) async fn prefixes(server: &Server) -> Result<()> {
             Warning::MessagesFromAnyRole,
             format!("every role that can connect to this database may call pg_logical_emit_message, and so publish events of {names}"),
             "the EXECUTE privilege only for the application, and for the role that runs backfill, handback and handover",
-            quote::sql(&format!("REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC; -- as a superuser, after granting it to those roles")),
+            Step::sql(&quote::sql(&format!("REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC; -- as a superuser, after granting it to those roles"))).by(Role::Superuser),
         );
     }
     let encoding = server.text("server_encoding");
@@ -113,14 +116,13 @@ pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
             if e.kind != ErrorKind::Usage {
                 return Err(e);
             }
-            server.report(
-                Fault::Column,
-                e.cause(),
-                "every configured column, with a type that can be published",
-                e.diagnostic()
-                    .hint()
-                    .unwrap_or("correct the column names in [[outbox]], or alter the table"),
-            );
+            let mut problem = e.diagnostic();
+            if problem.hint().is_none() {
+                problem =
+                    problem.with_hint("correct the column names in [[outbox]], or alter the table");
+            }
+            let needed = "every configured column, with a type that can be published";
+            server.findings.explain(Fault::Column, &problem, needed);
         }
         if table.on_poison != OnPoison::Stop {
             continue;
@@ -139,11 +141,11 @@ pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
                 Warning::NullableColumn,
                 format!("column {column} of table {} is nullable: an event with NULL in it halts the worker", table.name()),
                 "an id and a key in every row",
-                format!(
+                Step::sql(&format!(
                     "ALTER TABLE {} ALTER COLUMN {} SET NOT NULL; -- locks the table while it is scanned",
                     quote::sql(&qualified(table)),
                     quoted_identifier(&column)
-                ),
+                )),
             );
         }
     }
@@ -318,7 +320,7 @@ pub(super) async fn cutover_trigger(
             Fault::HandbackUnfinished,
             HELD_BACK,
             "a completed handback, so that the pollers deliver new events",
-            "run `outbox-tailer handback`",
+            Step::run(Command::tailer("handback")),
         );
     }
     if let Some(ownership) = ownership
@@ -377,14 +379,14 @@ pub(super) async fn cutover_trigger(
                 Fault::FenceMissing,
                 format!("the cutover trigger on table {name} is missing or disabled"),
                 "the cutover trigger, until `outbox-tailer handback` or `outbox-tailer cutover --for-good` removes it",
-                "run `outbox-tailer cutover`",
+                Step::run(Command::tailer("cutover")),
             );
         } else if expects_trigger && is_outdated(client, oid).await? {
             server.report(
                 Note::OldTrigger,
                 format!("an earlier release created the cutover trigger on table {name}: it can take a poller's failed attempt for a delivery, or make every INSERT fail once a column is renamed"),
                 "the current cutover trigger",
-                "run `outbox-tailer cutover` again, while the worker keeps running",
+                Step::run(Command::tailer("cutover")).followed_by(" again, while the worker keeps running"),
             );
         }
         let can_read = "SELECT has_schema_privilege(relnamespace, 'USAGE') AND has_column_privilege(oid, $2::text, 'SELECT')
@@ -400,12 +402,12 @@ pub(super) async fn cutover_trigger(
                 Warning::UnseenPollers,
                 format!("role {role} cannot read column {column} of table {name}: the worker cannot detect that the pollers have finished, and waits for the cutover command to record it"),
                 "the SELECT privilege on the ownership column",
-                format!(
+                Step::sql(&format!(
                     "GRANT USAGE ON SCHEMA {} TO {role}; GRANT SELECT ({}) ON {} TO {role};",
                     quoted_identifier(&table.schema),
                     quoted_identifier(column),
                     quote::sql(&qualified(table))
-                ),
+                )),
             );
         }
     }

@@ -16,7 +16,7 @@ use crate::config::{TableConfig, qualified};
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
 use crate::core::quote::{self, Command};
 use crate::core::{Diagnostic, Step, step::Role};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, after_rename};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::{CouldNot, Query, apply, from_row};
 use crate::state::ownership::{OwnerColumn, midnight};
@@ -483,7 +483,9 @@ pub(crate) async fn check_ownership_column(
     let Some(found) = ColumnFacts::read(client, oid, column).await? else {
         if has_cutover_trigger(client, oid).await? {
             let problem = format!("the table has a cutover trigger, but no column {column:?}");
-            return Ok(Err(after_rename(problem)));
+            return Ok(Err(
+                Diagnostic::new(problem).with_steps(after_rename("if it was renamed, "))
+            ));
         }
         return Ok(Err(
             Diagnostic::new(format!("the table has no column {column:?} in which pollers mark delivered rows"))
@@ -522,9 +524,10 @@ pub(crate) async fn check_ownership_column(
     } else if let Some(FlagColumn { column: flag, .. }) = known
         && ColumnFacts::read(client, oid, flag).await?.is_none()
     {
-        after_rename(format!(
+        Diagnostic::new(format!(
             "the cutover trigger sets column {flag:?}, which has been renamed"
         ))
+        .with_steps(after_rename(""))
     } else if let Some(flag) = given
         && let Some(obstacle) = flag.obstacle(client, oid, known).await?
     {
@@ -538,21 +541,6 @@ pub(crate) async fn check_ownership_column(
         return Ok(Ok(()));
     };
     Ok(Err(obstacle))
-}
-
-/// Describes a problem with a missing column that the cutover trigger writes.
-fn after_rename(problem: String) -> Diagnostic {
-    let again = Step::with(
-        "if it was renamed, rename it back and run",
-        Command::tailer("cutover"),
-    );
-    let for_good = Command::tailer("cutover --for-good");
-    Diagnostic::new(problem)
-        .with_step(again.followed_by(" again"))
-        .with_step(Step::with(
-            "or stop the pollers permanently and run",
-            for_good,
-        ))
 }
 
 fn written_columns<'a>(column: &'a str, flag: Option<&'a FlagColumn>) -> Vec<&'a str> {

@@ -60,7 +60,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         outln!(
             "the topics lack {} that outbox_tailer.not_streamed lists; {}",
             counted(listed, "event"),
-            not_streamed::HINT
+            not_streamed::remedy().text()
         );
     }
     if let Some(polled) = summary.counts.get(&Verdict::Pollers) {

@@ -157,20 +157,19 @@ pub(super) async fn stored_events(
                     builder.driver.halted_topic(),
                     &event.why,
                 );
-                let remedy = raise.map_or(
-                    "correct the row so that it can be published, and run this command again"
-                        .to_owned(),
-                    |step| step.text().to_owned(),
-                );
+                let remedy = raise.unwrap_or_else(|| {
+                    Step::new(
+                        "correct the row so that it can be published, and run this command again",
+                    )
+                });
                 let (id, table) = (quote::value(&event.event_id), quote::text(&event.table));
                 return Err(Error::refusal(
                     Refusal::Poison,
                     format!("event {id} of {table} cannot be published"),
                 )
                 .because(&event.why)
-                .with_hint(format!(
-                    "{remedy}, or let a poller publish the event (deleting its row would lose it)"
-                )));
+                .with_step(remedy)
+                .with_hint("or let a poller publish the event (deleting its row would lose it)"));
             }
         }
     }
