@@ -128,13 +128,18 @@ async fn topics_of_unskipped_rows(client: &Client, config: &Config) -> Option<BT
     Some(topics)
 }
 
+/// What verification loses without the settings of a topic.
+const BUSY_KEYS: &str = "prune can delete a missed event of a busy key without checking it, because compaction might explain its absence";
+
 /// Reads and checks the settings of the existing topics.
 pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
     let unknown = |topic: &str, why: &str| {
         let consequence = if check.config.witness.topic() == Some(topic) {
             "cannot verify that this witness topic is compacted"
         } else {
-            "its size limit stays unknown until the broker rejects an event"
+            &format!(
+                "its size limit stays unknown until the broker rejects an event, and {BUSY_KEYS}"
+            )
         };
         check.findings.add(
             Warning::TopicSettingsDenied,
@@ -161,7 +166,7 @@ pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
         Ok(TopicConfigs::Unsupported) => {
             check.findings.add(
                 Warning::TopicSettingsUnsupported,
-                "the brokers do not support DescribeConfigs, so the topics' size limits, retention, cleanup policy and min.insync.replicas are unknown: an oversized event is detected only when a broker rejects it",
+                format!("the brokers do not support DescribeConfigs, so the topics' size limits, retention, cleanup policy and min.insync.replicas are unknown: an oversized event is detected only when a broker rejects it, and {BUSY_KEYS}"),
                 "event topics that are not compacted, a witness topic that is, and dead letters that do not expire",
                 "verify these settings with the service's own tools",
             );

@@ -11,9 +11,10 @@
 //! files, so memory does not grow with the number of events.
 //!
 //! [`verify`] compares a selection with its whole topics, [`pass`] the rows that are new since the
-//! last pass, [`before_pruning`] those that the command `prune` would delete, and [`locate`] one
-//! event or one key.
+//! last pass, [`before_pruning`] those that the command `prune` would delete, [`after_repair`] the
+//! unverified ones, and [`locate`] one event or one key.
 
+pub(crate) mod after_repair;
 mod avro_keys;
 pub(crate) mod before_pruning;
 mod fingerprint;

@@ -8,6 +8,7 @@ use serde_json::json;
 use tokio::time::sleep;
 
 use crate::config::Config;
+use crate::core::quote;
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::{self, topics::is_other_cluster, witness};
 use crate::outbox::topics::{too_many_topics, topics_of_rows};
@@ -189,6 +190,13 @@ pub(super) async fn accept_topics(ctx: &Context<'_>, is_new: bool) -> Result<()>
     }
     for table in changed {
         outln!("{outcome} the change of topic: {}", describe_route(table));
+    }
+    for table in recorded.reformatted(config).iter().filter(|_| !is_new) {
+        let entry = table.entry();
+        outln!(
+            "{outcome} the change of key or id header in {}",
+            quote::text(&entry)
+        );
     }
     Ok(())
 }

@@ -462,3 +462,23 @@ pub(crate) async fn record_failure(client: &impl Query, name: &str, failure: &st
     );
     client.write(WRITE, &sql, &[&name, &failure]).await
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_skipped_backlog_keeps_the_rows_that_were_compared_before_it() {
+        let stored = json!({ "oid": 1, "heaps": [{ "oid": 1, "file": 1, "since": 10 }] });
+        let mut table: VerifiedTable = serde_json::from_value(stored).unwrap();
+        let mut next = table.clone();
+        table.skip(20..30);
+        table.skip(30..40);
+        table.skip(50..60);
+        next.inherit(Some(&table), 70);
+        assert_eq!(next.heaps[0].earlier, [10..20, 40..50]);
+        assert_eq!(next.heaps[0].since, 60);
+    }
+}

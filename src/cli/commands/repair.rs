@@ -12,7 +12,8 @@ use crate::config::Config;
 use crate::core::{Step, plural::counted, quote::Command};
 use crate::error::{Error, Refusal, Result};
 use crate::outbox::backfill::rollback::{self, Destination};
-use crate::outbox::verification::verdict::{Verdict, label};
+use crate::outbox::verification::after_repair::unlist_present;
+use crate::outbox::verification::verdict::{Verdict, VerdictClass};
 use crate::outbox::verification::{self, summary::ComparedEvent};
 use crate::output::{outln, print};
 use crate::state::not_streamed;
@@ -34,7 +35,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     let is_repaired = |verdict: Verdict| {
         verdict == Verdict::Missing
             || (args.different
-                && (verdict.class() == "different" || verdict == Verdict::RowUpdated))
+                && (verdict.class() == VerdictClass::Different || verdict == Verdict::RowUpdated))
     };
     let count = summary.count(is_repaired);
     if count > EVENTS_MAX as u64 {
@@ -93,7 +94,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
 
     let listed = if args.dry_run { EVENTS_MAX } else { LISTED_MAX };
     for event in events.iter().take(listed) {
-        outln!("{}: {event}", label(event.verdict.class()));
+        outln!("{}: {event}", event.verdict.class().label());
     }
     if events.len() > listed {
         outln!("and {} more", events.len() - listed);
@@ -115,6 +116,12 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
                 unrepaired += 1;
             }
         }
+    }
+    if !args.dry_run
+        && let unlisted @ 1.. = unlist_present(config, args.selection.table.clone()).await?
+    {
+        let events = counted(unlisted, "unverified event");
+        outln!("verified {events} in Kafka");
     }
     if unrepaired > 0 {
         return Err(Error::refusal(

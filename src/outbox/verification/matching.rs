@@ -8,7 +8,7 @@ use super::records::TopicLog;
 use super::rows::{RowEntry, RowFlag};
 use super::sorter::{SmallSorter, Sorter};
 use super::summary::Summary;
-use super::verdict::Verdict;
+use super::verdict::{Verdict, VerdictClass};
 use crate::error::Result;
 use crate::outbox::matching::{Comparable, Match, assign};
 use crate::outbox::record_schemas::{RecordSchemas, value_encodings};
@@ -182,6 +182,7 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
         }
         (Verdict::Missing, None) if row.has(RowFlag::EarlierTopic) => Verdict::EarlierTopic,
         (Verdict::Missing, None) if row.has(RowFlag::EarlierCluster) => Verdict::EarlierCluster,
+        (Verdict::Missing, None) if row.has(RowFlag::EarlierFormat) => Verdict::EarlierFormat,
         (Verdict::Missing, None) => {
             // An earlier key schema can have put the record in any partition.
             let others = match row.has(RowFlag::SeveralKeySchemas) {
@@ -217,6 +218,10 @@ fn explain(row: &RowEntry, other: Option<&RecordEntry>, log: &TopicLog) -> Verdi
                 Verdict::Missing
             } else if is_explained_by_types(row, record) {
                 Verdict::TypeChanged
+            } else if row.has(RowFlag::EarlierFormat)
+                && record.fingerprint.value == row.fingerprint.value
+            {
+                Verdict::EarlierFormat
             } else if row.has(RowFlag::MaybeUpdated) {
                 Verdict::RowUpdated
             } else if record.fingerprint.value != row.fingerprint.value {
@@ -289,7 +294,8 @@ impl OrderEntry {
         let has_key = row.has(RowFlag::HasKey);
         let mut comparable = (copies.iter()).filter(|copy| !has_key || copy.partition == partition);
         let first = comparable.next().unwrap_or(&copies[0]);
-        let is_accounted_for = Verdict::from_stored(row.if_absent).class() == "accounted_for";
+        let is_accounted_for =
+            Verdict::from_stored(row.if_absent).class() == VerdictClass::AccountedFor;
         OrderEntry {
             is_checked: (has_key && !is_accounted_for && first.is_republished == 0).into(),
             might_have_holes: log.might_have_holes(partition).into(),

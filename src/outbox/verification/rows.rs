@@ -101,6 +101,8 @@ pub(super) enum RowFlag {
     EarlierTopic,
     /// The event can have been published before an accepted change of cluster.
     EarlierCluster,
+    /// The event can have been published before an accepted change of its key or of its id header.
+    EarlierFormat,
     /// A column of the value can have had another type when the event was published.
     ValueRetyped,
     /// The key, the id or a header can have had another type when the event was published.
@@ -204,6 +206,7 @@ impl RowScan<'_> {
             found.ok_or_else(|| Error::usage(format!("table {name} does not exist")))?;
         let alterations = Alterations::read(client, table).await?;
         let topic_before = history.earlier_destinations.topic_before(table);
+        let format_before = history.earlier_destinations.format_before(table);
         let cluster_before = history.earlier_destinations.cluster_before;
         // Before `init`, no row is skipped or filtered out.
         let mut stored = match history.position {
@@ -424,6 +427,7 @@ impl RowScan<'_> {
                     | RowFlag::WasMissing.when(row.get(query.was_missing))
                     | RowFlag::EarlierTopic.when(age.may_precede(topic_before.max(excused_before)))
                     | RowFlag::EarlierCluster.when(age.may_precede(cluster_before))
+                    | RowFlag::EarlierFormat.when(age.may_precede(format_before))
                     | RowFlag::ValueRetyped.when(is_retyped(&alterations.value))
                     | RowFlag::HeadersRetyped.when(is_retyped(&alterations.headers))
                     | RowFlag::HeadersRetyped.when(is_retyped(&alterations.identity))

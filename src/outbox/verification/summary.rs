@@ -11,7 +11,7 @@ use strum::VariantArray as _;
 
 use super::names::{EventNames, NameRef};
 use super::sorter::SmallSorter;
-use super::verdict::{Verdict, label};
+use super::verdict::{Verdict, VerdictClass};
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote;
 use crate::error::Result;
@@ -65,7 +65,7 @@ impl ComparedEvent {
             table: self.table,
             id: self.id,
             key: self.key.unwrap_or_default(),
-            verdict: class.into(),
+            verdict: class.name().into(),
             reason: reason.map(Into::into),
         }
     }
@@ -272,7 +272,7 @@ impl fmt::Display for Summary {
         )?;
         for (&verdict, &count) in &self.counts {
             let (class, description) = (verdict.class(), verdict.explanation());
-            writeln!(f, "{count} {}: {description}", label(class))?;
+            writeln!(f, "{count} {}: {description}", class.label())?;
             let mut unnamed = count;
             for event in self.events.iter().filter(|event| event.verdict == verdict) {
                 writeln!(f, "  {event}")?;
@@ -288,18 +288,19 @@ impl fmt::Display for Summary {
 
 impl Serialize for Summary {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let classes = Verdict::VARIANTS.iter().map(|verdict| verdict.class());
-        let classes = classes.map(|class| (class, self.count(|verdict| verdict.class() == class)));
+        let count = |class| self.count(|verdict| verdict.class() == class);
+        let classes = VerdictClass::VARIANTS.iter();
+        let classes = classes.map(|&class| (class.name(), count(class)));
         let mut reasons = json!({});
         for (verdict, &count) in &self.counts {
             if let (class, Some(reason), _) = verdict.describe() {
-                reasons[class][reason] = count.into();
+                reasons[class.name()][reason] = count.into();
             }
         }
         let events = self.events.iter().map(|ComparedEvent { table, id, key, verdict, record, .. }| {
             let (class, reason, _) = verdict.describe();
             let (partition, offset) = record.unzip();
-            json!({ "verdict": class, "reason": reason, "table": table, "id": id, "key": key, "partition": partition, "offset": offset })
+            json!({ "verdict": class.name(), "reason": reason, "table": table, "id": id, "key": key, "partition": partition, "offset": offset })
         });
         let unmatched = |wanted| {
             Vec::from_iter(

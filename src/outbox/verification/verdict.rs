@@ -23,6 +23,7 @@ pub(crate) enum Verdict {
     PartitionCountChanged,
     EarlierTopic,
     EarlierCluster,
+    EarlierFormat,
     TypeChanged,
     Unpublishable,
     UnknownSchema,
@@ -52,34 +53,57 @@ impl From<Standing> for Verdict {
     }
 }
 
-/// Returns how a class of verdicts is shown to people.
-pub(crate) fn label(class: &str) -> String {
-    match class {
-        "accounted_for" => "not published by the worker".to_owned(),
-        _ => class.replace('_', " "),
+/// A group of verdicts. Its name is stored, and appears in JSON and in metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum VerdictClass {
+    Present,
+    AccountedFor,
+    Missing,
+    Different,
+    OutOfOrder,
+    Pending,
+    CannotTell,
+}
+
+impl VerdictClass {
+    pub(crate) fn name(self) -> &'static str {
+        self.into()
+    }
+
+    /// Returns how the class is shown to people.
+    pub(crate) fn label(self) -> String {
+        match self {
+            VerdictClass::AccountedFor => "not published by the worker".to_owned(),
+            _ => self.name().replace('_', " "),
+        }
     }
 }
 
 impl Verdict {
     /// Returns the verdict's class, the name of its reason, and a description for people.
-    pub(crate) fn describe(self) -> (&'static str, Option<&'static str>, &'static str) {
-        let different = |reason, text| ("different", Some(reason), text);
-        let cannot_tell = |reason, text| ("cannot_tell", Some(reason), text);
-        let accounted_for = |reason, text| ("accounted_for", Some(reason), text);
+    pub(crate) fn describe(self) -> (VerdictClass, Option<&'static str>, &'static str) {
+        let different = |reason, text| (VerdictClass::Different, Some(reason), text);
+        let cannot_tell = |reason, text| (VerdictClass::CannotTell, Some(reason), text);
+        let accounted_for = |reason, text| (VerdictClass::AccountedFor, Some(reason), text);
         match self {
-            Verdict::Present => ("present", None, "the topic has the event's record"),
+            Verdict::Present => (
+                VerdictClass::Present,
+                None,
+                "the topic has the event's record",
+            ),
             Verdict::Missing => (
-                "missing",
+                VerdictClass::Missing,
                 None,
                 "the worker is past the event, but the topic has no record",
             ),
             Verdict::OutOfOrder => (
-                "out_of_order",
+                VerdictClass::OutOfOrder,
                 None,
                 "the record follows that of a newer event with the same key",
             ),
             Verdict::Pending => (
-                "pending",
+                VerdictClass::Pending,
                 None,
                 "the worker has not confirmed the event yet",
             ),
@@ -117,6 +141,10 @@ impl Verdict {
             Verdict::EarlierCluster => cannot_tell(
                 "earlier_cluster",
                 "the event precedes a change of Kafka cluster that `init --accept-kafka` has recorded",
+            ),
+            Verdict::EarlierFormat => cannot_tell(
+                "earlier_format",
+                "the event precedes a change of its record's key or id header that `init` has recorded",
             ),
             Verdict::TypeChanged => cannot_tell(
                 "type_changed",
@@ -171,18 +199,24 @@ impl Verdict {
         Diagnostic::new(self.describe().2).with_steps(step)
     }
 
-    pub(crate) fn class(self) -> &'static str {
+    pub(crate) fn class(self) -> VerdictClass {
         self.describe().0
     }
 
     /// Returns whether the topic is known to be wrong.
     pub(crate) fn is_discrepancy(self) -> bool {
-        matches!(self.class(), "missing" | "different" | "out_of_order")
+        matches!(
+            self.class(),
+            VerdictClass::Missing | VerdictClass::Different | VerdictClass::OutOfOrder
+        )
     }
 
     /// Returns whether the comparison could not decide.
     pub(crate) fn is_inconclusive(self) -> bool {
-        matches!(self.class(), "pending" | "cannot_tell")
+        matches!(
+            self.class(),
+            VerdictClass::Pending | VerdictClass::CannotTell
+        )
     }
 
     /// Returns whether the topic has a record with the event's key, value and headers.
@@ -203,12 +237,12 @@ impl Verdict {
 
     /// Returns whether the event should have a record, but the comparison has not found it.
     pub(crate) fn lacks_record(self) -> bool {
-        !self.is_found() && self.class() != "accounted_for"
+        !self.is_found() && self.class() != VerdictClass::AccountedFor
     }
 
     /// Returns whether the event's delivery is wrong or unproven, for a reason that is not on record.
     pub(crate) fn needs_operator(self) -> bool {
-        let is_unproven = self.class() == "cannot_tell" && !self.has_record();
+        let is_unproven = self.class() == VerdictClass::CannotTell && !self.has_record();
         self.is_discrepancy() || (is_unproven && !self.precedes_change())
     }
 
@@ -216,7 +250,10 @@ impl Verdict {
     pub(crate) fn precedes_change(self) -> bool {
         matches!(
             self,
-            Verdict::EarlierTopic | Verdict::EarlierCluster | Verdict::TypeChanged
+            Verdict::EarlierTopic
+                | Verdict::EarlierCluster
+                | Verdict::EarlierFormat
+                | Verdict::TypeChanged
         )
     }
 
@@ -227,7 +264,7 @@ impl Verdict {
             .filter(|verdict| verdict.needs_operator());
         verdicts
             .map(|verdict| verdict.describe())
-            .flat_map(|(class, reason, _)| reason.into_iter().chain([class]))
+            .flat_map(|(class, reason, _)| reason.into_iter().chain([class.name()]))
             .collect()
     }
 

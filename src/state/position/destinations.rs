@@ -1,19 +1,23 @@
-//! The changes of topic and of Kafka cluster that `init` has accepted, and which rows precede them.
+//! The changes of topic, of format and of Kafka cluster that `init` has accepted, and which rows precede them.
 //!
 //! An audit record has the `topic` setting of each `[[outbox]]` entry, called its route. A running
 //! worker keeps its old route after `init`, so a change takes effect only when a worker starts with
 //! the new one. That worker stores a note with the transaction that last moved the position: earlier
 //! workers have confirmed only rows of older transactions.
+//!
+//! The same holds for an entry's format: the settings by which the record of a row is recognized.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio_postgres::types::Json;
 
 use super::row::PositionRow;
 use crate::config::{Config, TableConfig};
 use crate::core::Step;
+use crate::core::convert::Format;
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn, quote};
 use crate::error::Result;
@@ -28,15 +32,18 @@ pub(crate) struct Destinations {
     /// The accepted route, by entry.
     routes: BTreeMap<String, String>,
     /// The last change, by entry.
-    changes: BTreeMap<String, RouteChange>,
+    changes: BTreeMap<String, Change>,
+    /// The accepted format, by entry. Earlier releases recorded none.
+    formats: BTreeMap<String, String>,
+    format_changes: BTreeMap<String, Change>,
     /// Rows of older transactions were published to another cluster.
     cluster_since_xid: Option<i64>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-struct RouteChange {
-    /// The routes that were accepted before, as far as they are known.
+struct Change {
+    /// The routes or formats that were accepted before, as far as they are known.
     earlier: BTreeSet<String>,
     /// The next transaction id when the change was accepted.
     xid: i64,
@@ -44,21 +51,71 @@ struct RouteChange {
     instance: Option<String>,
 }
 
-/// The transaction ids below which confirmed rows were published elsewhere.
+/// A part of an `[[outbox]]` entry whose changes are recorded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Setting {
+    Route,
+    Format,
+}
+
+impl Setting {
+    const ALL: [Self; 2] = [Setting::Route, Setting::Format];
+
+    /// Returns the name of a table's entry, and the value that is recorded for it.
+    fn of(self, table: &TableConfig) -> (String, String) {
+        let value = match self {
+            Setting::Route => table.topic.route(),
+            Setting::Format => {
+                let key_format = match table.key_schema {
+                    Some(_) => "avro",
+                    None => format_name(table.key_form),
+                };
+                let header_format = format_name(table.header_form);
+                json!([key_format, header_format, table.id_header, table.key.0]).to_string()
+            }
+        };
+        (table.entry(), value)
+    }
+
+    fn configured(self, config: &Config) -> BTreeMap<String, String> {
+        config.entries().map(|table| self.of(table)).collect()
+    }
+}
+
+/// Returns the stored name of a format, which must not change.
+fn format_name(format: Format) -> &'static str {
+    match format {
+        Format::Text => "text",
+        Format::Connect(_) => "connect",
+        Format::Java(_) => "java",
+        Format::Integer => "integer",
+        Format::Json { schema: false, .. } => "json",
+        Format::Json { schema: true, .. } => "json_schema",
+        Format::Expanded { .. } | Format::ExpandedJava { .. } => "expanded",
+    }
+}
+
+/// The transaction ids below which confirmed rows were published elsewhere, or in another format.
 #[derive(Debug, Default)]
 pub(crate) struct EarlierDestinations {
-    by_entry: BTreeMap<String, i64>,
+    by_entry: BTreeMap<(Setting, String), i64>,
     pub cluster_before: Option<i64>,
-    /// The next transaction id when a worker first used the accepted route, by entry.
+    /// The next transaction id when a worker first used the accepted route and format, by entry.
     switched_at: BTreeMap<String, i64>,
 }
 
 impl EarlierDestinations {
     pub(crate) fn topic_before(&self, table: &TableConfig) -> Option<i64> {
-        self.by_entry.get(&table.entry()).copied()
+        self.by_entry.get(&(Setting::Route, table.entry())).copied()
     }
 
-    /// Returns the transaction id from which the worker's passes have read the table's new topic.
+    pub(crate) fn format_before(&self, table: &TableConfig) -> Option<i64> {
+        self.by_entry
+            .get(&(Setting::Format, table.entry()))
+            .copied()
+    }
+
+    /// Returns the transaction id from which the worker's passes have used the table's new topic or format.
     pub(crate) fn switched_at(&self, table: &TableConfig) -> Option<i64> {
         self.switched_at.get(&table.entry()).copied()
     }
@@ -75,8 +132,14 @@ impl Destinations {
         Ok(match found {
             Some((Json(recorded), true)) => recorded,
             // The record was copied from another server, whose transaction ids mean nothing here.
-            Some((Json(Self { routes, .. }), false)) => Self {
+            Some((
+                Json(Self {
+                    routes, formats, ..
+                }),
+                false,
+            )) => Self {
                 routes,
+                formats,
                 ..Self::default()
             },
             None => Self::default(),
@@ -86,9 +149,27 @@ impl Destinations {
     /// Returns the destinations of a stream that begins with this configuration.
     pub(crate) fn initial(config: &Config) -> Self {
         Self {
-            routes: BTreeMap::from_iter(config.entries().map(route_of)),
+            routes: Setting::Route.configured(config),
+            formats: Setting::Format.configured(config),
             ..Self::default()
         }
+    }
+
+    /// Returns the accepted values of a setting and their last changes, by entry.
+    fn of(&self, setting: Setting) -> (&BTreeMap<String, String>, &BTreeMap<String, Change>) {
+        match setting {
+            Setting::Route => (&self.routes, &self.changes),
+            Setting::Format => (&self.formats, &self.format_changes),
+        }
+    }
+
+    /// Returns the entries that have another format than the accepted one.
+    pub(crate) fn reformatted<'a>(&self, config: &'a Config) -> Vec<&'a TableConfig> {
+        let is_changed = |table: &&TableConfig| {
+            let (entry, format) = Setting::Format.of(table);
+            self.formats.get(&entry).is_some_and(|it| *it != format)
+        };
+        config.entries().filter(is_changed).collect()
     }
 
     /// Returns whether a table's route is the accepted one, or `None` if its entry has none.
@@ -111,7 +192,7 @@ impl Destinations {
         Ok(config.entries().filter(is_changed).collect())
     }
 
-    /// Returns the destinations with the configured routes, of which `changed` are new.
+    /// Returns the destinations with the configured formats and routes. The routes of `changed` are new.
     pub(crate) async fn with_routes(
         &self,
         client: &impl Query,
@@ -119,22 +200,25 @@ impl Destinations {
         row: &PositionRow,
         changed: &[&TableConfig],
     ) -> Result<Self> {
-        let routes = Self::initial(config).routes;
-        let mut changes = self.changes.clone();
-        changes.retain(|entry, _| routes.contains_key(entry));
         let xid = widen_or_next(client, None).await?;
-        for table in changed {
-            let change = changes.entry(table.entry()).or_default();
-            change
-                .earlier
-                .extend(self.routes.get(&table.entry()).cloned());
-            change.xid = xid;
-            change.instance.clone_from(&row.instance);
-        }
+        let changes_after = |setting, changed: &[&TableConfig]| {
+            let (accepted, changes) = self.of(setting);
+            let mut changes = changes.clone();
+            changes.retain(|entry, _| config.entries().any(|table| table.entry() == *entry));
+            for entry in changed.iter().map(|table| table.entry()) {
+                let earlier = accepted.get(&entry).cloned();
+                let change = changes.entry(entry).or_default();
+                change.earlier.extend(earlier);
+                change.xid = xid;
+                change.instance.clone_from(&row.instance);
+            }
+            changes
+        };
         Ok(Self {
-            routes,
-            changes,
+            changes: changes_after(Setting::Route, changed),
+            format_changes: changes_after(Setting::Format, &self.reformatted(config)),
             cluster_since_xid: self.cluster_since_xid,
+            ..Self::initial(config)
         })
     }
 
@@ -150,7 +234,7 @@ impl Destinations {
         })
     }
 
-    /// Writes the audit record, and deletes the notes of other routes.
+    /// Writes the audit record, and deletes the notes of other routes and formats.
     pub(crate) async fn record(&self, client: &impl Query, slot: &str) -> Result<()> {
         let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail)
                    VALUES ($1, $2, $3::jsonb || jsonb_build_object('xid', pg_current_xact_id()::text))";
@@ -168,10 +252,10 @@ impl Destinations {
 
     fn note_names(&self) -> BTreeSet<String> {
         let name = |(entry, route): (&String, &String)| note_name(entry, route);
-        self.routes.iter().map(name).collect()
+        self.routes.iter().chain(&self.formats).map(name).collect()
     }
 
-    /// Returns which rows were published elsewhere. A route that is not accepted explains nothing.
+    /// Returns which rows were published otherwise. A route or a format that is not accepted explains nothing.
     pub(crate) async fn earlier(
         &self,
         client: &impl Query,
@@ -182,25 +266,29 @@ impl Destinations {
             cluster_before: self.cluster_since_xid,
             ..EarlierDestinations::default()
         };
-        if self.changes.is_empty() {
+        if self.changes.is_empty() && self.format_changes.is_empty() {
             return Ok(earlier);
         }
         let notes = NoteKind::Route.read(client, &config.postgres.slot).await?;
-        for (entry, route) in config.entries().map(route_of) {
-            if let Some(change) = self.changes.get(&entry)
-                && self.routes.get(&entry) == Some(&route)
-            {
-                let noted = notes.get(&note_name(&entry, &route));
+        for setting in Setting::ALL {
+            let (accepted, changes) = self.of(setting);
+            for (entry, value) in setting.configured(config) {
+                let is_accepted = accepted.get(&entry) == Some(&value);
+                let Some(change) = changes.get(&entry).filter(|_| is_accepted) else {
+                    continue;
+                };
+                let noted = notes.get(&note_name(&entry, &value));
                 let before = match noted.and_then(|note| parse_note(note)) {
                     Some((before, switched_at)) => {
-                        earlier.switched_at.insert(entry.clone(), switched_at);
+                        let latest = earlier.switched_at.entry(entry.clone()).or_default();
+                        *latest = switched_at.max(*latest);
                         before
                     }
                     None if row.instance.is_some() && row.instance == change.instance => i64::MAX,
                     // The new session might be that of a release which stores no note.
                     None => change.xid,
                 };
-                earlier.by_entry.insert(entry, before);
+                earlier.by_entry.insert((setting, entry), before);
             }
         }
         Ok(earlier)
@@ -216,10 +304,10 @@ impl Destinations {
         let mut earlier = self.earlier(client, config, row).await?;
         let notes = NoteKind::Route.read(client, &config.postgres.slot).await?;
         let changed = self.changed(client, config, row).await?;
-        for (entry, route) in changed.into_iter().map(route_of) {
+        for (entry, route) in changed.into_iter().map(|table| Setting::Route.of(table)) {
             let noted = notes.get(&note_name(&entry, &route));
             if let Some((before, _)) = noted.and_then(|note| parse_note(note)) {
-                earlier.by_entry.insert(entry, before);
+                earlier.by_entry.insert((Setting::Route, entry), before);
             }
         }
         Ok(earlier)
@@ -285,8 +373,8 @@ pub(crate) fn describe_route(table: &TableConfig) -> String {
     format!("{} goes to {}", quote::text(&entry), quote::text(&topic))
 }
 
-/// Notes that a worker which holds the slot starts at `from` with the configured routes. `row` is the
-/// position row as the previous worker has left it.
+/// Notes that a worker which holds the slot starts at `from` with the configured routes and formats.
+/// `row` is the position row as the previous worker has left it.
 pub(crate) async fn note_start(
     client: &impl Query,
     config: &Config,
@@ -309,17 +397,17 @@ async fn write_notes(
     let slot = &config.postgres.slot;
     let recorded = Destinations::read(client, slot).await?;
     let mut begun = BTreeSet::new();
-    for (entry, route) in config.entries().map(route_of) {
-        begun.insert(note_name(&entry, &route));
-        // A route that was never accepted also ends the time of the earlier ones.
-        if let Some((change, accepted)) = recorded
-            .changes
-            .get(&entry)
-            .zip(recorded.routes.get(&entry))
-            && !change.earlier.is_empty()
-            && !change.earlier.contains(&route)
-        {
-            begun.insert(note_name(&entry, accepted));
+    for setting in Setting::ALL {
+        let (accepted, changes) = recorded.of(setting);
+        for (entry, value) in setting.configured(config) {
+            begun.insert(note_name(&entry, &value));
+            // A value that was never accepted also ends the time of the earlier ones.
+            if let Some((change, accepted)) = changes.get(&entry).zip(accepted.get(&entry))
+                && !change.earlier.is_empty()
+                && !change.earlier.contains(&value)
+            {
+                begun.insert(note_name(&entry, accepted));
+            }
         }
     }
     let notes = NoteKind::Route.read(client, slot).await?;
@@ -353,13 +441,9 @@ fn parse_note(note: &str) -> Option<(i64, i64)> {
     before.parse().ok().zip(next.parse().ok())
 }
 
-fn route_of(table: &TableConfig) -> (String, String) {
-    (table.entry(), table.topic.route())
-}
-
 /// Returns a hash, because a note must fit into an index entry, and its name cannot contain a slash.
-fn note_name(entry: &str, route: &str) -> String {
-    let hash = Sha256::digest(format!("{entry}\0{route}"));
+fn note_name(entry: &str, value: &str) -> String {
+    let hash = Sha256::digest(format!("{entry}\0{value}"));
     String::from_iter(hash[..16].iter().map(|byte| format!("{byte:02x}")))
 }
 

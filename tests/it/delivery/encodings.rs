@@ -85,6 +85,9 @@ fn an_event_that_cannot_be_converted_to_utf8_halts_the_worker_and_can_be_skipped
             "{encoding}"
         );
         worker.stop();
+        let report = env.run(&["verify", "--json"]).json();
+        assert_eq!(report["compared"], 3, "{encoding}: {report:#}");
+        assert_eq!(report["reasons"]["accounted_for"]["skipped"], 1);
     }
 }
 

@@ -140,7 +140,9 @@ fn the_command_compares_the_rows_that_no_pass_has_covered() {
          GRANT INSERT ON outbox_tailer.audit TO {role}"
     ));
     let output = prune(&env, &[]);
-    assert!(output.stderr.contains("missing from Kafka"), "{output:#?}");
+    for text in ["missing from Kafka", "retention was raised", "--release"] {
+        assert!(output.stderr.contains(text), "{output:#?}");
+    }
     assert_eq!(Vec::from_iter(stored(&mut env)), [&*missed]);
 
     env.configure(set().url(&owner));
@@ -160,7 +162,10 @@ fn the_command_compares_the_rows_that_no_pass_has_covered() {
 
     env.configure(set().url(owner).worker(EAGER).outbox(""));
     let mut worker = env.start_streaming();
-    env.run_ok(&["repair"]);
+    // `repair` unlists an event that it finds, whoever has published it.
+    env.run_ok(&["backfill", "--id", &missed]);
+    assert!(env.run_ok(&["repair"]).stdout.contains("nothing to repair"));
+    assert!(unverified_ids(&env).is_empty());
     worker.stop();
     assert_eq!(prune_report(&env, &[])["rows"], 1);
     assert_eq!(env.value::<i64>(recorded), 0);
@@ -235,6 +240,7 @@ fn a_reset_of_the_statistics_excuses_no_absence_in_a_table_that_was_updated_long
     next_pass(&mut env);
     next_pass(&mut env);
     worker.stop();
+    delete_records(&env, 0); // in a topic that is read from its origin, any absence counts
 
     let missed = miss_event(&mut env);
     env.sql("SELECT pg_stat_reset()"); // as a crash does
@@ -282,6 +288,8 @@ fn without_the_topic_settings_compaction_explains_an_absence_only_if_the_key_has
     env.insert(-1, 1);
     watermark_passed(&mut env);
     assert_eq!(prune_report(&env, &["--dry-run"])["without_record"], 1);
+    let warning = finding(&env, "run", "topic_settings_unsupported").unwrap();
+    assert!(warning.to_string().contains("busy key"), "{warning:#}");
     worker.stop();
 }
 
@@ -564,5 +572,36 @@ fn a_missing_event_keeps_no_row_of_another_key_with_its_id() {
     });
     env.run_ok(&["unverified", "--release", "--reason", "a test"]);
     wait_pruned_to(&mut env, 0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn rows_that_were_not_streamed_are_kept_when_their_entries_no_longer_match() {
+    let mut env = unjudged(calm());
+    let use_id = |env: &mut TestEnv, id: &str| {
+        let topic = &env.topic.name;
+        let outbox =
+            format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nid = '{id}'\n");
+        let unchecked = format!("{EAGER}\n[prune]\nverify = false");
+        env.configure(set().outbox(outbox).worker(unchecked));
+    };
+    let kept = |env: &TestEnv| prune_report(env, &["--dry-run"])["kept"].take();
+    use_id(&mut env, "revision");
+    env.insert(1, 3);
+    env.init_with(&["--from-now"]);
+    let mut worker = env.start_streaming();
+    env.insert(2, 2);
+    watermark_passed(&mut env);
+    // An entry whose row is gone casts no doubt.
+    env.sql("DELETE FROM outbox_event WHERE order_id = 1 AND revision = 3");
+    assert_eq!(kept(&env), json!({ "not_streamed": 2 }));
+
+    use_id(&mut env, "event_type");
+    assert_eq!(kept(&env), json!({ "repeated_id": 2 }));
+
+    use_id(&mut env, "revision");
+    env.sql("ALTER TABLE outbox_event ALTER order_id TYPE text USING 'order ' || order_id");
+    watermark_passed(&mut env);
+    assert_eq!(kept(&env), json!({ "repeated_id": 4 }));
     worker.stop();
 }

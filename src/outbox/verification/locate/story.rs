@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::kafka::reader::CommittedOffsets;
 use crate::outbox::gaps::range_text;
 use crate::outbox::verification::summary::{Conclusion, ReadOffsets, Summary};
-use crate::outbox::verification::verdict::{Verdict, label};
+use crate::outbox::verification::verdict::Verdict;
 use crate::output::Report;
 use crate::state::lost_topics::has_dead_letters;
 
@@ -26,7 +26,10 @@ const HOLES_SHOWN: usize = 20;
 /// Returns the name of an event's state, that of its reason, and a description for people.
 fn state(event: &LocatedEvent) -> (&str, Option<&str>, &str) {
     match event.verdict {
-        Some(verdict) => verdict.describe(),
+        Some(verdict) => {
+            let (class, reason, description) = verdict.describe();
+            (class.name(), reason, description)
+        }
         None if event.has_row => (
             "not_compared",
             None,
@@ -260,11 +263,11 @@ impl Story {
         }
         let committed = labeled_time(", committed at", event.committed_ms).unwrap_or_default();
         let (state, _, description) = state(event);
-        let description = match event.verdict {
-            Some(verdict) => verdict.explanation().to_string(),
-            None => description.to_owned(),
+        let (label, description) = match event.verdict {
+            Some(verdict) => (verdict.class().label(), verdict.explanation().to_string()),
+            None => (state.replace('_', " "), description.to_owned()),
         };
-        writeln!(f, "{committed}\n  {}: {description}", label(state))?;
+        writeln!(f, "{committed}\n  {label}: {description}")?;
         if event.has_row && event.verdict == Some(Verdict::Skipped) {
             let mut undo = quote::Command::tailer("backfill").option("--id", id);
             if !key.is_empty() {

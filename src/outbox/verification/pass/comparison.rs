@@ -103,8 +103,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Unlists the events that were missing only because a worker used a new topic before `init`
-    /// recorded it. Those that were missing from the earlier topic stay listed.
+    /// Unlists the events that were missing only because a worker used a new topic or format before
+    /// `init` recorded it. Those that were missing before that stay listed.
     async fn recheck_rerouted(&mut self) -> Result<()> {
         let Pass {
             config,
@@ -133,7 +133,8 @@ impl Pass<'_> {
                 }
                 None => "false".to_owned(),
             };
-            let is_rerouted = |verdict| verdict == Verdict::EarlierTopic;
+            let is_rerouted =
+                |verdict| matches!(verdict, Verdict::EarlierTopic | Verdict::EarlierFormat);
             let span = self.new_records.clone();
             let rerouted = self.compare(&rows, span, false, is_rerouted).await?;
             self.unlist(rerouted.into_kept()?).await?;

@@ -1,4 +1,4 @@
-//! A change of topic, of cluster or of a column's type raises no false alarm, and hides no later loss.
+//! A change of topic, of format, of cluster or of a column's type raises no false alarm, and hides no later loss.
 
 use std::sync::Arc;
 
@@ -114,6 +114,38 @@ fn rows_that_went_to_a_wrong_topic_are_missing_although_a_change_is_recorded() {
     restart(&mut env, &mut worker);
     env.run_ok(&["init"]);
     assert_verdicts(&env, 3, json!({ "earlier_topic": 1, "missing": 2 }));
+    worker.stop();
+}
+
+#[apply(test)]
+fn only_a_recorded_change_of_format_excuses_the_earlier_rows() {
+    let mut env = edited_env();
+    let use_format = |env: &mut TestEnv, setting: &str| {
+        let topic = &env.topic.name;
+        let outbox = format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n{setting}\n");
+        env.configure(set().outbox(outbox));
+    };
+    use_format(&mut env, "");
+    env.init();
+    let mut worker = env.start_streaming();
+    publish(&mut env, 1, 2);
+
+    use_format(&mut env, "key_format = 'integer'");
+    assert_verdicts(&env, 3, json!({ "missing": 2 }));
+    assert!(env.run_ok(&["init"]).stdout.contains("recorded the change"));
+    restart(&mut env, &mut worker);
+    publish(&mut env, 2, 1);
+    assert_verdicts(&env, 6, json!({ "earlier_format": 2, "present": 1 }));
+
+    // A wrong deployment is rolled back.
+    use_format(&mut env, "key_format = 'integer'\nid_header = 'wrong'");
+    restart(&mut env, &mut worker);
+    publish(&mut env, 3, 1);
+    use_format(&mut env, "key_format = 'integer'");
+    restart(&mut env, &mut worker);
+    env.run_ok(&["init"]);
+    let expected = json!({ "earlier_format": 2, "present": 1, "missing": 1 });
+    assert_verdicts(&env, 3, expected);
     worker.stop();
 }
 
