@@ -121,7 +121,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         && let unlisted @ 1.. = unlist_present(config, args.selection.table.clone()).await?
     {
         let events = counted(unlisted, "unverified event");
-        outln!("verified {events} in Kafka");
+        outln!("found and cleared {events}");
     }
     if unrepaired > 0 {
         return Err(Error::refusal(
