@@ -83,7 +83,13 @@ fn a_producer_leaves_a_fenced_broker_that_holds_its_request_and_does_not_return(
         env.write_config();
         env.start_and_deliver(5).stop();
     }
-    assert!(brokers.misled.lock().unwrap().len() <= 1);
+    // A producer that was still trying learns of the new leader from broker 1, possibly before it
+    // sends an event. The test cannot prevent that, so it cannot require a misled producer.
+    let misled = brokers.misled.lock().unwrap().len();
+    let was_replaced = !worker
+        .logged("follows one that the controller has fenced")
+        .is_empty();
+    assert!(misled == 1 || misled == 0 && !was_replaced, "{misled}");
     brokers.has_ended.raise();
 }
 
@@ -103,8 +109,15 @@ fn at_least_once_streams_without_a_second_opinion_and_its_witness_leaves_a_fence
     eventually("the slot confirms that WAL", || {
         (env.positions().0 > confirmed + 100_000).then_some(())
     });
+    let has_noticed = !worker
+        .logged("its broker is cut off from the controller")
+        .is_empty();
     env.insert(1, 5);
     env.wait_confirmed();
+    // The witness's client can learn of the new leader by itself, if it was still trying to reach
+    // broker 1. No new session begins then, so the events' producer can still follow broker 2.
+    let misled = brokers.misled.lock().unwrap().len();
+    assert!(misled == 0 || misled == 1 && !has_noticed, "{misled}");
     worker.stop();
     brokers.has_ended.raise();
 }
