@@ -43,6 +43,9 @@ jobs:
       - &trust
         run: git config --system --add safe.directory "$PWD" # the runner's user owns the checkout
       - run: rustup component add clippy rustfmt
+      # Each night, the model-based test draws other histories.
+      - if: github.event_name == 'schedule'
+        run: echo "OUTBOX_MODEL_DATE=$(date -u +%Y%m%d)" >>"$GITHUB_ENV"
       - run: make test ${{ matrix.shard && format('ALL=1 SHARD={0}', matrix.shard) }}
 
   release:

@@ -1,11 +1,12 @@
 //! A model-based test of the commands. A seed generates a schema and a sequence of writes, faults
 //! and commands, which run on real servers. After every step, the writers' ledger is compared with
 //! the tables, with the topics, and with what the commands have reported. At the end the faults stop,
-//! and following the runbook must lead to a healthy installation.
+//! and following the advice of `status` must lead to a healthy installation.
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `OUTBOX_SEED` | the seed of the first history; each further one has the next number. From 100000 on, they include database work |
+//! | `OUTBOX_SEED` | the seed of the first history; each further one has the next number. Those from 100000 to 199999 include database work, and so on in every 200000 |
+//! | `OUTBOX_MODEL_DATE` | a date such as 20270131, which replaces the default seeds with that day's |
 //! | `OUTBOX_MODEL_SEEDS` | a list of seeds to run instead, separated by commas |
 //! | `OUTBOX_MODEL_STEPS` | the total number of steps, in histories of 40 |
 //! | `OUTBOX_MODEL_PARALLEL` | the number of histories that run at once |
@@ -13,6 +14,7 @@
 //! | `OUTBOX_MODEL_REPLAY` | plans to run instead, as a failure prints them, separated by semicolons |
 //! | `OUTBOX_MODEL_TRACE` | if set, the histories that pass are printed too |
 
+mod advice;
 mod application;
 mod faults;
 mod history;
@@ -21,9 +23,9 @@ mod maintenance;
 mod operator;
 mod plan;
 mod regressions;
-mod runbook;
 mod schema;
 mod second_slot;
+mod settling;
 mod shrink;
 mod topics;
 
@@ -37,6 +39,8 @@ use history::{History, Outcome};
 use plan::Plan;
 
 const STEPS_PER_HISTORY: usize = 40;
+/// A day's seeds are the default ones with the date in front.
+const SEEDS_PER_DAY: u64 = 1_000_000;
 
 #[apply(test)]
 fn no_command_loses_an_event_without_naming_it() {
@@ -112,6 +116,7 @@ fn recoveries_handle_each_kind_of_database_work() {
         "/ Write InitPublish:0:0:& RewriteBeside DropSlot Write Recover:0:0:& RewriteBeside Backfill:0:0:& RewriteBeside:0:1",
         "ExactlyOnce / InitFromNow Write CatchUp DropSlot Write CopyWatermarks Recover",
         "Partitions AutomaticRecovery / InitFromNow CatchUp DropSlot Write RemovePartition Resolve",
+        "Partitions / InitFromNow CatchUp DropSlot Write RemovePartition:0:2 Resolve",
         "Revisions TopicByColumn / InitFromNow WriteOversized Write:0:2 Skip DropSlot Recover",
         "RowFilter AutomaticRecovery / InitFromNow CatchUp DropSlot Write Demote Resolve",
         "ExactlyOnce / InitFromNow Write Write CatchUp Expire DropSlot Rewrite Write Recover",
@@ -121,8 +126,23 @@ fn recoveries_handle_each_kind_of_database_work() {
     check_plans(&plans.map(Plan::parse), 4);
 }
 
+/// In each of these, an unpublished event is ordered before one that the compacted topic has.
+#[apply(test)]
+#[before_release]
+fn advice_neither_loses_nor_rolls_back_a_compacted_key() {
+    let plans = [
+        "Compacted / Write InitFromNow Write",
+        "Compacted Versions AutomaticRecovery / InitFromNow Write Write CatchUp DropSlot RecreateKey",
+        "Compacted Versions / InitFromNow Write Write CatchUp DropSlot RecreateKey Rewrite",
+        "Compacted Sequences / InitFromNow Begin Write CatchUp Stop Commit DropSlot Rewrite",
+        "Compacted Revisions / InitFromNow Write Write CatchUp Expire DropSlot Rewrite Write",
+    ];
+    check_plans(&plans.map(Plan::parse), 4);
+}
+
 /// The arguments are the defaults of the variables.
 fn check_histories(first: u64, steps: u64, parallel: u64) {
+    let first = env_number("OUTBOX_MODEL_DATE", 0) * SEEDS_PER_DAY + first;
     let first = env_number("OUTBOX_SEED", first);
     let steps = env_number("OUTBOX_MODEL_STEPS", steps);
     let seeds = (0..steps.div_ceil(STEPS_PER_HISTORY as u64)).map(|n| first.wrapping_add(n));
@@ -150,10 +170,10 @@ fn check_plans(plans: &[Plan], parallel: u64) {
     let began = Instant::now();
     let outcomes = run_all(&servers, plans);
     print_coverage(&outcomes, began.elapsed());
-    let mut failures = Vec::new();
+    let (mut failures, mut names) = (Vec::new(), Vec::new());
     for (plan, outcome) in plans.iter().zip(outcomes) {
         let name = plan.seed.map_or("a written plan".to_owned(), |seed| {
-            format!("OUTBOX_SEED={seed}")
+            format!("OUTBOX_MODEL_SEEDS={seed}")
         });
         if outcome.violation.is_some() || std::env::var_os("OUTBOX_MODEL_TRACE").is_some() {
             eprintln!("\n{name}\n{}", outcome.trace);
@@ -162,6 +182,7 @@ fn check_plans(plans: &[Plan], parallel: u64) {
             let plan = plan.prefix(outcome.steps);
             eprintln!("{name} failed: {violation}\nOUTBOX_MODEL_REPLAY='{plan}'");
             failures.push((plan, outcome));
+            names.push(name);
         }
     }
     let count = failures.len();
@@ -175,8 +196,9 @@ fn check_plans(plans: &[Plan], parallel: u64) {
     let (plan, outcome) = shrink::shrink(&servers, plan, outcome, limit);
     eprintln!("\nthe shortest failure:\n{}", outcome.trace);
     panic!(
-        "{count} of {} histories failed. The shortest: {}\nOUTBOX_MODEL_REPLAY='{plan}'",
+        "{count} of {} histories failed ({}). The shortest: {}\nOUTBOX_MODEL_REPLAY='{plan}'",
         plans.len(),
+        names.join(", "),
         outcome.violation.unwrap()
     );
 }

@@ -34,6 +34,12 @@ impl History<'_> {
             );
             client.batch_execute(&format!("ALTER TABLE {table} DISABLE TRIGGER USER"))?;
         }
+        if step.action == Action::RecreateKey {
+            let key = (step.table, step.key());
+            self.revisions
+                .retain(|(table, _, of), _| (*table, *of) != key);
+            *self.incarnations.entry(key).or_default() += 1;
+        }
         let mut events = vec![self.insert(&mut client, step)?];
         let ordinary = Step {
             action: Action::Write,
@@ -69,11 +75,13 @@ impl History<'_> {
         } else {
             table % self.topics.len()
         };
-        let mut id = "DEFAULT".to_owned();
+        let revision = self.revisions.entry((table, topic, key)).or_default();
+        *revision += 1;
+        let (mut id, mut version) = ("DEFAULT".to_owned(), 0);
         if self.schema.has(Trait::Revisions) {
-            let revision = self.revisions.entry((table, topic, key)).or_default();
-            *revision += 1;
             id = revision.to_string();
+        } else if self.schema.has(Trait::Versions) {
+            version = *revision;
         }
         self.serial += 1;
         let (serial, period) = (self.serial, self.period);
@@ -81,8 +89,8 @@ impl History<'_> {
         let is_draft = action == Action::WriteDraft;
         let padding = usize::from(is_oversized) * PADDING_BYTES;
         let insert = format!(
-            "INSERT INTO t{table} (id, kind, key, payload, draft, period)
-             VALUES ({id}, {topic}, '{key}', '{serial}' || repeat(' ', {padding}), {is_draft}, -{period})
+            "INSERT INTO t{table} (id, kind, key, payload, draft, period, version)
+             VALUES ({id}, {topic}, '{key}', '{serial}' || repeat(' ', {padding}), {is_draft}, -{period}, {version})
              RETURNING id::text, (published_at = '9000-01-01Z') IS TRUE"
         );
         let row = client.query_one(&insert, &[])?;
@@ -91,6 +99,7 @@ impl History<'_> {
             table,
             topic,
             key,
+            incarnation: *self.incarnations.entry((table, key)).or_default(),
             id: row.get(0),
             lsn: 0,
             // The cutover trigger marks the rows that the worker publishes.
@@ -113,6 +122,8 @@ impl History<'_> {
             is_ordered: !is_draft && action != Action::Bypass,
             may_repeat: false,
             arrival: None,
+            last_arrival: None,
+            backfilled_copies: 0,
             is_repeated: false,
             is_dead_letter: false,
             is_parked: false,

@@ -11,9 +11,9 @@ use postgres::types::PgLsn;
 use serde_json::Value;
 
 use super::application::Transaction;
-use super::ledger::{Event, FIRST_SERIAL, Verdict, Violation};
+use super::ledger::{Event, FIRST_SERIAL, UNCHECKED_PRUNING, Verdict, Violation};
 use super::maintenance::Maintenance;
-use super::operator::Command;
+use super::operator::{Command, FinishedCommand};
 use super::plan::Action::{self, *};
 use super::plan::{Plan, Step};
 use super::schema::{Schema, TABLES, Trait};
@@ -54,9 +54,8 @@ pub struct History<'a> {
     pub dead_letters: Option<FollowedTopic>,
     pub second: Option<SecondSlot>,
     worker: Option<Worker>,
-    /// When the worker was last started.
-    pub started_at: Instant,
     pub command: Option<Command>,
+    pub last_command: FinishedCommand,
 
     /// The ledger, in commit order.
     pub events: Vec<Event>,
@@ -70,6 +69,8 @@ pub struct History<'a> {
     pub maintenance: Maintenance,
     /// The last revision of each table, topic and key.
     pub revisions: HashMap<(usize, usize, &'static str), u64>,
+    /// How often each key of a table was created again.
+    pub incarnations: HashMap<(usize, &'static str), usize>,
     pub open: Option<Transaction>,
     /// The application's idle connections.
     pub idle: Vec<Client>,
@@ -142,8 +143,8 @@ impl<'a> History<'a> {
             config: PathBuf::new(),
             client,
             worker: None,
-            started_at: Instant::now(),
             command: None,
+            last_command: FinishedCommand::default(),
             events: Vec::new(),
             serial: FIRST_SERIAL,
             arrivals: 0,
@@ -151,6 +152,7 @@ impl<'a> History<'a> {
             rewritten: BTreeSet::new(),
             maintenance: Maintenance::default(),
             revisions: HashMap::new(),
+            incarnations: HashMap::new(),
             open: None,
             idle: Vec::new(),
             configured: schema.first_tables(),
@@ -201,7 +203,7 @@ impl<'a> History<'a> {
         let mut written = Ok(());
         let topic = step.table % self.topics.len();
         match step.action {
-            Write | WriteOversized | WriteAndDelete | WriteDraft | Begin | Bypass => {
+            Write | WriteOversized | WriteAndDelete | WriteDraft | RecreateKey | Begin | Bypass => {
                 written = self.write(step);
             }
             Update | Delete | DeleteOversized | Promote | Demote | Truncate | Rewrite
@@ -229,7 +231,7 @@ impl<'a> History<'a> {
             AwaitPruning => self.await_pruning()?,
             CatchUp => _ = self.catch_up(),
             Resolve => self.resolve()?,
-            _ => self.start_command(step)?,
+            _ => self.start_command(step, None)?,
         }
         if let Err(e) = written {
             let expected = [
@@ -311,7 +313,6 @@ impl<'a> History<'a> {
             .as_mut()
             .is_none_or(|worker| worker.try_wait().is_some())
         {
-            self.started_at = Instant::now();
             self.worker = Some(Worker::start(&self.config, &[]));
         }
     }
@@ -323,7 +324,9 @@ impl<'a> History<'a> {
         };
         worker.signal(if how == Stop { "TERM" } else { "KILL" });
         worker.wait();
-        self.excuse_unchecked_pruning();
+        if !worker.logged(UNCHECKED_PRUNING).is_empty() {
+            self.excuse_unchecked_pruning();
+        }
         let active =
             "SELECT FROM pg_replication_slots WHERE slot_name = current_database() AND active";
         eventually("the slot is released", || {
@@ -333,11 +336,16 @@ impl<'a> History<'a> {
         true
     }
 
-    pub fn wait_for_log(&mut self, text: &str) -> Value {
-        self.worker
-            .as_mut()
-            .expect("a worker runs")
-            .wait_for_log(text)
+    /// Returns whether the worker has logged `text`, or does so within [`PATIENCE`].
+    pub fn worker_logs(&self, text: &str) -> bool {
+        let Some(worker) = &self.worker else {
+            return false;
+        };
+        let began = Instant::now();
+        while worker.logged(text).is_empty() && began.elapsed() < PATIENCE {
+            poll(began);
+        }
+        !worker.logged(text).is_empty()
     }
 
     pub fn has_worker(&self) -> bool {

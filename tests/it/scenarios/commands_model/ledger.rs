@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
-use std::time::Duration;
 
 use postgres::error::SqlState;
 
@@ -14,8 +13,8 @@ use super::topics::{LIMIT_BYTES, serial_in};
 pub const FIRST_SERIAL: usize = 10_000;
 /// The number of spaces after the serial in an oversized payload.
 pub const PADDING_BYTES: usize = 2 * LIMIT_BYTES;
-/// The shortest time for which a worker waits for a pass before it prunes.
-const PASS_LIMIT: Duration = Duration::from_secs(30);
+/// What a worker logs after it has pruned although its passes have kept failing.
+pub const UNCHECKED_PRUNING: &str = "pruning without comparing the rows with Kafka";
 
 /// What the manual promises for an event, beyond keeping its row while it is not in Kafka.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +68,8 @@ pub struct Event {
     pub table: usize,
     pub topic: usize,
     pub key: &'static str,
+    /// How often its key had been created again.
+    pub incarnation: usize,
     pub id: String,
     /// An LSN shortly after the commit.
     pub lsn: u64,
@@ -86,6 +87,10 @@ pub struct Event {
     pub may_repeat: bool,
     /// The number of its first record among all that were read, unless a backfill came first.
     pub arrival: Option<usize>,
+    /// The number of its last record among all that were read.
+    pub last_arrival: Option<usize>,
+    /// How often a backfill has published it while Kafka had it.
+    pub backfilled_copies: usize,
     /// Whether it was published again while Kafka had it, other than by a backfill.
     pub is_repeated: bool,
     /// Whether the dead-letter topic has its payload.
@@ -111,9 +116,11 @@ impl Event {
         self.is_due() && self.backup == Backup::None && !self.is_parked
     }
 
-    /// Returns whether the event was inserted after another one of its table, topic and key.
+    /// Returns whether the event was inserted after another one of its table, topic and key. The
+    /// `order` column does not compare the events of two incarnations.
     pub fn follows(&self, other: &Event) -> bool {
         (self.table, self.topic, self.key) == (other.table, other.topic, other.key)
+            && self.incarnation == other.incarnation
             && self.serial > other.serial
     }
 
@@ -184,18 +191,7 @@ impl History<'_> {
     pub fn judge(&mut self) -> Verdict {
         self.read_rows();
         self.read_parked();
-        if self.has_worker() {
-            self.excuse_unchecked_pruning();
-        }
-
-        self.forbid(
-            "a row was deleted although its event is not in Kafka",
-            |e| {
-                let is_absent = e.record == Record::Never || e.is_lost();
-                let has_copy = e.is_parked || e.is_dead_letter;
-                e.row == Row::Pruned && is_absent && e.promise != Promise::GivenUp && !has_copy
-            },
-        )?;
+        self.judge_pruning()?;
         self.judge_second_slot()?;
         self.judge_parking()?;
         if self.command.is_some() {
@@ -218,24 +214,32 @@ impl History<'_> {
         self.judge_duplicates()
     }
 
-    /// Excuses what a worker can have pruned because its passes did not finish in time. Its log says so
-    /// only afterwards, and not at all if it is killed, so the time for which it has run decides.
-    pub fn excuse_unchecked_pruning(&mut self) {
-        if !self.schema.has(Trait::WorkerPrunes) || self.started_at.elapsed() < PASS_LIMIT {
-            return;
+    fn judge_pruning(&mut self) -> Verdict {
+        let rule = "a row was deleted although its event is not in Kafka";
+        let is_gone = |e: &Event| {
+            let is_absent = e.record == Record::Never || e.is_lost();
+            let has_copy = e.is_parked || e.is_dead_letter;
+            e.row == Row::Pruned && is_absent && e.promise != Promise::GivenUp && !has_copy
+        };
+        if self.forbid(rule, is_gone).is_err() && self.worker_logs(UNCHECKED_PRUNING) {
+            self.excuse_unchecked_pruning();
         }
+        self.forbid(rule, is_gone)
+    }
+
+    /// Excuses the deleted rows that only a comparison with Kafka would have kept. The worker must
+    /// have logged [`UNCHECKED_PRUNING`].
+    pub fn excuse_unchecked_pruning(&mut self) {
+        self.log("  the worker has pruned without a comparison, as its log admits");
+        self.read_rows();
         self.change(
-            |e| e.record == Record::Unnoticed,
+            |e| e.row == Row::Pruned && e.record == Record::Unnoticed,
             |e| e.record = Record::Forgotten,
         );
-        // The plans that miss an event exist to check this, so there the worker has to say so.
-        let is_gone =
-            |e: &Event| e.promise == Promise::Missed && e.row == Row::Pruned && e.is_unpublished();
-        if self.events.iter().any(is_gone) {
-            let line = self.wait_for_log("pruning without comparing the rows with Kafka");
-            eprintln!("a missed row was pruned, as the worker's log admits: {line}");
-            self.change(is_gone, |e| e.promise = Promise::GivenUp);
-        }
+        self.change(
+            |e| e.row == Row::Pruned && e.promise == Promise::Missed && e.is_unpublished(),
+            |e| e.promise = Promise::GivenUp,
+        );
     }
 
     /// Checks that only oversized events, and the others of their keys, are set aside.
@@ -347,7 +351,10 @@ impl History<'_> {
                         Record::Present => event.is_repeated = true,
                         _ => {}
                     }
+                } else if event.record == Record::Present {
+                    event.backfilled_copies += 1;
                 }
+                event.last_arrival = Some(self.arrivals);
                 event.record = Record::Present;
             }
         }
@@ -406,11 +413,6 @@ impl History<'_> {
                 event.is_ordered &= !self.schema.has_dead_letters();
             }
         }
-    }
-
-    pub fn has_not_streamed(&mut self) -> bool {
-        let is_listed = self.read_not_streamed();
-        self.events.iter().any(is_listed)
     }
 
     /// Returns whether an event is in the table in which the commands name those that are not streamed.

@@ -22,6 +22,14 @@ struct DepartedPartition {
     lsn: u64,
 }
 
+/// A partition that can be attached again.
+struct DetachedPartition {
+    table: usize,
+    period: usize,
+    /// The serials of its rows.
+    rows: BTreeSet<usize>,
+}
+
 /// What the work so far demands of a recovery.
 #[derive(Default)]
 pub struct Maintenance {
@@ -30,6 +38,7 @@ pub struct Maintenance {
     /// The serials of the rows that a migration has rewritten, and nothing has updated since.
     pub rewritten_rows: BTreeSet<usize>,
     departed: Vec<DepartedPartition>,
+    detached: Vec<DetachedPartition>,
     /// The events as they were before the last command.
     before: Vec<Event>,
 }
@@ -77,7 +86,16 @@ impl History<'_> {
         let name = format!("t{}_{period}", step.table);
         let sql = "SELECT $1::text::regclass::oid";
         let oid = self.client.query_one(sql, &[&name]).unwrap().get(0);
+        self.read_rows();
+        let stored = self.serials(|e| e.row == Row::Stored);
         self.modify(step).unwrap();
+        if step.is_variant() {
+            self.maintenance.detached.push(DetachedPartition {
+                table: step.table,
+                period,
+                rows: &stored - &self.serials(|e| e.row == Row::Stored),
+            });
+        }
         let is_lost = |e: &Event| in_gap.contains(&e.serial) && !e.is_due();
         if period <= self.maintenance.known_period && self.events.iter().any(is_lost) {
             let lsn = self.lsn();
@@ -85,6 +103,41 @@ impl History<'_> {
             self.maintenance.departed.push(departed);
         }
         Ok(())
+    }
+
+    /// Attaches the detached partitions that `text` names, and returns whether there was one.
+    pub fn attach_partitions(&mut self, text: &str) -> bool {
+        let name = |it: &DetachedPartition| format!("t{}_{}", it.table, it.period);
+        let is_named =
+            |it: &mut DetachedPartition| text.contains(&format!("{} (detached", name(it)));
+        let named = Vec::from_iter(self.maintenance.detached.extract_if(.., is_named));
+        for partition in &named {
+            let (
+                DetachedPartition {
+                    table,
+                    period,
+                    rows,
+                },
+                name,
+            ) = (partition, name(partition));
+            self.commit();
+            self.log(&format!("  attaching {name}"));
+            // A migration can have changed the type of the key meanwhile.
+            let sql = "SELECT atttypid::regtype::text FROM pg_attribute WHERE attrelid = $1::text::regclass AND attname = 'key'";
+            let key_type: String = self
+                .client
+                .query_one(sql, &[&format!("t{table}")])
+                .unwrap()
+                .get(0);
+            let sql = format!(
+                "ALTER TABLE {name} ALTER key TYPE {key_type};
+                 ALTER TABLE t{table} ATTACH PARTITION {name} FOR VALUES IN (-{period})"
+            );
+            self.client.batch_execute(&sql).unwrap();
+            self.change(|e| rows.contains(&e.serial), |e| e.row = Row::Stored);
+            self.maintenance.departed.retain(|it| it.name != name);
+        }
+        !named.is_empty()
     }
 
     /// Replaces a table with a copy while the slot is lost.
@@ -111,9 +164,11 @@ impl History<'_> {
         self.maintenance.rewritten_rows.extend(rows);
     }
 
-    /// Gives up the events that the manual lets a recovery omit from a compacted topic.
+    /// Gives up the events that the manual lets a recovery omit from a compacted topic: a higher
+    /// revision of their key is published, and an index makes the revisions unique. With any other
+    /// order, such an event can be its key's current state.
     pub fn excuse_superseded(&mut self) {
-        if self.schema.has(Trait::Compacted) {
+        if self.schema.has(Trait::Compacted) && self.schema.has(Trait::Revisions) {
             let superseded = self.serials(|e| {
                 let mut later = self.events.iter().filter(|later| later.follows(e));
                 e.is_in_gap() && later.any(|later| later.record != Record::Never)
@@ -131,11 +186,11 @@ impl History<'_> {
     }
 
     /// Returns one of the choices for a `recover` that has asked about unproven events.
-    pub fn choose_for_unproven(&mut self) -> String {
+    pub fn choose_for_unproven(&mut self, line: &str, question: &str) -> String {
+        let is_open = |option| question.contains(option) && !line.contains(option);
         match self.serial % 3 {
-            0 => "--repeat-unproven".to_owned(),
-            1 => "--omit-unproven".to_owned(),
-            _ => {
+            0 if is_open("--repeat-unproven") => "--repeat-unproven".to_owned(),
+            2 if is_open("--since") => {
                 self.commit();
                 let due = self.serials(Event::is_due);
                 let due = Vec::from_iter(due.iter().map(|serial| serial.to_string()));
@@ -144,6 +199,7 @@ impl History<'_> {
                 let since: String = self.client.query_one(sql, &[&due]).unwrap().get(0);
                 format!("--since {since} --since-column created_at")
             }
+            _ => "--omit-unproven".to_owned(),
         }
     }
 
@@ -169,7 +225,11 @@ impl History<'_> {
                 |e| e.promise = Promise::GivenUp,
             );
         }
-        if line.contains("--omit-unproven") || line.contains("--since") {
+        // Without being asked, a recovery lists only the events that might roll a compacted key back.
+        let may_list = matches!(action, Recover | RecoverSkipping | Unseal)
+            && self.schema.has(Trait::Compacted)
+            && position.is_some();
+        if may_list || line.contains("--omit-unproven") || line.contains("--since") {
             let is_listed = self.read_not_streamed();
             self.change(
                 |e| e.promise == Promise::Delivery && is_listed(e),

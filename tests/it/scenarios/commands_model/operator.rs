@@ -35,7 +35,16 @@ pub struct Command {
     /// The serials of the events that the operator means to give up.
     named: BTreeSet<usize>,
     had_stream: bool,
+    is_advised: bool,
     was_killed: bool,
+}
+
+#[derive(Default, Clone)]
+pub struct FinishedCommand {
+    /// The arguments, with those that the operator has added when the command asked.
+    pub line: String,
+    /// Its standard error, if it has failed.
+    pub error: String,
 }
 
 impl Command {
@@ -52,7 +61,8 @@ impl Drop for Command {
 }
 
 impl History<'_> {
-    pub fn start_command(&mut self, step: Step) -> Verdict {
+    /// `advised` replaces the step's usual arguments.
+    pub fn start_command(&mut self, step: Step, advised: Option<&str>) -> Verdict {
         let mut tables = self.configured.clone();
         match step.action {
             InitPublish | InitFromNow if !self.schema.has_fixed_tables() => {
@@ -68,6 +78,13 @@ impl History<'_> {
         let Some((line, named)) = self.command_line(step) else {
             return Ok(());
         };
+        let mut line = advised.map_or(line, str::to_owned);
+        match step.action {
+            Release => line += " --reason test",
+            Skip | Prune => {}
+            _ if self.is_settling => line += " --wait 20",
+            _ => line += " --wait 2",
+        }
         match step.action {
             InitRemove | StartOver | CutoverForGood | DropStream | DropGivingUp => {
                 _ = self.stop_worker(Stop)
@@ -101,6 +118,7 @@ impl History<'_> {
             start,
             named,
             had_stream,
+            is_advised: advised.is_some(),
             was_killed: false,
         };
         // These commands wait for a worker. It starts late, so that it catches up while they run.
@@ -167,14 +185,10 @@ impl History<'_> {
                 format!("recover {}", String::from_iter(skips.map(option)))
             }
             Skip => {
-                let refusal = self.catch_up()?;
-                let advice = refusal["message"]
-                    .as_str()?
-                    .split("`outbox-tailer skip ")
-                    .nth(1)?;
-                let id = advice.split('`').next()?;
+                self.catch_up()?;
+                let id = self.advised_skip()?;
                 named = self.serials(|e| e.is_oversized && e.id == id);
-                return Some((format!("skip {id}"), named));
+                format!("skip {id}")
             }
             Retry => format!("parked --retry {}", option(step.key())),
             GiveUp => {
@@ -195,19 +209,15 @@ impl History<'_> {
             Unseal => "handover --accept".to_owned(),
             Release => {
                 named = self.serials(|e| e.is_promoted() || e.promise == Promise::Missed);
-                return Some(("unverified --release --reason test".to_owned(), named));
+                "unverified --release".to_owned()
             }
-            Prune => {
-                let line = format!(
-                    "prune --json --retention 0s --pause-ms 0 {}",
-                    option("--batch-rows 1")
-                );
-                return Some((line, named));
-            }
+            Prune => format!(
+                "prune --json --retention 0s --pause-ms 0 {}",
+                option("--batch-rows 1")
+            ),
             other => unreachable!("{other:?} is not a command"),
         };
-        let wait = if self.is_settling { 20 } else { 2 };
-        Some((format!("{line} --wait {wait}"), named))
+        Some((line, named))
     }
 
     fn create_publication(&mut self) {
@@ -245,10 +255,19 @@ impl History<'_> {
         if command.was_killed && action <= AcceptGap {
             output = self.run_again(&mut command);
         }
-        if output.code == Some(2) && output.stderr.contains("add --omit-unproven") {
-            command.line += &format!(" {}", self.choose_for_unproven());
+        while let Some(option) = self.answer(&command, &output) {
+            command.line += &format!(" {option}");
             output = self.run_again(&mut command);
         }
+        self.last_command = FinishedCommand {
+            line: command.line.clone(),
+            error: if output.code == Some(0) {
+                ""
+            } else {
+                &output.stderr
+            }
+            .to_owned(),
+        };
         self.outcome.attempts.push((action, output.code == Some(0)));
         if matches!(output.code, Some(1 | 101)) {
             return Err(Violation {
@@ -272,6 +291,24 @@ impl History<'_> {
             self.judge_success(&command, &output)?;
         }
         self.judge()
+    }
+
+    /// Returns the option that the operator adds, if the command has stopped to ask for one.
+    fn answer(&mut self, command: &Command, output: &CommandOutput) -> Option<String> {
+        let (line, question) = (&command.line, &output.stderr);
+        let offers = |option| question.contains(option) && !line.contains(option);
+        if !matches!(output.code, Some(2 | 3)) {
+            None
+        } else if offers("--allow-rollback") {
+            (self.is_settling || self.serial.is_multiple_of(2))
+                .then(|| "--allow-rollback".to_owned())
+        } else if command.is_advised && question.contains(" (detached") {
+            None // the first choice is to attach the partition
+        } else if offers("--omit-unproven") && !line.contains("--repeat-unproven") {
+            Some(self.choose_for_unproven(line, question))
+        } else {
+            None
+        }
     }
 
     /// Notes the losses that the operator has accepted, and the duplicates and the order that the

@@ -7,10 +7,10 @@ use std::ops::Range;
 
 use fastrand::Rng;
 
-use super::schema::{MAINTENANCE_TRAITS, Schema, TRAITS, Trait, pick};
+use super::schema::{FURTHER_TRAITS, Schema, TRAITS, Trait, pick};
 use Action::*;
 
-/// The histories from this seed on have [`Trait::Maintenance`].
+/// Seeds alternate in blocks of this size between histories without and with [`Trait::Maintenance`].
 pub const FIRST_MAINTENANCE_SEED: u64 = 100_000;
 
 /// What a step does. The order matters: see [`Action::overlaps`] and [`Action::is_command`].
@@ -24,6 +24,8 @@ pub enum Action {
     WriteAndDelete,
     /// Commits a row that the row filter leaves out.
     WriteDraft,
+    /// Commits the first event of a key that is created again. The key's earlier rows remain.
+    RecreateKey,
     /// Inserts an event in a transaction that stays open.
     Begin,
     Commit,
@@ -76,7 +78,7 @@ pub enum Action {
     AwaitPruning,
     /// Runs the worker until it has caught up or halted.
     CatchUp,
-    /// Follows the runbook until the worker has caught up.
+    /// Follows the advice of each halt until the worker has caught up.
     Resolve,
 
     InitPublish,
@@ -238,6 +240,12 @@ impl Guess {
                 (Truncate, when(deletes && stream && poison, 15)),
             ]);
         }
+        if schema.has(Trait::Versions) {
+            weights.extend([
+                (RecreateKey, 6 + when(gap, 60)),
+                (DropSlot, when(self.is_caught_up, 30)),
+            ]);
+        }
         weights
     }
 
@@ -349,9 +357,9 @@ impl Step {
 
     fn parse(word: &str) -> Option<Self> {
         let mut parts = word.split(':');
-        let actions = Guess::default().weights(&Schema([Trait::Maintenance].into()));
+        let actions = Guess::default().weights(&Schema(FURTHER_TRAITS.into()));
         Some(Step {
-            action: named(actions, parts.next()?)?,
+            action: named(actions.into_iter().map(|(action, _)| action), parts.next()?)?,
             table: parts.next().unwrap_or("0").parse().ok()?,
             choice: parts.next().unwrap_or("0").parse().ok()?,
             mode: match parts.next() {
@@ -386,7 +394,7 @@ pub struct Plan {
 impl Plan {
     pub fn draw(seed: u64, length: usize) -> Self {
         let mut rng = Rng::with_seed(seed);
-        let schema = Schema::draw(&mut rng, seed >= FIRST_MAINTENANCE_SEED);
+        let schema = Schema::draw(&mut rng, seed / FIRST_MAINTENANCE_SEED % 2 == 1);
         let mut guess = Guess::default();
         // Each history favours some actions, which makes their combinations likely.
         let factors = guess
@@ -442,8 +450,8 @@ impl Plan {
 
     pub fn parse(text: &str) -> Self {
         let (traits, steps) = text.split_once('/').expect("a plan has a slash");
-        let to_trait =
-            |word| named([TRAITS, MAINTENANCE_TRAITS].concat().concat(), word).expect(word);
+        let known = TRAITS.concat().into_iter().map(|(name, _)| name);
+        let to_trait = |word| named(known.clone().chain(FURTHER_TRAITS), word).expect(word);
         let to_step = |word| Step::parse(word).expect(word);
         Plan {
             seed: None,
@@ -474,7 +482,6 @@ impl fmt::Display for Plan {
     }
 }
 
-fn named<T: fmt::Debug>(weighted: Vec<(T, u32)>, name: &str) -> Option<T> {
-    let mut values = weighted.into_iter().map(|(value, _)| value);
+fn named<T: fmt::Debug>(mut values: impl Iterator<Item = T>, name: &str) -> Option<T> {
     values.find(|value| format!("{value:?}") == name)
 }

@@ -13,6 +13,8 @@ pub enum Trait {
     Sequences,
     /// An event's id is its number among the events of its key.
     Revisions,
+    /// That number is in a column without an index, and starts again when the key is created again.
+    Versions,
     TwoTables,
     TopicPerTable,
     TopicByColumn,
@@ -33,6 +35,7 @@ pub enum Trait {
     ContinuousVerification,
     /// The steps include the database work that accompanies a lost slot.
     Maintenance,
+    /// The topics are compacted, and the version or a numeric id orders the events of a key.
     Compacted,
 }
 
@@ -58,9 +61,8 @@ pub const TRAITS: &[&[(Trait, u32)]] = &[
     &[(Trait::ContinuousVerification, 10)],
 ];
 
-/// The further groups of the histories with database work.
-pub const MAINTENANCE_TRAITS: &[&[(Trait, u32)]] =
-    &[&[(Trait::Maintenance, 100)], &[(Trait::Compacted, 25)]];
+/// The traits that [`Schema::draw`] adds to those.
+pub const FURTHER_TRAITS: [Trait; 3] = [Trait::Maintenance, Trait::Compacted, Trait::Versions];
 
 pub const TABLES: [usize; 2] = [0, 1];
 
@@ -70,8 +72,18 @@ pub struct Schema(pub BTreeSet<Trait>);
 impl Schema {
     pub fn draw(rng: &mut Rng, has_maintenance: bool) -> Self {
         let draw = |group: &&[(Trait, u32)]| pick(group.iter().copied(), rng.u32(..100));
-        let further = MAINTENANCE_TRAITS.iter().filter(|_| has_maintenance);
-        Schema(TRAITS.iter().chain(further).filter_map(draw).collect())
+        let mut traits = BTreeSet::from_iter(TRAITS.iter().filter_map(draw));
+        traits.extend(has_maintenance.then_some(Trait::Maintenance));
+        // With a generator of its own, this choice does not change the steps of the other histories.
+        let mut rng = rng.clone().fork();
+        if rng.u32(..100) < 25 {
+            traits.insert(Trait::Compacted);
+            if rng.u32(..100) < 35 {
+                traits.retain(|it| !matches!(it, Trait::Sequences | Trait::Revisions));
+                traits.insert(Trait::Versions);
+            }
+        }
+        Schema(traits)
     }
 
     pub fn has(&self, wanted: Trait) -> bool {
@@ -106,6 +118,17 @@ impl Schema {
         1 + usize::from(self.has(Trait::TopicPerTable) || self.has(Trait::TopicByColumn))
     }
 
+    fn order_column(&self) -> &'static str {
+        let has_numbers = self.has(Trait::Sequences) || self.has(Trait::Revisions);
+        if self.has(Trait::Versions) {
+            "version"
+        } else if self.has(Trait::Compacted) && has_numbers {
+            "id"
+        } else {
+            "created_at"
+        }
+    }
+
     pub fn create_table(&self, table: usize) -> String {
         let (id, key) = if self.has(Trait::Sequences) {
             ("bigserial", "id")
@@ -116,7 +139,7 @@ impl Schema {
         };
         let columns = format!(
             "id {id}, kind int NOT NULL, key text NOT NULL, payload text NOT NULL, draft boolean NOT NULL,
-             note int NOT NULL DEFAULT 0, period int NOT NULL, published_at timestamptz,
+             note int NOT NULL DEFAULT 0, period int NOT NULL, version bigint NOT NULL, published_at timestamptz,
              created_at timestamptz NOT NULL DEFAULT clock_timestamp()"
         );
         if self.has(Trait::Partitions) {
@@ -176,6 +199,7 @@ impl Schema {
              reconnect_max_ms = 500
              shutdown_timeout_ms = 2000\n"
         );
+        let order = self.order_column();
         for table in tables {
             let topic = if self.has(Trait::TopicByColumn) {
                 "{kind}".to_owned()
@@ -189,7 +213,7 @@ impl Schema {
                  id = 'id'
                  key = 'key'
                  headers = []
-                 order = 'created_at'
+                 order = '{order}'
                  other_rows = {row_filter}
                  {on_poison}\n"
             );

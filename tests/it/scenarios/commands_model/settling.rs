@@ -1,13 +1,10 @@
-//! Follows the runbook, and checks that the installation then makes progress.
+//! Ends the faults, and checks that the installation then makes progress.
 
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-
 use super::history::History;
 use super::ledger::{Event, Promise, Record, Row, Verdict, Violation};
-use super::plan::Action::{self, *};
-use super::plan::Step;
+use super::plan::Action::*;
 use super::schema::Trait;
 use super::topics::LIMIT_BYTES;
 use crate::support::{poll, worker};
@@ -16,36 +13,6 @@ use crate::support::{poll, worker};
 const DEADLINE: Duration = Duration::from_secs(240);
 
 impl History<'_> {
-    /// Sets up a stream if there is none, and resolves the worker's refusals as the runbook says.
-    pub fn resolve(&mut self) -> Verdict {
-        if self.position().is_none() {
-            self.take_plain(if self.has_pollers {
-                Cutover
-            } else {
-                InitFromNow
-            })?;
-        }
-        let mut tried = Vec::new();
-        for _ in 0..6 {
-            let refusal = self.catch_up().unwrap_or_default();
-            self.judge()?;
-            let remedies: &[Action] = match refusal["refusal"].as_str() {
-                Some("poison") => &[Skip],
-                Some("gap" | "publication") => &[RecoverSkipping, AcceptGap],
-                Some("fence") => &[Cutover],
-                Some("sealed") => &[Unseal],
-                _ => &[],
-            };
-            let is_new = |action: &&Action| **action == Skip || !tried.contains(*action);
-            let Some(&action) = remedies.iter().find(is_new) else {
-                break;
-            };
-            tried.push(action);
-            self.take_plain(action)?;
-        }
-        Ok(())
-    }
-
     /// Ends the faults, and follows the advice until the worker streams, no alarm remains, and every
     /// delivered row is pruned.
     pub fn settle(&mut self) -> Verdict {
@@ -57,11 +24,13 @@ impl History<'_> {
         }
         let mut rounds = 0;
         let mut follow_advice = |history: &mut Self, tables: &[usize]| {
-            if history.judge_progress(tables).is_ok() {
+            // The rows that were never streamed hinder no progress, but their advice is followed too.
+            let is_owed = rounds == 0 && history.has_problem("not_streamed");
+            if !is_owed && history.judge_progress(tables).is_ok() {
                 return Ok(Ok(()));
             }
             rounds += 1;
-            history.follow_advice(rounds > 2)?;
+            history.attend(rounds > 2)?;
             // The worker leaves some rows to the command, such as those of a rewritten table.
             if !history.schema.has(Trait::WorkerPrunes) || rounds > 10 {
                 history.take_plain(Prune)?;
@@ -113,49 +82,22 @@ impl History<'_> {
         }
     }
 
-    /// Takes the runbook's steps for what `status` reports, and the manual's for the rows that `prune`
-    /// keeps. Rows are released only if `is_late`, and if a fault explains that they are unverified.
-    fn follow_advice(&mut self, is_late: bool) -> Verdict {
-        if self.status().contains("run `outbox-tailer handback` again") {
+    /// Finishes the operator's own work, and follows the advice of `status`.
+    fn attend(&mut self, is_late: bool) -> Verdict {
+        if self.status().contains("`outbox-tailer handback` again") {
             self.take_plain(Handback)?;
         }
         if self.has_pollers && !self.is_cut_over {
             self.take_plain(Cutover)?;
         }
         self.resolve()?;
-        let status = worker::run(&self.config, &["status", "--json"]);
-        let status: Value = serde_json::from_str(&status.stdout).unwrap_or_default();
-        if status["parked_events"].as_u64() > Some(0) {
-            self.take_plain(Retry)?;
-        }
+        // A kept dead letter raises no alarm, and stays until an operator decides.
         if self.schema.has(Trait::KeptDeadLetters) {
             for _ in 0..self.events.iter().filter(|e| e.is_parked).count() {
                 self.take_plain(GiveUp)?;
             }
         }
-        if self.has_not_streamed() {
-            self.take_plain(BackfillNotStreamed)?;
-        }
-        for topic in status["lost_topics"].as_array().into_iter().flatten() {
-            let mut topics = self.topics.iter();
-            let Some(table) = topics.position(|followed| *topic == followed.topic.name) else {
-                continue;
-            };
-            self.take_plain(Backfill)?;
-            self.take(Step {
-                table,
-                ..Step::plain(AcceptLostTopic)
-            })?;
-        }
-        let has_cause = self.may_raise_alarm || self.events.iter().any(Event::is_promoted);
-        let has_missed = self.events.iter().any(|e| e.promise == Promise::Missed);
-        if (has_cause || has_missed) && self.status().starts_with("INCOMPLETE") {
-            self.take_plain(Repair)?;
-            if has_cause && is_late {
-                self.take_plain(Release)?;
-            }
-        }
-        Ok(())
+        self.resolve_alarms(is_late)
     }
 
     /// Checks that nothing is left to do for the rows of these tables.
