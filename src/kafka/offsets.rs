@@ -15,7 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// The pause between two saves of offsets grows with their number, which limits the rows per second.
+/// A command's pause between two saves of offsets grows with their number, which limits the rows per second.
 const STORE_PAUSE_PER_PARTITION: Duration = Duration::from_millis(20);
 const STORE_PAUSE_MIN: Duration = Duration::from_secs(1);
 const STORE_PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -100,6 +100,8 @@ struct TrackedPartition {
 #[derive(Debug, Default)]
 pub(crate) struct UnstoredOffsets {
     pub ends: PartitionOffsets,
+    /// The offsets that the database is thought to have for the partitions in `ends`.
+    pub replaced: PartitionOffsets,
     /// The topics that have lost records, each with its number of losses so far.
     pub lost: BTreeMap<String, u64>,
 }
@@ -235,6 +237,9 @@ impl AcknowledgedOffsets {
                 _ => 0,
             });
             if !ends.is_empty() {
+                let mut replaced = topic.ends(|known| known.stored);
+                replaced.retain(|partition, _| ends.contains_key(partition));
+                unstored.replaced.insert(topic.name.clone(), replaced);
                 unstored.ends.insert(topic.name.clone(), ends);
             }
         }
@@ -312,6 +317,7 @@ mod tests {
         assert!(!offsets.is_urgent());
         offsets.acknowledged("a", 1, 0);
         assert!(offsets.is_urgent());
+        assert_eq!(offsets.unstored().replaced, ends(&[(0, 5)]));
     }
 
     #[test]

@@ -232,7 +232,7 @@ impl NoteAccess {
 pub(crate) async fn store(client: &impl Query, slot: &str, new: &UnstoredOffsets) -> Result<()> {
     let lost = Vec::from_iter(new.lost.keys().map(String::as_str));
     record_losses(client, slot, &lost).await?;
-    marks::store_ends(client, slot, &new.ends).await
+    marks::store_ends(client, slot, new).await
 }
 
 async fn record_losses(client: &impl Query, slot: &str, topics: &[&str]) -> Result<()> {

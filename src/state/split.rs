@@ -153,6 +153,7 @@ impl Split<'_> {
         let offsets = UnstoredOffsets {
             ends: notes.marks,
             lost: notes.lost.into_iter().map(|topic| (topic, 1)).collect(),
+            ..UnstoredOffsets::default()
         };
         match NoteAccess::of(client).await? {
             NoteAccess::Write => lost_topics::store(client, copy, &offsets).await?,

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, timeout};
 
 use crate::config::Config;
 use crate::core::fallback::ServerProgress;
@@ -40,6 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// this, up to the maximum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// How long the end of a session waits for its last offsets to be stored.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request to the position writer. The session has at most one of each kind outstanding.
 pub(super) enum Request {
@@ -91,7 +93,7 @@ pub(super) struct PositionWriter {
 
 impl PositionWriter {
     /// Spawns the task, which ends when the SQL session closes, at the first error, or when the
-    /// writer is dropped.
+    /// writer is finished or dropped.
     ///
     /// Set `has_pollers` if the outbox is shared with pollers, so that the task promptly notices
     /// when `handback` takes the row.
@@ -122,7 +124,8 @@ impl PositionWriter {
                 let result = tokio::select! {
                     ended = task.connection.sql.closed() => Err(ended),
                     request = incoming.recv() => match request {
-                        None => return,
+                        None if outgoing.is_closed() => return,
+                        None => return task.store_offsets().await,
                         Some(request) => task.answer(request).await.map(Some),
                     },
                     _ = polls.tick() => task.poll().await,
@@ -137,10 +140,10 @@ impl PositionWriter {
                 }
                 if task.store.confirmed > before {
                     checks.reset();
-                    (task
-                        .watermarks
-                        .record(&task.connection, task.store.confirmed))
-                    .await;
+                    if task.watermarks.is_due(task.store.confirmed) {
+                        task.store_offsets().await;
+                        task.watermarks.record(&task.connection).await;
+                    }
                     task.store.waiters.record(&task.connection).await;
                 }
             }
@@ -153,6 +156,14 @@ impl PositionWriter {
             window_events: worker.window_events,
             window_bytes: worker.window_bytes as u64,
         })
+    }
+
+    /// Lets the task store the last offsets, and waits briefly for its end. Call this while the
+    /// session still has the slot, because commands that delete the offsets wait for its release.
+    pub(super) async fn finish(mut self) {
+        drop(self.requests);
+        let ended = async { while self.results.recv().await.is_some() {} };
+        let _ = timeout(FINISH_TIMEOUT, ended).await;
     }
 
     pub(super) fn request(&self, request: Request) {
@@ -207,7 +218,7 @@ impl WriterTask {
         Ok(match request {
             Request::Advance(advance, quarantined) => {
                 connection
-                    .in_time(self.notes.store_offsets(connection))
+                    .in_time(self.notes.store_urgent(connection))
                     .await?;
                 match store.advance(connection, advance, &quarantined).await? {
                     None => WriterEvent::Committed {
@@ -233,6 +244,12 @@ impl WriterTask {
                 WriterEvent::TablesKnown
             }
         })
+    }
+
+    async fn store_offsets(&mut self) {
+        let connection = &self.connection;
+        // If the connection is dead, the next statement reports that.
+        let _ = connection.in_time(self.notes.store_all(connection)).await;
     }
 
     /// Does the periodic work, and returns the first reason to restart the session that it finds.

@@ -74,6 +74,7 @@ impl Session {
         let Session {
             mut state,
             pipeline,
+            position_writer,
             transactions,
             ..
         } = self;
@@ -87,6 +88,9 @@ impl Session {
         outcome.advanced = state.flush.position() > before;
         outcome.conclude(&state, counters.unacknowledged.blocked_event(&state));
         counters.tick(&mut state);
+        if !producer.offsets().unstored().is_empty() {
+            position_writer.finish().await;
+        }
         // The stream ends first, so that another worker can have the slot.
         source.close(&state, carry).await;
         if outcome.error.is_some() || outcome.undelivered > 0 {

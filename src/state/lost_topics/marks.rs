@@ -10,7 +10,7 @@ use tokio_postgres::types::Json;
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::kafka::offsets::last_records::{LastRecord, LastRecords};
-use crate::kafka::offsets::{PartitionOffsets, raise};
+use crate::kafka::offsets::{PartitionOffsets, UnstoredOffsets, raise};
 use crate::postgres::Query;
 use crate::state::notes::NoteKind;
 
@@ -52,27 +52,45 @@ fn parse(note: &str) -> Option<(&str, i32, i64)> {
 }
 
 /// Stores end offsets in one statement. It keeps a higher one that another publisher has stored.
+///
+/// It deletes the replaced notes by their names, because the index serves a prefix only in collation
+/// `C`, and then visits every dead note. The table is scanned only if one of them is not there.
 pub(super) async fn store_ends(
     client: &impl Query,
     slot: &str,
-    ends: &PartitionOffsets,
+    new: &UnstoredOffsets,
 ) -> Result<()> {
-    if ends.is_empty() {
+    if new.ends.is_empty() {
         return Ok(());
     }
     let sql = format!(
-        "WITH replaced AS (
+        "WITH new AS ({}),
+         replaced AS (DELETE FROM outbox_tailer.watermark WHERE slot = ANY (ARRAY({})) AND lsn = '0/0' RETURNING 1),
+         searched AS (
            DELETE FROM outbox_tailer.watermark
-           WHERE CASE WHEN starts_with(slot, $1) AND lsn = '0/0' THEN split_part(slot, '/', 5)::bigint < ($2::jsonb #>> {PATH})::bigint END)
+           WHERE (SELECT count(*) FROM replaced) < (SELECT count(*) FROM new)
+             AND CASE WHEN starts_with(slot, $1) AND lsn = '0/0' THEN split_part(slot, '/', 5)::bigint < ($2::jsonb #>> {PATH})::bigint END)
          INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
-         SELECT $1 || concat_ws('/', t.key, p.key, p.value), '0/0', '1:1:', 'epoch'
-         FROM jsonb_each($2) t, jsonb_each_text(t.value) p ON CONFLICT DO NOTHING"
+         SELECT name, '0/0', '1:1:', 'epoch' FROM new ON CONFLICT DO NOTHING",
+        names_sql("$2"),
+        names_sql("$3"),
     );
     let (what, prefix) = (
         NoteKind::Offset.what("record"),
         NoteKind::Offset.prefix(slot),
     );
-    client.write(&what, &sql, &[&prefix, &Json(ends)]).await
+    let (ends, replaced) = (Json(&new.ends), Json(&new.replaced));
+    client
+        .write(&what, &sql, &[&prefix, &ends, &replaced])
+        .await
+}
+
+/// Returns a query for the names of the notes of some [`PartitionOffsets`]. `$1` is their prefix.
+fn names_sql(offsets: &str) -> String {
+    format!(
+        "SELECT $1::text || concat_ws('/', t.key, p.key, p.value) AS name
+         FROM jsonb_each({offsets}::jsonb) t, jsonb_each_text(t.value) p"
+    )
 }
 
 /// Replaces the last records of these partitions with other ones, in one statement.

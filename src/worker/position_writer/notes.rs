@@ -18,8 +18,10 @@ use crate::state::notes::BlockedEvent;
 /// The pause after a failed statement, which keeps repeated failures from flooding the server's
 /// log.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// How often the offsets and losses that other processes have stored are read.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// Offsets are stored, and those of other processes are read, at `worker.watermark_interval`, within
+/// these limits. Each store leaves a dead row for each active partition, which an old snapshot keeps.
+const INTERVAL_MIN: Duration = Duration::from_secs(5);
+const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// What the session and its [`NoteWriter`] share.
 #[derive(Default)]
@@ -36,8 +38,8 @@ pub(crate) struct NoteWriter {
     config: Config,
     tables: Vec<TableConfig>,
     offsets: Arc<AcknowledgedOffsets>,
-    /// When offsets that are not urgent may be stored again.
-    next_store: Instant,
+    interval: Duration,
+    stored: Instant,
     reloaded: Instant,
     notes: Arc<Mutex<SessionNotes>>,
     stored_blocked: Option<BlockedEvent>,
@@ -64,7 +66,8 @@ impl NoteWriter {
             config: config.clone(),
             tables,
             offsets: producer.offsets(),
-            next_store: Instant::now(),
+            interval: (config.worker.watermark_interval).clamp(INTERVAL_MIN, INTERVAL_MAX),
+            stored: Instant::now(),
             reloaded: Instant::now(),
             notes,
             stored_blocked: None,
@@ -72,11 +75,20 @@ impl NoteWriter {
         }
     }
 
-    /// Stores new offsets and losses. Call this before the position moves, so that every partition
-    /// published to before it has a stored offset.
-    pub(super) async fn store_offsets(&mut self, connection: &Connection) {
+    /// Stores losses, and the offsets if a partition has none yet. Call this before the position
+    /// moves, so that every partition published to before it has a stored offset.
+    pub(super) async fn store_urgent(&mut self, connection: &Connection) {
+        self.store(connection, false).await;
+    }
+
+    /// Stores all new offsets and losses.
+    pub(super) async fn store_all(&mut self, connection: &Connection) {
+        self.store(connection, true).await;
+    }
+
+    async fn store(&mut self, connection: &Connection, is_due: bool) {
         if !self.is_pausing()
-            && let Err(e) = self.try_store_offsets(connection).await
+            && let Err(e) = self.try_store(connection, is_due).await
         {
             self.failed(&e);
         }
@@ -106,9 +118,9 @@ impl NoteWriter {
         }
     }
 
-    async fn try_store_offsets(&mut self, connection: &Connection) -> Result<()> {
+    async fn try_store(&mut self, connection: &Connection, is_due: bool) -> Result<()> {
         let (client, slot) = (connection.client(), &connection.slot);
-        if Instant::now() >= self.next_store || self.offsets.is_urgent() {
+        if is_due || self.offsets.is_urgent() {
             let new = self.offsets.unstored();
             let stored = lost_topics::store(client, slot, &new).await;
             for topic in new.lost.keys() {
@@ -119,7 +131,7 @@ impl NoteWriter {
             stored?;
             self.offsets.stored(&new);
             if !new.is_empty() {
-                self.next_store = Instant::now() + new.pause();
+                self.stored = Instant::now();
             }
         }
         let events = self.notes.lock().expired;
@@ -145,8 +157,9 @@ impl NoteWriter {
 
     async fn try_refresh(&mut self, connection: &Connection) -> Result<bool> {
         let (client, slot) = (connection.client(), &connection.slot);
-        self.try_store_offsets(connection).await?;
-        if self.reloaded.elapsed() >= RELOAD_INTERVAL || !self.notes.lock().lost.is_empty() {
+        let is_due = self.stored.elapsed() >= self.interval;
+        self.try_store(connection, is_due).await?;
+        if self.reloaded.elapsed() >= self.interval || !self.notes.lock().lost.is_empty() {
             self.reload(connection).await?;
         }
         let blocked = self.notes.lock().blocked.clone();

@@ -22,16 +22,14 @@ impl Watermarks {
         }
     }
 
-    /// Records a watermark once the position has passed the previous one.
-    ///
-    /// Streaming does not depend on watermarks, so a failure is logged once and retried later.
-    pub(super) async fn record(&mut self, connection: &Connection, position: Lsn) {
-        if self
-            .last
-            .is_some_and(|(lsn, at)| position < lsn || at.elapsed() < self.interval)
-        {
-            return;
-        }
+    /// Returns whether the interval is over, and the position has passed the previous watermark.
+    pub(super) fn is_due(&self, position: Lsn) -> bool {
+        self.last
+            .is_none_or(|(lsn, at)| position >= lsn && at.elapsed() >= self.interval)
+    }
+
+    /// Records a watermark. Streaming does not depend on it, so a failure is logged once and retried later.
+    pub(super) async fn record(&mut self, connection: &Connection) {
         let asked = Instant::now();
         let db = connection.to("record a watermark");
         let lsn = db

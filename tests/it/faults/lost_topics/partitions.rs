@@ -96,6 +96,20 @@ fn an_idle_worker_stores_its_last_offsets_and_notices_a_short_partition() {
 }
 
 #[apply(test)]
+fn offsets_are_stored_when_the_session_ends() {
+    let mut env = losing();
+    env.configure(set().worker(""));
+    env.init();
+    let mut worker = env.start_and_deliver(3);
+    env.insert(BUSY, 2);
+    env.wait_confirmed();
+    worker.stop();
+    let ends =
+        "SELECT split_part(slot, '/', 5) FROM outbox_tailer.watermark WHERE slot LIKE '%/offset/%'";
+    assert_eq!(env.texts::<Vec<String>>(ends), ["5"]);
+}
+
+#[apply(test)]
 fn a_command_notices_the_loss_before_it_refills_the_partition() {
     let mut env = losing();
     env.init();
