@@ -1,18 +1,21 @@
 //! The result of the worker's last attempt to prune, as a [note](super::notes) for `status` and the metrics.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use strum::{IntoStaticStr, VariantArray};
 use tokio_postgres::Client;
 
-use super::notes::NoteKind;
+use super::{notes::NoteKind, watermark};
+use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Result;
-use crate::postgres::{Query, encoding::storable_json};
+use crate::postgres::{Query, encoding::storable_json, time::now_ms};
 
 const RESULT: &str = "result";
 const WITHOUT_RECORD: &str = "without_record";
+const SKIPPED_BACKLOGS: &str = "skipped_backlogs";
 /// A reason is truncated to this length, because a note must fit into an index entry.
 const REASON_CHARACTERS: usize = 300;
 
@@ -45,20 +48,22 @@ impl KeepReason {
         self.into()
     }
 
-    pub(crate) fn describe(self) -> &'static str {
+    pub(crate) fn describe(self) -> Diagnostic {
+        Diagnostic::new(self.cause()).with_steps(self.step())
+    }
+
+    fn cause(self) -> &'static str {
         match self {
             Self::LostTopic => "a topic has lost events",
             Self::OtherSlot => "another replication slot has not confirmed them yet",
-            Self::NotStreamed => "never streamed; run `outbox-tailer backfill --not-streamed`",
+            Self::NotStreamed => "never streamed",
             Self::Skipped => "skipped, or replaced by a dead letter without the payload",
-            Self::Parked => "parked; `outbox-tailer parked` lists them",
+            Self::Parked => "parked",
             Self::Undelivered => "left to the pollers, or without an id",
-            Self::RepeatedId => {
-                "possibly the row of a skipped, parked or never streamed event; run `outbox-tailer verify`"
-            }
-            Self::Unverified => "not found in Kafka; `outbox-tailer unverified` lists them",
+            Self::RepeatedId => "possibly the row of a skipped, parked or never streamed event",
+            Self::Unverified => "not found in Kafka",
             Self::UnmatchedEntry => {
-                "no row has the id and the key of an event that is missing from Kafka, so any might be its row; once it is resolved, run `outbox-tailer unverified --release`"
+                "no row has the id and the key of an event that is missing from Kafka, so any might be its row"
             }
             Self::AwaitingVerification => "newer than the last verification pass",
             Self::Partition => {
@@ -71,6 +76,22 @@ impl KeepReason {
             Self::Referenced => "referenced by a foreign key",
             Self::Rejected => "the server rejects the DELETE",
         }
+    }
+
+    fn step(self) -> Option<Step> {
+        let list = |subcommand| Step::with("to list them, run", Command::tailer(subcommand));
+        Some(match self {
+            Self::NotStreamed => Step::run(Command::tailer("backfill --not-streamed")),
+            Self::Parked => list("parked"),
+            Self::RepeatedId => Step::run(Command::tailer("verify")),
+            Self::Unverified => list("unverified"),
+            Self::UnmatchedEntry => {
+                let release = Command::tailer("unverified --release");
+                Step::with("once it is resolved, run", release)
+                    .giving_up("lets prune delete what might be its last copy")
+            }
+            _ => return None,
+        })
     }
 }
 
@@ -85,6 +106,11 @@ pub(crate) struct PruningStatus {
     /// The number of events for which implicit passes have found no matching record, without being
     /// able to call them missing.
     pub without_record: u64,
+    /// How often an implicit pass has left its rows unchecked, because they were too many.
+    pub skipped_backlogs: u64,
+    /// The time until the oldest watermark is older than the retention period, unless it is already.
+    /// Only [`Self::read_with_beginning`] sets it.
+    pub begins_in_seconds: Option<u64>,
 }
 
 impl PruningStatus {
@@ -96,14 +122,30 @@ impl PruningStatus {
         }
         let result = notes.get(RESULT);
         let result = result.and_then(|note| serde_json::from_str(note).ok());
-        let without_record = notes.get(WITHOUT_RECORD).and_then(|n| n.parse().ok());
         Ok(Some(PruningStatus {
-            without_record: without_record.unwrap_or(0),
+            without_record: count(&notes, WITHOUT_RECORD),
+            skipped_backlogs: count(&notes, SKIPPED_BACKLOGS),
             ..result.unwrap_or_default()
         }))
     }
 
-    /// Replaces the stored result, except for [`Self::without_record`].
+    /// Works like [`Self::read`], and determines when pruning can begin.
+    pub(crate) async fn read_with_beginning(
+        client: &impl Query,
+        slot: &str,
+        retention: Duration,
+    ) -> Result<Option<Self>> {
+        let times = watermark::times(client, slot).await?;
+        let age_ms = times.first().map_or(0, |(_, at_ms)| now_ms() - at_ms);
+        let left = retention.as_secs_f64() - age_ms as f64 / 1e3;
+        let status = Self::read(client, slot).await?;
+        Ok(status.map(|status| PruningStatus {
+            begins_in_seconds: (left > 0.0).then_some(left.ceil() as u64),
+            ..status
+        }))
+    }
+
+    /// Replaces the stored result, except for the counts that verification adds to.
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
         let shorten = |text: &String| String::from_iter(text.chars().take(REASON_CHARACTERS));
         let [failure, unchecked] =
@@ -118,12 +160,24 @@ impl PruningStatus {
 
 /// Adds to [`PruningStatus::without_record`].
 pub(crate) async fn add_without_record(client: &impl Query, slot: &str, events: u64) -> Result<()> {
-    if events == 0 {
+    add(client, slot, WITHOUT_RECORD, events).await
+}
+
+/// Adds one to [`PruningStatus::skipped_backlogs`].
+pub(crate) async fn add_skipped_backlog(client: &impl Query, slot: &str) -> Result<()> {
+    add(client, slot, SKIPPED_BACKLOGS, 1).await
+}
+
+async fn add(client: &impl Query, slot: &str, name: &str, number: u64) -> Result<()> {
+    if number == 0 {
         return Ok(());
     }
-    let status = PruningStatus::read(client, slot).await?;
-    let count = status.unwrap_or_default().without_record + events;
-    NoteKind::Pruning
-        .write(client, slot, [(WITHOUT_RECORD, count)])
-        .await
+    let notes = NoteKind::Pruning.read(client, slot).await?;
+    let sum = count(&notes, name) + number;
+    NoteKind::Pruning.write(client, slot, [(name, sum)]).await
+}
+
+fn count(notes: &BTreeMap<String, String>, name: &str) -> u64 {
+    let count = notes.get(name).and_then(|count| count.parse().ok());
+    count.unwrap_or(0)
 }

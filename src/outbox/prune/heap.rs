@@ -307,7 +307,7 @@ impl RowPruner<'_> {
             let count = i64::unsigned_abs(group.get("count"));
             let delayed = bool::then_some(group.get("is_delayed"), KeepReason::Delayed);
             if let Some(reason) = delayed.or(keep_reason(&group, "reason")) {
-                self.keep(reason, reason.describe().into(), count);
+                self.keep(reason, reason.describe().to_string(), count);
             } else if let Some(at) = group.get::<_, Option<i32>>("referenced_by") {
                 let why = self.references.0[at as usize].text.clone();
                 self.keep(KeepReason::Referenced, why, count);

@@ -11,7 +11,8 @@ use super::limits::{PruneLimits, PruneReport};
 use super::rules::{RuleContext, Stream, TableRules};
 use super::{comparison, heap};
 use crate::config::{Config, TableConfig};
-use crate::error::{Error, ErrorKind, Result};
+use crate::core::Diagnostic;
+use crate::error::{Destructive, Error, ErrorKind, Result};
 use crate::kafka::offsets::ComparedTopics;
 use crate::output::{Waiter, note};
 use crate::postgres::catalog::descriptor::Descriptor;
@@ -287,10 +288,10 @@ impl Slots {
             if has_table(&stream.state.row.descriptor) {
                 streams.push(stream);
                 // Only the other slot's configuration knows which of its tables publish to the topic.
-                blocks.extend(lost.iter().map(|topic| (KeepReason::LostTopic, format!(
-                    "topic {topic} has lost events of replication slot {}, which streams this table too; with its configuration, republish them if they are needed, and run `outbox-tailer init --accept-lost-topic`",
-                    stream.state.slot
-                ))));
+                for topic in lost {
+                    let why = describe_other_loss(topic, &stream.state.slot);
+                    blocks.push((KeepReason::LostTopic, why.to_string()));
+                }
             }
         }
         for (slot, _) in self.unusable.iter().filter(|(_, tables)| has_table(tables)) {
@@ -304,4 +305,12 @@ impl Slots {
         }
         Ok(rules)
     }
+}
+
+fn describe_other_loss(topic: &str, slot: &str) -> Diagnostic {
+    Diagnostic::new(format!(
+        "topic {topic} has lost events of replication slot {slot}, which streams this table too"
+    ))
+    .with_hint("with that slot's configuration, republish them if they are needed")
+    .with_step(Destructive::AcceptLostTopic(topic).step("after that, with the same configuration"))
 }

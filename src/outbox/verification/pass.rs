@@ -308,6 +308,7 @@ async fn run_locked(
         for table in &mut tables {
             table.skip(previous.verified_before..start.xmax);
         }
+        pruning::add_skipped_backlog(client, slot).await?;
         verification::finish_pass(client, name, &start.finish(row, tables)).await?;
         // The next pass has other rows. A long pause would only let a new backlog grow.
         timer.take();

@@ -170,6 +170,8 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "1 if the last attempt to prune has failed for a table or partition."),
         ("prune_unchecked", known(pruning.map(|pruning| pruning.unchecked.is_some().into())),
             "1 if rows are pruned without comparing them with Kafka, because implicit verification does not work."),
+        ("prune_skipped_backlogs", known(pruning.map(|pruning| pruning.skipped_backlogs)),
+            "Times that implicit verification has left new rows unchecked, because they were too many for one pass."),
         ("prune_events_without_record", known(pruning.map(|pruning| pruning.without_record)),
             "Events for which implicit verification has found no matching record, but which it cannot call missing."),
 

@@ -644,3 +644,24 @@ fn postgresql_14_prunes_too() {
     prune(&env, &[]);
     assert_eq!(stored(&mut env), of_key(&mut env, 2));
 }
+
+#[apply(test)]
+fn status_shows_when_pruning_can_begin_after_the_watermarks_were_copied() {
+    let mut env = calm();
+    env.configure(set().worker(format!("{EAGER}\n[prune]\nretention = '4s'")));
+    let mut worker = delivered(&mut env, 1);
+    eventually("the worker has pruned", || {
+        stored(&mut env).is_empty().then_some(())
+    });
+    worker.stop();
+    assert!(env.status()["pruning"]["begins_in_seconds"].is_null());
+
+    // pg_repack inserts all rows into a new table.
+    env.sql(
+        "CREATE TEMPORARY TABLE copy AS TABLE outbox_tailer.watermark;
+         TRUNCATE outbox_tailer.watermark; INSERT INTO outbox_tailer.watermark TABLE copy",
+    );
+    assert_eq!(env.status()["pruning"]["begins_in_seconds"], 4);
+    let screen = env.run(&["status"]).stdout;
+    assert!(screen.contains("can begin in 4.0 s"), "{screen}");
+}

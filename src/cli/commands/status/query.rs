@@ -273,10 +273,12 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
             .unwrap_or(None)
             .map(|row| row.status)
             .filter(|status| status.is_relevant(config)),
-        pruning: PruningStatus::read(client, name)
-            .await
-            .unwrap_or(None)
-            .filter(|_| config.prune.retention.is_some()),
+        pruning: match config.prune.retention {
+            Some(retention) => PruningStatus::read_with_beginning(client, name, retention)
+                .await
+                .unwrap_or(None),
+            None => None,
+        },
         never_pruned: watermark::check_age(client, config).await.unwrap_or(None),
         topic_notes: TopicNotes::read(client, config, name)
             .await

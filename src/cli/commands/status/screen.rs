@@ -351,6 +351,13 @@ impl StatusReport<'_> {
 }
 
 fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
+    if let Some(left) = status.begins_in_seconds {
+        let why = "when the oldest watermark is older than prune.retention";
+        screen.line(
+            "prune",
+            format!("can begin in {}, {why}", seconds(left as f64)),
+        );
+    }
     if let Some(failure) = &status.failure {
         screen.line("prune", format!("the last attempt has failed: {failure}"));
     }
@@ -358,6 +365,13 @@ fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
         screen.line(
             "prune",
             format!("rows are deleted without comparing them with Kafka: {why}"),
+        );
+    }
+    if status.skipped_backlogs > 0 {
+        let backlogs = counted(status.skipped_backlogs, "large backlog");
+        screen.line(
+            "prune",
+            format!("verification has skipped {backlogs}, whose rows are deleted without comparing them with Kafka"),
         );
     }
     for reason in KeepReason::VARIANTS {
