@@ -2,6 +2,7 @@
 
 pub mod backfill;
 pub mod continuous_verification;
+pub mod footprint;
 pub mod gaps;
 pub mod implicit_verification;
 pub mod locate;

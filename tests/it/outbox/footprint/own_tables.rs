@@ -1,0 +1,95 @@
+//! Counts what the worker writes to its own tables and reads from them, beside an old snapshot.
+
+use std::time::{Duration, Instant};
+
+use super::Setup;
+use crate::support::eventually;
+use crate::support::oracle::Topic;
+use crate::support::servers;
+use crate::support::settings::set;
+use crate::support::test_env::{EVENTS, TestEnv};
+
+const PARTITIONS: i32 = 50;
+const DEAD_ROWS_PER_SECOND_MAX: f64 = 2.0;
+const PAGES_PER_POSITION_WRITE_MAX: f64 = 100.0;
+/// What eight hours leave, at one dead row a second.
+const OLD_DEAD_ROWS: u32 = 8 * 3600;
+
+/// The dead rows and the pages read of our other tables, with their indexes, and the position writes.
+const COUNTERS: &str = "
+    SELECT ARRAY[sum(n_tup_upd + n_tup_del) FILTER (WHERE t.relname <> 'position'),
+                 sum(heap_blks_hit + heap_blks_read + coalesce(idx_blks_hit + idx_blks_read, 0)) FILTER (WHERE t.relname <> 'position'),
+                 sum(n_tup_upd) FILTER (WHERE t.relname = 'position')]::float8[]
+    FROM pg_stat_user_tables t JOIN pg_statio_user_tables USING (relid) WHERE t.schemaname = 'outbox_tailer'";
+
+fn counters(env: &mut TestEnv) -> [f64; 3] {
+    env.value::<Vec<f64>>(COUNTERS).try_into().unwrap()
+}
+
+/// Keeps all partitions active until the worker has recorded this many watermarks, and the
+/// statistics include the last one.
+fn write_until_watermark(env: &mut TestEnv, watermarks: i64) {
+    let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+                  SELECT (random() * 1e12)::bigint, 1, 'T', '1' FROM generate_series(1, 5)";
+    // These reads are counted too, and the index keeps them small.
+    let recorded = format!(
+        "SELECT count(*) >= {watermarks} FROM outbox_tailer.watermark WHERE slot = '{}'",
+        env.slot
+    );
+    eventually("a watermark is recorded", || {
+        env.sql(insert);
+        env.value::<bool>(&recorded).then_some(())
+    });
+    // One session writes both, and reports its statistics at most once a second.
+    let [.., writes] = counters(env);
+    eventually("the statistics are current", || {
+        env.sql(insert);
+        (counters(env)[2] >= writes + 25.0).then_some(())
+    });
+}
+
+/// This takes a minute, because that is the default interval of all periodic work. Explicit
+/// verification writes the same rows as implicit verification.
+#[apply(test)]
+fn few_rows_die_and_few_pages_are_read_beside_an_old_snapshot() {
+    let mut env = TestEnv::on(
+        servers::short_transaction_postgres(),
+        servers::shared_kafka(),
+    );
+    env.exempt(EVENTS, "checking fifty partitions would only add load");
+    env.topic.delete();
+    let name = format!("{}_wide", env.database);
+    env.topic = Topic::create(&env.brokers, &name, PARTITIONS, &[]);
+    env.configure(set().worker(Setup::Implicit.sections("7d")));
+    super::init(&mut env);
+
+    let mut dump = env.connect();
+    let snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1";
+    dump.batch_execute(snapshot).unwrap();
+    env.sql(&format!(
+        "INSERT INTO outbox_tailer.watermark
+         SELECT format('{}/offset/{name}/%s/%s', n % {PARTITIONS}, n), '0/0', '1:1:', 'epoch' FROM generate_series(1, {OLD_DEAD_ROWS}) n",
+        env.slot
+    ));
+    env.sql("DELETE FROM outbox_tailer.watermark WHERE slot LIKE '%/offset/%'");
+    env.sql("ANALYZE outbox_tailer.watermark; SELECT pg_stat_force_next_flush()");
+    env.sql("SET enable_seqscan = off");
+
+    let mut worker = env.start_streaming();
+    env.insert_many(1, 1000);
+    write_until_watermark(&mut env, 1);
+    let (began, before) = (Instant::now(), counters(&mut env));
+    write_until_watermark(&mut env, 2);
+    let (elapsed, after) = (began.elapsed(), counters(&mut env));
+    worker.stop();
+
+    let [dead_rows, pages, writes] = [0, 1, 2].map(|at| after[at] - before[at]);
+    let seconds = elapsed.max(Duration::from_secs(60)).as_secs_f64();
+    let dead_rows = dead_rows / seconds;
+    // A higher rate would have left a larger table.
+    let pages = pages / writes * dead_rows.max(1.0);
+    println!("{dead_rows:.2} dead rows a second, {pages:.1} pages for each of {writes} writes");
+    assert!(dead_rows > 0.5, "the offsets were not stored: {dead_rows}");
+    assert!(dead_rows <= DEAD_ROWS_PER_SECOND_MAX, "{dead_rows}");
+    assert!(pages <= PAGES_PER_POSITION_WRITE_MAX, "{pages}");
+}
