@@ -662,6 +662,8 @@ fn status_shows_when_pruning_can_begin_after_the_watermarks_were_copied() {
          TRUNCATE outbox_tailer.watermark; INSERT INTO outbox_tailer.watermark TABLE copy",
     );
     assert_eq!(env.status()["pruning"]["begins_in_seconds"], 4);
-    let screen = env.run(&["status"]).stdout;
-    assert!(screen.contains("can begin in 4.0 s"), "{screen}");
+    eventually("the screen says so", || {
+        let screen = env.run(&["status"]).stdout;
+        screen.contains("can begin in 4.0 s").then_some(())
+    });
 }

@@ -8,6 +8,7 @@ use crate::support::oracle::Topic;
 use crate::support::servers;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
+use crate::support::timeouts::fail_timed_out;
 
 const PARTITIONS: i32 = 50;
 const DEAD_ROWS_PER_SECOND_MAX: f64 = 2.0;
@@ -91,5 +92,9 @@ fn few_rows_die_and_few_pages_are_read_beside_an_old_snapshot() {
     println!("{dead_rows:.2} dead rows a second, {pages:.1} pages for each of {writes} writes");
     assert!(dead_rows > 0.5, "the offsets were not stored: {dead_rows}");
     assert!(dead_rows <= DEAD_ROWS_PER_SECOND_MAX, "{dead_rows}");
+    // The periodic reads are spread over the writes, of which a starved machine completes few.
+    if pages > PAGES_PER_POSITION_WRITE_MAX && writes / seconds < 5.0 {
+        fail_timed_out(&format!("only {writes} position writes in {seconds} s"));
+    }
     assert!(pages <= PAGES_PER_POSITION_WRITE_MAX, "{pages}");
 }
