@@ -265,12 +265,6 @@ impl Error {
         self
     }
 
-    /// Attaches a command that the last step mentions.
-    pub(crate) fn suggesting(mut self, command: Command) -> Self {
-        *self.diagnostic = self.diagnostic.suggesting(command);
-        self
-    }
-
     /// Adds the last hint; see [`Destructive::suggest`].
     pub(crate) fn or_give_up(mut self, condition: &str, how: Destructive<'_>) -> Self {
         *self.diagnostic = how.suggest(*self.diagnostic, condition);

@@ -20,7 +20,7 @@ use crate::setup::trigger::{
     check_ownership_column, has_cutover_trigger, is_outdated, overwritten_delayed_values,
 };
 use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
-use crate::state::ownership::{HELD_BACK, OwnerColumn, Ownership, POLLERS_COLUMN};
+use crate::state::ownership::{OwnerColumn, Ownership, POLLERS_COLUMN, held_back};
 use crate::state::tables;
 
 /// Reports table patterns that match nothing, and matching tables that are not streamed yet.
@@ -318,7 +318,7 @@ pub(super) async fn cutover_trigger(
     if phase == Some(Returning) || (phase == Some(Returned) && has_slot) {
         server.report(
             Fault::HandbackUnfinished,
-            HELD_BACK,
+            held_back(),
             "a completed handback, so that the pollers deliver new events",
             Step::run(Command::tailer("handback")),
         );

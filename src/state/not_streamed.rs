@@ -20,9 +20,6 @@ use crate::postgres::catalog::event::{EventSql, output};
 const READ: &str = "read outbox_tailer.not_streamed";
 const UPDATE: &str = "update outbox_tailer.not_streamed";
 
-/// The hint that accompanies any message about events that were not streamed.
-pub(crate) const HINT: &str = "run `outbox-tailer backfill --not-streamed` to publish those that are still in the outbox table";
-
 /// Returns the step that accompanies any message about events that were not streamed.
 pub(crate) fn remedy() -> Step {
     Step::run(Command::tailer("backfill --not-streamed")).followed_by(
@@ -120,7 +117,8 @@ pub(crate) async fn require_writable(client: &impl Query) -> Result<()> {
 pub(crate) fn announcement(rows: u64) -> String {
     let rows = counted_as(rows, "row that is", "rows that are");
     format!(
-        "{rows} already in the outbox table will not be published (recorded in outbox_tailer.not_streamed); {HINT}"
+        "{rows} already in the outbox table will not be published (recorded in outbox_tailer.not_streamed); {}",
+        remedy().text()
     )
 }
 

@@ -26,7 +26,10 @@ use std::collections::BTreeMap;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 use crate::config::TableConfig;
+use crate::core::Diagnostic;
+use crate::core::Step;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED, SharedOwnership};
+use crate::core::quote::Command;
 use crate::core::{Lsn, Source, plural::counted};
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, table_parameters};
@@ -54,7 +57,11 @@ pub(crate) enum OwnershipPhase {
 
 /// The warning that the worker, `status` and `check` show during a handback, since an interrupted
 /// one leaves events held.
-pub(crate) const HELD_BACK: &str = "new events are held back until the handback finishes; run `outbox-tailer handback` again unless it is still running";
+pub(crate) fn held_back() -> Diagnostic {
+    let handback = Step::run(Command::tailer("handback"));
+    Diagnostic::new("new events are held back until the handback finishes")
+        .with_step(handback.followed_by(" again unless it is still running"))
+}
 
 /// The cutover state of a slot's tables, as stored in `outbox_tailer.ownership`. All its tables
 /// change phase together.

@@ -21,8 +21,8 @@ use crate::core::{Diagnostic, quote};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::ClusterMetadata;
 use crate::output::{Report, bytes, print_verbatim, seconds, visible};
-use crate::state::ownership::HELD_BACK;
 use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning};
+use crate::state::ownership::held_back;
 
 /// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;
@@ -457,11 +457,11 @@ impl<'a> StatusReport<'a> {
         let behind = lag.map_or("lag unknown".to_owned(), |lag| seconds(lag) + " behind");
         let time_left = self.time_left(LOST_SOON_SECONDS);
         let danger = match (server.phase, sample.wal_status()) {
-            (Some(Returning | Returned), _) => Some(HELD_BACK),
+            (Some(Returning | Returned), _) => Some(held_back().to_string()),
             (_, Some("unreserved")) => Some(
-                "the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs",
+                "the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs".to_owned(),
             ),
-            _ => time_left.as_deref(),
+            _ => time_left,
         };
         if let Some(danger) = danger {
             return (Lagging, format!("{danger}; {behind}, {activity}"));

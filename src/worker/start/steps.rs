@@ -29,7 +29,7 @@ use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStre
 use crate::setup::trigger::overwritten_delayed_values;
 use crate::state::consistent_point;
 use crate::state::diagnosis::{self, StartProblem};
-use crate::state::ownership::{HELD_BACK, Ownership, OwnershipPhase};
+use crate::state::ownership::{Ownership, OwnershipPhase, held_back};
 use crate::state::parked::ParkedStore;
 use crate::state::position::{self, PositionRow};
 use crate::state::snapshot::{self, StateSnapshot};
@@ -226,7 +226,7 @@ impl<'a> Steps<'a> {
         if let Some(ownership) = &mut ownership {
             ownership.allows_stream(client).await?;
             match ownership.phase {
-                OwnershipPhase::Returning => tracing::warn!("{HELD_BACK}"),
+                OwnershipPhase::Returning => tracing::warn!("{}", held_back()),
                 OwnershipPhase::Draining => ownership.take_over(client).await?,
                 _ => {}
             }

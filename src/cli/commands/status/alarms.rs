@@ -4,6 +4,7 @@ use super::StatusLevel::{self, Fine, Incomplete, Waiting};
 use super::StatusReport;
 use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
 use crate::error::Destructive;
+use crate::state::ownership::{self, OwnershipPhase::Returned, OwnershipPhase::Returning};
 use crate::state::{lost_topics, not_streamed, tables};
 
 pub(super) struct Alarm {
@@ -32,6 +33,10 @@ impl StatusReport<'_> {
                 diagnostic,
             });
         };
+        if matches!(server.phase, Some(Returning | Returned)) && server.slot().is_some() {
+            // The summary begins with it.
+            add("handback", Fine, None, ownership::held_back());
+        }
         if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
             add(
                 "unstreamed_tables",
