@@ -687,7 +687,7 @@ fn an_event_that_bypassed_the_trigger_halts_the_worker_until_another_cutover() {
     pay_all(&mut env, 1..4);
     let message = worker.wait_for_refusal("fence");
     assert!(
-        message.contains("run `outbox-tailer cutover` again"),
+        message.contains("rerun `outbox-tailer cutover`"),
         "{message}"
     );
     assert_eq!(env.topic.count(), 20);
