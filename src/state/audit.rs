@@ -58,6 +58,8 @@ pub(crate) enum AuditAction {
     Prune,
     /// `unverified --release` has let `prune` delete rows that could not be verified.
     ReleaseUnverified,
+    /// An operator has run the statement that `backfill --not-streamed` prints for a compacted topic.
+    ReleaseNotStreamed,
     /// `init` has turned continuous verification off.
     StopVerifying,
 }

@@ -9,10 +9,9 @@ use std::fmt;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
 
-use crate::core::Step;
-use crate::core::plural::counted_as;
-use crate::core::quote::Command;
-use crate::core::quote::quoted_identifier;
+use super::audit::AuditAction;
+use crate::core::quote::{self, Command, quoted_identifier};
+use crate::core::{Step, plural::counted_as, step::Role};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
@@ -25,6 +24,18 @@ pub(crate) fn remedy() -> Step {
     Step::run(Command::tailer("backfill --not-streamed")).followed_by(
         " to publish those that are still in the outbox table, which puts them behind newer events and repeats any that the topic has",
     )
+}
+
+/// Returns the step that removes a table's entries, with an audit record that [`count`] subtracts.
+pub(crate) fn release_step(slot: &str, table: u32, name: &str) -> Step {
+    let (slot, action) = (quote::literal(slot), AuditAction::ReleaseNotStreamed.name());
+    let release = Command::sql(&format!(
+        "WITH released AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = {slot} AND table_oid = {table}::oid RETURNING 1) \
+         INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT {slot}, '{action}', jsonb_build_object('rows_not_streamed', -count(*)) FROM released;"
+    ));
+    Step::with(&format!("to release all such rows of {}, run", quote::text(name)), release)
+        .by(Role::TableOwner)
+        .giving_up("lets prune delete them unpublished, except any that verification lists as missing until `outbox-tailer unverified --release`")
 }
 
 /// Counting stops here, so that `status` answers in time.

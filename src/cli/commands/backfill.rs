@@ -17,10 +17,8 @@ use crate::check::{Purpose, hazards, require_privileges};
 use crate::cli::args::BackfillArgs;
 use crate::config::{Config, TableConfig};
 use crate::core::event::{Header, NullKey};
-use crate::core::quote::{self, Command};
-use crate::core::{
-    Lsn, Step, outbox::ColumnName, plural::counted, step::Role, topics::TopicPattern,
-};
+use crate::core::quote;
+use crate::core::{Lsn, outbox::ColumnName, plural::counted, topics::TopicPattern};
 use crate::error::Result;
 use crate::outbox::backfill::rollback::{self, Destination};
 use crate::outbox::backfill::{BackfillCounts, Clearing, omission};
@@ -195,7 +193,8 @@ async fn destinations(
             let is_guarded = args.not_streamed && !args.allow_rollback && !keyless;
             destinations.push(Destination {
                 topics: topics_of_matching_rows(client, ctx.config, topic, from, condition).await?,
-                release: is_guarded.then(|| release_step(ctx.slot_name(), stored)),
+                release: is_guarded
+                    .then(|| not_streamed::release_step(ctx.slot_name(), stored.oid, &stored.name)),
             });
         }
     }
@@ -217,19 +216,6 @@ async fn check_rollback(
         rollback::warn_of_order("the republished events can");
     }
     Ok(())
-}
-
-/// Returns the step that removes a table's entries from `outbox_tailer.not_streamed`.
-fn release_step(slot: &str, table: &StoredTable) -> Step {
-    let delete = Command::sql(&format!(
-        "DELETE FROM outbox_tailer.not_streamed WHERE slot = {} AND table_oid = {}::oid;",
-        quote::literal(slot),
-        table.oid
-    ));
-    let name = quote::text(&table.name);
-    Step::with(&format!("to release all such rows of {name}, run"), delete)
-        .by(Role::TableOwner)
-        .giving_up("lets prune delete them unpublished")
 }
 
 /// Returns the rows of each outbox table that the command-line arguments select.

@@ -389,6 +389,9 @@ fn repair_rolls_a_compacted_key_back_only_on_request_and_warns_once() {
     // Once the rows are released as advised, they are missing until `prune` deletes them.
     let refused = env.assert_usage_error(&["backfill", "--not-streamed"], &["to release"]);
     env.sql(refused.line().split('`').nth(1).unwrap());
+    // A role that may not read the list counts it from the audit records.
+    let counted = "SELECT sum((detail->>'rows_not_streamed')::int) FROM outbox_tailer.audit";
+    assert_eq!(env.value::<i64>(counted), 0);
     let says = ["is compacted", "unverified --release", "--allow-rollback"];
     let refused = env.run_retrying_timeouts(&["repair"]);
     assert!(
