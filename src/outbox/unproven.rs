@@ -13,6 +13,7 @@ use tokio_postgres::Client;
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::state::forks::CLOCK_SKEW;
+use crate::state::watermark::STATISTICS_RESET;
 use crate::state::watermark::Watermark;
 
 /// The newest watermark that the position has passed, which proves that older rows were delivered.
@@ -58,8 +59,7 @@ impl PassedWatermark {
     /// taken. A crash resets them all, including the archiver's.
     pub(crate) fn precedes_statistics(&self) -> String {
         format!(
-            "EXISTS (SELECT FROM pg_stat_archiver a, pg_stat_database d
-                     WHERE d.datname = current_database() AND greatest(a.stats_reset, d.stats_reset) >= {}::timestamptz)",
+            "coalesce(({STATISTICS_RESET}) >= {}::timestamptz, false)",
             escape_literal(&self.watermark.taken_at)
         )
     }

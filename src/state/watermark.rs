@@ -18,6 +18,9 @@ use crate::postgres::{Query, apply, from_row};
 
 const READ: &str = "read the watermarks";
 
+/// A query for the time at which the statistics of this database were last reset.
+pub(crate) const STATISTICS_RESET: &str = "SELECT greatest(a.stats_reset, d.stats_reset) FROM pg_stat_archiver a, pg_stat_database d WHERE d.datname = current_database()";
+
 /// The name of a watermark's [`NoteKind::Origin`] note.
 const NAME_SQL: &str = "(extract(epoch FROM taken_at) * 1000000)::bigint::text";
 
@@ -98,6 +101,20 @@ pub(crate) async fn check_age(client: &impl Query, config: &Config) -> Result<Op
             .with_detail("after 2^32, old rows can appear to be new, so a recovery repeats their expired events, and verification calls them missing")
             .with_hint("set prune.retention")
     }))
+}
+
+/// Returns a transaction id before which the server's statistics are incomplete, if they were reset
+/// while the slot had watermarks. A crash resets them all.
+pub(crate) async fn statistics_since(client: &impl Query, slot: &str) -> Result<Option<i64>> {
+    let sql = format!(
+        "SELECT CASE WHEN min(taken_at) <= min(reset.at) THEN
+                  coalesce(min(pg_snapshot_xmax(snapshot)::text::bigint) FILTER (WHERE taken_at > reset.at),
+                           pg_snapshot_xmax(pg_current_snapshot())::text::bigint) END
+         FROM outbox_tailer.watermark w, ({STATISTICS_RESET}) reset (at) WHERE {}",
+        is_own()
+    );
+    let notes = NoteKind::Origin.prefix(slot);
+    client.one(READ, &sql, &[&slot, &notes]).await
 }
 
 /// Returns the `xmin` and the LSN of a watermark without recording it.

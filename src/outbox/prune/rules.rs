@@ -23,7 +23,7 @@ use crate::state::pruning::KeepReason;
 use crate::state::standing::{Standing, Standings};
 use crate::state::unverified::{self, Listed};
 use crate::state::verification::{VerificationMode, VerificationRow, VerifiedTable};
-use crate::state::watermark::{Watermark, is_older};
+use crate::state::watermark::{Watermark, is_older, statistics_since};
 
 /// A slot that streams some of the tables.
 pub(super) struct Stream {
@@ -101,8 +101,9 @@ pub(super) struct TableRules<'a> {
     /// That every slot has confirmed the row.
     is_confirmed: String,
     standings: Standings,
-    /// Whether an UPDATE can have made a row match a row filter that it did not match when it was inserted.
-    might_match_by_update: bool,
+    /// That an UPDATE can have made the row match a row filter that it did not match when it was
+    /// inserted. `None` if that applies to no row.
+    might_match_by_update: Option<String>,
     /// Whether only verified rows may be deleted.
     is_strict: bool,
     /// The configured slot is the first.
@@ -171,9 +172,15 @@ impl<'a> TableRules<'a> {
             });
         }
         blocks.dedup();
-        let might_match_by_update = !is_strict
-            && filters.has_other_columns(client, table, oid).await?
-            && (had_updates || was_updated(client, oid, context.counted_at).await?);
+        let might_match_by_update =
+            if is_strict || !filters.has_other_columns(client, table, oid).await? {
+                None
+            } else if had_updates || was_updated(client, oid, context.counted_at).await? {
+                Some("true".to_owned())
+            } else {
+                let counted_since = statistics_since(client, &states[0].slot).await?;
+                counted_since.map(|xid| is_older("r", xid))
+            };
         Ok(Some(TableRules {
             table,
             oid,
@@ -192,7 +199,7 @@ impl<'a> TableRules<'a> {
 
     /// Returns whether some rows can be deleted only if their record is found.
     pub(super) fn needs_records(&self) -> bool {
-        self.might_match_by_update || self.slots[0].is_traced != "true"
+        self.might_match_by_update.is_some() || self.slots[0].is_traced != "true"
     }
 
     /// Returns the condition for the rows that the command compares: those that it might delete and
@@ -259,8 +266,9 @@ impl<'a> TableRules<'a> {
                 let condition = format!("NOT {} AND {is_in_doubt}", slot.is_traced);
                 reasons.push(when(&condition, KeepReason::Partition));
             }
-            if self.might_match_by_update {
-                reasons.push(when(&is_in_doubt, KeepReason::RowFilter));
+            if let Some(might_match) = &self.might_match_by_update {
+                let condition = format!("{might_match} AND {is_in_doubt}");
+                reasons.push(when(&condition, KeepReason::RowFilter));
             }
         }
         format!("coalesce({})", reasons.join(", "))

@@ -61,3 +61,8 @@ fn recover_does_not_park_an_event_again_after_its_row_was_updated() {
         "Sequences ExactlyOnce ParkKey / InitFromNow WriteOversized CatchUp DropSlot Update Recover",
     );
 }
+
+#[apply(test)]
+fn a_crash_does_not_hide_from_prune_that_a_row_was_updated_into_the_filter() {
+    check("RowFilter / InitFromNow WriteDraft Write Promote CatchUp Write CatchUp Expire Crash");
+}
