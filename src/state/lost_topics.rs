@@ -190,9 +190,7 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
         let lead = "backfill does not republish dead letters, so their outbox rows are the last copy: list them with";
         Step::with(lead, Command::tailer("parked")).followed_by(" and save those that you need")
     } else {
-        Step::with("republish the events with", Command::tailer("backfill")).followed_by(
-            " if you need them, which puts them behind newer events and repeats those that the topic has",
-        )
+        backfill_step(tables, topic)
     };
     let message = format!(
         "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their outbox rows"
@@ -204,6 +202,25 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
             .with_detail("logical decoding messages have no rows, and cannot be republished");
     }
     Destructive::AcceptLostTopic(topic).suggest(diagnostic.with_step(remedy), "after that")
+}
+
+/// Returns the step that republishes the rows of the tables that publish to `topic`, and no others.
+fn backfill_step(tables: &[TableConfig], topic: &str) -> Step {
+    let is_affected = |table: &&TableConfig| table.prefix.is_none() && publishes_to(table, topic);
+    let (lead, table) = match Vec::from_iter(tables.iter().filter(is_affected))[..] {
+        [] => return Step::new("if you need the events, have the application emit them again"),
+        // The name of a pattern selects no table.
+        [table] if !table.name().contains('*') => {
+            ("if you need the events, republish them with", table.name())
+        }
+        _ => (
+            "if you need the events, republish each table that publishes to this topic with",
+            "TABLE".to_owned(),
+        ),
+    };
+    Step::with(lead, Command::tailer("backfill").option("--table", table)).followed_by(
+        ", which puts the table's rows behind newer events, repeats those that Kafka has, and can roll back the keys of a compacted topic",
+    )
 }
 
 /// What the current role may do with notes.

@@ -39,6 +39,7 @@ use crate::postgres::{CouldNot, Query, use_walsender_search_path};
 use crate::signals::interruptible;
 use crate::state::audit::{self, BackfillCursor, BackfillRun};
 use crate::state::context::Context;
+use crate::state::not_streamed;
 use crate::state::{expired, position};
 
 /// How long one snapshot is used. The limit rises to ten times the time to sort the rows, if that

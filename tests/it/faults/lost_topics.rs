@@ -345,7 +345,11 @@ fn restoring_the_partitions_ends_the_halt_but_not_the_alarm() {
     env.topic.wait_for_count(1);
     worker.wait_for_log(LOST);
     assert_rows_are_kept(&mut env);
-    assert_eq!(status(&env)["problems"][0]["name"], "lost_topic");
+    // The tables of other topics must not be republished.
+    assert_eq!(
+        status(&env)["problems"][0]["steps"][0]["command"],
+        "outbox-tailer backfill --table public.outbox_event"
+    );
     worker.stop();
 }
 

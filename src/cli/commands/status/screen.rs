@@ -19,9 +19,7 @@ use crate::core::plural::{counted, counted_as};
 use crate::error::{Error, ErrorKind};
 use crate::output::{bytes, seconds, visible};
 use crate::state::pruning::{KeepReason, PruningStatus};
-use crate::state::{
-    lost_topics, not_streamed, owed::Owed, tables, verification::VerificationStatus,
-};
+use crate::state::{not_streamed, owed::Owed, tables, verification::VerificationStatus};
 use crate::worker::observe::unix_seconds;
 
 /// A topic's current partition count, and the count that the partitioner uses.
@@ -144,9 +142,8 @@ impl Display for StatusReport<'_> {
             Ok(topics) => self.show_topics(topics, screen),
             Err(e) => screen.line("kafka", e.line()),
         }
-        for topic in &self.lost_topics {
-            let entries = Vec::from_iter(self.config.entries().cloned());
-            screen.line("kafka", lost_topics::describe(&entries, topic));
+        for alarm in self.alarms().iter().filter(|it| it.name == "lost_topic") {
+            screen.line("kafka", &alarm.diagnostic);
         }
         if let Ok(PostgresStatus {
             verification: Some(status),

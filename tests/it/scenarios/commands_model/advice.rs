@@ -146,6 +146,11 @@ impl History<'_> {
         self.log(&format!("advice for {}: {}", problem.name, advice.text));
         match advice.arguments() {
             Some("parked" | "unverified" | "check" | "verify") => return Ok(false),
+            Some("backfill --table TABLE") => {
+                for table in self.streamed.clone() {
+                    self.run_advised(&format!("backfill --table public.t{table}"), advice)?;
+                }
+            }
             Some(arguments) => self.run_advised(arguments, advice)?,
             None if advice.text.contains("limit") => self.take_plain(RaiseLimit)?,
             None if advice.text.contains("attach") => {

@@ -1,7 +1,5 @@
 //! The faults of PostgreSQL and Kafka, and their effect on the ledger.
 
-use std::time::Duration;
-
 use super::history::History;
 use super::ledger::{Backup, Event, Promise, Record, Row, Verdict};
 use super::plan::Action::{self, *};
@@ -9,8 +7,6 @@ use super::topics::LIMIT_BYTES;
 use crate::support::eventually;
 
 const ADVANCE: &str = "pg_replication_slot_advance(slot_name, pg_current_wal_lsn())";
-/// The time within which a running worker stores the offsets that Kafka has acknowledged.
-const OFFSET_PAUSE: Duration = Duration::from_millis(1500);
 
 impl History<'_> {
     pub fn drop_slot(&mut self) {
@@ -83,9 +79,6 @@ impl History<'_> {
 
     /// Takes the step `RecreateTopic` or `TruncateTopic`.
     pub fn lose_records(&mut self, action: Action, topic: usize) -> Verdict {
-        if self.has_worker() {
-            std::thread::sleep(OFFSET_PAUSE); // the manual excuses the records that are newer
-        }
         let was_running = self.stop_worker(Stop);
         self.read_topics(true)?;
         self.judge()?;

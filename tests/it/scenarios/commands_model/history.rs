@@ -348,10 +348,6 @@ impl<'a> History<'a> {
         !worker.logged(text).is_empty()
     }
 
-    pub fn has_worker(&self) -> bool {
-        self.worker.is_some()
-    }
-
     pub fn restart_worker(&mut self) {
         if self.stop_worker(Stop) {
             self.start_worker();

@@ -552,7 +552,11 @@ impl History<'_> {
         let is_unpublished = |e: &Event| e.lsn <= start && e.is_due() && !e.is_parked;
         let is_missing =
             |e: &Event, promise| e.lsn <= start && e.promise == promise && e.is_missing();
-        let is_selected = |e: &Event| !step.is_variant() || e.key == step.key();
+        let is_of_table = |e: &Event| {
+            !command.line.contains("--table")
+                || command.line.contains(&format!("public.t{}", e.table))
+        };
+        let is_selected = |e: &Event| is_of_table(e) && (!step.is_variant() || e.key == step.key());
         match step.action {
             InitPublish | InitFromNow | StartOver => {
                 self.streamed = self.configured.clone();
