@@ -10,9 +10,9 @@ use rdkafka::producer::BaseRecord;
 
 use super::rejections::{Rejection, TimestampAge};
 use super::topics::{TimestampLimit, TopicDescription};
-use crate::core::Diagnostic;
 use crate::core::quote::Command;
 use crate::core::session_state::DeliveryError;
+use crate::core::{Diagnostic, Step};
 
 /// What the messages about one client's rejected records mention, and what it has found out.
 #[derive(Default)]
@@ -26,6 +26,8 @@ pub(super) struct RejectionContext {
     pub untaken: OnceLock<Diagnostic>,
     /// The first topic that has rejected a batch for its size.
     pub too_large_for: OnceLock<String>,
+    /// The remedy for the first record that a topic has rejected for its timestamp.
+    pub timestamp_remedy: OnceLock<Step>,
 }
 
 impl RejectionContext {
@@ -66,7 +68,11 @@ impl RejectionContext {
                 format!("{code}: the topic's {name} is {limit}")
             }
             Rejection::Record => code.to_string(),
-            Rejection::Timestamp => format!("its timestamp is {problem} for the topic, which limits it by {time_limit}"),
+            Rejection::Timestamp => {
+                let raise = || Step::new(format!("raise {time_limit}, then restart the worker"));
+                self.timestamp_remedy.get_or_init(raise);
+                format!("its timestamp is {problem} for the topic's {name}")
+            }
             Rejection::Clock => untaken(
                 Diagnostic::new("Kafka rejected the timestamp of an event as invalid")
                     .with_hint(format!("check the clocks of the worker, the database and the broker, and {time_limit}")),

@@ -17,6 +17,7 @@ use super::producer::{FIXED_PROPERTIES, Producer};
 use super::topics::{ClusterMetadata, DEFAULT_LIMIT_BYTES, TopicDescription};
 use super::{end_txn, metadata, statistics, tools};
 use crate::config::{Config, KafkaConfig};
+use crate::core::Step;
 use crate::core::batches::BatchLimits;
 use crate::core::router::TopicMetadata;
 use crate::error::{Result, blocking};
@@ -224,6 +225,16 @@ impl Producer {
     pub(crate) fn rejected_size(&self) -> Option<(&str, usize)> {
         let topic = self.client.queue().rejections().too_large_for.get()?;
         Some((topic, self.batch_limit(topic)))
+    }
+
+    /// Returns the step that lets a topic accept the timestamp that it has rejected, if one has.
+    pub(crate) fn timestamp_remedy(&self) -> Option<Step> {
+        self.client
+            .queue()
+            .rejections()
+            .timestamp_remedy
+            .get()
+            .cloned()
     }
 }
 

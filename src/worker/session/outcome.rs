@@ -121,7 +121,7 @@ impl SessionOutcome {
                     self.oversized =
                         Oversized::new(&event, rejected_size.map(|(topic, _)| topic), bytes);
                 }
-                from_relay_error(RelayError::Poison(event))
+                poison_error(&event, producer.timestamp_remedy())
             }
             DeliveryFault::ToSetAside(event) => {
                 status

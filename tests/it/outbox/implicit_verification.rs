@@ -365,6 +365,9 @@ fn a_backlog_beyond_the_limit_is_left_out_and_the_passes_go_on() {
     let mut worker = env.start_streaming();
     worker.wait_for_log("4000001 new rows and 0 new records are too many for one pass");
     assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
+    eventually("status counts the backlog", || {
+        (env.status()["pruning"]["skipped_backlogs"] == 1).then_some(())
+    });
     worker.stop();
 }
 
