@@ -370,7 +370,7 @@ impl RowScan<'_> {
             let age = RowAge {
                 xid,
                 is_rewrite: alterations.is_rewrite(xid),
-                table_has_updates: has_updates,
+                is_copy_or_update: has_updates || alterations.may_be_copy(xid),
             };
             let column_ms = match (&table.timestamp, record.timestamp_ms) {
                 (Time::Column(..), Some(timestamp_ms)) => timestamp_ms,

@@ -28,6 +28,8 @@ pub(crate) struct AlteredColumns {
 pub(crate) struct Alterations {
     /// The transactions that can have rewritten the table or a partition.
     rewrites: BTreeSet<i64>,
+    /// The last transaction that can have filled the table before it replaced another one.
+    filled_until: Option<i64>,
     pub identity: AlteredColumns,
     pub value: AlteredColumns,
     pub headers: AlteredColumns,
@@ -62,6 +64,13 @@ impl Alterations {
         );
         let mut rewrites: Vec<i64> = client.rows(READ, &sql, &[&name]).await?;
         rewrites.extend(altered.iter().map(|(_, xid, _)| xid));
+        // A replacement is filled before it is renamed, and before it joins a publication.
+        let sql = format!(
+            "SELECT max(least({}, {})) FROM pg_class c JOIN pg_publication_rel p ON p.prrelid = c.oid WHERE c.oid = to_regclass($1)",
+            full_xid("c.xmin"),
+            full_xid("p.xmin")
+        );
+        let filled_until = client.one(READ, &sql, &[&name]).await?;
 
         let part = |columns: Vec<&ColumnName>| {
             let containers = columns
@@ -81,6 +90,7 @@ impl Alterations {
         let envelope = table.envelope.iter().map(|(_, column)| column);
         Ok(Alterations {
             rewrites: BTreeSet::from_iter(rewrites),
+            filled_until,
             identity: part(vec![&table.id, &table.key]),
             value: part(envelope.chain([&table.payload]).collect()),
             headers: part(
@@ -96,6 +106,11 @@ impl Alterations {
     /// Returns whether a row with this transaction id can be older than that transaction.
     pub(crate) fn is_rewrite(&self, xid: i64) -> bool {
         self.rewrites.contains(&xid)
+    }
+
+    /// Returns whether a row with this transaction id can have been copied from an earlier table.
+    pub(crate) fn may_be_copy(&self, xid: i64) -> bool {
+        Some(xid) <= self.filled_until
     }
 
     /// Returns whether `columns` can have had other types when a row was published.

@@ -37,13 +37,14 @@ pub(super) struct RowAge {
     pub xid: i64,
     /// Whether that transaction can have rewritten the table.
     pub is_rewrite: bool,
-    pub table_has_updates: bool,
+    /// Whether that transaction can have copied the row from another table, or updated it.
+    pub is_copy_or_update: bool,
 }
 
 impl RowAge {
     /// Returns the transaction that inserted the row, if that is certain.
     pub(super) fn inserted_by(self) -> Option<i64> {
-        (!self.is_rewrite && !self.table_has_updates).then_some(self.xid)
+        (!self.is_rewrite && !self.is_copy_or_update).then_some(self.xid)
     }
 
     /// Returns whether the row can precede a change that applies from transaction `change` on.
@@ -105,11 +106,11 @@ mod tests {
         assert_eq!(if_unpublishable(Verdict::Pending), Verdict::Pending);
     }
 
-    fn age(is_rewrite: bool, table_has_updates: bool) -> RowAge {
+    fn age(is_rewrite: bool, is_copy_or_update: bool) -> RowAge {
         RowAge {
             xid: 10,
             is_rewrite,
-            table_has_updates,
+            is_copy_or_update,
         }
     }
 
