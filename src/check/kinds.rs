@@ -335,7 +335,7 @@ pub(crate) enum Note {
     KeySchema,
     /// Logical decoding messages cannot be recovered or verified.
     MessagesUnrecoverable,
-    /// Nothing has pruned the outbox for 2^31 transactions, so old rows will appear to be new.
+    /// Nothing has pruned the outbox for 2^31 transactions, so old rows will seem new.
     NeverPruned,
     /// Events were left out of the stream, and are recorded in `outbox_tailer.not_streamed`.
     NotStreamed,

@@ -707,7 +707,8 @@ mod tests {
     #[test]
     fn the_workers_advice_to_run_status_is_not_shown() {
         let hint = "see `outbox-tailer status`";
-        let blocked = json!({ "state": "blocked", "reason": format!("stuck; {hint}"), "message": "stuck", "hint": hint });
+        let steps = json!([{ "text": hint, "command": "outbox-tailer status" }]);
+        let blocked = json!({ "state": "blocked", "reason": format!("stuck; {hint}"), "message": "stuck", "hint": hint, "steps": steps });
         let (_, line) = summarize(query::tests::server(KEEPS_UP, Some(1)), blocked);
         assert!(line.starts_with("stuck") && !line.contains(hint), "{line}");
     }

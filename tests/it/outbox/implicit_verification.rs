@@ -1,6 +1,7 @@
 //! Wherever rows are pruned, they are compared with Kafka first, even without `[verify]`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -16,6 +17,7 @@ use crate::support::released::{self, missing as no_release};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::within;
 use crate::support::worker::{Worker, with_program};
 
 /// More records than a pass looks back.
@@ -363,7 +365,11 @@ fn a_backlog_beyond_the_limit_is_left_out_and_the_passes_go_on() {
     );
     miss_event(&mut env);
     let mut worker = env.start_streaming();
-    worker.wait_for_log("4000001 new rows and 0 new records are too many for one pass");
+    // A pass counts the rows while it builds their records, which takes minutes without optimization.
+    let skipped = "4000001 new rows and 0 new records are too many for one pass";
+    within(Duration::from_secs(900), skipped, &mut || {
+        worker.logged(skipped).pop()
+    });
     assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
     eventually("status counts the backlog", || {
         (env.status()["pruning"]["skipped_backlogs"] == 1).then_some(())
