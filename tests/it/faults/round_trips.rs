@@ -9,6 +9,7 @@ use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, END_TXN};
 use crate::support::servers::{Postgres, shared_kafka};
 use crate::support::test_env::TestEnv;
+use crate::support::timeouts::fail_timed_out;
 
 const PARTITIONS: usize = 6;
 /// These fill more than ten reads from the socket.
@@ -56,8 +57,10 @@ fn assert_waiting_events_share_a_transaction(env: TestEnv, events_per_commit: i6
 
     let mut batches = batches.lock().unwrap().clone();
     batches.retain(|count| *count > 0);
-    // One is usual. On a busy machine, a transaction can reach its time limit.
-    assert!(batches.len() <= 3, "{batches:?}");
+    // One is usual. On a busy machine, transactions reach their time limit, so the test is retried alone.
+    if batches.len() > 3 {
+        fail_timed_out(&format!("too many Kafka transactions: {batches:?}"));
+    }
     assert!(
         batches.iter().all(|count| *count <= PARTITIONS),
         "{batches:?}"
