@@ -25,6 +25,9 @@ pub(super) struct Superseded {
     /// By topic, the events for which the topic's cleanup policy or the order is unknown, and
     /// those that come first although they appear to be new.
     pub possible: BTreeMap<String, Vec<Digest>>,
+    /// The events that would be published in revision order, although a later transaction seems to
+    /// have created their key again.
+    pub recreated: Vec<Digest>,
 }
 
 /// The field of [`Superseded`] to which an event belongs.
@@ -40,11 +43,40 @@ type Rank = Option<i64>;
 /// The rows that one key has in one topic.
 #[derive(Default)]
 struct KeyRows {
-    missing: Vec<(Rank, Digest)>,
+    missing: Vec<MissingRow>,
     /// The highest rank of a delivered row, if there is one.
     delivered: Option<Rank>,
     /// The highest rank of a row that the watermark covers.
     acknowledged: Rank,
+}
+
+struct MissingRow {
+    event: Digest,
+    rank: Rank,
+    /// Whether it has the revision with which a key begins.
+    is_first: bool,
+    /// The age of its transaction id.
+    age: i32,
+}
+
+impl KeyRows {
+    /// Returns the rows that follow all delivered ones, if a first revision among them is younger than a later one.
+    fn recreated(&self) -> Option<Vec<Digest>> {
+        let new = Vec::from_iter(
+            self.missing
+                .iter()
+                .filter(|row| Some(row.rank) > self.delivered),
+        );
+        let youngest_first = new
+            .iter()
+            .filter(|row| row.is_first)
+            .map(|row| row.age)
+            .min()?;
+        let is_inverted = new
+            .iter()
+            .any(|row| !row.is_first && row.age > youngest_first);
+        is_inverted.then(|| new.iter().map(|row| row.event).collect())
+    }
 }
 
 impl Superseded {
@@ -82,6 +114,9 @@ impl Superseded {
                 for (topic, of_key) in by_topic {
                     let is_known = is_ordered && topics[&topic].is_compacted.is_some();
                     let acknowledged = of_key.acknowledged;
+                    found
+                        .recreated
+                        .extend(of_key.recreated().unwrap_or_default());
                     found.add(&topic, of_key, |event, rank| {
                         // A revision that was streamed after the watermark exceeds those before it.
                         let may_be_streamed =
@@ -99,12 +134,12 @@ impl Superseded {
             let mut scan = Scan::start(transaction, &sql).await?;
             let (mut key, mut by_topic) = (Vec::new(), HashMap::<_, KeyRows>::new());
             while let Some(row) = scan.next().await? {
-                let row_key = reading::bytes(&row, 3).unwrap_or_default();
+                let row_key = reading::bytes(&row, 5).unwrap_or_default();
                 if row_key != key {
                     judge(std::mem::take(&mut by_topic));
                     key = row_key.to_vec();
                 }
-                let label = rows.labels[at].read(&row, 3);
+                let label = rows.labels[at].read(&row, 5);
                 let Some(label) = label.filter(|label| compacted.contains_key(&label.topic)) else {
                     continue;
                 };
@@ -117,7 +152,12 @@ impl Superseded {
                     (true, _) | (_, Some(Delivery::Delivered)) => {
                         of_key.delivered = of_key.delivered.max(Some(rank));
                     }
-                    (false, Some(_)) => of_key.missing.push((rank, event)),
+                    (false, Some(_)) => of_key.missing.push(MissingRow {
+                        event,
+                        rank,
+                        is_first: row.get(3),
+                        age: row.get(4),
+                    }),
                     (false, None) => {} // it is skipped
                 }
             }
@@ -131,7 +171,7 @@ impl Superseded {
         let Some(delivered) = of_key.delivered else {
             return;
         };
-        for (rank, event) in of_key.missing {
+        for MissingRow { event, rank, .. } in of_key.missing {
             let confidence = match rank.zip(delivered) {
                 Some((rank, delivered)) if rank > delivered => continue,
                 Some((rank, delivered)) if rank < delivered => judge(event, rank),
@@ -148,7 +188,7 @@ impl Superseded {
 }
 
 /// Returns a query for the unproven rows, and the acknowledged ones of their keys, grouped by key.
-/// It selects the digest, the [`Rank`], whether the row is acknowledged, and `label`.
+/// It selects the digest, the [`Rank`], whether the row is acknowledged, the rest of a [`MissingRow`], and `label`.
 fn select(rows: &OutboxRows<'_>, table: &StoredTable, label: &str) -> String {
     let StoredTable { from, key, .. } = table;
     let is_covered = rows.is_covered();
@@ -158,10 +198,16 @@ fn select(rows: &OutboxRows<'_>, table: &StoredTable, label: &str) -> String {
         [] => "-age(r.xmin)".to_owned(),
         _ => table.order.join(", "),
     };
+    let is_first = match &*table.order {
+        [revision] if table.order_source.is_revision() => {
+            format!("({revision}::bigint <= 1) IS TRUE")
+        }
+        _ => "false".to_owned(),
+    };
     let unproven = rows.condition(table);
     format!(
-        "SELECT {}, CASE WHEN num_nulls({order}) = 0 THEN rank() OVER (PARTITION BY {key} ORDER BY {order}) END, {is_acknowledged}, {label}
-         FROM {from} WHERE {key} IN (SELECT {key} FROM {from} WHERE {unproven}) AND ({unproven} OR {is_acknowledged}) ORDER BY 4",
+        "SELECT {}, CASE WHEN num_nulls({order}) = 0 THEN rank() OVER (PARTITION BY {key} ORDER BY {order}) END, {is_acknowledged}, {is_first}, age(r.xmin), {label}
+         FROM {from} WHERE {key} IN (SELECT {key} FROM {from} WHERE {unproven}) AND ({unproven} OR {is_acknowledged}) ORDER BY 6",
         table.standings.event.digest()
     )
 }

@@ -53,6 +53,12 @@ impl Decision<'_, '_> {
                 )
             });
         }
+        self.ask(superseded.recreated, false, |count| {
+            format!(
+                "{} a key that appears to have been deleted and created again: in revision order, the deletion would come last, and a compacted topic would keep it",
+                counted_as(count, "event has", "events have")
+            )
+        });
         self.report_repeats();
         Ok(self.listed)
     }

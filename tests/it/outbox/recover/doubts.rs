@@ -240,6 +240,28 @@ fn recover_asks_about_a_compacted_key_that_was_created_again() {
 }
 
 #[apply(test)]
+fn recover_asks_about_a_compacted_key_that_was_deleted_and_created_again_in_the_gap() {
+    let mut env = environment(COMPACT);
+    let topic = &env.topic.name;
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\norder = 'revision'\n"
+    )));
+    deliver_and_lose_slot(&mut env, |_| {});
+    // Key 2 is merely new.
+    for (key, revision) in [(1, 3), (1, 1), (1, 2), (2, 1), (2, 2)] {
+        env.sql(&format!(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ({key}, {revision}, 'E', '{{}}')"
+        ));
+    }
+    env.assert_usage_error(
+        &["recover"],
+        &["3 events have a key that", "--omit-unproven"],
+    );
+    let expected = json!({ "published": 2, "not_streamed": 3 });
+    assert_recovers(&env, &["--omit-unproven"], &expected);
+}
+
+#[apply(test)]
 fn a_revision_that_might_be_old_or_repeated_is_kept() {
     let mut env = after_a_key_is_created_again();
     env.sql(UPDATE);
