@@ -279,6 +279,7 @@ impl Sections {
             patterns: Vec::new(),
             matches: TableMatches::default(),
         };
+        config.kafka.witness_topic = config.witness.topic().map(str::to_owned);
         if self.outbox.is_empty() {
             config.add("", sample_table()?);
         }

@@ -14,6 +14,7 @@
 //! Around the producer:
 //!
 //! - `producer_setup`: its configuration and size limits. `delivery_errors`: the wording of its failures.
+//! - `connections`: keeps every client's connections in use, and finds those that fail.
 //! - `health`, [`statistics`]: probe its client. `broker_loss`: a client that has permanently
 //!   lost its brokers. `fenced`: detects a broker that is cut off from the controller.
 //!   `bootstrap`: keeps new clients away from it.
@@ -22,7 +23,7 @@
 //! Everything else:
 //!
 //! - [`client`]: the configuration and callbacks that all clients share. [`certificate`]: detects a
-//!   renewed client certificate.
+//!   renewed client certificate. `keystore`: recognizes one in Java's format.
 //! - [`broker_errors`]: reduces librdkafka's connection errors to one cause and a hint.
 //! - [`cluster`]: the handle for metadata and administration. [`metadata`]: its blocking requests.
 //!   `overview`: many topics in one request.
@@ -39,10 +40,12 @@ mod broker_loss;
 pub(crate) mod certificate;
 pub(crate) mod client;
 pub(crate) mod cluster;
+mod connections;
 mod delivery_errors;
 mod end_txn;
 mod fenced;
 mod health;
+mod keystore;
 pub(crate) mod metadata;
 pub(crate) mod offsets;
 mod overview;
@@ -65,6 +68,7 @@ pub(crate) mod witness;
 
 pub(crate) use client::check_properties;
 pub(crate) use cluster::{Cluster, existing_topics, exists, preflight};
+pub(crate) use delivery_errors::unacknowledged;
 pub(crate) use health::{KafkaHealth, WatchedTopics};
 pub(crate) use pool::Leaders;
 pub(crate) use producer::Producer;

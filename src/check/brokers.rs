@@ -174,26 +174,13 @@ impl KafkaCheck {
                 "brokers that are reachable at their bootstrap and advertised addresses",
             ),
         };
-        self.findings.add(
-            kind,
-            format!(
-                "no answer from Kafka at {}: {}",
-                self.config.kafka.brokers, cause.description
-            ),
-            needed,
-            cause.hint,
-        );
+        let silent = format!("no answer from Kafka at {}", self.config.kafka.brokers);
+        self.findings.explain(kind, &cause.explain(silent), needed);
     }
 
     /// Returns the shell command that adds the ACLs for a topic.
     pub(super) fn allow(&self, topic: &str, reads: bool) -> String {
-        let mut operations = tools::TOPIC_OPERATIONS.to_vec();
-        if reads || self.config.witness.topic() == Some(topic) {
-            operations.push("Read");
-        }
-        tools::allow(&self.config.kafka, &operations)
-            .option("--topic", topic)
-            .to_string()
+        tools::allow_topic(&self.config.kafka, topic, reads).to_string()
     }
 
     /// Returns a shell command that adds the ACLs for every table's topics and for the witness topic.

@@ -157,7 +157,10 @@ pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
         Ok(TopicConfigs::Described(described)) => {
             for (name, settings) in &described {
                 if settings.entries.is_empty() {
-                    unknown(name, "the broker returns no settings to this user");
+                    unknown(
+                        name,
+                        "the broker returns no settings to this user, or does not know a new topic yet",
+                    );
                 } else {
                     topic_settings(check, name, brokers.replicas[name], settings);
                 }

@@ -32,8 +32,7 @@ pub(super) async fn blocked(config: &Config) -> Option<Finding> {
         }
         // Only a write reveals a missing ACL. `check` examines the other causes of a disconnection
         // itself, and its result is newer than the worker's.
-        WorkerState::Disconnected
-            if worker.diagnostic.commands().iter().any(tools::changes_acls) => {}
+        WorkerState::Disconnected if tools::needs_acl(&worker.diagnostic) => {}
         WorkerState::Blocked => {}
         _ => return None,
     }
@@ -159,6 +158,8 @@ pub(crate) struct WorkerStatus {
     pub non_transactional_messages: Option<u64>,
     /// A description of each hazard that has occurred, by its name.
     pub hazards: BTreeMap<String, String>,
+    /// Why the worker has given up its pool of producers, if it has.
+    pub pool_failure: Option<Diagnostic>,
     /// `None` if continuous verification is off.
     pub verification: Option<VerificationStatus>,
     /// `None` unless `recover.automatic` is set.

@@ -68,6 +68,9 @@ pub struct KafkaConfig {
     /// Whether any topic name depends on row values, so that topics are discovered at run time.
     #[serde(skip)]
     pub has_dynamic_topics: bool,
+    /// The witness topic, which needs more ACLs than the others.
+    #[serde(skip)]
+    pub witness_topic: Option<String>,
     /// Whether any table takes the record timestamp from a column.
     #[serde(skip)]
     pub has_column_timestamps: bool,

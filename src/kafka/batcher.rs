@@ -9,7 +9,7 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
-use super::delivery_errors::{not_accepted, too_large};
+use super::delivery_errors::too_large;
 use super::pause::PausedPartitions;
 use super::polled_producer::PolledProducer;
 use super::pool::Pool;
@@ -170,7 +170,7 @@ fn send(producer: &PolledProducer, batches: Vec<PartitionBatch<OwnedRecord>>) ->
     let _paused = PausedPartitions::new(&producer.inner, partitions).map_err(|error| {
         (
             first.records[0].seq,
-            not_accepted(producer.client(), &error),
+            producer.not_accepted(&first.topic, &error),
         )
     })?;
     multiples.into_iter().try_for_each(enqueue)
@@ -205,7 +205,7 @@ fn enqueue(producer: &PolledProducer, batch: PartitionBatch<OwnedRecord>) -> Sen
             .send(message)
             .map_err(|(error, message)| match error.rdkafka_error_code() {
                 Some(RDKafkaErrorCode::MessageSizeTooLarge) => (seq, too_large(&message)),
-                _ => (seq, not_accepted(producer.client(), &error)),
+                _ => (seq, producer.not_accepted(&batch.topic, &error)),
             })?;
     }
     Ok(())

@@ -2,7 +2,7 @@
 //! operator.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use rdkafka::error::RDKafkaErrorCode::{
 
 use self::ConnectionFailureKind::{Advertised, Dns, Login, Protocol, Timeout, Tls, Unreachable};
 use crate::config::{KafkaConfig, likely_mistake};
+use crate::core::{Diagnostic, Step};
 use crate::error::Error;
 
 /// How long a connection error counts as current. librdkafka repeats an identical error only after
@@ -24,6 +25,7 @@ use crate::error::Error;
 const ERROR_LIFETIME: Duration = Duration::from_secs(35);
 const TIMEOUT_HINT: &str =
     "check whether the broker is overloaded or frozen, or blocked by a firewall";
+pub(super) const RAISE_CONNECTION_LIMIT: &str = "raise the limit on connections, such as the broker's max.connections.per.ip, or that of a firewall or load balancer";
 
 /// The latest connection error of each broker, keyed by librdkafka's name for it (`host:port/id` or
 /// `host:port/bootstrap`).
@@ -36,18 +38,20 @@ pub(crate) struct BrokerErrors {
     lines: Mutex<BTreeMap<String, (Instant, String)>>,
     /// When a broker last throttled this client because of a quota, and for how long.
     throttle: Mutex<Option<(Instant, Duration)>>,
+    /// The first topic that a Kafka transaction could not add for lack of the Write ACL.
+    pub(super) denied_topic: OnceLock<String>,
     /// Whether errors other than connection errors are logged as warnings. No caller would report
     /// them.
     warns: AtomicBool,
 }
 
-/// The reason why Kafka is unreachable, with a hint for the operator.
+/// The reason why Kafka is unreachable, with the steps that resolve it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConnectionFailure {
     pub kind: ConnectionFailureKind,
     /// A description of the problem, including librdkafka's error text.
-    pub description: String,
-    pub hint: &'static str,
+    description: String,
+    steps: Vec<Step>,
 }
 
 /// The kinds of connection failure. If several brokers fail differently, the earliest variant is
@@ -92,27 +96,29 @@ pub(super) fn is_connection_error(error: &KafkaError) -> bool {
 }
 
 impl ConnectionFailureKind {
-    fn with(self, description: String, hint: &'static str) -> ConnectionFailure {
+    fn with(self, description: String, hint: &str) -> ConnectionFailure {
         ConnectionFailure {
             kind: self,
             description,
-            hint,
+            steps: vec![Step::new(hint)],
         }
     }
 }
 
 impl ConnectionFailure {
-    /// Returns a transient error that has this failure as its detail and hint.
-    pub(crate) fn into_error(self, message: String) -> Error {
-        Error::transient(message)
-            .because(self.description)
-            .with_hint(self.hint)
+    /// Adds this failure to `problem`, as its detail and its steps.
+    pub(crate) fn explain(self, problem: impl Into<Diagnostic>) -> Diagnostic {
+        let problem = problem.into().with_detail(self.description);
+        problem.with_steps(self.steps)
     }
-}
 
-impl fmt::Display for ConnectionFailure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}; {}", self.description, self.hint)
+    pub(crate) fn into_error(self, message: String) -> Error {
+        Error::transient(self.explain(message))
+    }
+
+    fn or(mut self, step: impl Into<Step>) -> Self {
+        self.steps.push(step.into());
+        self
     }
 }
 
@@ -149,7 +155,16 @@ impl BrokerErrors {
         if facility == "FAIL" {
             self.record(message);
         }
-        let is_serious = matches!(level, Emerg | Alert | Critical | Error);
+        // The records of that transaction are only reported as purged (`rd_kafka_txn_handle_AddPartitionsToTxn`).
+        if facility == "ADDPARTS"
+            && message.ends_with("Topic authorization failed")
+            && let Some(topic) = message.split('"').nth(1)
+        {
+            let _ = self.denied_topic.set(topic.to_owned());
+        }
+        // The session reports a denied transaction itself.
+        let is_serious =
+            matches!(level, Emerg | Alert | Critical | Error) && self.denied_topic.get().is_none();
         if is_serious
             && !CONNECTION_FACILITIES.contains(&facility)
             && self.warns.load(Ordering::Relaxed)
@@ -202,6 +217,18 @@ impl BrokerErrors {
             .insert(broker.to_owned(), (Instant::now(), reason.to_owned()));
     }
 
+    /// Returns librdkafka's text of the last connection error.
+    pub(super) fn latest(&self) -> Option<String> {
+        let lines = self.lines.lock();
+        let (_, reason) = lines.values().max_by_key(|(at, _)| *at)?;
+        let without_state = reason.rsplit_once(" (after ");
+        Some(
+            without_state
+                .map_or(&**reason, |(reason, _)| reason)
+                .to_owned(),
+        )
+    }
+
     /// Returns whether a connection to this broker has failed recently.
     pub(crate) fn has_recent_error(&self, broker: i32) -> bool {
         let id = format!("/{broker}");
@@ -212,23 +239,29 @@ impl BrokerErrors {
     }
 
     /// Records quota throttling from librdkafka's statistics (STATISTICS.md: `throttle`, in
-    /// milliseconds). Only the client that publishes events is subject to the quota that the hint names.
+    /// milliseconds).
     pub(crate) fn statistics(&self, statistics: &Statistics) {
         let throttles = statistics
             .brokers
             .values()
             .filter_map(|broker| broker.throttle.as_ref());
-        if let Some(ms @ 1..) = throttles.map(|throttle| throttle.max).max()
-            && self.warns.load(Ordering::Relaxed)
-        {
+        if let Some(ms @ 1..) = throttles.map(|throttle| throttle.max).max() {
             *self.throttle.lock() = Some((Instant::now(), Duration::from_millis(ms as u64)));
         }
     }
 
-    /// Returns the throttle time if a broker quota has recently throttled this client.
-    pub(crate) fn throttle_time(&self) -> Option<Duration> {
+    /// Describes the quota that has recently throttled this client, if one has.
+    pub(super) fn throttling(&self) -> Option<ConnectionFailure> {
         let (at, pause) = (*self.throttle.lock())?;
-        (at.elapsed() < pause + ERROR_LIFETIME).then_some(pause)
+        let description = format!(
+            "a Kafka quota is throttling this client for up to {:.1} s at a time",
+            pause.as_secs_f64()
+        );
+        // A response has only the time, not the kind of quota.
+        let raise = "raise the producer_byte_rate or the request_percentage quota of this user or client id, whichever is set (kafka-configs.sh)";
+        let send_fewer = "or, for request_percentage, send fewer requests with a higher linger.ms in [kafka.properties]";
+        (at.elapsed() < pause + ERROR_LIFETIME)
+            .then(|| Timeout.with(description, raise).or(send_fewer))
     }
 
     /// Returns the most likely reason why Kafka does not answer. If `has_metadata`, the bootstrap
@@ -253,13 +286,8 @@ impl BrokerErrors {
             .unwrap_or_else(|| {
                 Timeout.with("no broker responded in time".to_owned(), TIMEOUT_HINT)
             });
-        match self.throttle_time() {
-            Some(pause) if cause.kind == Timeout => Timeout.with(
-                describe_throttling(pause),
-                "raise the producer_byte_rate quota of this user or client id (kafka-configs.sh)",
-            ),
-            _ => cause,
-        }
+        let throttling = self.throttling().filter(|_| cause.kind == Timeout);
+        throttling.unwrap_or(cause)
     }
 
     /// Classifies one connection error by its text, which comes from librdkafka's `rdkafka_broker.c`,
@@ -284,11 +312,16 @@ impl BrokerErrors {
                     "check the broker's log, and whether a request exceeds its socket.request.max.bytes",
                 );
             }
-            (
-                Protocol,
-                format!("the listener at {address} expects another protocol"),
-                "correct security.protocol in [kafka.properties], or the port in kafka.brokers",
-            )
+            let correct =
+                "correct security.protocol in [kafka.properties], or the port in kafka.brokers";
+            let problem = format!("the listener at {address} expects another protocol");
+            if !hangs_up(reason, state) {
+                return Protocol.with(format!("{problem} ({reason})"), correct);
+            }
+            let problem = format!("{problem}, or accepts no further connection ({reason})");
+            return Protocol
+                .with(problem, correct)
+                .or(format!("if those are right, {RAISE_CONNECTION_LIMIT}"));
         } else if broker.is_empty() {
             (
                 Login,
@@ -312,11 +345,13 @@ impl BrokerErrors {
                 format!("broker {address} rejected the client certificate"),
                 "correct ssl.* in [kafka.properties]; ssl.certificate.location must name a certificate that has not expired, from a CA that the broker trusts",
             )
+        } else if mentions(&["certificate verify failed"]) {
+            return unverified_certificate(address, reason);
         } else if !is_timeout && mentions(&["SSL", "certificate"]) {
             (
                 Tls,
                 format!("could not establish a TLS connection to {address}"),
-                "correct ssl.* in [kafka.properties]; ssl.ca.location must name the CA that signed the broker's certificate",
+                "correct security.protocol and ssl.* in [kafka.properties], or see the broker's log",
             )
         } else if is_advertised {
             (
@@ -353,11 +388,16 @@ impl BrokerErrors {
     }
 }
 
-pub(crate) fn describe_throttling(pause: Duration) -> String {
-    format!(
-        "a Kafka quota is throttling this client for up to {:.1} s at a time",
-        pause.as_secs_f64()
-    )
+/// Describes a broker's certificate that OpenSSL has rejected. librdkafka does not pass on the reason.
+fn unverified_certificate(address: &str, reason: &str) -> ConnectionFailure {
+    let description = format!(
+        "could not establish a TLS connection to {address}, because its certificate is from an unknown CA, has expired, or lacks that host name ({reason})"
+    );
+    let unchecked = Step::new("as a last resort, set ssl.endpoint.identification.algorithm = \"none\" in [kafka.properties]")
+        .giving_up("lets any holder of a certificate from that CA pose as the broker");
+    Tls.with(description, "correct ssl.* in [kafka.properties], where ssl.ca.location must name the CA that signed the broker's certificate")
+        .or("if that is right, use a host name that the certificate has, in kafka.brokers and the broker's advertised.listeners, or renew the certificate with this one")
+        .or(unchecked)
 }
 
 /// librdkafka's names for its coordinator connections (`rdkafka_txnmgr.c`, `rdkafka_cgrp.c`).
@@ -374,21 +414,24 @@ fn expects_another_protocol(reason: &str, state: &str) -> bool {
         "parsing failed",
         "unexpected eof while reading",
     ];
-    // "12ms in state UP": a broker that requires SASL or TLS disconnects on the first request.
-    let hangs_up = [
+    hangs_up(reason, state) || other_protocol.iter().any(|text| reason.contains(text))
+}
+
+/// Returns whether the broker has closed a new connection. It does that if it requires SASL or TLS, or
+/// has too many connections. `state` is like `12ms in state UP`.
+fn hangs_up(reason: &str, state: &str) -> bool {
+    let closed = [
         "Disconnected",
         "Send failed: Broken pipe",
         "Send failed: Connection reset",
-    ]
-    .iter()
-    .any(|end| reason.starts_with(end))
+    ];
+    closed.iter().any(|end| reason.starts_with(end))
         && state.split_once("ms in state ").is_some_and(|(ms, state)| {
             ms.parse().is_ok_and(|ms: u32| ms < 2000)
                 && ["UP", "APIVERSION_QUERY"]
                     .iter()
                     .any(|s| state.starts_with(s))
-        });
-    hangs_up || other_protocol.iter().any(|text| reason.contains(text))
+        })
 }
 
 #[cfg(test)]
@@ -468,10 +511,10 @@ mod tests {
             let lines = broker_errors.lines.lock();
             let (broker, (_, reason)) = lines.iter().next().unwrap();
             let cause = broker_errors.classify(broker, reason);
-            assert_eq!(cause.kind, kind, "{cause}");
+            assert_eq!(cause.kind, kind, "{cause:?}");
             assert!(
                 cause.description.contains(found) && !cause.description.contains("in state UP"),
-                "{cause}"
+                "{cause:?}"
             );
         }
     }

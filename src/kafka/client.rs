@@ -1,6 +1,6 @@
 //! The configuration and callbacks that all Kafka clients share.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +14,11 @@ use rdkafka::{ClientContext, Statistics};
 
 use super::bootstrap;
 use super::broker_errors::{BrokerErrors, is_login_rejected};
-use super::statistics::ProducerStatistics;
+use super::keystore::java_keystore;
+use super::statistics::{Connection, ProducerStatistics};
 use crate::config::KafkaConfig;
 use crate::config::TokenProvider;
+use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 
 /// The timeout of one request to the brokers.
@@ -92,10 +94,10 @@ pub(crate) fn check_properties(kafka: &KafkaConfig) -> Result<()> {
     with_properties(kafka)?
         .create_native_config()
         .map(drop)
-        .map_err(property_error)
+        .map_err(|e| property_error(kafka, e))
 }
 
-pub(crate) fn property_error(e: KafkaError) -> Error {
+pub(crate) fn property_error(kafka: &KafkaConfig, e: KafkaError) -> Error {
     match e {
         // The value is omitted because it may be a secret.
         KafkaError::ClientConfig(_, reason, name, _) => Error::usage(format!(
@@ -105,20 +107,27 @@ pub(crate) fn property_error(e: KafkaError) -> Error {
         .with_hint(
             "correct or remove that property in [kafka.properties], which takes librdkafka's names",
         ),
-        other => Error::usage(format!("kafka: {other}")),
+        other => Error::usage(java_keystore(kafka, &other.to_string()).unwrap_or_else(|| {
+            Diagnostic::new("could not create a Kafka client")
+                .with_detail(other)
+                .with_hint("correct [kafka.properties]")
+        })),
     }
 }
 
-/// The ids of the brokers to which a client was connected at the time of its latest statistics.
-pub(super) type ConnectedBrokers = Arc<Mutex<BTreeSet<i32>>>;
-
-/// The context of a Kafka client: what its callbacks have learned from errors and statistics. `D`
-/// receives a producer's delivery reports.
-pub(crate) struct ErrorContext<D = ()> {
+/// What a client's callbacks have learned from its errors and its latest statistics.
+#[derive(Default)]
+pub(crate) struct ClientState {
     pub broker_errors: BrokerErrors,
-    /// The latest statistics. They are shared, because a `FutureProducer` does not expose its context.
-    pub(super) statistics: Arc<Mutex<ProducerStatistics>>,
-    pub(super) connected: ConnectedBrokers,
+    pub(super) statistics: Mutex<ProducerStatistics>,
+    /// The open connections, by the broker's id.
+    pub(super) connected: Mutex<BTreeMap<i32, Connection>>,
+}
+
+/// The context of a Kafka client. `D` receives a producer's delivery reports.
+pub(crate) struct ErrorContext<D = ()> {
+    /// It is shared, because a `FutureProducer` does not expose its context.
+    pub(super) state: Arc<ClientState>,
     pub(super) deliveries: D,
     tokens: Option<Arc<TokenProvider>>,
 }
@@ -126,12 +135,21 @@ pub(crate) struct ErrorContext<D = ()> {
 impl<D: Default> ErrorContext<D> {
     pub(crate) fn new(kafka: &KafkaConfig) -> Self {
         ErrorContext {
-            broker_errors: BrokerErrors::new(kafka),
-            statistics: Arc::default(),
-            connected: Arc::default(),
+            state: Arc::new(ClientState {
+                broker_errors: BrokerErrors::new(kafka),
+                ..ClientState::default()
+            }),
             deliveries: D::default(),
             tokens: kafka.tokens.clone(),
         }
+    }
+}
+
+impl<D> Deref for ErrorContext<D> {
+    type Target = ClientState;
+
+    fn deref(&self) -> &ClientState {
+        &self.state
     }
 }
 
@@ -145,9 +163,7 @@ impl<D: Send + Sync> ClientContext for ErrorContext<D> {
     fn stats(&self, statistics: Statistics) {
         self.broker_errors.statistics(&statistics);
         *self.statistics.lock() = ProducerStatistics::of(&statistics);
-        let brokers = statistics.brokers.values();
-        let connected = brokers.filter(|broker| broker.nodeid >= 0 && broker.state == "UP");
-        *self.connected.lock() = connected.map(|broker| broker.nodeid).collect();
+        *self.connected.lock() = Connection::all(&statistics);
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
@@ -170,8 +186,9 @@ impl ConsumerContext for ErrorContext {}
 pub(crate) struct Detached<T: Send + 'static>(Option<T>);
 
 impl<T: Send> Detached<T> {
-    pub(crate) fn new(created: Result<T, KafkaError>) -> Result<Self> {
-        Ok(Detached(Some(created.map_err(property_error)?)))
+    pub(crate) fn new(kafka: &KafkaConfig, created: Result<T, KafkaError>) -> Result<Self> {
+        let client = created.map_err(|e| property_error(kafka, e))?;
+        Ok(Detached(Some(client)))
     }
 }
 

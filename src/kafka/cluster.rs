@@ -90,6 +90,8 @@ pub(crate) struct Cluster {
     kafka: KafkaConfig,
     /// The timeout of each metadata request.
     timeout: Duration,
+    /// Whether the topics were just created. A broker that does not know one yet returns no settings.
+    are_new: bool,
     client: OnceLock<Arc<PolledProducer>>,
     admin: OnceLock<Detached<Admin>>,
 }
@@ -98,8 +100,8 @@ type Admin = AdminClient<DefaultClientContext>;
 
 /// The outcome of a DescribeConfigs request. Every caller must work without the settings.
 pub(crate) enum TopicConfigs {
-    /// The settings by topic. They have no entries for a user without the DescribeConfigs ACL,
-    /// because the `rdkafka` crate drops the error of a single topic.
+    /// The settings by topic. They have no entries for a user without the DescribeConfigs ACL, or for
+    /// an unknown topic: the `rdkafka` crate drops the error that would distinguish the two.
     Described(BTreeMap<String, ConfigResource>),
     /// The brokers do not implement the request.
     Unsupported,
@@ -129,6 +131,7 @@ impl Cluster {
         Cluster {
             kafka: kafka.clone(),
             timeout: REQUEST_TIMEOUT,
+            are_new: false,
             client: OnceLock::new(),
             admin: OnceLock::new(),
         }
@@ -142,6 +145,11 @@ impl Cluster {
         }
     }
 
+    pub(super) fn for_new_topics(self) -> Self {
+        let are_new = true;
+        Cluster { are_new, ..self }
+    }
+
     pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
         Cluster { timeout, ..self }
     }
@@ -151,7 +159,7 @@ impl Cluster {
     /// thread.
     pub(crate) fn admin(&self) -> Result<&Detached<Admin>> {
         get_or_create(&self.admin, || {
-            Detached::new(with_properties(&self.kafka)?.create())
+            Detached::new(&self.kafka, with_properties(&self.kafka)?.create())
         })
     }
 
@@ -213,10 +221,10 @@ impl Cluster {
         let mut topics = BTreeMap::new();
         for (topic, leaders) in existing {
             let found = settings.get(&topic);
-            if found.is_some_and(|found| found.entries.is_empty()) {
+            if !self.are_new && found.is_some_and(|found| found.entries.is_empty()) {
                 tracing::warn!(
                     topic,
-                    "this Kafka user is not authorized to read the topic's size limit (the DescribeConfigs ACL is required); an oversized event is detected only when the broker rejects it"
+                    "the broker returned no settings for the topic: either the DescribeConfigs ACL is required, or the topic is so new that this broker does not know it; an oversized event is detected only when the broker rejects it"
                 );
             }
             let mut description = found.map(TopicDescription::parse).unwrap_or_default();

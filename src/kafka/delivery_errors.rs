@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 
+use parking_lot::Mutex;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{Headers as _, Message};
 use rdkafka::producer::BaseRecord;
 
 use super::rejections::{Rejection, TimestampAge};
+use super::tools;
 use super::topics::{TimestampLimit, TopicDescription};
+use crate::config::KafkaConfig;
 use crate::core::quote::Command;
 use crate::core::session_state::DeliveryError;
 use crate::core::{Diagnostic, Step};
@@ -21,9 +24,9 @@ pub(super) struct RejectionContext {
     /// The `kafka-acls.sh` command that grants the Write ACL to the worker's user, without its
     /// `--topic` option.
     pub allow: Command,
-    /// The diagnostic of the first rejection that is no fault of the event, such as a missing ACL.
-    /// [`DeliveryError`] can carry only its text.
-    pub untaken: OnceLock<Diagnostic>,
+    /// The diagnostic of each failure that is no fault of the event, by its text. [`DeliveryError`] can
+    /// carry only that text.
+    pub diagnostics: Mutex<BTreeMap<String, Diagnostic>>,
     /// The first topic that has rejected a batch for its size.
     pub too_large_for: OnceLock<String>,
     /// The remedy for the first record that a topic has rejected for its timestamp.
@@ -31,6 +34,43 @@ pub(super) struct RejectionContext {
 }
 
 impl RejectionContext {
+    /// Keeps a diagnostic for [`Producer::diagnose`](super::Producer::diagnose), and returns its text.
+    fn remember(&self, why: Diagnostic) -> String {
+        let text = why.to_string();
+        self.diagnostics.lock().insert(text.clone(), why);
+        text
+    }
+
+    /// Describes a missing Write ACL.
+    pub(super) fn denied(&self, topic: &str, code: RDKafkaErrorCode) -> String {
+        let message = format!(
+            "this Kafka user is not authorized to write to topic {topic} (the Write ACL is required)"
+        );
+        let allow = self.allow.clone().option("--topic", topic);
+        self.remember(Diagnostic::new(message).with_detail(code).fixed_by(allow))
+    }
+
+    /// Describes a record for `topic` that librdkafka does not accept, although its size is allowed.
+    pub(super) fn not_accepted(
+        &self,
+        client: &Client<impl ClientContext>,
+        topic: &str,
+        error: &KafkaError,
+    ) -> DeliveryError {
+        let code = error
+            .rdkafka_error_code()
+            .unwrap_or(RDKafkaErrorCode::Unknown);
+        let why = match (
+            client.fatal_error(),
+            Rejection::of(code, TimestampAge::Current),
+        ) {
+            (Some((code, reason)), _) => undelivered(topic, code).with_detail(reason),
+            (None, Rejection::Missing) => missing(topic, code),
+            (None, _) => undelivered(topic, code),
+        };
+        DeliveryError::Other(self.remember(why))
+    }
+
     pub(super) fn describe(
         &self,
         error: &KafkaError,
@@ -54,7 +94,6 @@ impl RejectionContext {
         let current = limit.map(|limit| format!(" (currently {})", limit.ms));
         let time_limit = format!("{name} of topic {topic}{}", current.unwrap_or_default());
         let rejection = Rejection::of(code, age);
-        let untaken = |why: Diagnostic| self.untaken.get_or_init(|| why).to_string();
         let reason = match rejection {
             Rejection::Size => {
                 self.too_large_for.get_or_init(|| topic.to_owned());
@@ -73,18 +112,12 @@ impl RejectionContext {
                 self.timestamp_remedy.get_or_init(raise);
                 format!("its timestamp is {problem} for the topic's {name}")
             }
-            Rejection::Clock => untaken(
+            Rejection::Clock => self.remember(
                 Diagnostic::new("Kafka rejected the timestamp of an event as invalid")
                     .with_hint(format!("check the clocks of the worker, the database and the broker, and {time_limit}")),
             ),
-            Rejection::Authorization => {
-                let message = format!(
-                    "this Kafka user is not authorized to write to topic {topic} (the Write ACL is required)"
-                );
-                let allow = self.allow.clone().option("--topic", topic);
-                untaken(Diagnostic::new(message).with_detail(code).fixed_by(allow))
-            }
-            Rejection::Settings => untaken(
+            Rejection::Authorization => self.denied(topic, code),
+            Rejection::Settings => self.remember(
                 Diagnostic::new(format!("Kafka rejects all events for topic {topic}"))
                     .with_detail(code)
                     .with_hint("check the topic's configuration and [kafka.properties]"),
@@ -92,10 +125,8 @@ impl RejectionContext {
             Rejection::Policy => format!(
                 "Kafka rejects events for topic {topic} with POLICY_VIOLATION: the broker is throttling this client or enforcing a policy"
             ),
-            Rejection::Missing => format!(
-                "topic {topic} or one of its partitions does not exist and might have been deleted ({code})"
-            ),
-            Rejection::Transient => format!("could not deliver an event to Kafka: {error}"),
+            Rejection::Missing => self.remember(missing(topic, code)),
+            Rejection::Transient => self.remember(undelivered(topic, code)),
         };
         rejection.into_error(message, reason)
     }
@@ -117,13 +148,30 @@ pub(super) fn too_large(message: &BaseRecord<'_, [u8], [u8], usize>) -> Delivery
     }
 }
 
-/// Describes any other reason for which librdkafka does not accept records.
-pub(super) fn not_accepted(
-    client: &Client<impl ClientContext>,
-    error: &KafkaError,
-) -> DeliveryError {
-    DeliveryError::Other(match client.fatal_error() {
-        Some((code, reason)) => format!("the Kafka producer failed: {code}: {reason}"),
-        None => format!("the Kafka producer failed: {error}"),
-    })
+fn missing(topic: &str, code: RDKafkaErrorCode) -> Diagnostic {
+    let message = format!(
+        "topic {topic} or one of its partitions does not exist and might have been deleted"
+    );
+    Diagnostic::new(message).with_detail(code)
+}
+
+fn undelivered(topic: &str, code: RDKafkaErrorCode) -> Diagnostic {
+    Diagnostic::new(format!("could not deliver an event to Kafka topic {topic}")).with_detail(code)
+}
+
+/// Describes a missing Write ACL on the witness topic.
+pub(super) fn witness_denied(kafka: &KafkaConfig, topic: &str) -> Diagnostic {
+    let grant = tools::allow(kafka, &["Write"]).option("--topic", topic);
+    Diagnostic::new(format!(
+        "could not write to witness topic {topic} (the Write ACL is required)"
+    ))
+    .with_detail(RDKafkaErrorCode::TopicAuthorizationFailed)
+    .fixed_by(grant)
+}
+
+/// Describes a write that Kafka leaves unacknowledged for no known reason.
+pub(crate) fn unacknowledged(message: impl Into<String>) -> Diagnostic {
+    Diagnostic::new(message)
+        .with_detail("the likely causes are too few in-sync replicas (min.insync.replicas), a partition without a leader, a quota, or a limit on connections")
+        .with_step(Step::run(Command::tailer("check")).followed_by(" to find the cause"))
 }

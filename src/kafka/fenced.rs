@@ -9,7 +9,7 @@ use std::time::Duration;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::metadata::{Metadata, MetadataBroker};
 
-use super::client::ConnectedBrokers;
+use super::client::ClientState;
 use super::producer::Producer;
 use super::{bootstrap, metadata};
 use crate::config::KafkaConfig;
@@ -78,7 +78,7 @@ fn ask_others(view: &Metadata, kafka: &KafkaConfig, timeout: Duration) -> Freshn
 /// `topic` keeps the responses small. Blocks.
 pub(super) fn is_misled(
     client: &Client<impl ClientContext>,
-    connected: &ConnectedBrokers,
+    state: &ClientState,
     kafka: &KafkaConfig,
     topic: Option<&str>,
 ) -> bool {
@@ -86,7 +86,7 @@ pub(super) fn is_misled(
         return matches!(check(&view, kafka, TIMEOUT), Freshness::Stale(_));
     }
     // The request might be queued behind a Produce request that a fenced broker cannot complete.
-    let connected = connected.lock().clone();
+    let connected = BTreeSet::from_iter(state.connected.lock().keys().copied());
     if !connected.is_empty()
         && let Some(current) = current_view(kafka, topic)
         && !connected.is_subset(&ids(&current))

@@ -15,12 +15,13 @@ use tokio::task::spawn_blocking;
 use super::broker_errors::ConnectionFailure;
 use super::broker_loss::client_lost;
 use super::client::{RECOVERY_STRATEGY, REQUEST_TIMEOUT};
-use super::fenced;
+use super::delivery_errors::unacknowledged;
 use super::metadata::{self, find_topic, probe_leaders};
 use super::polled_producer::PolledProducer;
 use super::pool::Leaders;
 use super::producer::Producer;
 use super::statistics::ProducerStatistics;
+use super::{connections, fenced};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::output::Throttle;
@@ -58,23 +59,14 @@ pub(crate) struct KafkaHealth {
     pub deleted: Vec<String>,
     /// Required topics that do not exist.
     pub missing: Vec<String>,
-    /// The throttle time, if a broker quota is throttling the producer.
-    pub throttle_time: Option<Duration>,
 }
 
 impl KafkaHealth {
     fn probe(client: &PolledProducer, topics: BTreeMap<String, bool>) -> Self {
         let errors = &client.context().broker_errors;
-        let mut health = KafkaHealth {
-            throttle_time: errors.throttle_time(),
-            ..KafkaHealth::default()
-        };
+        let mut health = KafkaHealth::default();
         let unreachable = |health, cause: ConnectionFailure| KafkaHealth {
-            fault: Some(
-                cause
-                    .into_error("Kafka does not answer".to_owned())
-                    .diagnostic(),
-            ),
+            fault: Some(metadata::no_answer(client, cause).diagnostic()),
             is_unreachable: true,
             ..health
         };
@@ -130,6 +122,7 @@ impl Producer {
     /// Probes the brokers and topics periodically for as long as the producer lives. Nothing else
     /// detects a broker that freezes while no record is in flight.
     pub(crate) fn watch(&self, topics: &WatchedTopics) -> watch::Receiver<KafkaHealth> {
+        tokio::spawn(connections::watch(Arc::downgrade(&self.connections)));
         let (sender, receiver) = watch::channel(KafkaHealth::default());
         let (client, topics) = (Arc::downgrade(&self.client), topics.clone());
         tokio::spawn(async move {
@@ -180,6 +173,26 @@ impl Producer {
         Ok(())
     }
 
+    /// Returns why the pool must be given up, if a broker has long been accepting only some clients.
+    pub(crate) fn pool_failure(&self) -> Option<Diagnostic> {
+        let connections = self.connections.lock();
+        let is_fatal = connections.is_lasting && !self.pool.others.is_empty();
+        is_fatal.then(|| connections.failure.clone())?
+    }
+
+    /// Describes a write that Kafka has not acknowledged, with the cause if it is known.
+    pub(crate) fn explain_wait(&self, message: impl Into<String>) -> Diagnostic {
+        if let Some(failure) = &self.connections.lock().failure {
+            let waiting = Diagnostic::new(message).with_detail(failure.cause());
+            return waiting.with_steps(failure.steps());
+        }
+        let mut errors = self.clients().map(|client| &client.context().broker_errors);
+        match errors.find_map(|errors| errors.throttling()) {
+            Some(quota) => quota.explain(message),
+            None => unacknowledged(message),
+        }
+    }
+
     /// Returns a transient error if a batch waits for a topic that does not exist; the topic must
     /// then be resolved or created again. librdkafka would keep the batch forever: pausing a
     /// partition marks it as desired, so it outlives its topic
@@ -206,7 +219,7 @@ impl Producer {
             spawn_blocking(move || {
                 if fenced::is_misled(
                     client.client(),
-                    &client.context().connected,
+                    client.context(),
                     &client.kafka,
                     topic.as_deref(),
                 ) {
@@ -260,10 +273,11 @@ impl Producer {
     /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
     /// text `line`.
     pub(crate) fn diagnose(&self, line: String) -> Diagnostic {
-        match self.client.queue().rejections().untaken.get() {
-            Some(untaken) if untaken.to_string() == line => untaken.clone(),
-            _ => line.into(),
-        }
+        let diagnostics = self.client.queue().rejections().diagnostics.lock();
+        diagnostics
+            .get(&line)
+            .cloned()
+            .unwrap_or_else(|| line.into())
     }
 }
 

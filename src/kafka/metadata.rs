@@ -94,8 +94,7 @@ pub(super) fn partition_leaders(
             let denied = Diagnostic::new(format!(
                 "this Kafka user is not authorized to describe topic {topic} (the Describe and Write ACLs are required)"
             ));
-            let grant =
-                tools::allow(&client.kafka, tools::TOPIC_OPERATIONS).option("--topic", topic);
+            let grant = tools::allow_topic(&client.kafka, topic, false);
             Err(Error::transient(denied.fixed_by(grant)))
         }
         Err(error) => Err(Error::transient(format!(

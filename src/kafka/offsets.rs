@@ -7,7 +7,7 @@
 
 pub(crate) mod checks;
 pub(crate) mod last_records;
-mod list;
+pub(super) mod list;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;

@@ -72,7 +72,7 @@ impl PolledProducer {
         context.deliveries = queue;
         let producer = Arc::new(PolledProducer {
             created: Instant::now(),
-            inner: Detached::new(config.create_with_context(context))?,
+            inner: Detached::new(kafka, config.create_with_context(context))?,
             kafka: kafka.clone(),
             caller_polls: false.into(),
             has_sent: false.into(),
@@ -144,6 +144,10 @@ impl PolledProducer {
                 sent => return sent,
             }
         }
+    }
+
+    pub(super) fn not_accepted(&self, topic: &str, error: &KafkaError) -> DeliveryError {
+        (self.queue().rejections()).not_accepted(self.client(), topic, error)
     }
 
     pub(super) fn set_caller_polls(&self, enabled: bool) {
@@ -246,9 +250,16 @@ impl ProducerContext for ProducerCallbacks {
             }
             (Ok(_), Some(why)) => queue.push(failed(DeliveryError::Other(why.clone()))),
             (Err((error, message)), _) => {
-                let report = failed(queue.rejections().describe(error, message, age));
-                match error.rdkafka_error_code() {
-                    Some(RDKafkaErrorCode::PurgeQueue) => queue.push_consequence(report),
+                let rejections = queue.rejections();
+                let report = failed(rejections.describe(error, message, age));
+                let denied_topic = self.broker_errors.denied_topic.get();
+                match (error.rdkafka_error_code(), denied_topic) {
+                    (Some(RDKafkaErrorCode::PurgeQueue), Some(topic)) => {
+                        let why =
+                            rejections.denied(topic, RDKafkaErrorCode::TopicAuthorizationFailed);
+                        queue.push(failed(DeliveryError::Untaken(why)));
+                    }
+                    (Some(RDKafkaErrorCode::PurgeQueue), None) => queue.push_consequence(report),
                     _ => queue.push(report),
                 }
             }

@@ -12,14 +12,15 @@ use std::sync::{Arc, Weak};
 use rdkafka::config::ClientConfig;
 
 use super::client::REQUEST_TIMEOUT;
+use super::connections::LedPartitions;
 use super::metadata::{self, find_topic, probe_leaders};
 use super::polled_producer::PolledProducer;
 use crate::config::KafkaConfig;
 use crate::error::Result;
 
-/// One producer is enough for this many partitions per broker.
-const FEW_PARTITIONS: usize = 6;
-/// Beyond that, the pool has a producer for this many partitions of the broker that leads the most.
+/// A small pool has a producer for every two partitions of the broker that leads the most.
+const SMALL_POOL_MAX: usize = 3;
+/// A larger one has a producer for this many.
 const PARTITIONS_PER_PRODUCER: usize = 3;
 /// The limit of a pool whose size is not configured. Each connection has a thread.
 const CONNECTIONS_MAX: usize = 128;
@@ -41,6 +42,8 @@ pub(super) struct Binding {
 pub(super) struct Pool {
     /// The producers besides the first one. They report to its queue.
     pub others: Vec<Arc<PolledProducer>>,
+    /// Whether the first producer stays the only one.
+    pub is_disabled: bool,
     /// The bindings by topic and partition. Any other partition uses the first producer.
     bindings: HashMap<String, Vec<Binding>>,
     /// How many of each leader's partitions were dealt to each producer.
@@ -56,6 +59,18 @@ impl Pool {
     pub(super) fn producer_of(&self, topic: &str, partition: i32) -> usize {
         let binding = self.bindings(topic).get(partition.unsigned_abs() as usize);
         binding.map_or(0, |binding| binding.producer)
+    }
+
+    /// Returns the brokers to which each producer writes.
+    pub(super) fn needs(&self) -> Vec<LedPartitions> {
+        let mut needs = vec![LedPartitions::new(); self.others.len() + 1];
+        for (topic, bindings) in &self.bindings {
+            for (partition, bound) in (0..).zip(bindings).filter(|(_, bound)| bound.leader >= 0) {
+                let led = needs[bound.producer].entry(bound.leader);
+                led.or_insert_with(|| (topic.clone(), partition));
+            }
+        }
+        needs
     }
 
     /// Binds the partitions of the topics that are new to the pool, after growing it for them. Each
@@ -115,12 +130,12 @@ impl Pool {
         let most = led.values().copied().max().unwrap_or(0);
         match first.kafka.producers {
             // A Kafka transaction belongs to one producer.
-            _ if first.kafka.exactly_once => 1,
+            _ if first.kafka.exactly_once || self.is_disabled => 1,
             Some(configured) => configured.min(most),
-            None if most <= FEW_PARTITIONS => 1,
-            None => (most.div_ceil(PARTITIONS_PER_PRODUCER))
+            None => (most.div_ceil(2).min(SMALL_POOL_MAX))
+                .max(most.div_ceil(PARTITIONS_PER_PRODUCER))
                 .min(KafkaConfig::PRODUCERS_MAX)
-                .min(CONNECTIONS_MAX / led.len()),
+                .min(CONNECTIONS_MAX / led.len().max(1)),
         }
     }
 

@@ -9,6 +9,7 @@ use rdkafka::config::ClientConfig;
 use rdkafka::producer::{Producer as _, PurgeConfig};
 
 use super::batcher::Batcher;
+use super::connections::Connections;
 use super::polled_producer::PolledProducer;
 use super::pool::Pool;
 use crate::core::progress::Seq;
@@ -38,6 +39,7 @@ pub(crate) struct Producer {
     /// The first librdkafka producer. It also runs the transactions, metadata requests and probes.
     pub(super) client: Arc<PolledProducer>,
     pub(super) pool: Pool,
+    pub(super) connections: Arc<Mutex<Connections>>,
     pub(super) config: ClientConfig,
     pub(super) batcher: Mutex<Batcher>,
     /// The effective value of librdkafka's `message.max.bytes`.

@@ -1,6 +1,7 @@
 //! Creates the producer, with the size limits that its topics require.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rdkafka::config::ClientConfig;
@@ -9,6 +10,7 @@ use super::batcher::Batcher;
 use super::broker_loss::STATISTICS_INTERVAL_MS;
 use super::client::{REQUEST_TIMEOUT, with_properties};
 use super::cluster::Cluster;
+use super::connections::Writer;
 use super::delivery_errors::RejectionContext;
 use super::offsets::HIGH_WATERMARK;
 use super::polled_producer::PolledProducer;
@@ -128,6 +130,7 @@ impl Producer {
         let producer = Producer {
             client,
             pool: Pool::default(),
+            connections: Arc::default(),
             batcher: batcher.into(),
             max_message_bytes: client_limit_bytes(&config),
             alone_over_bytes: limits.smallest,
@@ -157,10 +160,17 @@ impl Producer {
         }
     }
 
+    /// Makes the first librdkafka producer the only one. Call it before [`Producer::spread`].
+    pub(crate) fn disable_pool(&mut self) {
+        self.pool.is_disabled = true;
+    }
+
     /// Takes note of the partitions' current leaders.
     pub(crate) fn follow_leaders(&mut self, topics: &Leaders) {
         let changed = self.pool.follow(topics);
-        self.assign_connections(changed);
+        if !changed.is_empty() {
+            self.assign_connections(changed);
+        }
     }
 
     fn assign_connections<'a>(&mut self, topics: impl IntoIterator<Item = &'a String>) {
@@ -171,6 +181,14 @@ impl Producer {
                 batches.assign(topic, partition, bound.producer, bound.leader, in_flight);
             }
         }
+        let writers = self
+            .clients()
+            .zip(self.pool.needs())
+            .map(|(client, needs)| Writer {
+                client: Arc::<PolledProducer>::downgrade(client),
+                needs,
+            });
+        self.connections.lock().producers = writers.collect();
     }
 
     /// Replaces the client of a producer that has no pool and nothing in flight. Call [`Producer::fence`] again

@@ -277,7 +277,7 @@ pub(crate) fn consumer(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result
         config.set(*name, *value);
     }
     let created = timed(|| config.create_with_context(ErrorContext::new(kafka)));
-    let reader = PartitionReader(Some(created.map_err(property_error)?));
+    let reader = PartitionReader(Some(created.map_err(|e| property_error(kafka, e))?));
     // Polling runs the OAuth token callback; without a token, no request would be answered.
     let _ = reader.poll_once(Duration::ZERO);
     Ok(reader)

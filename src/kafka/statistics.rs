@@ -1,5 +1,6 @@
 //! Enables librdkafka's statistics, and summarizes them for the metrics and the client's diagnosis.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rdkafka::{ClientConfig, Statistics};
@@ -10,6 +11,33 @@ pub(super) fn enable(config: &mut ClientConfig, interval_ms: u32) {
     let given = config.get(name).and_then(|given| given.parse().ok());
     if !(1..=interval_ms).contains(&given.unwrap_or(0)) {
         config.set(name, interval_ms.to_string());
+    }
+}
+
+/// An open connection to a broker.
+#[derive(Clone, Copy)]
+pub(super) struct Connection {
+    /// Whether no request awaits its response.
+    pub is_idle: bool,
+    /// Whether the broker has sent something lately. The connection to a frozen broker stays open.
+    pub is_answering: bool,
+}
+
+impl Connection {
+    /// Twice the interval at which [`super::connections`] uses an idle connection.
+    const SILENT_AFTER_MICROS: i64 = 20_000_000;
+
+    /// Returns a client's open connections, by the broker's id.
+    pub(super) fn all(statistics: &Statistics) -> BTreeMap<i32, Self> {
+        let brokers = statistics.brokers.values();
+        let open = brokers.filter(|broker| broker.nodeid >= 0 && broker.state == "UP");
+        BTreeMap::from_iter(open.map(|broker| {
+            let connection = Connection {
+                is_idle: broker.waitresp_cnt == 0,
+                is_answering: (0..Self::SILENT_AFTER_MICROS).contains(&broker.rxidle),
+            };
+            (broker.nodeid, connection)
+        }))
     }
 }
 

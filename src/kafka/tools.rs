@@ -1,10 +1,7 @@
 //! Builds the commands for Kafka's own tools that messages suggest.
 
 use crate::config::KafkaConfig;
-use crate::core::{Step, quote::Command, router::Unpublishable};
-
-/// The operations that the worker needs on a topic of events.
-pub(crate) const TOPIC_OPERATIONS: &[&str] = &["Write", "Describe", "DescribeConfigs"];
+use crate::core::{Diagnostic, Step, quote::Command, router::Unpublishable};
 
 const ACL_TOOL: &str = "kafka-acls.sh";
 
@@ -34,6 +31,18 @@ pub(crate) fn allow(kafka: &KafkaConfig, operations: &[&str]) -> Command {
     operations.iter().fold(command, |command, operation| {
         command.option("--operation", operation)
     })
+}
+
+/// Returns the command that grants what the worker and its commands need on a topic. `reads`: a
+/// command will consume its events.
+pub(crate) fn allow_topic(kafka: &KafkaConfig, topic: &str, reads: bool) -> Command {
+    let mut operations = vec!["Write", "Describe", "DescribeConfigs"];
+    if kafka.witness_topic.as_deref() == Some(topic) {
+        operations.extend(["Read", "Create"]);
+    } else if reads {
+        operations.push("Read");
+    }
+    allow(kafka, &operations).option("--topic", topic)
 }
 
 /// Returns a topic size limit for a record of `bytes`. The margin is for the headers and the batch,
@@ -70,7 +79,7 @@ pub(crate) fn raise_limit(
     Some(raise_step(kafka, topic, limit))
 }
 
-/// Returns whether a suggested command changes ACLs, as those of [`allow`] do.
-pub(crate) fn changes_acls(command: &Command) -> bool {
-    command.to_string().split(' ').next() == Some(ACL_TOOL)
+/// Returns whether the remedy for a problem is a command of [`allow`].
+pub(crate) fn needs_acl(problem: &Diagnostic) -> bool {
+    (problem.commands().iter()).any(|command| command.to_string().starts_with(ACL_TOOL))
 }

@@ -12,7 +12,7 @@ use rdkafka::error::RDKafkaErrorCode::{
 
 use super::client::REQUEST_TIMEOUT;
 use super::cluster::CreateMode::{self, Create, ValidateOnly};
-use super::cluster::{Answer, Cluster, exists, preflight};
+use super::cluster::{Answer, Cluster, exists};
 use super::metadata;
 use super::topics::ClusterMetadata;
 use crate::config::KafkaConfig;
@@ -53,7 +53,8 @@ pub(crate) async fn wait_for_topics(
 ) -> Result<ClusterMetadata> {
     let waiting = Waiter::new(PROPAGATION_TIMEOUT);
     loop {
-        match preflight(kafka, names.clone()).await {
+        let cluster = Cluster::new(kafka).for_new_topics();
+        match cluster.preflight(names.clone()).await {
             Err(e) if e.kind == ErrorKind::Transient => {
                 waiting
                     .pause(Duration::from_millis(100), || late(&e))

@@ -8,12 +8,13 @@ use std::time::{Duration, Instant};
 
 use rdkafka::error::RDKafkaErrorCode::{
     Fenced, InvalidProducerEpoch, MessageSizeTooLarge, OperationTimedOut, ProducerFenced,
-    TransactionalIdAuthorizationFailed,
+    TopicAuthorizationFailed, TransactionalIdAuthorizationFailed,
 };
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::producer::{BaseRecord, Producer as _};
 use tokio::sync::oneshot;
 
+use super::delivery_errors::witness_denied;
 use super::end_txn;
 use super::polled_producer::{NO_EVENT, PolledProducer};
 use super::producer::Producer;
@@ -74,9 +75,8 @@ impl Producer {
     pub(crate) async fn fence(&self) -> Result<()> {
         self.in_thread(|producer, is_cancelled| {
             let failure = "could not fence the previous transactional Kafka producer";
-            retry(is_cancelled, failure, || {
-                producer.inner.init_transactions(CALL_TIMEOUT)
-            })?;
+            let initialize = || producer.inner.init_transactions(CALL_TIMEOUT);
+            retry(is_cancelled, initialize).map_err(|e| failed(failure, &e))?;
             begin(producer)
         })
         .done()
@@ -106,9 +106,13 @@ impl Producer {
                 return Err(Error::transient(why.clone()));
             }
             let began = Instant::now();
-            let failure = "could not commit the Kafka transaction";
-            retry(is_cancelled, failure, || {
-                producer.inner.commit_transaction(CALL_TIMEOUT)
+            let commit = || producer.inner.commit_transaction(CALL_TIMEOUT);
+            retry(is_cancelled, commit).map_err(|e| match (e.rdkafka_error_code(), &witness) {
+                // The events are acknowledged, so their topics are allowed.
+                (Some(TopicAuthorizationFailed), Some(witness)) => {
+                    Error::transient(witness_denied(&producer.kafka, &witness.topic))
+                }
+                _ => failed("could not commit the Kafka transaction", &e),
             })?;
             let ended = Instant::now();
             if producer.has_sent.swap(false, Ordering::Relaxed) {
@@ -180,11 +184,7 @@ fn begin(producer: &PolledProducer) -> Result<()> {
 
 /// Repeats a call until it succeeds, fails permanently or is cancelled. Each call resumes the same
 /// operation (librdkafka, `rd_kafka_commit_transaction`).
-fn retry(
-    is_cancelled: IsCancelled,
-    failure: &str,
-    call: impl Fn() -> KafkaResult<()>,
-) -> Result<()> {
+fn retry(is_cancelled: IsCancelled, call: impl Fn() -> KafkaResult<()>) -> KafkaResult<()> {
     while let Err(e) = call() {
         let is_retriable = match &e {
             KafkaError::Transaction(e) => {
@@ -193,7 +193,7 @@ fn retry(
             other => matches!(other, KafkaError::Flush(OperationTimedOut)),
         };
         if !is_retriable || is_cancelled() {
-            return Err(failed(failure, &e));
+            return Err(e);
         }
     }
     Ok(())
@@ -212,6 +212,6 @@ fn failed(what: &str, e: &KafkaError) -> Error {
         Some(ProducerFenced | InvalidProducerEpoch | Fenced) => Error::transient(format!(
             "{what}: another producer has taken over the transactional.id, or the transaction exceeded transaction.timeout.ms"
         )),
-        _ => Error::transient(format!("{what}: {e}")),
+        _ => Error::transient(what).because(e),
     }
 }

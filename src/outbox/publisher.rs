@@ -308,7 +308,7 @@ impl Publisher {
     /// must precede the first event.
     pub(crate) async fn fence(&mut self) -> Result<()> {
         if self.fenced == Some(false) {
-            let subject = "Kafka's transaction coordinator, which does not answer; run `outbox-tailer check` to see why";
+            let subject = "Kafka's transaction coordinator";
             wait_for(&self.producer, self.producer.fence(), subject).await??;
             self.fenced = Some(true);
         }
@@ -334,7 +334,8 @@ impl Publisher {
                         .is_err()
                     {
                         self.producer.check()?;
-                        note("waiting for Kafka to acknowledge the events in flight");
+                        let waiting = "waiting for Kafka to acknowledge the events in flight";
+                        note(&self.producer.explain_wait(waiting).to_string());
                     }
                 }
             }
@@ -647,7 +648,11 @@ async fn wait_for<T>(
             return Ok(done);
         }
         producer.check()?;
-        note(&format!("waiting for {subject}"));
+        note(
+            &producer
+                .explain_wait(format!("waiting for {subject}"))
+                .to_string(),
+        );
     }
 }
 

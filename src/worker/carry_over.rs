@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use super::observe::status::SharedStatus;
+use super::standby::SlotWatch;
 use super::task::AbortOnDrop;
 use crate::config::{Config, WitnessConfig};
 use crate::core::fallback::{Doubt, Fallback, FallbackReason};
@@ -42,6 +43,7 @@ pub(super) struct CarryOver {
     pub fallback: Fallback,
     /// When this worker last found that it could take over from the one that has the slot.
     pub standby_checked: Option<Instant>,
+    pub slot_watch: SlotWatch,
     /// The server's timeline and the row's epoch at the last search for reused ids.
     pub ids_checked: Option<(u32, i64)>,
     pub id_search: Option<AbortOnDrop<()>>,
@@ -65,6 +67,7 @@ impl CarryOver {
             uses_database_encoding: false,
             fallback: Fallback::default(),
             standby_checked: None,
+            slot_watch: SlotWatch::default(),
             ids_checked: None,
             id_search: None,
             schemas: Arc::default(),

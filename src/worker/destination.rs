@@ -66,7 +66,7 @@ impl Destination {
         config: &Config,
         row: &position::PositionRow,
     ) -> Result<Self> {
-        let (mut producer, mut kafka) = connecting.join().await?;
+        let (producer, mut kafka) = connecting.join().await?;
         let discovered = row.discovered_topics(config);
         if !discovered.is_empty() {
             kafka
@@ -96,14 +96,6 @@ impl Destination {
             position::record_kafka(client, &config.postgres.slot, &kafka.cluster, &placement)
                 .await?;
         }
-        let mut leaders = Leaders::new();
-        for (name, topic) in &kafka.topics {
-            // Dead letters are too rare to need more producers.
-            let is_rare = config.dead_letter_topics().any(|other| other == name);
-            let used = placement.get(name).filter(|_| !is_rare);
-            leaders.insert(name.clone(), topic.leaders_of(*used.unwrap_or(&0)));
-        }
-        producer.spread(&leaders);
         Ok(Destination {
             producer,
             kafka,
@@ -130,6 +122,16 @@ impl Destination {
         .await?;
         add_unstored(&mut sources, config);
         Ok(sources)
+    }
+
+    /// Returns the leaders of the partitions that are spread over the pool of producers.
+    pub(crate) fn leaders(&self, config: &Config) -> Leaders {
+        Leaders::from_iter(self.kafka.topics.iter().map(|(name, topic)| {
+            // Dead letters are too rare to need more producers.
+            let is_rare = config.dead_letter_topics().any(|other| other == name);
+            let used = self.placement.get(name).filter(|_| !is_rare);
+            (name.clone(), topic.leaders_of(*used.unwrap_or(&0)))
+        }))
     }
 
     /// Returns the topics whose metadata is polled during the session.

@@ -73,7 +73,7 @@ pub(crate) async fn deliver(
         stream.status(Lsn::from(0), Lsn::from(0), false).await?;
         stream.read_while_paused().await?;
         if last_batch.lock().elapsed() >= STUCK_AFTER {
-            status.set_state(WorkerState::Blocked, STUCK);
+            status.set_state(WorkerState::Blocked, kafka::unacknowledged(STUCK));
         }
     }
 }
@@ -259,7 +259,7 @@ async fn publish(
             "Kafka did not acknowledge the event within {} s",
             FAILURE_BUDGET.as_secs()
         );
-        return (0, Err(Error::transient(why)));
+        return (0, Err(Error::transient(kafka::unacknowledged(why))));
     };
     if result.is_ok() {
         *record = updated;

@@ -47,7 +47,12 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
     let mut backoff = BACKOFF_MIN;
     let mut failed_recoveries = 0;
     let mut wait_log = Throttle::default();
+    let mut hangups = signals::hangups();
     while !*stop.borrow() {
+        if hangups.has_changed().unwrap_or(false) {
+            hangups.mark_unchanged();
+            status.lock().pool_failure = None;
+        }
         let mut is_blocked = false;
         let mut error = match run_session(config, &mut carry, &mut stop).await {
             Ok(None) => return Ok(()),
@@ -91,7 +96,11 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
             status.set_state(WorkerState::Blocked, error.diagnostic());
         }
         // A standby worker has passed the startup checks too.
-        has_started |= error.kind == ErrorKind::Standby;
+        let is_standby = error.kind == ErrorKind::Standby;
+        has_started |= is_standby;
+        if !is_standby {
+            carry.slot_watch.end();
+        }
         match error.kind {
             ErrorKind::Usage if !has_started => return Err(error),
             ErrorKind::Refusal(refusal) => {
@@ -124,7 +133,10 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
                 if wait_log.allows(&error.line()) {
                     log_wait(&error, backoff);
                 }
-                back_off(backoff, &mut stop).await;
+                tokio::select! {
+                    () = back_off(backoff, &mut stop) => {}
+                    () = carry.slot_watch.released(&config.postgres), if is_standby => {}
+                }
                 backoff = (backoff * 2).min(config.worker.reconnect_max);
             }
         }
@@ -192,6 +204,7 @@ async fn run_session(
         _ = stop.changed() => return Ok(None),
         started = Box::pin(start(config, carry)) => started?,
     };
+    carry.slot_watch.end();
     let may_grow = batches_may_grow(&config.kafka, size_limits, !carry.batch_limits.is_empty());
     let (end, is_ending) = watch::channel(false);
     let interruption = async {

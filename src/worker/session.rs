@@ -35,8 +35,8 @@ use super::position_writer::{PositionWriter, Request, WriterEvent};
 use crate::core::session_state::{SessionAction, SessionState, SessionTimeout};
 use crate::error::{Error, Result};
 use crate::kafka::transactions::CommitOutcome;
-use crate::kafka::witness::WitnessWriter;
-use health::Health;
+use crate::kafka::{tools, witness::WitnessWriter};
+use health::{Health, unacknowledged_for};
 use outcome::{SessionOutcome, is_refusal};
 use publish::Pipeline;
 use transactions::Transactions;
@@ -305,6 +305,7 @@ impl Session {
                 if pipeline.outcome.error.is_some() {
                     Ok(())
                 } else {
+                    pipeline.outcome.is_commit_denied = tools::needs_acl(&error.diagnostic());
                     Err(error)
                 }
             }
@@ -331,9 +332,7 @@ impl Session {
                 carry.silences += 1;
                 Error::transient(format!("PostgreSQL has sent nothing on the replication connection for {} s, although a reply was requested", time.as_secs()))
             }
-            SessionTimeout::Stuck(time) => {
-                Error::transient(format!("Kafka has not acknowledged the oldest event for {} s", time.as_secs()))
-            }
+            SessionTimeout::Stuck(time) => Error::transient(unacknowledged_for(pipeline, time)),
         })?;
         if let Some(status) = status {
             pipeline.source.send_status(status).await?;

@@ -71,7 +71,7 @@ pub(super) async fn start(
     let mut replication = in_time(steps.identify_server()).await?;
     let found = in_time(steps.check_start(Step::Publication, row, Some(&mut replication))).await?;
     let accepted = in_time(steps.check_publication(&found)).await?;
-    let (destination, mut relay, encoding) =
+    let (mut destination, mut relay, encoding) =
         in_time(steps.connect_kafka(&found, &accepted, ownership.as_ref())).await?;
     // With `exactly_once`, only the second read, after fencing, has to be exact.
     in_time(steps.read_witness(!config.kafka.exactly_once)).await?;
@@ -124,9 +124,17 @@ pub(super) async fn start(
             let record = WitnessRecord::new(slot, claim.record.clone(), false);
             in_time(witness::write_once(config, &record)).await?;
         }
-        witness_writer =
-            WitnessSink::new(config)?.map(|sink| WitnessWriter::start(sink, slot.clone()));
+        if let Some(sink) = WitnessSink::new(config)? {
+            sink.watch_with(&destination.producer);
+            witness_writer = Some(WitnessWriter::start(sink, slot.clone()));
+        }
     }
+    // The pool comes last, because it could use up the connections that the other steps need.
+    if carry.status.lock().pool_failure.is_some() {
+        destination.producer.disable_pool();
+    }
+    let leaders = destination.leaders(config);
+    destination.producer.spread(&leaders);
     let counters = Counters::new(config, carry);
     let host = sql.endpoint.to_string();
     let stored = in_time(TopicNotes::read(&sql.client, config, slot)).await?;
@@ -165,6 +173,7 @@ pub(super) async fn start(
             notice_log: Throttle::default(),
         },
         kafka: producer.watch(&watched),
+        has_witness_topic: config.witness.topic().is_some(),
         topics: TopicResolver::new(
             config,
             epoch,

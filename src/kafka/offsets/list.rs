@@ -34,21 +34,11 @@ impl PartitionsByLeader {
         which: Offset,
         timeout: Duration,
     ) -> PartitionOffsets {
-        let timeout_ms = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
         let mut offsets = PartitionOffsets::new();
         for partitions in self.0.values() {
-            let mut list = TopicPartitionList::new();
-            for (topic, partition) in partitions {
-                // This fails only for a negative numeric offset.
-                let _ = list.add_partition(topic, *partition).set_offset(which);
-            }
-            // SAFETY: both pointers are owned by values that outlive the call, and no other thread has the list.
-            let result = unsafe {
-                bindings::rd_kafka_offsets_for_times(client.native_ptr(), list.ptr(), timeout_ms)
-            };
-            if result != RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR {
+            let Some(list) = list_offsets(client, partitions, which, timeout) else {
                 continue;
-            }
+            };
             for found in list.elements() {
                 if let (Ok(()), Offset::Offset(offset)) = (found.error(), found.offset()) {
                     let topic = offsets.entry(found.topic().to_owned()).or_default();
@@ -58,4 +48,24 @@ impl PartitionsByLeader {
         }
         offsets
     }
+}
+
+/// Asks the leaders of `partitions` for an offset of each. Returns `None` if one fails to answer. Blocks.
+pub(in crate::kafka) fn list_offsets(
+    client: &Client<impl ClientContext>,
+    partitions: &[(String, i32)],
+    which: Offset,
+    timeout: Duration,
+) -> Option<TopicPartitionList> {
+    let timeout_ms = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
+    let mut list = TopicPartitionList::new();
+    for (topic, partition) in partitions {
+        // This fails only for a negative numeric offset.
+        let _ = list.add_partition(topic, *partition).set_offset(which);
+    }
+    // SAFETY: both pointers are owned by values that outlive the call, and no other thread has the list.
+    let result = unsafe {
+        bindings::rd_kafka_offsets_for_times(client.native_ptr(), list.ptr(), timeout_ms)
+    };
+    (result == RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR).then_some(list)
 }

@@ -4,17 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::metadata::Metadata;
 use rdkafka::producer::{FutureProducer, Producer as _};
 
 use crate::config::KafkaConfig;
-use crate::core::Diagnostic;
 use crate::error::Error;
 use crate::kafka::broker_loss::client_lost;
-use crate::kafka::client::{ConnectedBrokers, Detached, ErrorContext};
-use crate::kafka::statistics::ProducerStatistics;
-use crate::kafka::{fenced, tools};
+use crate::kafka::client::{ClientState, Detached, ErrorContext};
+use crate::kafka::connections::{self, Partition, Probed};
+use crate::kafka::{delivery_errors::witness_denied, fenced};
 
 /// How often a pending witness write checks whether its client has lost all brokers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,8 +25,7 @@ pub struct WitnessClient {
     pub(super) producer: Detached<FutureProducer<ErrorContext>>,
     pub(super) topic: String,
     pub(super) kafka: KafkaConfig,
-    pub(super) statistics: Arc<Mutex<ProducerStatistics>>,
-    pub(super) connected: ConnectedBrokers,
+    pub(super) state: Arc<ClientState>,
     /// Whether the client has started from other brokers than `kafka.brokers`, and so cannot return to those.
     pub(super) avoids_bootstrap_servers: bool,
 }
@@ -38,7 +36,7 @@ impl WitnessClient {
         let check = async {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
-                if self.statistics.lock().has_no_brokers {
+                if self.state.statistics.lock().has_no_brokers {
                     return client_lost();
                 }
             }
@@ -46,14 +44,14 @@ impl WitnessClient {
         let suspect = async {
             loop {
                 tokio::time::sleep(SUSPICION_INTERVAL).await;
-                if self.avoids_bootstrap_servers && self.statistics.lock().is_disconnected {
+                if self.avoids_bootstrap_servers && self.state.statistics.lock().is_disconnected {
                     return client_lost();
                 }
                 let this = self.clone();
                 let is_misled = tokio::task::spawn_blocking(move || {
                     fenced::is_misled(
                         this.producer.client(),
-                        &this.connected,
+                        &this.state,
                         &this.kafka,
                         Some(&this.topic),
                     )
@@ -73,14 +71,26 @@ impl WitnessClient {
 
     /// Describes a failed write.
     pub(super) fn failure(&self, e: KafkaError) -> Error {
-        let message = format!("could not write to witness topic {}", self.topic);
         match e.rdkafka_error_code() {
-            Some(code @ RDKafkaErrorCode::TopicAuthorizationFailed) => {
-                let denied = Diagnostic::new(message + " (the Write ACL is required)");
-                let grant = tools::allow(&self.kafka, &["Write"]).option("--topic", &self.topic);
-                Error::transient(denied.with_detail(code).fixed_by(grant))
+            Some(RDKafkaErrorCode::TopicAuthorizationFailed) => {
+                Error::transient(witness_denied(&self.kafka, &self.topic))
             }
-            _ => Error::transient(message).with_source(e),
+            _ => Error::transient(format!("could not write to witness topic {}", self.topic))
+                .with_source(e),
         }
+    }
+}
+
+impl Probed for WitnessClient {
+    fn state(&self) -> &ClientState {
+        &self.state
+    }
+
+    fn metadata(&self, topic: &str) -> Option<Metadata> {
+        connections::metadata_of(self.producer.client(), topic)
+    }
+
+    fn ask_leader(&self, partition: &Partition) -> bool {
+        connections::ask_leader(self.producer.client(), partition)
     }
 }

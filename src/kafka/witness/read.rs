@@ -13,14 +13,14 @@ use rdkafka::{Offset, TopicPartitionList};
 
 use super::file::read_file;
 use super::record::{WitnessRecord, newer_record};
-use crate::config::{Config, WitnessConfig};
+use crate::config::{Config, KafkaConfig, WitnessConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result, with_wrong_server_hint};
 use crate::kafka::broker_errors::is_connection_error;
 use crate::kafka::client::REQUEST_TIMEOUT;
 use crate::kafka::reader::{IfUnknown, PartitionReader, current_consumer};
-use crate::kafka::watchdog::reading;
+use crate::kafka::{tools, watchdog::reading};
 
 /// Reading the witness topic fails if nothing arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -107,7 +107,7 @@ async fn read_key(config: &Config, key: &str, open: OnOpenTransaction) -> Result
             let settings = [("isolation.level", level)];
             let failure = format!("could not read witness topic {topic}");
             let consumer = current_consumer(&kafka, &settings, Some(&topic), if_unknown, &failure)?;
-            newest(&consumer, &topic, &key)
+            newest(&consumer, &kafka, &topic, &key)
         })
     };
     let NewestValue { at, value, .. } = newest("read_uncommitted").await??;
@@ -138,14 +138,22 @@ struct NewestValue {
 /// Searches the topic for the key, in growing ranges from its end. Compaction keeps the last record
 /// rather than the highest-ranking one, but it affects only closed segments, and by then the slot's
 /// current worker has written again. Blocks.
-fn newest(consumer: &PartitionReader, topic: &str, key: &str) -> Result<NewestValue> {
+fn newest(
+    consumer: &PartitionReader,
+    kafka: &KafkaConfig,
+    topic: &str,
+    key: &str,
+) -> Result<NewestValue> {
     let failed = |e: KafkaError| {
         let message = format!("could not read witness topic {topic}");
         match e.rdkafka_error_code() {
             _ if is_connection_error(&e) => consumer.cause().into_error(message),
-            Some(TopicAuthorizationFailed) => Error::transient(format!(
-                "this Kafka user is not authorized to read witness topic {topic} (the Read and Describe ACLs are required)"
-            )),
+            Some(TopicAuthorizationFailed) => {
+                let denied = Diagnostic::new(format!(
+                    "this Kafka user is not authorized to read witness topic {topic} (the Read and Describe ACLs are required)"
+                ));
+                Error::transient(denied.fixed_by(tools::allow_topic(kafka, topic, true)))
+            }
             _ => Error::transient(message).with_source(e),
         }
     };

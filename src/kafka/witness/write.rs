@@ -16,7 +16,8 @@ use crate::core::batches::is_acknowledgement;
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result, blocking};
 use crate::kafka::client::{Detached, ErrorContext, with_properties};
-use crate::kafka::{broker_loss::STATISTICS_INTERVAL_MS, statistics};
+use crate::kafka::delivery_errors::unacknowledged;
+use crate::kafka::{broker_loss::STATISTICS_INTERVAL_MS, producer::Producer, statistics};
 
 /// The timeout of a command's witness write. A Kafka cluster can take half a minute to elect a
 /// leader.
@@ -46,14 +47,21 @@ impl WitnessSink {
         statistics::enable(&mut client, STATISTICS_INTERVAL_MS);
         let context = ErrorContext::new(&config.kafka);
         Ok(Some(WitnessSink::Kafka(Arc::new(WitnessClient {
-            statistics: context.statistics.clone(),
-            connected: context.connected.clone(),
+            state: context.state.clone(),
             avoids_bootstrap_servers: client.get("bootstrap.servers")
                 != Some(&config.kafka.brokers),
-            producer: Detached::new(client.create_with_context(context))?,
+            producer: Detached::new(&config.kafka, client.create_with_context(context))?,
             topic,
             kafka: config.kafka.clone(),
         }))))
+    }
+
+    /// Has the client's connections watched together with those of `producer`.
+    pub(crate) fn watch_with(&self, producer: &Producer) {
+        if let WitnessSink::Kafka(client) = self {
+            let watched = Arc::downgrade(client);
+            producer.connections.lock().witness = Some((watched, client.topic.clone()));
+        }
     }
 
     /// Writes one witness record, which is durable when this returns.
@@ -109,9 +117,9 @@ pub(crate) async fn write_once(config: &Config, record: &WitnessRecord) -> Resul
     let Some(sink) = WitnessSink::new(config)? else {
         return Ok(());
     };
-    let late = "could not write the witness record: Kafka did not acknowledge it in time";
+    let late = "Kafka did not acknowledge the witness record in time";
     let written = tokio::time::timeout(WRITE_TIMEOUT, sink.write(record)).await;
-    written.map_err(|_| Error::transient(late))?
+    written.map_err(|_| Error::transient(unacknowledged(late)))?
 }
 
 /// Writes witness records in a background task, one at a time. Send a checkpoint to `requests`;

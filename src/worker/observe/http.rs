@@ -224,6 +224,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         ambiguous_objects: Some(counts.ambiguous_objects),
         non_transactional_messages: Some(counts.non_transactional),
         hazards: Hazard::ALL.into_iter().filter_map(hazard).collect(),
+        pool_failure: status.pool_failure.clone(),
         verification: sampled.verification.clone(),
         recoveries: status.recovers_automatically.then_some(status.recoveries),
         published: counts.published,

@@ -66,6 +66,8 @@ pub(crate) struct Status {
     /// The warnings about each Avro schema in use.
     pub schema_findings: BTreeMap<SchemaName, Vec<Finding>>,
     pub kafka: ProducerStatistics,
+    /// Why the worker uses one producer until SIGHUP or a restart, if it does.
+    pub pool_failure: Option<Diagnostic>,
     /// The most recently published events, newest first.
     pub last_events: VecDeque<RecentEvent>,
 }

@@ -7,9 +7,7 @@ use crate::core::Step;
 use crate::core::quote::Command;
 use crate::core::session_state::SessionState;
 use crate::core::{Diagnostic, Lsn};
-use crate::error::Result;
-use crate::kafka::KafkaHealth;
-use crate::kafka::broker_errors::describe_throttling;
+use crate::error::{Error, Result};
 use crate::kafka::statistics::ProducerStatistics;
 use crate::output::Throttle;
 use crate::state::notes::BlockedEvent;
@@ -23,11 +21,14 @@ const STUCK_AFTER: Duration = Duration::from_secs(8);
 /// A broker may report a topic as missing for a while, before it has caught up with the cluster's metadata.
 const MISSING_TOPIC_AFTER: Duration = Duration::from_secs(20);
 
-fn witness_stalled() -> Diagnostic {
-    Diagnostic::new(
-        "the position has not been written to the witness, so it is not confirmed to the slot",
-    )
-    .with_step(Step::run(Command::tailer("check")).followed_by(" to find the cause"))
+fn witness_stalled(pipeline: &Pipeline) -> Diagnostic {
+    let stalled =
+        "the position has not been written to the witness, so it is not confirmed to the slot";
+    match pipeline.has_witness_topic {
+        true => pipeline.producer.explain_wait(stalled),
+        false => Diagnostic::new(stalled)
+            .with_step(Step::run(Command::tailer("check")).followed_by(" to find the cause")),
+    }
 }
 
 #[derive(Default)]
@@ -94,15 +95,10 @@ impl Health {
 
     /// Returns why the session is blocked, if it is.
     fn obstacle(&self, pipeline: &Pipeline, carry: &CarryOver) -> Option<Diagnostic> {
-        let kafka = pipeline.kafka.borrow();
-        let stuck = || {
-            Diagnostic::new(format!(
-                "Kafka has not acknowledged the oldest event{}",
-                likely_cause(&kafka)
-            ))
-        };
+        let fault = || pipeline.kafka.borrow().fault.clone();
+        let stuck = || unacknowledged(pipeline, "Kafka has not acknowledged the oldest event");
         if let Some(why) = wait_reason(pipeline)
-            .or_else(|| kafka.fault.clone())
+            .or_else(fault)
             .or_else(|| self.is_stuck.then(stuck))
         {
             Some(match &pipeline.counters.notes.lock().blocked {
@@ -115,7 +111,7 @@ impl Health {
             self.is_stalled().then(|| {
                 self.busy
                     .as_ref()
-                    .map_or_else(witness_stalled, Diagnostic::new)
+                    .map_or_else(|| witness_stalled(pipeline), Diagnostic::new)
             })
         }
     }
@@ -166,6 +162,15 @@ impl Health {
         let (producer, kafka) = (&mut pipeline.producer, pipeline.kafka.borrow());
         producer.follow_leaders(&kafka.leaders);
         producer.check()?;
+        if let Some(failure) = producer.pool_failure() {
+            let why = Diagnostic::new(
+                "the worker uses one Kafka producer instead of its pool, until SIGHUP or a restart",
+            )
+            .with_detail(failure.cause())
+            .with_steps(failure.steps());
+            pipeline.counters.status.lock().pool_failure = Some(why.clone());
+            return Err(Error::transient(why));
+        }
         if stuck >= MISSING_TOPIC_AFTER {
             producer.check_topics(&kafka)?;
         }
@@ -196,13 +201,13 @@ impl Health {
             self.is_accepting = true;
             tracing::info!(ready = true, "streaming: Kafka accepts events again");
         }
-        self.watch_position(state);
+        self.watch_position(state, pipeline);
         self.watch_kafka(state, pipeline);
         self.watch_blocked(state, pipeline);
     }
 
     /// Logs when witness writes stall or resume. A stalled position row is logged elsewhere.
-    fn watch_position(&mut self, state: &SessionState) {
+    fn watch_position(&mut self, state: &SessionState, pipeline: &Pipeline) {
         let (confirmed, persisted) = (state.flush.confirmed_flush_lsn(), state.flush.position());
         let acknowledged = state.progress().confirmable();
         let waits = confirmed < persisted || acknowledged.is_some_and(|p| p.events_end > persisted);
@@ -211,7 +216,7 @@ impl Health {
         let is_held_up = self.busy.is_none() && confirmed < persisted && self.is_stalled();
         match (self.is_stall_logged, is_held_up) {
             (false, true) => {
-                tracing::warn!(ready = false, position = %persisted, "{}", witness_stalled())
+                tracing::warn!(ready = false, position = %persisted, "{}", witness_stalled(pipeline))
             }
             (true, false) => tracing::info!(ready = true, "writes to the witness succeed again"),
             _ => {}
@@ -223,21 +228,16 @@ impl Health {
     /// them.
     fn watch_kafka(&mut self, state: &SessionState, pipeline: &Pipeline) {
         let is_stuck = state.stuck(pipeline.now()) >= STUCK_AFTER;
-        let kafka = pipeline.kafka.borrow();
-        let answers = kafka.fault.is_none();
+        let answers = pipeline.kafka.borrow().fault.is_none();
         if std::mem::replace(&mut self.is_stuck, is_stuck) && !is_stuck {
             self.is_stuck_logged = false;
             tracing::info!(ready = answers, "Kafka acknowledges events again");
         }
         if is_stuck && !self.is_stuck_logged && answers && self.reachable.elapsed() >= STUCK_AFTER {
             self.is_stuck_logged = true;
-            tracing::warn!(
-                ready = false,
-                in_flight = state.progress().in_flight_events(),
-                "Kafka has not acknowledged the oldest event for {} s{}; the slot does not advance and retains WAL",
-                STUCK_AFTER.as_secs(),
-                likely_cause(&kafka)
-            );
+            let in_flight = state.progress().in_flight_events();
+            let why = unacknowledged_for(pipeline, STUCK_AFTER);
+            tracing::warn!(ready = false, in_flight, "{why}");
         }
     }
 
@@ -266,12 +266,20 @@ fn wait_reason(pipeline: &Pipeline) -> Option<Diagnostic> {
         .or_else(|| pipeline.schemas.wait_reason())
 }
 
-/// Returns the likely cause of missing acknowledgements, as a suffix for a message. librdkafka
-/// would report a deleted topic only half a minute later.
-fn likely_cause(kafka: &KafkaHealth) -> String {
-    match (&kafka.deleted[..], kafka.throttle_time) {
-        ([], None) => String::new(),
-        ([], Some(pause)) => format!(": {}", describe_throttling(pause)),
-        (gone, _) => format!(": topic {} no longer exists", gone.join(", ")),
+/// Describes missing acknowledgements, with their likely cause.
+fn unacknowledged(pipeline: &Pipeline, message: &str) -> Diagnostic {
+    // librdkafka would report a deleted topic only half a minute later.
+    match &pipeline.kafka.borrow().deleted[..] {
+        [] => pipeline.producer.explain_wait(message),
+        gone => Diagnostic::new(message)
+            .with_detail(format!("topic {} no longer exists", gone.join(", "))),
     }
+}
+
+pub(super) fn unacknowledged_for(pipeline: &Pipeline, time: Duration) -> Diagnostic {
+    let seconds = time.as_secs();
+    unacknowledged(
+        pipeline,
+        &format!("Kafka has not acknowledged the oldest event for {seconds} s"),
+    )
 }

@@ -33,6 +33,8 @@ pub(crate) struct SessionOutcome {
     /// The session ended on purpose, so that the next one applies an operator's skip or retry, or
     /// uses other tables or another protocol version.
     pub restart_requested: bool,
+    /// Whether a Kafka commit has failed for lack of an ACL, as the next one probably will.
+    pub is_commit_denied: bool,
     /// An event that the broker rejected, and that the next session must quarantine.
     pub rejected_event: Option<Box<UnpublishableEvent>>,
     /// The oldest event, if the broker rejects it for a reason outside the event, such as a missing ACL.
@@ -185,7 +187,8 @@ impl SessionOutcome {
             .last_sent
             .max(carry.suspects_until)
             .filter(|_| state.untaken);
-        carry.blocked_reason = error.filter(|_| state.untaken).map(Error::diagnostic);
+        let is_blocked = state.untaken || self.is_commit_denied;
+        carry.blocked_reason = error.filter(|_| is_blocked).map(Error::diagnostic);
         carry.delivery_failed = state.relay.driver.has_failed();
         carry.published = counters.last_published();
         carry.uses_database_encoding |= error.is_some_and(is_untranslatable);

@@ -33,6 +33,7 @@ pub(crate) struct Pipeline {
     pub producer: Producer,
     /// The result of the latest periodic Kafka health check.
     pub kafka: watch::Receiver<KafkaHealth>,
+    pub has_witness_topic: bool,
     pub topics: TopicResolver,
     pub schemas: SchemaResolver,
     pub counters: Counters,

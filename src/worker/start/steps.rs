@@ -190,6 +190,7 @@ impl<'a> Steps<'a> {
     pub(super) async fn read_slot(&mut self) -> Result<()> {
         self.expect(Step::Slot);
         self.slot = read_slot(self.client, self.slot_name).await?;
+        self.carry.slot_watch.is_in_use = self.slot.iter().any(|slot| slot.active_pid.is_some());
         self.carry
             .startup
             .slot(self.slot.clone())

@@ -9,7 +9,10 @@ use crate::support::proxy::Proxy;
 use crate::support::servers;
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
+use crate::support::timeouts::assert_within;
 use crate::support::worker::Worker;
+use std::time::Duration;
+use std::time::Instant;
 
 /// Bytes that identify the startup message of an SQL session and of a walsender session,
 /// respectively.
@@ -233,4 +236,27 @@ fn a_kill_after_the_confirmation_causes_no_duplicates() {
     env.insert(1, 1);
     assert_eq!(count_duplicates(&mut env), 0);
     worker.stop();
+}
+
+#[apply(test)]
+fn a_standby_worker_takes_over_without_waiting_for_its_next_attempt() {
+    let mut env = TestEnv::new();
+    env.init();
+    let mut active = env.start_and_deliver(1);
+    env.configure(set().worker("reconnect_max_ms = 600000"));
+    let mut standby = env.start();
+    // By then, the pause between two attempts is 12 s or more.
+    let polls = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
+                 AND query LIKE '%pg_replication_slots s WHERE%' AND backend_start < now() - interval '26 s'
+                 AND state_change > now() - interval '2 s')";
+    eventually("it has been polling on one connection", || {
+        env.value::<bool>(polls).then_some(())
+    });
+    let killed = Instant::now();
+    active.kill();
+    standby.wait_until_streaming();
+    assert_within(killed.elapsed(), Duration::from_secs(8));
+    env.insert(1, 1);
+    env.wait_delivered();
+    standby.stop();
 }

@@ -7,8 +7,9 @@ use std::sync::{Arc, Mutex};
 use crate::delivery::topics::{insert, routed_env};
 use crate::faults::producers::{Flag, WITNESS, behind_proxy};
 use crate::support::eventually;
-use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION};
-use crate::support::oracle::Topic;
+use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION, PRODUCE};
+use crate::support::oracle::{Topic, replicas_in_sync};
+use crate::support::servers::{self, Kafka, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 
@@ -79,8 +80,8 @@ fn many_partitions_are_dealt_to_at_most_eight_producers() {
 }
 
 #[apply(test)]
-fn six_partitions_keep_one_producer() {
-    assert_eq!(shares_of(6, "", false), [6]);
+fn six_partitions_get_three_producers() {
+    assert_eq!(shares_of(6, "", false), [2; 3]);
 }
 
 #[apply(test)]
@@ -123,12 +124,12 @@ fn the_pool_grows_for_a_new_topic_and_moves_no_partition() {
     let mut worker = env.start_streaming();
     insert(&mut env, "a", 0..200);
     first.wait_for_count(200);
-    assert_eq!(senders.shares(), [6]);
+    assert_eq!(senders.shares(), [2; 3]);
     insert(&mut env, "b", 0..200);
     insert(&mut env, "a", 0..200);
     second.wait_for_count(200);
     first.wait_for_count(400);
-    assert_eq!(senders.shares(), [2, 2, 2, 6]);
+    assert_eq!(senders.shares(), [3; 4]);
     worker.stop();
 }
 
@@ -158,8 +159,93 @@ fn the_failure_of_one_producer_replaces_all_and_loses_nothing() {
 }
 
 #[apply(test)]
+fn every_connection_that_has_carried_a_record_is_used_while_no_event_arrives() {
+    let (mut env, proxy) = with_partitions(12, "", false);
+    // By connection: whether its last request was a Produce request.
+    let last = Arc::new(Mutex::new(BTreeMap::new()));
+    let seen = last.clone();
+    proxy.set_rule(move |request| {
+        let (mut seen, is_write) = (seen.lock().unwrap(), request.api_key == PRODUCE);
+        if is_write || seen.contains_key(&request.connection) {
+            seen.insert(request.connection, is_write);
+        }
+        Action::Forward
+    });
+    let mut worker = env.start_streaming();
+    env.insert_many(1, 1000);
+    env.wait_delivered();
+    env.wait_confirmed();
+    // Those of four producers, and of the witness.
+    assert!(last.lock().unwrap().len() >= 5);
+    let mut unused = BTreeSet::from_iter(last.lock().unwrap().keys().copied());
+    eventually("each connection has had another request", || {
+        let last = last.lock().unwrap();
+        unused.retain(|connection| last[connection]);
+        unused.is_empty().then_some(())
+    });
+    assert_eq!(worker.stream_starts().len(), 1);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_limit_on_connections_is_named_and_one_producer_continues_until_sighup() {
+    let (mut env, proxy) = with_partitions(24, "", false);
+    env.configure(set().observe(format!("listen = '127.0.0.1:{}'", free_port())));
+    proxy.limit_connections(6);
+    let mut worker = env.start_streaming();
+    env.insert_many(1, 1000);
+    let refused = worker.wait_for_log("gets no connection").to_string();
+    assert!(refused.contains("kafka.producers"), "{refused}");
+    worker.wait_for_session(2);
+    env.wait_delivered();
+    env.wait_confirmed();
+    proxy.limit_connections(u64::MAX);
+    let shares = |env: &mut TestEnv, batch| {
+        let senders = Senders::watch(&proxy);
+        env.insert_many(batch, 1000);
+        env.wait_delivered();
+        senders.shares()
+    };
+    let is_shown = |env: &TestEnv| {
+        env.run(&["status"])
+            .stdout
+            .contains("uses one Kafka producer")
+    };
+    assert_eq!(shares(&mut env, 2), [24]);
+    eventually("status shows it", || is_shown(&env).then_some(()));
+    let sessions = worker.stream_starts().len();
+    worker.signal("HUP");
+    worker.wait_for_session(sessions + 1);
+    assert_eq!(shares(&mut env, 3), [3; 8]);
+    assert!(!is_shown(&env));
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn a_rolling_restart_of_the_brokers_keeps_the_pool() {
+    let cluster = Kafka::cluster(&[]);
+    let mut env = TestEnv::on(servers::shared_postgres(), cluster[0].clone());
+    env.topic.grow(24);
+    env.init();
+    let mut worker = env.start_streaming();
+    for (batch, broker) in (1..).zip(&cluster) {
+        broker.stop("TERM");
+        env.insert_many(batch, 500);
+        env.wait_delivered();
+        broker.start_again();
+        eventually("the broker has caught up", || {
+            (replicas_in_sync(&env.topic) == Some(3)).then_some(())
+        });
+    }
+    env.wait_confirmed();
+    assert!(worker.logged("uses one Kafka producer").is_empty());
+    worker.stop();
+}
+
+#[apply(test)]
 fn the_first_record_of_a_partition_holds_back_no_other_partition() {
-    let (mut env, proxy) = with_partitions(6, "", false);
+    let (mut env, proxy) = with_partitions(6, "producers = 1", false);
     let mut worker = env.start_streaming();
     let (topic, release) = (env.topic.name.clone(), Flag::default());
     let (released, batches) = (release.clone(), Arc::new(Mutex::new(Vec::new())));

@@ -102,7 +102,7 @@ fn stop_and_assert_no_warnings(mut worker: Worker) {
             "witness topic",
         ];
         [
-            "Kafka does not answer",
+            "no answer from Kafka",
             "Kafka has not acknowledged",
             "Kafka is not acknowledging",
         ]

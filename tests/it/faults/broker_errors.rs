@@ -257,7 +257,7 @@ fn an_outage_is_logged_when_it_begins_and_when_it_ends() {
     let mut worker = env.start_and_deliver(10);
     let outage = Instant::now();
     kafka.stop("KILL");
-    let begins = worker.wait_for_log("Kafka does not answer: ");
+    let begins = worker.wait_for_log("no answer from Kafka");
     assert!(
         begins["message"]
             .as_str()
@@ -308,6 +308,9 @@ fn quota_throttling_is_distinguished_from_an_outage() {
     env.insert(1, 1000);
     env.topic.wait_for_count(1000); // the broker throttles later requests for the bytes it has accepted
     env.insert(1, 1000);
-    worker.wait_for_log("quota is throttling");
+    let throttled = worker.wait_for_log("quota is throttling").to_string();
+    for quota in ["producer_byte_rate", "request_percentage"] {
+        assert!(throttled.contains(quota), "{throttled}");
+    }
     worker.kill();
 }

@@ -304,7 +304,7 @@ fn an_unresponsive_broker_is_reported_while_nothing_is_in_flight() {
     let (mut env, proxy) = kafka_through_a_proxy();
     let mut worker = env.start_and_deliver(10);
     proxy.black_hole();
-    assert_eq!(worker.wait_for_log("Kafka does not answer")["ready"], false);
+    assert_eq!(worker.wait_for_log("no answer from Kafka")["ready"], false);
     proxy.heal();
     assert_eq!(
         worker.wait_for_log("Kafka is reachable again")["ready"],

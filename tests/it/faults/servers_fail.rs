@@ -401,7 +401,7 @@ fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     eventually("the client loses its brokers", || {
         let message = [
             "lost all its brokers",
-            "still cannot be delivered: Kafka does not answer",
+            "still cannot be delivered: no answer from Kafka",
         ];
         message
             .iter()

@@ -301,7 +301,7 @@ fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     env.wait_confirmed();
     // The outage is also detected while no event is in flight.
     proxy.black_hole();
-    wait_for_readyz(&mut worker, 503, "blocked: Kafka does not answer");
+    wait_for_readyz(&mut worker, 503, "blocked: no answer from Kafka");
     proxy.heal();
     wait_for_readyz(&mut worker, 200, "streaming");
     wait_until_confirmed(&mut env);

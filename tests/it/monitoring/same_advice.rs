@@ -175,7 +175,7 @@ fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
     eventually("the worker has settled the change", || {
         let found = findings(&env, &[]);
         let is_blocked = |finding: &Value| {
-            let is_kafka_slow = finding.to_string().contains("Kafka does not answer");
+            let is_kafka_slow = finding.to_string().contains("no answer from Kafka");
             finding["name"] == "worker_blocked" && !is_kafka_slow
         };
         assert!(!found.iter().any(is_blocked), "{found:#?}");

@@ -4,13 +4,14 @@ use std::sync::{Arc, Mutex, Weak};
 
 use serde_json::Value;
 
+use crate::delivery::exactly_once::VISIBLE_LATER;
 use crate::faults::servers_fail::wait_until_confirmed;
 use crate::setup::check::{findings, report_with_kafka};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers;
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
+use crate::support::test_env::{EVENTS, Invariant, OUTBOX, TestEnv};
 use crate::support::users::{CREATE, DESCRIBE, DESCRIBE_CONFIGS, READ, SecuredKafka, WRITE};
 use crate::support::worker::Worker;
 
@@ -24,7 +25,9 @@ fn guarded_broker() -> Arc<SecuredKafka> {
         return broker;
     }
     let started = Arc::new(SecuredKafka::start(
-        &["careful", "blind", "plain", "halved", "once", "new"],
+        &[
+            "careful", "blind", "plain", "halved", "once", "new", "mute", "first",
+        ],
         &[],
     ));
     *broker = Arc::downgrade(&started);
@@ -114,6 +117,68 @@ fn with_exactly_once_check_reports_a_missing_transactional_id_acl() {
         "check has fenced the worker"
     );
     worker.stop();
+}
+
+#[apply(test)]
+fn with_exactly_once_a_missing_write_acl_is_named_and_the_worker_stays_unready() {
+    let broker = guarded_broker();
+    let mut env = env(&broker, "mute", &[]);
+    env.settings.kafka.push_str("\ndelivery = 'exactly_once'");
+    env.configure(set().observe(format!("listen = '127.0.0.1:{}'", servers::free_port())));
+    env.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
+    let topics = [env.topic.name.clone(), witness(&env)];
+    broker.allow("mute", &topics[0], &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
+    broker.allow("mute", &topics[1], &[READ, WRITE, DESCRIBE, CREATE]);
+    broker.allow_transactions("mute", "outbox-tailer");
+    init(&env);
+    let mut worker = env.start_and_deliver(1);
+    for topic in &topics {
+        broker.change_write("mute", topic, false);
+        let grant = format!("--operation Write --topic {topic}");
+        eventually("the broker denies a write", || {
+            env.insert(1, 1);
+            (!worker.logged(&grant).is_empty()).then_some(())
+        });
+        let attempts = worker.logged("session ended").len();
+        eventually("two more attempts, neither of which is ready", || {
+            assert_eq!(worker.get("/readyz").0, 503);
+            (worker.logged("session ended").len() >= attempts + 2).then_some(())
+        });
+        for command in ["status", "check"] {
+            eventually("the command names the ACL", || {
+                env.run(&[command]).stdout.contains(&grant).then_some(())
+            });
+        }
+        broker.change_write("mute", topic, true);
+        assert_eq!(env.wait_delivered().1.duplicates, 0);
+    }
+    assert!(worker.logged("Purged").is_empty(), "{:#?}", worker.log());
+    worker.stop();
+}
+
+#[apply(test)]
+fn the_acls_that_init_suggests_for_the_witness_are_enough() {
+    let broker = guarded_broker();
+    let env = env(&broker, "first", &[]);
+    broker.allow(
+        "first",
+        &env.topic.name,
+        &[WRITE, DESCRIBE, DESCRIBE_CONFIGS],
+    );
+    let advice = eventually("only the witness is denied", || {
+        Some(env.run(&["init"]).stderr).filter(|text| text.contains(&witness(&env)))
+    });
+    let operations = [
+        ("Read", READ),
+        ("Write", WRITE),
+        ("Describe", DESCRIBE),
+        ("Create", CREATE),
+    ];
+    for (name, operation) in operations {
+        assert!(advice.contains(&format!("--operation {name} ")), "{advice}");
+        broker.allow("first", &witness(&env), &[operation]);
+    }
+    init(&env);
 }
 
 #[apply(test)]

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use crate::faults::servers_fail::wait_until_confirmed;
 use crate::security::credentials::recipe;
-use crate::setup::check::report_with_kafka;
+use crate::setup::check::{findings, report_with_kafka};
 use crate::setup::usage_errors::TestCa;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
@@ -212,6 +212,63 @@ fn client_certificate_authentication_works() {
     });
     env.settings.properties = format!("'security.protocol' = 'SSL'\n{shown}");
     assert_all_clients_authenticate(&mut env);
+}
+
+#[apply(test)]
+fn a_certificate_without_the_brokers_name_is_not_blamed_on_the_ca_alone() {
+    let broker = authenticating_broker();
+    let ca = broker.folder.join("ca.crt");
+    let mut env = broker.env(
+        broker.certificate,
+        "SSL",
+        &format!("'ssl.ca.location' = {ca:?}"),
+    );
+    env.brokers = format!("localhost:{}", broker.certificate);
+    env.write_config();
+    let refused = eventually("the handshake fails in time", || {
+        let mut found = findings(&env, &[]).into_iter();
+        found.find(|found| found["name"] == "kafka_refused")
+    });
+    assert!(
+        refused["found"]
+            .to_string()
+            .contains("lacks that host name"),
+        "{refused:#}"
+    );
+    let last = refused["steps"].as_array().unwrap().last().unwrap();
+    let text = last["text"].as_str().unwrap();
+    assert!(
+        text.contains("ssl.endpoint.identification.algorithm") && last["gives_up"] == true,
+        "{refused:#}"
+    );
+}
+
+#[apply(test)]
+fn the_suggested_command_converts_a_java_keystore() {
+    let mut env = TestEnv::new();
+    let store = servers::folder("keystore").join("client.jks");
+    let create = "-genkeypair -storetype JKS -keyalg RSA -dname CN=tailer -storepass S3cr3t -keypass S3cr3t -keystore";
+    servers::run(Command::new("keytool").args(create.split(' ')).arg(&store));
+    let mut init_with = |store: &str| {
+        env.configure(set().properties(format!(
+            "'security.protocol' = 'SSL'\n'ssl.keystore.location' = '{store}'\n'ssl.keystore.password' = 'S3cr3t'"
+        )));
+        env.run(&["init"])
+    };
+    let refused = init_with(store.to_str().unwrap());
+    assert_eq!(refused.code, Some(2), "{refused:#?}");
+    let convert = refused
+        .line()
+        .split('`')
+        .find(|part| part.starts_with("keytool"));
+    let convert = format!(
+        "{} -srcstorepass S3cr3t -deststorepass S3cr3t",
+        convert.unwrap()
+    );
+    servers::run(Command::new("sh").args(["-c", &convert]));
+    // The client starts now, and finds that this broker has no TLS.
+    let converted = init_with(&format!("{}.p12", store.display()));
+    assert_eq!(converted.code, Some(4), "{converted:#?}");
 }
 
 #[apply(test)]

@@ -40,6 +40,8 @@ pub struct Request {
     pub api_key: i16,
     /// The proxy's port at which the request has arrived.
     pub port: u16,
+    /// The client's port, which identifies its connection.
+    pub connection: u16,
     /// librdkafka sends one batch in each Produce request. The Java producer's are not parsed.
     pub batch: Option<Batch>,
 }
@@ -93,6 +95,8 @@ struct Shared {
     observer: OnceLock<Box<Observer>>,
     round_trip_micros: AtomicU64,
     overlaps: AtomicU64,
+    connections: AtomicU64,
+    connections_max: AtomicU64,
 }
 
 #[derive(Clone)]
@@ -111,6 +115,8 @@ impl KafkaProxy {
             observer: OnceLock::new(),
             round_trip_micros: AtomicU64::new(0),
             overlaps: AtomicU64::new(0),
+            connections: AtomicU64::new(0),
+            connections_max: AtomicU64::new(u64::MAX),
         });
         for &(broker, own) in &shared.ports {
             let listener = TcpListener::bind(("127.0.0.1", own)).unwrap();
@@ -119,7 +125,11 @@ impl KafkaProxy {
                 for client in listener.incoming().map_while(Result::ok) {
                     let shared = Arc::clone(&shared);
                     thread::spawn(move || {
-                        let _ = serve(&shared, &client, broker); // either side may disconnect at any time
+                        let open = shared.connections.fetch_add(1, Ordering::Relaxed);
+                        if open < shared.connections_max.load(Ordering::Relaxed) {
+                            let _ = serve(&shared, &client, broker); // either side may disconnect at any time
+                        }
+                        shared.connections.fetch_sub(1, Ordering::Relaxed);
                         let _ = client.shutdown(Shutdown::Both);
                     });
                 }
@@ -155,6 +165,11 @@ impl KafkaProxy {
             .store(time.as_micros().try_into().unwrap(), Ordering::Relaxed);
     }
 
+    /// Closes new connections while this many are open, as a broker does at `max.connections.per.ip`.
+    pub fn limit_connections(&self, most: u64) {
+        self.0.connections_max.store(most, Ordering::Relaxed);
+    }
+
     /// Returns how often a batch arrived while an earlier one for its partition was unanswered on the same connection.
     pub fn overlaps(&self) -> u64 {
         self.0.overlaps.load(Ordering::Relaxed)
@@ -168,12 +183,12 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
     let unanswered = Arc::new(Mutex::new(HashSet::new()));
     let (arrived, requests) = mpsc::channel();
     let mut reader = client.try_clone()?;
-    let port = client.local_addr()?.port();
+    let ports = (client.local_addr()?.port(), client.peer_addr()?.port());
     let counter = Arc::clone(shared);
     let pending = Arc::clone(&unanswered);
     thread::spawn(move || {
         while let Ok(frame) = read_frame(&mut reader) {
-            let request = parse(&frame, port);
+            let request = parse(&frame, ports);
             if let Some(batch) = &request.batch
                 && !pending
                     .lock()
@@ -289,7 +304,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-fn parse(frame: &[u8], port: u16) -> Request {
+fn parse(frame: &[u8], (port, connection): (u16, u16)) -> Request {
     let mut fields = Fields(&frame[4..]);
     let api_key = i16::from_be_bytes(fields.array());
     let version = i16::from_be_bytes(fields.array());
@@ -299,6 +314,7 @@ fn parse(frame: &[u8], port: u16) -> Request {
         return Request {
             api_key,
             port,
+            connection,
             batch: None,
         };
     }
@@ -322,6 +338,7 @@ fn parse(frame: &[u8], port: u16) -> Request {
     Request {
         api_key,
         port,
+        connection,
         batch: Some(Batch {
             topic,
             partition,

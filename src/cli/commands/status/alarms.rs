@@ -95,6 +95,10 @@ impl StatusReport<'_> {
                 left_out.with_step(not_streamed::remedy()),
             );
         }
+        if let Some(found) = self.worker().and_then(|it| it.pool_failure.as_ref()) {
+            let remark = found.message().to_owned();
+            add("one_producer", Fine, Some(remark), found.clone());
+        }
         if let Some(found) = &server.never_pruned {
             let remark = found.message().to_owned();
             add("never_pruned", Fine, Some(remark), found.clone());

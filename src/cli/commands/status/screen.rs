@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use strum::VariantArray as _;
 
 use super::StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Waiting};
-use super::StatusReport;
 use super::query::{PostgresStatus, duration};
+use super::{FRESH_SECONDS, StatusReport};
 use crate::check::worker::{Quantiles, WorkerStatus};
 use crate::cli::terminal::problem;
 use crate::core::Diagnostic;
@@ -424,8 +424,12 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
         screen.more(&worker.diagnostic);
     }
     let mut load = format!("{} in flight", worker.in_flight_events);
-    // The first point is taken at the start, before any event.
-    if let Some(point) = worker.history.iter().skip(1).next_back() {
+    // The first point is taken at the start, before any event, and none while PostgreSQL does not answer.
+    let is_current = (worker.slot_sample.iter()).any(|sample| sample.age_seconds < FRESH_SECONDS);
+    if worker.ready
+        && is_current
+        && let Some(point) = worker.history.iter().skip(1).next_back()
+    {
         load = format!("{:.1} events/s, {load}", point.events_per_second);
     }
     // Workers of earlier releases report latency only since their start, which is not shown because
@@ -513,20 +517,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_shown_only_once_it_was_measured() {
-        let shown = |rates: &[f64]| {
-            let history: Vec<Value> = rates
-                .iter()
-                .map(|rate| json!({ "events_per_second": rate }))
-                .collect();
-            let mut screen = Screen::default();
-            show_worker(
-                &serde_json::from_value(json!({ "history": history })).unwrap(),
-                &mut screen,
+    fn a_rate_is_shown_only_if_it_is_current() {
+        let shown = |rates: &[f64], ready: bool, age_seconds: u32| {
+            let history = Vec::from_iter(
+                rates
+                    .iter()
+                    .map(|rate| json!({ "events_per_second": rate })),
             );
+            let worker = json!({ "history": history, "ready": ready, "slot_sample": { "age_seconds": age_seconds } });
+            let mut screen = Screen::default();
+            show_worker(&serde_json::from_value(worker).unwrap(), &mut screen);
             screen.text
         };
-        assert!(!shown(&[]).contains("events/s") && !shown(&[0.0]).contains("events/s"));
-        assert!(shown(&[0.0, 35.0]).contains("35.0 events/s, 0 in flight"));
+        assert!(shown(&[0.0, 35.0], true, 3).contains("35.0 events/s, 0 in flight"));
+        for text in [
+            shown(&[], true, 3),
+            shown(&[0.0], true, 3),
+            shown(&[0.0, 35.0], false, 3),
+            shown(&[0.0, 35.0], true, 30),
+        ] {
+            assert!(!text.contains("events/s"), "{text}");
+        }
     }
 }
