@@ -13,8 +13,12 @@ import org.apache.kafka.common.serialization.StringSerializer;
  */
 public class Producer {
     public static void main(String[] arguments) throws IOException {
-        Map<String, Object> settings =
-                Map.of("bootstrap.servers", arguments[0], "client.id", arguments[1], "linger.ms", 0);
+        Map<String, Object> settings = Map.of(
+                "bootstrap.servers", arguments[0],
+                "client.id", arguments[1],
+                "linger.ms", 0,
+                // Kafka Connect sets this for every source connector.
+                "max.in.flight.requests.per.connection", 1);
         String topic = arguments[2];
         long keys = Long.parseLong(arguments[3]);
         String payload = "x".repeat(214);

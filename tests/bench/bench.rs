@@ -20,7 +20,9 @@ mod neighbour;
 mod plan;
 mod poll;
 mod processes;
+mod readme;
 mod report;
+mod requests;
 mod scrape;
 mod side_by_side;
 mod site;
@@ -38,8 +40,8 @@ use std::time::Instant;
 
 use backlog::{Backlog, Workload};
 use contenders::Contender::{
-    Bare, Baseline, BaselinePruning, Debezium, JavaProducer, Poller, Tailer, TailerAvro,
-    TailerMessages, TailerOnce, TailerVerifying,
+    Bare, Baseline, Debezium, JavaProducer, Poller, Tailer, TailerAvro, TailerMessages, TailerOnce,
+    TailerVerifying,
 };
 use contenders::Transport::{self, Tcp, Tls};
 use figures::Figure;
@@ -90,11 +92,10 @@ fn bench(plan: &Plan) -> ExitCode {
     };
     run.cluster();
     run.model();
-    run.largest_pool();
-    run.against_baseline();
+    run.latencies();
+    run.pools();
     run.drains();
     run.formats();
-    run.latencies();
     run.costs();
     run.batch_jobs();
     run.interruptions();
@@ -104,6 +105,11 @@ fn bench(plan: &Plan) -> ExitCode {
         println!("{line}");
     }
     println!("wrote the results to {}", plan.output.display());
+    let unmatched = readme::unmatched(&run.figures);
+    if plan.only.is_empty() && !unmatched.is_empty() {
+        eprintln!("these rows of the README have no figure: {unmatched:?}");
+        return ExitCode::FAILURE;
+    }
     exit_code(&run.figures)
 }
 
@@ -174,31 +180,6 @@ impl Run<'_> {
                     _ => &mut rows,
                 };
                 drain::drain(entry.contender, entry.transport, backlog, site)
-            });
-        }
-    }
-
-    fn latencies(&mut self) {
-        let (plan, site) = (self.plan, self.site);
-        if !plan.quick && plan.wants("latency") {
-            // Under small requests, the broker's JIT compiler takes a third of a CPU for a minute.
-            self.attempt("warm-up", || {
-                latency::latency(Tailer, latency::LIGHT, 60, 0, site)
-            });
-        }
-        let seconds = if plan.quick { 3 } else { 10 };
-        let mut loads = vec![
-            (latency::LIGHT, vec![Bare, Tailer, TailerOnce, Poller]),
-            (latency::OLTP, vec![Bare, Tailer]),
-        ];
-        loads.extend(plan.all.then(|| (latency::HEAVY, vec![Bare, Tailer])));
-        for (load, contenders) in loads {
-            let entries = contenders.into_iter().map(|one| repeated(Tls, one));
-            let entries: Vec<Entry> = entries.chain([once(Tls, Debezium)]).collect();
-            self.rounds("latency", load.name, &entries, |entry| {
-                let has_jit = entry.contender == Debezium && !plan.quick;
-                let warm_up_s = if has_jit { 90 } else { 2 };
-                latency::latency(entry.contender, load, seconds, warm_up_s, site)
             });
         }
     }
@@ -282,7 +263,7 @@ impl Run<'_> {
         let runs = |entry: &Entry| {
             let is_available = match entry.contender {
                 Debezium | JavaProducer => self.site.connect.is_ok(),
-                Baseline | BaselinePruning => contenders::baseline().is_some(),
+                Baseline => contenders::baseline().is_some(),
                 _ => true,
             };
             self.plan.wants(&entry.path(experiment, workload))
@@ -380,10 +361,11 @@ fn exit_code(figures: &[Figure]) -> ExitCode {
 fn check() -> ExitCode {
     let plan = Plan {
         quick: true,
-        all: false,
+        all: true,
         rounds: 1,
         short_rounds: 1,
         events: 20_000,
+        spare_rate_per_s: 300,
         only: [
             "drain/tls/single/outbox-tailer",
             "drain/tls/single/discarding-reader",
@@ -402,7 +384,7 @@ fn check() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let text = std::fs::read_to_string(plan.output.join("results.json")).unwrap();
-    let [reader, worker, bare]: [serde_json::Value; 3] = serde_json::from_str(&text).unwrap();
+    let [worker, reader, bare]: [serde_json::Value; 3] = serde_json::from_str(&text).unwrap();
     assert!(reader["events_per_s"].is_number(), "{text}");
     for name in ["events_per_s", "cpu_us_per_event", "rss_peak_bytes"] {
         assert!(worker[name].is_number(), "{name}: {text}");

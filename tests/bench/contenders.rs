@@ -29,10 +29,8 @@ pub enum Contender {
     Tailer,
     /// Another build of the worker, which `BASELINE` names.
     Baseline,
-    /// The worker with `prune.retention`, which makes it verify what it has published.
-    TailerPruning,
-    /// The baseline with `prune.retention`.
-    BaselinePruning,
+    /// The worker with `kafka.producers = 1`.
+    TailerUnpooled,
     /// The worker with the largest pool of producers that can be configured.
     TailerPool,
     /// The worker with streamed transactions turned off.
@@ -70,8 +68,7 @@ impl Contender {
             Contender::TailerAvro => "outbox-tailer-avro",
             Contender::Baseline => "baseline",
             Contender::TailerPool => "outbox-tailer-pool",
-            Contender::TailerPruning => "outbox-tailer-pruning",
-            Contender::BaselinePruning => "baseline-pruning",
+            Contender::TailerUnpooled => "outbox-tailer-one-producer",
             Contender::JavaProducer => "java-producer",
             Contender::Discard => "discarding-reader",
             Contender::Bare => "bare-producer",
@@ -188,12 +185,12 @@ impl Job<'_> {
         let only = |wanted, text| if contender == wanted { text } else { "" };
         let streaming = only(Contender::TailerUnstreamed, "streaming = false");
         let delivery = only(Contender::TailerOnce, "delivery = 'exactly_once'");
-        let producers = only(Contender::TailerPool, "producers = 8");
-        let verify = only(Contender::TailerVerifying, "[verify]\ninterval = '1s'");
-        let prune = match contender {
-            Contender::TailerPruning | Contender::BaselinePruning => "[prune]\nretention = '7d'",
+        let producers = match contender {
+            Contender::TailerUnpooled => "producers = 1",
+            Contender::TailerPool => "producers = 8",
             _ => "",
         };
+        let verify = only(Contender::TailerVerifying, "[verify]\ninterval = '1s'");
         let topic = self.topic.to_owned() + only(Contender::TailerTopics, ".{event_type}");
         let source = match contender {
             Contender::TailerMessages => format!("prefix = '{PREFIX}'\npreset = 'order'"),
@@ -218,7 +215,6 @@ brokers = {brokers:?}
 {delivery}
 {producers}
 {verify}
-{prune}
 [observe]
 listen = '127.0.0.1:0'
 [[outbox]]
@@ -330,8 +326,7 @@ pub fn baseline() -> Option<OsString> {
 
 fn program(contender: Contender, config: &Path, arguments: &[&str]) -> Command {
     let command = worker::program(config, arguments);
-    let is_baseline = matches!(contender, Contender::Baseline | Contender::BaselinePruning);
-    let Some(path) = baseline().filter(|_| is_baseline) else {
+    let Some(path) = baseline().filter(|_| contender == Contender::Baseline) else {
         return command;
     };
     let mut other = Command::new(path);

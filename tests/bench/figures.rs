@@ -34,16 +34,17 @@ pub struct Figure {
     pub foreign: Option<u64>,
     /// Commits per second while latency was measured.
     pub rate_per_s: Option<f64>,
-    /// For latency, the time from the return of COMMIT until a consumer has the record. For
-    /// startup, the time from starting the process until a consumer has its first record. In
-    /// [`crate::side_by_side`], the time from sending the INSERT until a consumer has the record.
+    /// For latency, the time from sending the INSERT until a consumer has the record. For startup, the
+    /// time from starting the process until a consumer has its first record.
     pub p50_ms: Option<f64>,
     pub p99_ms: Option<f64>,
     pub max_ms: Option<f64>,
-    /// The duration of the writer's INSERT and COMMIT, which precedes the latency.
+    /// The duration of the writer's INSERT and COMMIT, which is part of the latency.
     pub p99_commit_ms: Option<f64>,
-    /// The part of the latency that ends when the broker appends the record.
-    pub p99_appended_ms: Option<f64>,
+    /// The share of the machine's CPU time that was idle while latency was measured.
+    pub idle_share: Option<f64>,
+    /// The Produce requests that the brokers have received, including those for the witness.
+    pub requests_per_event: Option<f64>,
     /// In the model, the mean time from COMMIT to the broker's append, in round trips.
     pub round_trips: Option<f64>,
     /// The longest chain of requests in the median Kafka transaction, and in the worst one.
@@ -96,14 +97,9 @@ impl Figure {
         }
     }
 
-    /// Returns the throughput relative to `other`, as the median of the ratios within each round
-    /// that both took part in.
+    /// Returns the throughput relative to `other`, which has taken part in the same rounds.
     pub fn ratio_to(&self, other: &Figure) -> Option<f64> {
-        let rounds = std::iter::zip(
-            &self.events_per_s_of_each_round,
-            &other.events_per_s_of_each_round,
-        );
-        median(&rounds.map(|(own, other)| own / other).collect::<Vec<_>>())
+        Some(self.events_per_s? / other.events_per_s?)
     }
 
     /// Formats the result as one line of progress output.
@@ -129,7 +125,8 @@ impl Figure {
         add("p99 ", self.p99_ms, " ms");
         add("max ", self.max_ms, " ms");
         add("p99 commit ", self.p99_commit_ms, " ms");
-        add("p99 appended ", self.p99_appended_ms, " ms");
+        add("machine idle ", self.idle_share.map(|s| s * 100.0), " %");
+        add("", self.requests_per_event, " requests/event");
         add("", self.round_trips, " round trips");
         add("serial ", self.serial_round_trips, "");
         add("at most ", self.serial_round_trips_max, "");
@@ -195,7 +192,8 @@ impl Figure {
                 .map(|sum| sum / rounds.len() as f64),
             compared_events: worst(|f| f.compared_events),
             p99_commit_ms: numbers(|f| f.p99_commit_ms),
-            p99_appended_ms: numbers(|f| f.p99_appended_ms),
+            idle_share: numbers(|f| f.idle_share),
+            requests_per_event: numbers(|f| f.requests_per_event),
             spilled_bytes: worst(|f| f.spilled_bytes),
             seconds: numbers(|f| f.seconds),
             server_cpu_s: numbers(|f| f.server_cpu_s),

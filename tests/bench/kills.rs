@@ -12,12 +12,14 @@ use crate::site::BenchEnv;
 use crate::steady::{Bench, KEYS, Schedule};
 use crate::support::tally::Tally;
 
-/// The two kinds of successor: a worker started right after the kill, or a standby worker that
-/// already waits for the slot.
+/// The two kinds of successor: a worker started right after the kill, or a standby worker.
 pub const NEXT: [(bool, &str); 2] = [(false, "next_start"), (true, "standby")];
 
 const RATE_PER_S: u64 = 1_000;
-const BETWEEN: Duration = Duration::from_secs(4);
+/// The time that a successor has to take over and catch up.
+const RECOVERY: Duration = Duration::from_secs(4);
+/// How long a standby worker waits before the kill. Its backoff has then reached the limit.
+const STANDING_BY: Duration = Duration::from_secs(15);
 
 pub fn kills(
     contender: Contender,
@@ -25,7 +27,8 @@ pub fn kills(
     times: u32,
     site: &BenchEnv,
 ) -> Figure {
-    let events = RATE_PER_S * u64::from(times + 1) * BETWEEN.as_secs();
+    let between = RECOVERY + STANDING_BY * u32::from(standby);
+    let events = RATE_PER_S * (between * times + RECOVERY).as_secs();
     let mut bench = Bench::new(Workload::single(workload, events), site);
     let mut figure = Figure::new("kill", contender.name(), Transport::Tls.name(), workload);
     figure.events = times.into();
@@ -47,17 +50,17 @@ pub fn kills(
         times_of.write(scope, &bench.backlog);
         let mut open = events;
         let mut last_progress = Instant::now();
-        let mut next_kill = Instant::now() + BETWEEN;
+        let mut next_kill = Instant::now() + between;
         while open > 0 && last_progress.elapsed() < Duration::from_secs(60) {
             if killed.len() < times as usize && Instant::now() > next_kill {
                 killed.push(times_of.micros(Instant::now()));
                 working.kill();
                 working = waiting.take().unwrap_or_else(&mut start);
-                next_kill += BETWEEN;
+                next_kill += between;
             }
             // Start the next standby only after the previous one has the slot, so that they do not
             // race.
-            if standby && waiting.is_none() && Instant::now() + BETWEEN / 4 > next_kill {
+            if standby && waiting.is_none() && Instant::now() + STANDING_BY > next_kill {
                 waiting = Some(start());
             }
             if let Some(Ok(message)) = consumer.poll(Duration::from_millis(20)) {

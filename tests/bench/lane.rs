@@ -12,7 +12,7 @@ use crate::arrivals;
 use crate::backlog::Workload;
 use crate::contenders::{Contender, Running};
 use crate::figures::{Figure, quantile};
-use crate::latency::{LIGHT, Load};
+use crate::latency::Load;
 use crate::processes;
 use crate::site::BenchEnv;
 use crate::steady::{Bench, KEYS, Route, Schedule};
@@ -27,7 +27,7 @@ pub const LEAD_IN: Duration = Duration::from_millis(250);
 
 pub struct Lane {
     pub contender: Contender,
-    load: Load,
+    pub rate_per_s: u64,
     process: Running,
     consumer: BaseConsumer,
     bench: Bench,
@@ -80,7 +80,7 @@ impl Lane {
         let _ = consumer.poll(Duration::from_millis(500)); // lets the consumer fetch its metadata
         Lane {
             contender,
-            load,
+            rate_per_s: load.rate_per_s,
             process,
             consumer,
             bench,
@@ -90,14 +90,9 @@ impl Lane {
         }
     }
 
-    /// Starts a contender for 1,000 events per second.
-    pub fn light(contender: Contender, route: Route<'_>, site: &BenchEnv) -> Self {
-        Self::start(contender, LIGHT, route, site)
-    }
-
     /// Writes events for `lead_in` and then for `seconds`, and waits until all have been consumed.
     pub fn round(&mut self, lead_in: Duration, seconds: u64) -> Round {
-        let rate_per_s = self.load.rate_per_s;
+        let rate_per_s = self.rate_per_s;
         let skipped = rate_per_s * lead_in.as_millis() as u64 / 1_000;
         let count = skipped + rate_per_s * seconds;
         let numbers = self.written..self.written + count;
@@ -105,9 +100,11 @@ impl Lane {
         let schedule = Schedule::of_numbers(numbers.clone(), rate_per_s);
         let cpu_s = |process: &Running| processes::usage(process.pid()).map_or(0.0, |u| u.cpu_s);
         let cpu_before = cpu_s(&self.process);
-        let arrived = std::thread::scope(|scope| {
+        let (arrived, idle_share) = std::thread::scope(|scope| {
             schedule.write_and_announce(scope, &self.bench.backlog, self.process.input());
-            consume(&self.consumer, &mut self.tally, &schedule, numbers)
+            let idle = scope.spawn(move || idle_share(lead_in, Duration::from_secs(seconds)));
+            let arrived = consume(&self.consumer, &mut self.tally, &schedule, numbers);
+            (arrived, idle.join().unwrap())
         });
 
         let time = |times: &[AtomicI64], at: usize| times[at].load(Ordering::Relaxed);
@@ -125,6 +122,7 @@ impl Lane {
         let last_commit = events.iter().map(|event| event.committed).max();
         let mut figure = Figure {
             events: count,
+            idle_share: Some(idle_share),
             rate_per_s: last_commit.map(|micros| count as f64 * 1e6 / micros as f64),
             cpu_us_per_event: Some((cpu_s(&self.process) - cpu_before) * 1e6 / count as f64),
             rss_peak_bytes: processes::rss_peak_bytes(self.process.pid()),
@@ -163,6 +161,14 @@ impl Lane {
         drop(self.consumer);
         self.bench.end(self.process, figure);
     }
+}
+
+/// Returns the machine's idle share in the period that begins `after` from now.
+fn idle_share(after: Duration, period: Duration) -> f64 {
+    std::thread::sleep(after); // the lead-in
+    let before = processes::Host::now();
+    std::thread::sleep(period); // the length of the measurement
+    before.idle_since()
 }
 
 /// Returns when each of the events was appended and consumed, or `None` if it did not arrive.

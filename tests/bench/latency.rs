@@ -1,9 +1,4 @@
-//! Measures the time from COMMIT until a consumer has the record, at a fixed rate of single-event
-//! transactions, and the time from process start to the first record.
-//!
-//! The writers follow a fixed schedule, so a late write does not postpone the next one. Its
-//! lateness is not measured, because an event's clock starts when its COMMIT returns. With
-//! `synchronous_commit = on`, that is about when the server can send it.
+//! The loads under which latency is measured, and the time from process start to the first record.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +6,9 @@ use crate::arrivals;
 use crate::backlog::{OLTP_ROWS, Workload};
 use crate::contenders::{Contender, Transport};
 use crate::figures::Figure;
-use crate::lane::{EventTimes, Lane};
 use crate::processes;
 use crate::site::BenchEnv;
-use crate::steady::{Bench, KEYS, Route, insert};
+use crate::steady::{Bench, KEYS, insert};
 use crate::support::tally::Tally;
 
 /// The workload name of the startup experiment.
@@ -44,28 +38,6 @@ pub const OLTP: Load = Load {
     rate_per_s: 500,
     other_rows: OLTP_ROWS,
 };
-
-pub fn latency(
-    contender: Contender,
-    load: Load,
-    seconds: u64,
-    warm_up_s: u64,
-    site: &BenchEnv,
-) -> Figure {
-    let mut lane = Lane::start(contender, load, Route::direct(&site.kafka.brokers()), site);
-    let round = lane.round(Duration::from_secs(warm_up_s), seconds);
-    let latency = |event: &EventTimes| event.consumed - event.committed;
-    let mut figure = Figure {
-        p50_ms: round.quantile_ms(latency, 0.5),
-        p99_ms: round.quantile_ms(latency, 0.99),
-        max_ms: round.quantile_ms(latency, 1.0),
-        p99_commit_ms: round.quantile_ms(|event| event.committed - event.sent, 0.99),
-        p99_appended_ms: round.quantile_ms(|event| event.appended - event.committed, 0.99),
-        ..round.figure
-    };
-    lane.end(&mut figure);
-    figure
-}
 
 /// Measures the time from process start until a connected consumer has an event that was already
 /// waiting.

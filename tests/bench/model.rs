@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use crate::contenders::Contender;
 use crate::figures::{Figure, median};
 use crate::lane::{LEAD_IN, Lane, Round};
+use crate::latency::LIGHT;
 use crate::site::BenchEnv;
 use crate::steady::Route;
 use crate::support::kafka_proxy::{Action, END_TXN, KafkaProxy, PRODUCE};
@@ -65,7 +66,7 @@ impl ProxiedLane {
             proxy: Some(&proxy),
         };
         ProxiedLane {
-            lane: Lane::light(contender, route, site),
+            lane: Lane::start(contender, LIGHT, route, site),
             proxy,
             exchanges,
         }

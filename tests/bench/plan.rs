@@ -6,10 +6,9 @@
 //! | `QUICK=1` | uses a tenth of the events, and shorter runs |
 //! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional |
 //! | `ROUNDS=n` | sets the rounds of the runs whose results are close to each other |
+//! | `SPARE_RATE=n` | sets the events per second at which the cluster should leave the processors time to spare |
 //! | `BASELINE=path` | also measures another build of the program |
 //! | `ALL=1` | adds Unix sockets, a veth pair, a distant broker, 100 topics, scraped metrics and heavier loads |
-//!
-//! The parts `cluster`, `model`, `pool` and `baseline` take about 15 minutes together.
 //!
 //! The progress output shows the CPU time that the host gave to other guests as `stolen`. Repeat a
 //! part in which it exceeds 3 %.
@@ -30,6 +29,7 @@ pub struct Plan {
     pub short_rounds: u64,
     /// The number of events in a backlog of small events. The other sizes are proportional to it.
     pub events: u64,
+    pub spare_rate_per_s: u64,
     /// Path prefixes that select runs, such as `drain/tls/single/outbox-tailer`. `*` matches any
     /// one segment.
     pub only: Vec<String>,
@@ -42,7 +42,7 @@ pub struct Plan {
 pub struct Entry {
     pub transport: Transport,
     pub contender: Contender,
-    /// Whether it runs in every round. A slow one that differs by far more than the noise runs once.
+    /// Whether it runs in every round. Entries that are compared have the same number of rounds.
     pub repeats: bool,
 }
 
@@ -75,7 +75,7 @@ impl Plan {
             text(name).map(|v: String| v.parse::<u64>().unwrap_or_else(|_| panic!("{name}={v}")))
         };
         let quick = number("QUICK").is_some_and(|n| n != 0);
-        let given = ["QUICK", "ALL", "EVENTS", "ROUNDS", "ONLY"]
+        let given = ["QUICK", "ALL", "EVENTS", "ROUNDS", "SPARE_RATE", "ONLY"]
             .into_iter()
             .filter_map(|name| Some(format!(" {name}='{}'", text(name)?)));
         Plan {
@@ -84,6 +84,7 @@ impl Plan {
             rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 3 }),
             short_rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 5 }),
             events: number("EVENTS").unwrap_or(if quick { 100_000 } else { 1_000_000 }),
+            spare_rate_per_s: number("SPARE_RATE").unwrap_or(300),
             only: text("ONLY")
                 .unwrap_or_default()
                 .split([' ', ','])
@@ -108,8 +109,8 @@ impl Plan {
         self.only.is_empty() || self.only.iter().any(matches)
     }
 
-    /// Returns each backlog with the contenders that drain it. Those that are compared with each
-    /// other are neighbours, because the machine's speed drifts.
+    /// Returns each backlog with the contenders that drain it. One round is enough where they differ
+    /// by far more than the noise.
     pub fn drains(&self) -> Vec<(Workload, Vec<Entry>)> {
         use Contender::{
             Baseline, Debezium, Discard, Floor, Tailer, TailerOnce, TailerScraped, TailerTopics,
@@ -118,24 +119,20 @@ impl Plan {
         use Transport::{Remote, Tcp, Tls, Unix, Veth};
         let events = self.events;
         let mut single = vec![
-            repeated(Tcp, Baseline),
             repeated(Tcp, Tailer),
-            repeated(Tls, Discard),
-            repeated(Tls, Tailer),
             repeated(Tls, Baseline),
-            once(Tls, TailerOnce),
-            once(Tls, Debezium),
-        ];
-        let mut batched = vec![
-            repeated(Tls, Baseline),
+            repeated(Tls, TailerOnce),
             repeated(Tls, Tailer),
-            once(Tls, Debezium),
+            repeated(Tls, Debezium),
         ];
+        let mut batched = vec![once(Tls, Baseline), once(Tls, Tailer), once(Tls, Debezium)];
         if self.all {
-            for entries in [&mut single, &mut batched] {
-                entries.extend([repeated(Tls, TailerScraped), repeated(Tls, Floor)]);
+            single.push(repeated(Tls, Discard));
+            let kinds = [repeated as fn(_, _) -> _, once];
+            for (entries, entry) in [&mut single, &mut batched].into_iter().zip(kinds) {
+                entries.extend([entry(Tls, TailerScraped), entry(Tls, Floor)]);
                 for transport in [Unix, Veth] {
-                    entries.extend([repeated(transport, Floor), repeated(transport, Tailer)]);
+                    entries.extend([entry(transport, Floor), entry(transport, Tailer)]);
                 }
             }
         }
@@ -163,7 +160,7 @@ impl Plan {
                 vec![
                     repeated(Tls, TailerUnstreamed),
                     repeated(Tls, Tailer),
-                    once(Tls, Baseline),
+                    repeated(Tls, Baseline),
                 ],
             ),
             (

@@ -37,10 +37,11 @@ pub fn has_ended(pid: i32) -> bool {
     stat(pid).is_none_or(|fields| fields.first().is_some_and(|state| state == "Z"))
 }
 
-/// The machine's total CPU time, and the steal time that the hypervisor gave to other guests.
+/// The machine's total and idle CPU time, and the steal time that the hypervisor gave to other guests.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Host {
     all: f64,
+    idle: f64,
     stolen: f64,
 }
 
@@ -58,8 +59,15 @@ impl Host {
             .collect();
         Host {
             all: times.iter().sum(),
+            idle: times.iter().skip(3).take(2).sum(),
             stolen: times.get(7).copied().unwrap_or_default(),
         }
+    }
+
+    /// Returns the share of idle time since this reading.
+    pub fn idle_since(self) -> f64 {
+        let now = Host::now();
+        (now.idle - self.idle) / (now.all - self.all).max(1.0)
     }
 
     /// Returns the share of steal time since this reading.

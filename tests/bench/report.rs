@@ -1,21 +1,21 @@
 //! Writes `results.json`, `targets.txt`, and copies of `docs/benchmarks.md` and `README.md` with the new figures.
 //!
-//! In the manual's page, each table stands between `<!-- NAME -->` and `<!-- end -->`. A table is
+//! In those pages, each table stands between `<!-- NAME -->` and `<!-- end -->`. A table is
 //! replaced only if the run has a result for it. `<!-- about -->` holds the commit and the machine.
 
 use std::path::Path;
 
 use crate::figures::Figure;
 use crate::support::servers::ROOT;
-use crate::{model, targets};
+use crate::{model, readme, targets};
 
 type Table = fn(&Results<'_>) -> Vec<String>;
 
 /// The tables, as (name in the page, column headings, function that returns the rows).
-const TABLES: [(&str, &str, Table); 15] = [
+const TABLES: [(&str, &str, Table); 14] = [
     (
         "cluster",
-        "partitions | contender | p50 ms | p99 ms",
+        "partitions | events/s | contender | p50 ms | p99 ms | idle CPU, % | Produce requests/event",
         cluster,
     ),
     (
@@ -24,11 +24,10 @@ const TABLES: [(&str, &str, Table); 15] = [
         model,
     ),
     ("transactions", "measurement | result", transactions),
-    ("pool", "backlog | peak MB", pool),
     (
-        "baseline",
-        "brokers | workload | measurement | outbox-tailer | baseline | ratio",
-        baseline,
+        "pool",
+        "workload | partitions | producers | events/s | peak MB",
+        pool,
     ),
     (
         "drain",
@@ -42,7 +41,7 @@ const TABLES: [(&str, &str, Table); 15] = [
     ),
     (
         "latency",
-        "load | contender | achieved events/s | p50 ms | p99 ms | max ms | p99 until the broker's append, ms | p99 of the COMMIT itself, ms",
+        "load | contender | p50 ms | p99 ms | max ms | p99 of the INSERT and COMMIT alone, ms",
         latency,
     ),
     (
@@ -78,62 +77,39 @@ pub fn write(folder: &Path, figures: &[Figure], about: &str) {
     put("results.json", json + "\n");
     put("targets.txt", targets::lines(figures).join("\n") + "\n");
     let results = Results(figures);
-    put(
-        "benchmarks.md",
-        page(read("docs/benchmarks.md"), &results, about),
-    );
-    put("README.md", readme(&read("README.md"), &results));
-}
-
-fn page(mut text: String, results: &Results<'_>, about: &str) -> String {
-    let mut replace = |name: &str, content: String| {
-        let marker = format!("<!-- {name} -->\n");
-        let start = text.find(&marker).expect(&marker) + marker.len();
-        let end = start + text[start..].find("<!-- end -->").expect(&marker);
-        text.replace_range(start..end, &content);
-    };
-    replace("about", format!("{about}\n"));
+    let mut page = read("docs/benchmarks.md");
+    replace(&mut page, "about", &format!("{about}\n"));
     for (name, headings, rows) in TABLES {
-        let rows: String = rows(results)
-            .iter()
-            .map(|row| format!("| {row} |\n"))
-            .collect();
-        if !rows.is_empty() {
-            let rule = "---|".repeat(headings.split('|').count());
-            replace(name, format!("| {headings} |\n|{rule}\n{rows}"));
-        }
+        replace_table(&mut page, name, headings, &rows(&results));
     }
-    text
+    put("benchmarks.md", page);
+    let mut page = read("README.md");
+    for (name, rival, rows) in readme::tables(figures) {
+        let rows = rows.iter().map(|row| row.cells(&results));
+        let rows = rows.collect::<Option<Vec<_>>>().unwrap_or_default();
+        replace_table(
+            &mut page,
+            name,
+            &format!("measurement | outbox-tailer | {rival}"),
+            &rows,
+        );
+    }
+    put("README.md", page);
 }
 
-/// Replaces those rows of the README's comparison for which the run has all figures.
-fn readme(text: &str, results: &Results<'_>) -> String {
-    let drains = [
-        "drain/tls/single/outbox-tailer",
-        "drain/tls/single/debezium",
-    ];
-    let latencies = [
-        "latency/tls/1000_per_s/outbox-tailer",
-        "latency/tls/1000_per_s/debezium",
-    ];
-    let cells = |keys: &[&str], cell: fn(&Figure) -> String| {
-        let cells = keys.iter().map(|key| results.get(key).map(cell));
-        Some(cells.collect::<Option<Vec<_>>>()?.join(" | "))
-    };
-    let rewrite = |line: &str| {
-        let label = line.strip_prefix("| ")?.split_once(" |")?.0;
-        let cells = match label {
-            "events per second" => cells(&drains, |f| cell(f.events_per_s, 0))?,
-            "peak memory" => cells(&drains, |f| megabytes(f.rss_peak_bytes) + " MB")?,
-            "median latency" => cells(&latencies, |f| cell(f.p50_ms, 1) + " ms")?,
-            _ => return None,
-        };
-        Some(format!("| {label} | {cells} |"))
-    };
-    let lines = text
-        .lines()
-        .map(|line| rewrite(line).unwrap_or_else(|| line.to_owned()));
-    lines.map(|line| line + "\n").collect()
+fn replace(page: &mut String, name: &str, content: &str) {
+    let marker = format!("<!-- {name} -->\n");
+    let start = page.find(&marker).expect(&marker) + marker.len();
+    let end = start + page[start..].find("<!-- end -->").expect(&marker);
+    page.replace_range(start..end, content);
+}
+
+fn replace_table(page: &mut String, name: &str, headings: &str, rows: &[String]) {
+    if !rows.is_empty() {
+        let rule = "---|".repeat(headings.split('|').count());
+        let rows = String::from_iter(rows.iter().map(|row| format!("| {row} |\n")));
+        replace(page, name, &format!("| {headings} |\n|{rule}\n{rows}"));
+    }
 }
 
 pub struct Results<'a>(pub &'a [Figure]);
@@ -143,7 +119,8 @@ impl Results<'_> {
         self.0.iter().find(|f| f.key() == key && f.failed.is_none())
     }
 
-    /// Returns a row for each result of an experiment. `cells` returns `None` to omit one.
+    /// Returns a row for each result of an experiment. `cells` returns `None` to omit one. The baseline
+    /// is of no interest to a user; `results.json` has it.
     fn rows(
         &self,
         experiment: &str,
@@ -154,17 +131,35 @@ impl Results<'_> {
             Some(cells(f)?.join(" | ") + failure)
         };
         let figures = self.0.iter().filter(|f| f.experiment == experiment);
-        figures.filter_map(row).collect()
+        figures
+            .filter(|f| f.contender != "baseline")
+            .filter_map(row)
+            .collect()
     }
 }
 
+/// Returns the partitions and the rate of a result on the cluster.
+pub fn cluster_load(figure: &Figure) -> Option<(u32, u64)> {
+    let (partitions, rate) = figure
+        .workload
+        .strip_suffix("_per_s")?
+        .split_once("_partitions_")?;
+    Some((partitions.parse().ok()?, rate.parse().ok()?))
+}
+
 fn cluster(results: &Results<'_>) -> Vec<String> {
-    results.rows("cluster", |f| {
+    let mut sorted = results.0.to_vec();
+    sorted.sort_by_key(|f| cluster_load(f).map(|(partitions, rate)| (rate, partitions)));
+    Results(&sorted).rows("cluster", |f| {
+        let (partitions, rate) = cluster_load(f)?;
         Some(vec![
-            f.workload.strip_suffix("_partitions")?.to_owned(),
+            partitions.to_string(),
+            cell(Some(rate as f64), 0),
             f.contender.clone(),
             cell(f.p50_ms, 1),
             cell(f.p99_ms, 1),
+            cell(f.idle_share.map(|share| share * 100.0), 0),
+            cell(f.requests_per_event, 2),
         ])
     })
 }
@@ -187,7 +182,19 @@ fn model(results: &Results<'_>) -> Vec<String> {
 
 fn pool(results: &Results<'_>) -> Vec<String> {
     results.rows("pool", |f| {
-        Some(vec![events(f), megabytes(f.rss_peak_bytes)])
+        let (partitions, producers) = match f.contender.as_str() {
+            "outbox-tailer-pool" => ("300, 5 ms away", "8"),
+            "outbox-tailer-one-producer" => ("6", "1"),
+            _ => ("6", "3"),
+        };
+        let names = [&f.workload, partitions, producers].map(str::to_owned);
+        Some(
+            [
+                &names[..],
+                &[cell(f.events_per_s, 0), megabytes(f.rss_peak_bytes)],
+            ]
+            .concat(),
+        )
     })
 }
 
@@ -209,70 +216,19 @@ fn transactions(results: &Results<'_>) -> Vec<String> {
     rows
 }
 
-fn baseline(results: &Results<'_>) -> Vec<String> {
-    type Measurement = (&'static str, fn(&Figure) -> Option<f64>);
-    const RATE: Measurement = ("events/s", |f| f.events_per_s);
-    const MEMORY: Measurement = ("peak MB", |f| Some(f.rss_peak_bytes? as f64 / 1e6));
-    const P50: Measurement = ("p50 ms", |f| f.p50_ms);
-    const P99: Measurement = ("p99 ms", |f| f.p99_ms);
-    let mut rows = Vec::new();
-    for f in results.0 {
-        let (brokers, measurements) = match (f.experiment.as_str(), f.workload.as_str()) {
-            ("cluster", "batched") => (3, vec![RATE, MEMORY]),
-            ("baseline", "1000_per_s") => (1, vec![P50, P99]),
-            ("baseline", "retention") => (1, vec![RATE]),
-            ("baseline", _) => (1, vec![RATE, MEMORY]),
-            _ => continue,
-        };
-        let other = results.get(&f.key().replace("outbox-tailer", "baseline"));
-        let is_valid_worker = f.contender.starts_with("outbox-tailer") && f.failed.is_none();
-        let Some(other) = other.filter(|_| is_valid_worker) else {
-            continue;
-        };
-        for (name, get) in measurements {
-            let ratio = if name == RATE.0 {
-                f.ratio_to(other)
-            } else {
-                get(f).zip(get(other)).map(|(own, other)| own / other)
-            };
-            rows.push(format!(
-                "{brokers} | {} | {name} | {} | {} | {}",
-                f.workload.replace("000_per_s", ",000 events/s"),
-                cell(get(f), 1),
-                cell(get(other), 1),
-                cell(ratio, 2)
-            ));
-        }
-    }
-    rows
-}
-
-/// Formats the rate of `figure` relative to the worker's. If only the worker ran several rounds, its
-/// row shows their median, so this names the rate of the one round that is compared.
-fn drain_ratio(figure: &Figure, worker: &Figure) -> String {
-    let ratio = cell(figure.ratio_to(worker), 2);
-    match worker.events_per_s_of_each_round[..] {
-        [first, _, ..] if figure.rounds == 1 => format!("{ratio} × {}", cell(Some(first), 0)),
-        _ => ratio,
-    }
-}
-
-/// Omits the other build, which is of no interest to a user; `results.json` has it.
 fn drain(results: &Results<'_>) -> Vec<String> {
     results.rows("drain", |f| {
         let worker = results.get(&format!("drain/tls/{}/outbox-tailer", f.workload));
-        (f.contender != "baseline").then(|| {
-            vec![
-                f.workload.clone(),
-                f.transport.clone(),
-                f.contender.clone(),
-                cell(f.events_per_s, 0),
-                worker.map_or_else(|| cell(None, 0), |worker| drain_ratio(f, worker)),
-                cell(f.cpu_us_per_event, 1),
-                cell(f.walsender_cpu_us_per_event, 1),
-                megabytes(f.rss_peak_bytes),
-            ]
-        })
+        Some(vec![
+            f.workload.clone(),
+            f.transport.clone(),
+            f.contender.clone(),
+            cell(f.events_per_s, 0),
+            cell(worker.and_then(|worker| f.ratio_to(worker)), 2),
+            cell(f.cpu_us_per_event, 1),
+            cell(f.walsender_cpu_us_per_event, 1),
+            megabytes(f.rss_peak_bytes),
+        ])
     })
 }
 
@@ -306,11 +262,9 @@ fn latency(results: &Results<'_>) -> Vec<String> {
         Some(vec![
             f.workload.replace("000_per_s", ",000 events/s"),
             f.contender.clone(),
-            cell(f.rate_per_s, 0),
-            cell(f.p50_ms, 2),
+            cell(f.p50_ms, 1),
             cell(f.p99_ms, 1),
             cell(f.max_ms, 0),
-            cell(f.p99_appended_ms, 0),
             cell(f.p99_commit_ms, 1),
         ])
     })
@@ -343,7 +297,7 @@ fn interruptions(results: &Results<'_>) -> Vec<String> {
     let cells = |f: &Figure| {
         let after = match f.workload.as_str() {
             "next_start" => "a kill and an immediate restart",
-            "standby" => "a kill, with a standby worker",
+            "standby" => "a kill, with a worker that has stood by for 15 s",
             _ => "a start",
         };
         let times = [f.p50_ms, f.max_ms].map(|ms| cell(ms, 0));
@@ -420,13 +374,13 @@ fn events(figure: &Figure) -> String {
     cell(Some(figure.events as f64), 0)
 }
 
-fn megabytes(bytes: Option<u64>) -> String {
+pub fn megabytes(bytes: Option<u64>) -> String {
     cell(bytes.map(|bytes| bytes as f64 / 1e6), 1)
 }
 
 /// Formats a number with thousands separators, or a dash if it is missing. It keeps two significant
 /// digits, because rounds differ by more than the third.
-fn cell(number: Option<f64>, decimals: usize) -> String {
+pub fn cell(number: Option<f64>, decimals: usize) -> String {
     let Some(number) = number else {
         return "–".to_owned();
     };

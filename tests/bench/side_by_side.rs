@@ -1,46 +1,89 @@
 //! Runs the experiments in which the contenders alternate in short rounds: on three brokers, in the
-//! proxy's model, and against the baseline.
+//! proxy's model, and on one broker.
 
 use crate::Run;
 use crate::backlog::{self, Backlog, Workload};
 use crate::contenders::Contender::{
-    Baseline, BaselinePruning, Debezium, JavaProducer, Tailer, TailerOnce, TailerPool,
-    TailerPruning,
+    self, Bare, Baseline, Debezium, JavaProducer, Poller, Tailer, TailerOnce, TailerPool,
+    TailerUnpooled,
 };
 use crate::contenders::Transport::{Remote, Tls};
-use crate::contenders::{self, Contender};
+use crate::drain;
 use crate::figures::Figure;
 use crate::lane::{self, Lane};
+use crate::latency::{HEAVY, LIGHT, Load, OLTP};
 use crate::model::{self, ProxiedLane};
 use crate::plan::{Entry, once, repeated};
+use crate::requests::RequestCounter;
 use crate::steady::Route;
-use crate::stored::Stored;
 use crate::support::servers::Kafka;
-use crate::{arrivals, drain, latency};
 
-pub const FEW_PARTITIONS: i32 = 6;
-pub const MANY_PARTITIONS: i32 = 72;
+const CLUSTER_PARTITIONS: [i32; 2] = [18, 72];
 const LARGEST_POOL_PARTITIONS: i32 = 300;
+/// Under small requests, the JIT compilers of a broker and of Debezium are busy for about this many seconds.
+const WARM_UP_S: u64 = 60;
 
 impl Run<'_> {
+    /// Measures at a rate that leaves the processors no idle time, and at one that does.
     pub(crate) fn cluster(&mut self) {
         if !self.plan.wants("cluster") {
             return;
         }
         let cluster = Kafka::cluster_for_load();
-        let brokers = cluster[0].brokers();
-        for partitions in [FEW_PARTITIONS, MANY_PARTITIONS] {
+        let (brokers, seconds) = (cluster[0].brokers(), self.plan.seconds(3));
+        let mut requests = RequestCounter::attach(cluster.iter().map(|broker| broker.pid()));
+        for partitions in CLUSTER_PARTITIONS {
             let route = Route {
                 brokers: &brokers,
                 partitions,
                 proxy: None,
             };
-            let workload = format!("{partitions}_partitions");
-            let contenders = [Tailer, Debezium, Baseline, TailerOnce];
-            self.alternate_lanes("cluster", &workload, &contenders, route, 60);
+            let workloads = [LIGHT.rate_per_s, self.plan.spare_rate_per_s]
+                .map(|rate| (rate, format!("{partitions}_partitions_{rate}_per_s")));
+            let entries = over_tls(&[Tailer, Debezium, Baseline, TailerOnce]);
+            let selected = workloads
+                .iter()
+                .flat_map(|(_, name)| self.select("cluster", name, &entries));
+            let selected = Vec::from_iter(selected);
+            let mut lanes = self.start_lanes("cluster", &selected, LIGHT, route);
+            for (rate, workload) in workloads {
+                self.short_rounds("cluster", &workload, &entries, |entry| {
+                    let lane = lane_of(&mut lanes, entry);
+                    lane.rate_per_s = rate;
+                    let before = requests.total();
+                    let mut figure = lane.measure(seconds);
+                    let sent = requests.total() - before;
+                    figure.requests_per_event = Some(sent as f64 / figure.events as f64);
+                    figure
+                });
+            }
+            self.end_lanes("cluster", lanes);
         }
-        let workload = Workload::batched("batched", self.plan.events / 5);
-        self.alternate_drains("cluster", workload, &cluster[0], MANY_PARTITIONS);
+    }
+
+    /// Measures latency on one broker.
+    pub(crate) fn latencies(&mut self) {
+        let (plan, brokers) = (self.plan, self.site.kafka.brokers());
+        let everyone = [
+            Bare,
+            Tailer,
+            Baseline,
+            TailerUnpooled,
+            TailerOnce,
+            Poller,
+            Debezium,
+        ];
+        let streams = [Bare, Tailer, Debezium];
+        let mut loads = vec![(LIGHT, &everyone[..]), (OLTP, &streams)];
+        loads.extend(plan.all.then_some((HEAVY, &streams[..])));
+        for (load, contenders) in loads {
+            let entries = self.select("latency", load.name, &over_tls(contenders));
+            let mut lanes = self.start_lanes("latency", &entries, load, Route::direct(&brokers));
+            self.short_rounds("latency", load.name, &entries, |entry| {
+                lane_of(&mut lanes, entry).measure(plan.seconds(3))
+            });
+            self.end_lanes("latency", lanes);
+        }
     }
 
     pub(crate) fn model(&mut self) {
@@ -84,65 +127,49 @@ impl Run<'_> {
         }
     }
 
-    /// Measures the worker's memory while it drains a backlog with the largest pool of producers.
-    pub(crate) fn largest_pool(&mut self) {
+    /// Compares the default pool with one producer, and measures the memory of the largest pool.
+    pub(crate) fn pools(&mut self) {
         let (plan, site) = (self.plan, self.site);
-        let workload = Workload::batched("batched", plan.events / 5);
-        self.rounds("pool", workload.name, &[once(Remote, TailerPool)], |_| {
-            let mut backlog = Backlog::load(backlog::server(None), workload);
+        let batched = Workload::batched("batched", plan.events / 5);
+        for workload in [batched, Workload::single("single", plan.events / 10)] {
+            let entries = self.select("pool", workload.name, &over_tls(&[Tailer, TailerUnpooled]));
+            if !entries.is_empty() {
+                let mut backlog = Backlog::load(backlog::server(None), workload);
+                self.short_rounds("pool", workload.name, &entries, |entry| {
+                    drain::drain(entry.contender, Tls, &mut backlog, site)
+                });
+            }
+        }
+        self.rounds("pool", batched.name, &[once(Remote, TailerPool)], |_| {
+            let mut backlog = Backlog::load(backlog::server(None), batched);
             let topic = (&site.kafka, LARGEST_POOL_PARTITIONS);
             drain::drain_to(topic, TailerPool, Remote, &mut backlog, site)
         });
     }
 
-    /// Compares the worker with the baseline on one broker with six partitions.
-    pub(crate) fn against_baseline(&mut self) {
-        let (plan, site) = (self.plan, self.site);
-        if contenders::baseline().is_none() {
-            return;
-        }
-        let brokers = site.kafka.brokers();
-        let (load, route) = (latency::LIGHT.name, Route::direct(&brokers));
-        self.alternate_lanes("baseline", load, &[Tailer, Baseline], route, 6);
-        for workload in [
-            Workload::batched("batched", plan.events / 5),
-            Workload::single("single", plan.events / 10),
-        ] {
-            self.alternate_drains("baseline", workload, &site.kafka, arrivals::PARTITIONS);
-        }
-        let entries = over_tls(&[TailerPruning, BaselinePruning]);
-        self.short_rounds("baseline", "retention", &entries, |entry| {
-            Stored::new(site).stream(entry.contender, plan.events * 3 / 5)
-        });
-    }
-
-    /// Measures latency, after starting all contenders and warming them up for `warm_up_s`.
-    fn alternate_lanes(
+    /// Starts each contender of `entries` once, and warms them up.
+    fn start_lanes(
         &mut self,
         experiment: &str,
-        workload: &str,
-        contenders: &[Contender],
+        entries: &[Entry],
+        load: Load,
         route: Route<'_>,
-        warm_up_s: u64,
-    ) {
+    ) -> Vec<Lane> {
         let (plan, site) = (self.plan, self.site);
-        let entries = self.select(experiment, workload, &over_tls(contenders));
+        let mut lanes: Vec<Lane> = Vec::new();
         if entries.is_empty() {
-            return;
+            return lanes;
         }
-        let mut lanes = Vec::new();
-        self.must(&format!("{experiment}/tls/{workload}/warm-up"), || {
-            let start = |entry: &Entry| Lane::light(entry.contender, route, site);
-            lanes.extend(entries.iter().map(start));
-            lane::warm_up(&mut lanes, plan.seconds(warm_up_s));
+        self.must(&format!("{experiment}/tls/{}/warm-up", load.name), || {
+            for entry in entries {
+                if lanes.iter().all(|lane| lane.contender != entry.contender) {
+                    lanes.push(Lane::start(entry.contender, load, route, site));
+                }
+            }
+            lane::warm_up(&mut lanes, plan.seconds(WARM_UP_S));
             Figure::default()
         });
-        self.short_rounds(experiment, workload, &entries, |entry| {
-            let lane = lanes.iter_mut().find(|l| l.contender == entry.contender);
-            let lane = lane.expect("the contender has started");
-            lane.measure(plan.seconds(3))
-        });
-        self.end_lanes(experiment, lanes);
+        lanes
     }
 
     fn end_lanes(&mut self, experiment: &str, lanes: Vec<Lane>) {
@@ -154,26 +181,6 @@ impl Run<'_> {
                 figure
             });
         }
-    }
-
-    /// Lets the worker and the baseline drain the same backlog.
-    fn alternate_drains(
-        &mut self,
-        experiment: &str,
-        workload: Workload,
-        kafka: &Kafka,
-        partitions: i32,
-    ) {
-        let site = self.site;
-        let entries = self.select(experiment, workload.name, &over_tls(&[Tailer, Baseline]));
-        if entries.is_empty() {
-            return;
-        }
-        let mut backlog = Backlog::load(backlog::server(None), workload);
-        self.short_rounds(experiment, workload.name, &entries, |entry| {
-            let topic = (kafka, partitions);
-            drain::drain_to(topic, entry.contender, Tls, &mut backlog, site)
-        });
     }
 
     fn short_rounds(
@@ -194,6 +201,13 @@ impl Run<'_> {
             self.add(&[figure]);
         }
     }
+}
+
+fn lane_of(lanes: &mut [Lane], entry: Entry) -> &mut Lane {
+    let lane = lanes
+        .iter_mut()
+        .find(|lane| lane.contender == entry.contender);
+    lane.expect("the contender has started")
 }
 
 fn over_tls(contenders: &[Contender]) -> Vec<Entry> {

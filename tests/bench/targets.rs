@@ -3,9 +3,9 @@
 
 use self::Limit::{AtLeast, AtMost, Below};
 use crate::figures::Figure;
+use crate::latency::LIGHT;
 use crate::model;
-use crate::report::{Results, format_ratio};
-use crate::side_by_side::MANY_PARTITIONS;
+use crate::report::{Results, cluster_load, format_ratio};
 
 /// Ratios in this range show no difference.
 const NOISE: (f64, f64) = (0.8, 1.2);
@@ -37,12 +37,14 @@ struct Targets<'a> {
 
 impl Targets<'_> {
     fn cluster(&mut self) {
-        let many = format!("cluster/tls/{MANY_PARTITIONS}_partitions");
-        let p50 = self.ratio(&many, "debezium", |f| f.p50_ms);
-        self.add(&many, "p50, × Debezium's", p50, Below(1.0));
-        let p99 = self.ratio(&many, "debezium", |f| f.p99_ms);
-        self.add(&many, "p99, × Debezium's", p99, AtMost(1.5));
-        self.rate("cluster/tls/batched", "", AtLeast(1.0));
+        let figures = self.results.0.iter();
+        for figure in figures.filter(|f| f.contender == "debezium") {
+            if cluster_load(figure).is_some_and(|(_, rate)| rate < LIGHT.rate_per_s) {
+                let path = format!("cluster/tls/{}", figure.workload);
+                let p50 = self.ratio(&path, "debezium", |f| f.p50_ms);
+                self.add(&path, "p50, × Debezium's", p50, AtMost(0.7));
+            }
+        }
     }
 
     fn model(&mut self) {
@@ -68,17 +70,21 @@ impl Targets<'_> {
 
     fn one_broker(&mut self) {
         let (lower, upper) = NOISE;
-        let path = "baseline/tls/1000_per_s";
-        let p50 = self.ratio(path, "baseline", |f| f.p50_ms);
-        self.add(path, "p50, × the baseline's", p50, AtMost(upper));
-        let p99 = self.ratio(path, "baseline", |f| f.p99_ms);
-        self.add(path, "p99, × the baseline's", p99, AtMost(upper));
-        for path in ["baseline/tls/batched", "baseline/tls/single"] {
-            self.rate(path, "", AtLeast(lower));
+        let (path, one) = ("latency/tls/1000_per_s", "outbox-tailer-one-producer");
+        let p50 = self.ratio(path, one, |f| f.p50_ms);
+        self.add(path, "p50, × one producer's", p50, AtMost(upper));
+        let p99 = self.ratio(path, one, |f| f.p99_ms);
+        self.add(path, "p99, × one producer's", p99, AtMost(upper));
+        for path in ["pool/tls/batched", "pool/tls/single"] {
+            let rate = self.ratio(path, one, |f| f.events_per_s);
+            self.add(path, "rate, × one producer's", rate, AtLeast(lower));
+        }
+        for path in ["drain/tls/batched", "drain/tls/single"] {
+            let rate = self.ratio(path, "baseline", |f| f.events_per_s);
+            self.add(path, "rate, × the baseline's", rate, AtLeast(lower));
             let memory = self.ratio(path, "baseline", megabytes);
             self.add(path, "memory, × the baseline's", memory, AtMost(upper));
         }
-        self.rate("baseline/tls/retention", "-pruning", AtLeast(lower));
         let path = "pool/remote/batched";
         let memory = self.number(path, "outbox-tailer-pool", megabytes);
         self.add(path, "MB with the largest pool", memory, Below(128.0));
@@ -96,14 +102,6 @@ impl Targets<'_> {
             let what = "rate, × that of rows as text";
             self.add(&figure.key(), what, ratio, AtLeast(limit));
         }
-    }
-
-    /// Adds a target for the worker's rate, relative to the baseline's. `variant` ends both names.
-    fn rate(&mut self, path: &str, variant: &str, limit: Limit) {
-        let [own, baseline] = ["outbox-tailer", "baseline"]
-            .map(|name| self.results.get(&format!("{path}/{name}{variant}")));
-        let ratio = own.zip(baseline).and_then(|(own, b)| own.ratio_to(b));
-        self.add(path, "rate, × the baseline's", ratio, limit);
     }
 
     fn number(&self, path: &str, contender: &str, get: fn(&Figure) -> Option<f64>) -> Option<f64> {
