@@ -13,7 +13,7 @@ x-tailer: &tailer
 
 services:
   postgres:
-    image: postgres:18
+    image: docker.io/library/postgres:18
     command: [postgres, -c, wal_level=logical]
     environment:
       POSTGRES_DB: shop
@@ -31,7 +31,7 @@ services:
     restart: unless-stopped
 
   kafka:
-    image: apache/kafka:4.4.0
+    image: docker.io/apache/kafka:4.4.0
     environment:
       # The image ignores all of its defaults as soon as one property is set.
       KAFKA_NODE_ID: 1
@@ -60,7 +60,7 @@ services:
 
   # The worker is not configured to create topics.
   topic:
-    image: apache/kafka:4.4.0
+    image: docker.io/apache/kafka:4.4.0
     entrypoint: [/opt/kafka/bin/kafka-topics.sh]
     command: [--bootstrap-server, "kafka:9092", --create, --if-not-exists, --topic, outbox.event.order, --partitions, "6", --replication-factor, "1"]
     depends_on:
@@ -97,7 +97,7 @@ services:
 
   # Reports the slot's state even while no worker is running.
   postgres-exporter:
-    image: prometheuscommunity/postgres-exporter:v0.17.1
+    image: docker.io/prometheuscommunity/postgres-exporter:v0.17.1
     command: [--extend.query-path=/etc/slot-queries.yaml]
     environment:
       DATA_SOURCE_URI: postgres:5432/postgres?sslmode=disable
@@ -112,14 +112,14 @@ services:
 
   # Evaluates the alerts. To receive notifications, add your own Alertmanager.
   prometheus:
-    image: prom/prometheus:v3.5.0
+    image: docker.io/prom/prometheus:v3.5.0
     volumes:
       - ./prometheus:/etc/prometheus:ro
     ports: ["127.0.0.1:9090:9090"]
     restart: unless-stopped
 
   grafana:
-    image: grafana/grafana:12.2.0
+    image: docker.io/grafana/grafana:12.2.0
     environment:
       # Access is anonymous and read-only, and there is no administrator whose password could be guessed.
       GF_AUTH_ANONYMOUS_ENABLED: "true"

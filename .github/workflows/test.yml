@@ -23,7 +23,7 @@ jobs:
     # Actions sets CI=true, so a skipped test fails. Some tests unpack Debian 12's packages, or mount a file system.
     # --init reaps the servers that the tests kill.
     container: &debian
-      image: rust:1.95.0-bookworm
+      image: docker.io/library/rust:1.95.0-bookworm
       options: --privileged --init --shm-size 2g
     strategy:
       fail-fast: false
@@ -36,6 +36,8 @@ jobs:
         with:
           fetch-depth: 0 # earlier releases are built from the history
           persist-credentials: false
+      - if: startsWith(github.ref, 'refs/tags/v')
+        run: scripts/release/check-tag.sh "$GITHUB_REF_NAME"
       - &micromamba
         uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
         with: { init-shell: none }

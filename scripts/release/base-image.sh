@@ -16,7 +16,7 @@ authorities() {
 }
 
 case $name in
-    rust:*-slim-trixie)
+    docker.io/library/rust:*-slim-trixie)
         mmdebstrap --quiet --variant=minbase --include=gcc,libc6-dev trixie "$tree"
         # Debian's Rust is too old, so copy this machine's toolchain.
         toolchain=$(rustc --print sysroot)

@@ -35,8 +35,7 @@ base_images() {
         if timeout 600 "$engine" pull "$image" >/dev/null 2>&1; then continue; fi
         echo "== $image cannot be pulled: made of Debian's packages"
         scripts/release/base-image.sh "$image" "$work/base"
-        # An image name without a host refers to Docker's library.
-        case $image in */*) import "$work/base" "$image" ;; *) import "$work/base" "docker.io/library/$image" ;; esac
+        import "$work/base" "$image"
         rm -rf "$work/base"
     done
 }

@@ -4,17 +4,13 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
-die() { echo "publish.sh: $*" >&2; exit 1; }
-
 registry=${REGISTRY:-ghcr.io}
 version=${GITHUB_REF_NAME#v}
 image=$registry/${GITHUB_REPOSITORY,,}
 charts=oci://$image/charts
 files=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME
 
-grep -qxF "version = \"$version\"" Cargo.toml || die "Cargo.toml does not have the version of tag $GITHUB_REF_NAME"
-[ "$(grep -cxF -e "version: $version" -e "appVersion: $version" packaging/helm/outbox-tailer/Chart.yaml)" = 2 ] ||
-    die "Chart.yaml does not have the version of tag $GITHUB_REF_NAME"
+scripts/release/check-tag.sh "$GITHUB_REF_NAME"
 (cd target/dist && sha256sum --check --quiet SHA256SUMS)
 
 helm=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")/kubernetes-helm

@@ -10,7 +10,7 @@ use outbox_tailer::internal::cli::{self, Cli};
 use outbox_tailer::internal::config::{self, Config, Overrides};
 use serde_json::{Value, json};
 
-use crate::files::{Dockerfile, read};
+use crate::files::{Dockerfile, read, root};
 
 fn manifests() -> Vec<Value> {
     let text = read("docker/kubernetes.yaml");
@@ -249,5 +249,50 @@ fn the_package_has_a_configuration_where_the_unit_looks_for_it() {
     assert!(
         line.contains(file.parent().unwrap().to_str().unwrap()),
         "{line}"
+    );
+}
+
+/// Debian's buildah and Podman have no registry in which to search for a short name.
+#[test]
+fn every_image_that_is_pulled_names_its_registry() {
+    let files = ["docker/Dockerfile", "docker/compose.yaml"]
+        .map(read)
+        .concat();
+    let images = files.lines().filter_map(|line| {
+        let named = line
+            .strip_prefix("FROM ")
+            .or(line.trim().strip_prefix("image: "));
+        named?
+            .split(' ')
+            .next()
+            .filter(|image| *image != "outbox-tailer")
+    });
+    let images = Vec::from_iter(images);
+    assert!(images.len() > 2, "{images:?}");
+    for image in images {
+        let registry = image.split_once('/').map(|(first, _)| first);
+        assert!(registry.is_some_and(|host| host.contains('.')), "{image}");
+    }
+}
+
+#[test]
+fn a_tag_needs_the_version_of_every_file_and_a_released_changelog() {
+    let complaints = |tag: &str| {
+        let mut script = std::process::Command::new(root("scripts/release/check-tag.sh"));
+        let output = script.arg(tag).output().unwrap();
+        assert_eq!(output.status.success(), output.stderr.is_empty());
+        String::from_utf8(output.stderr).unwrap()
+    };
+    assert_eq!(
+        complaints("v0.0.1")
+            .matches("does not have the version")
+            .count(),
+        6
+    );
+    let own = complaints(concat!("v", env!("CARGO_PKG_VERSION")));
+    assert!(!own.contains("does not have the version"), "{own}");
+    assert_eq!(
+        own.contains("unreleased"),
+        read("CHANGELOG.md").contains("(unreleased)")
     );
 }

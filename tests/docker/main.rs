@@ -259,7 +259,9 @@ fn base_images_have_compatible_versions() {
     };
     let manifest: toml::Table = read("Cargo.toml").parse().unwrap();
     let needed = manifest["package"]["rust-version"].as_str().unwrap();
-    let tag = build.strip_prefix("rust:").expect("a rust image");
+    let tag = build
+        .strip_prefix("docker.io/library/rust:")
+        .expect("a rust image");
     let given = tag.split('-').next().unwrap();
     assert!(
         files::version(given) >= files::version(needed),
