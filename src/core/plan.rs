@@ -72,6 +72,46 @@ pub(super) struct TablePlan {
     pub fixed_topic: Option<TopicIndex>,
 }
 
+/// Returns whether the settings can make a record differ from the text of the row's columns.
+fn changes_values(outbox: &Outbox) -> bool {
+    // Every field is named, so that a new one must be considered here.
+    let Outbox {
+        key_form,
+        payload_form,
+        tombstones,
+        envelope,
+        headers,
+        header_form,
+        schema: _,
+        table: _,
+        prefix: _,
+        topic: _,
+        id: _,
+        id_header: _,
+        key: _,
+        key_schema: _,
+        null_key: _,
+        partitioner: _,
+        partition: _,
+        payload: _,
+        payload_schema: _,
+        payload_record: _,
+        embedded_json: _,
+        envelope_schema: _,
+        leaves_out_missing: _,
+        timestamp: _,
+        on_poison: _,
+        members: _,
+        delayed: _,
+    } = outbox;
+    *tombstones
+        || !envelope.is_empty()
+        || [*key_form, *payload_form, *header_form] != [Format::Text; 3]
+        || headers
+            .iter()
+            .any(|header| !matches!(header, Header::Column(..)))
+}
+
 impl TablePlan {
     pub(super) fn new(
         Source {
@@ -148,13 +188,7 @@ impl TablePlan {
             .columns()
             .take(3 + self.layout.headers.end)
             .map(column);
-        let converts = outbox.tombstones
-            || !outbox.envelope.is_empty()
-            || [outbox.key_form, outbox.payload_form, outbox.header_form] != [Format::Text; 3]
-            || outbox
-                .headers
-                .iter()
-                .any(|header| !matches!(header, Header::Column(..)))
+        let converts = changes_values(outbox)
             || !shown.all(|column: Result<_, BindError>| {
                 column.is_ok_and(|column| column.type_oid != BYTEA_OID)
             });

@@ -13,7 +13,7 @@ use super::settings::{ConnectSettings, SettingTracker};
 use super::tables::{CapturableTable, INCLUDE_LIST};
 use crate::config::{self, Config, FormatName, Overrides, PostgresConfig, TableConfig, reject_if};
 use crate::core::convert::{Decimals, Format};
-use crate::core::event::{Header, NullKey};
+use crate::core::event::{Header, NullKey, Outbox};
 use crate::core::outbox::ColumnName;
 use crate::error::{Error, Result};
 use crate::postgres::{self, Query, SqlSession, apply, from_row};
@@ -167,6 +167,36 @@ pub(crate) fn in_configuration(config: &Config, plan: &AdoptionPlan) -> Vec<Reco
 /// Returns each configuration key, and whether its values are equivalent. Differences that depend on
 /// stored rows or column types are checked elsewhere.
 fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, bool); 14] {
+    // Every field is named, so that a new one must be considered here.
+    let Outbox {
+        topic,
+        id,
+        id_header,
+        key,
+        key_form,
+        key_schema,
+        partition,
+        payload,
+        payload_form,
+        payload_schema,
+        tombstones,
+        envelope,
+        headers,
+        header_form,
+        timestamp,
+        schema: _,
+        table: _,
+        prefix: _,
+        null_key: _,
+        partitioner: _,
+        payload_record: _,
+        embedded_json: _,
+        envelope_schema: _,
+        leaves_out_missing: _,
+        on_poison: _,
+        members: _,
+        delayed: _,
+    } = &ours.outbox;
     // The worker's configuration can give a column several alternative names.
     let column =
         |ours: &ColumnName, theirs: &ColumnName| theirs.0.iter().all(|name| ours.0.contains(name));
@@ -176,8 +206,8 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         }
         _ => ours == theirs,
     };
-    let same_headers = ours.headers.len() == theirs.headers.len()
-        && ours.headers.iter().zip(&theirs.headers).all(header);
+    let same_headers =
+        headers.len() == theirs.headers.len() && headers.iter().zip(&theirs.headers).all(header);
     // The text formats differ only for some column types, which `in_database` checks.
     let is_text =
         |format: Format| matches!(format, Format::Text | Format::Connect(_) | Format::Java(_));
@@ -185,37 +215,33 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         |ours: Format, theirs: Format| ours == theirs || (is_text(ours) && is_text(theirs));
     let route = |table: &TableConfig| format!("{:?}", table.topic.clone().only([]));
     let same_topic = route(ours) == route(theirs)
-        || ours
-            .topic
+        || topic
             .fixed()
             .is_some_and(|topic| theirs.topic.may_route_to(topic)); // the record comparison verifies this
-    let same_payload = ours.payload_form == theirs.payload_form
-        || (theirs.envelope.is_empty() && same_form(ours.payload_form, theirs.payload_form));
+    let same_payload = *payload_form == theirs.payload_form
+        || (theirs.envelope.is_empty() && same_form(*payload_form, theirs.payload_form));
     [
         ("topic", same_topic),
-        ("id", column(&ours.id, &theirs.id)),
-        ("id_header", ours.id_header == theirs.id_header),
-        ("key", column(&ours.key, &theirs.key)),
+        ("id", column(id, &theirs.id)),
+        ("id_header", *id_header == theirs.id_header),
+        ("key", column(key, &theirs.key)),
         (
             "key_format",
-            same_form(ours.key_form, theirs.key_form)
-                && ours.key_schema.is_some() == theirs.key_schema.is_some(),
+            same_form(*key_form, theirs.key_form)
+                && key_schema.is_some() == theirs.key_schema.is_some(),
         ),
-        ("partition", ours.partition == theirs.partition),
-        ("payload", column(&ours.payload, &theirs.payload)),
+        ("partition", *partition == theirs.partition),
+        ("payload", column(payload, &theirs.payload)),
         (
             "payload_format",
-            same_payload && ours.payload_schema.is_some() == theirs.payload_schema.is_some(),
+            same_payload && payload_schema.is_some() == theirs.payload_schema.is_some(),
         ),
-        ("empty_payload", ours.tombstones == theirs.tombstones),
-        ("envelope", ours.envelope == theirs.envelope),
+        ("empty_payload", *tombstones == theirs.tombstones),
+        ("envelope", *envelope == theirs.envelope),
         ("headers", same_headers),
-        (
-            "header_format",
-            same_form(ours.header_form, theirs.header_form),
-        ),
+        ("header_format", same_form(*header_form, theirs.header_form)),
         ("decimals", ours.decimals == theirs.decimals),
-        ("timestamp_column", ours.timestamp == theirs.timestamp),
+        ("timestamp_column", *timestamp == theirs.timestamp),
     ]
 }
 

@@ -46,6 +46,50 @@ pub(crate) fn value_digest(value: Option<&[u8]>, is_rewritten: bool) -> Digest {
     }
 }
 
+/// Returns the settings that determine a record's topic, key and id header.
+fn identity_only(full: &Outbox) -> Outbox {
+    // Every field is named, so that a new one must be considered here.
+    let Outbox {
+        schema,
+        table,
+        topic,
+        id,
+        id_header,
+        key,
+        key_form,
+        null_key,
+        header_form,
+        prefix: _,
+        key_schema: _,
+        partitioner: _,
+        partition: _,
+        payload: _,
+        payload_form: _,
+        payload_schema: _,
+        payload_record: _,
+        tombstones: _,
+        envelope: _,
+        embedded_json: _,
+        envelope_schema: _,
+        headers: _,
+        leaves_out_missing: _,
+        timestamp: _,
+        on_poison: _,
+        members: _,
+        delayed: _,
+    } = full.clone();
+    Outbox {
+        payload: id.clone(), // every record needs one
+        id,
+        id_header,
+        header_form,
+        key,
+        key_form,
+        null_key,
+        ..Outbox::new(&schema, &table, topic)
+    }
+}
+
 /// Builds the parts of one table's records by which they are recognized.
 pub(crate) struct Fingerprinter {
     /// Builds only a [`RecordIdentity`], so that an event is found whatever has become of its payload.
@@ -64,16 +108,7 @@ pub(crate) struct Fingerprinter {
 impl Fingerprinter {
     pub(crate) fn new(source: &Source, table: &StoredTable) -> Self {
         let full = &source.outbox;
-        let outbox = Outbox {
-            id: full.id.clone(),
-            id_header: full.id_header.clone(),
-            header_form: full.header_form,
-            key: full.key.clone(),
-            key_form: full.key_form,
-            null_key: full.null_key,
-            payload: full.id.clone(), // every record needs one
-            ..Outbox::new(&full.schema, &full.table, full.topic.clone())
-        };
+        let outbox = identity_only(full);
         let find = |name: &str| table.columns.iter().find(|column| column.name == name);
         let columns = [&table.columns[table.key_at], &table.columns[table.id_at]]
             .into_iter()
