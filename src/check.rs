@@ -21,6 +21,7 @@ pub(crate) mod worker;
 
 pub(crate) use finding::{Finding, Severity};
 pub(crate) use grants::Purpose;
+pub(crate) use topics::lost_topic;
 
 use std::{cmp::Reverse, time::Duration};
 

@@ -37,6 +37,22 @@ pub enum ErrorKind {
     Bug,
 }
 
+impl ErrorKind {
+    /// Returns where the runbook explains a halt of this kind.
+    pub(crate) fn runbook(self) -> Option<&'static str> {
+        match self {
+            ErrorKind::Refusal(Refusal::Poison) => {
+                Some("docs/operations.md#an-unpublishable-event")
+            }
+            ErrorKind::Refusal(Refusal::Gap) => Some("docs/operations.md#a-lost-slot"),
+            ErrorKind::Refusal(_) => Some("docs/operations.md#outboxtailerrefused"),
+            _ => None,
+        }
+    }
+}
+
+pub(crate) const OUTAGE_RUNBOOK: &str = "docs/operations.md#an-outage";
+
 /// The reasons for a refusal, as logs and the position row name them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]

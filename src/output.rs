@@ -168,7 +168,29 @@ const BAR_WIDTH: usize = 20;
 
 /// Prints a remark about the work in progress to standard error.
 pub(crate) fn note(text: &str) {
-    sink().note(&visible(text));
+    if POSTPONED
+        .try_with(|notes| notes.lock().push(text.to_owned()))
+        .is_err()
+    {
+        sink().note(&visible(text));
+    }
+}
+
+tokio::task_local! {
+    static POSTPONED: Mutex<Vec<String>>;
+}
+
+/// Prints the notes of `work` after it has ended, so that a long result does not scroll them away.
+pub(crate) async fn with_notes_last<T>(work: impl Future<Output = T>) -> T {
+    let noting = async {
+        (
+            work.await,
+            POSTPONED.with(|notes| notes.lock().split_off(0)),
+        )
+    };
+    let (result, notes) = POSTPONED.scope(Mutex::default(), noting).await;
+    notes.iter().for_each(|text| note(text));
+    result
 }
 
 /// Prints the progress of a long operation periodically.

@@ -119,7 +119,7 @@ impl Finding {
     }
 
     /// Reports the diagnostic's cause as what was found, and its steps as the fix.
-    pub(super) fn of(kind: impl Into<Kind>, diagnostic: &Diagnostic, needed: &str) -> Self {
+    pub(crate) fn of(kind: impl Into<Kind>, diagnostic: &Diagnostic, needed: &str) -> Self {
         let see = Step::with("see the worker's log and", Command::tailer("status"));
         let finding = Self::new(kind, diagnostic.cause(), needed, see);
         match diagnostic.clone().without_advice_to_run("check").steps() {

@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use tokio_postgres::{Client, error::SqlState};
 
 use super::brokers::{Brokers, KafkaCheck};
+use super::finding::Finding;
 use super::finding::Findings;
 use super::kinds::{Fault, Note, Warning};
 use crate::config::{Config, TableConfig, qualified};
@@ -483,12 +484,13 @@ pub(super) async fn lost(check: &KafkaCheck) {
     };
     if let Ok(Ok(notes)) = timeout(TIME_LIMIT, read).await {
         for topic in notes.compare(config, TIME_LIMIT).await.lost {
-            let loss = lost_topics::describe(&Vec::from_iter(config.outboxes().cloned()), &topic);
-            check.findings.explain(
-                Warning::TopicLostEvents,
-                &loss,
-                "a topic that still contains the events it has acknowledged",
-            );
+            check.findings.list().push(lost_topic(config, &topic));
         }
     }
+}
+
+pub(crate) fn lost_topic(config: &Config, topic: &str) -> Finding {
+    let loss = lost_topics::describe(&Vec::from_iter(config.outboxes().cloned()), topic);
+    let needed = "a topic that still contains the events it has acknowledged";
+    Finding::of(Warning::TopicLostEvents, &loss, needed)
 }

@@ -141,6 +141,8 @@ pub(crate) struct WorkerStatus {
     pub diagnostic: Diagnostic,
     pub ready: bool,
     pub refusal: Option<String>,
+    /// The section of the runbook that explains the state.
+    pub runbook: Option<String>,
     pub since_seconds: f64,
     pub uptime_seconds: f64,
     pub positions: StagePositions,

@@ -213,7 +213,7 @@ impl Quarantine {
             Disposition::DeadLetter => counted(events, "dead letter") + " in the last 24 hours",
         };
         Err(QuarantineFull(format!(
-            "{}; the event cannot be quarantined because a limit is reached: {count} ({}), worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}",
+            "{}; the event cannot be parked or dead-lettered because a limit is reached: {count} ({}), worker.set_aside_max_events is {}, worker.set_aside_max_bytes is {}",
             event
                 .why
                 .as_deref()

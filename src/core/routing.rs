@@ -313,6 +313,13 @@ impl Router {
         RoutingDecision::Unpublishable(self.unpublishable_event(event, why))
     }
 
+    /// Returns the id under which an operator has skipped the event at `place`.
+    #[doc(hidden)]
+    pub fn skipped_id(&self, place: EventPosition) -> Option<&str> {
+        let (at, id) = self.options.skips.range((place, String::new())..).next()?;
+        (*at == place).then_some(id)
+    }
+
     #[inline(never)]
     fn is_skipped(&self, event: &Event<'_>) -> bool {
         let place = event.origin.place;

@@ -207,7 +207,7 @@ fn failed(what: &str, e: &KafkaError) -> Error {
             .with_detail(serde_json::json!({ DENIED: true })),
         // A commit begins only after all of its events are acknowledged.
         Some(MessageSizeTooLarge) => Error::refusal(Refusal::Kafka, what)
-            .because("the witness record, which lists the events that one PostgreSQL transaction has quarantined, is too large")
+            .because("the witness record, which lists the events that one PostgreSQL transaction has parked or dead-lettered, is too large")
             .with_hint("raise max.message.bytes of the witness topic and message.max.bytes in [kafka.properties], then restart the worker"),
         Some(ProducerFenced | InvalidProducerEpoch | Fenced) => Error::transient(format!(
             "{what}: another producer has taken over the transactional.id, or the transaction exceeded transaction.timeout.ms"

@@ -32,6 +32,7 @@ use crate::config::{Config, TableConfig};
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::output::with_notes_last;
 use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{delayed, descriptor::check_table_kinds};
 use crate::postgres::{self, Query};
@@ -97,7 +98,11 @@ pub struct CutoverArgs {
 /// from the pollers. The command can safely be rerun after any error.
 pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     config.require_table("cutover")?;
-    postgres::setting_up(Box::pin(run_steps(config, args))).await
+    let steps = postgres::setting_up(Box::pin(run_steps(config, args)));
+    match args.dry_run {
+        true => with_notes_last(steps).await,
+        false => steps.await,
+    }
 }
 
 async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {

@@ -55,10 +55,17 @@ pub(crate) async fn setting_up<T>(command: impl Future<Output = T>) -> T {
     SETTING_UP.scope((), command).await
 }
 
+pub(super) fn missing_password(server: impl std::fmt::Display) -> Error {
+    Error::usage(format!(
+        "PostgreSQL at {server} requires a password, but none is configured"
+    ))
+    .with_hint("set postgres.password_file to a file that holds it, or add it to postgres.url")
+}
+
 /// Converts a tokio-postgres error, classifying it by SQLSTATE. `what` becomes the primary message.
 pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
     let Some(db) = e.as_db_error() else {
-        // The client does not support the authentication method, or no password is configured.
+        // The client does not support the authentication method.
         let text = e.to_string();
         let is_usage =
             text.contains("authentication error") || text.contains("invalid configuration");

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 
 use self::messages::{TextRow, data_row, restart_lsn, server_error, take_message};
 use super::endpoint::{AFTER_LOGIN, Endpoint, STREAM_OPTIONS, options};
+use super::errors::missing_password;
 use super::login::{self, Login, SessionKind};
 use super::{APPLICATION_NAME, errors::login_kind, socket::Socket};
 use crate::config::PostgresConfig;
@@ -150,7 +151,7 @@ impl ReplicationSession {
         let password = || {
             password
                 .as_deref()
-                .ok_or_else(|| unusable("requires a password, but none is configured"))
+                .ok_or_else(|| missing_password(endpoint))
         };
         // With channel_binding=require, send no response to any other method, as in libpq
         // (`check_expected_areq` in `fe-auth.c`).

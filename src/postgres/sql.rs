@@ -8,6 +8,7 @@ use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::{Client, IsolationLevel, NoTls, RowStream, Transaction};
 
 use super::endpoint::{AFTER_LOGIN, Endpoint, SQL_OPTIONS, endpoints, options};
+use super::errors::missing_password;
 use super::errors::{CONNECT_DIRECTLY, is_shared_session, login_kind, server_text, sql_error};
 use super::login::{self, Login, SessionKind};
 use super::query::{CouldNot, FromRow, SqlResult};
@@ -233,6 +234,11 @@ fn connect_error(
                 .with_hint("correct postgres.url and the password, or the server's pg_hba.conf");
         }
         return error;
+    }
+    if e.source()
+        .is_some_and(|cause| cause.to_string() == "password missing")
+    {
+        return missing_password(endpoint);
     }
     let cause = e.source().and_then(|cause| cause.downcast_ref());
     cause

@@ -342,7 +342,7 @@ impl EntryMatcher<'_> {
             (decode(&relation), decode(&insert))
         else {
             return Err(Error::bug(
-                "could not decode the copy of a quarantined event",
+                "could not decode the copy of a parked or dead-lettered event",
             ));
         };
         let mut values = Vec::new();

@@ -375,7 +375,7 @@ pub(crate) async fn request_skip(
         _ => {
             let names = Vec::from_iter(meant.iter().map(|(_, name)| quote::value(name)));
             let several = format!(
-                "several quarantined events have the id {}",
+                "several parked or dead-lettered events have the id {}",
                 quote::value(event_id)
             );
             return Err(Error::usage(several).with_hint(format!("specify {}", names.join(" or "))));

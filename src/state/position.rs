@@ -368,7 +368,7 @@ pub(crate) async fn record_refusal(
          WHERE slot = $1 AND (refusal IS NULL OR NOT $3)
            AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active)"
     );
-    let what = "record the refusal in the position row";
+    let what = "record the halt in the position row";
     let refusal = storable_json(client, serde_json::json!(refusal)).await?;
     Ok(client.run(what, &sql, &[&slot, &refusal, &again]).await? > 0)
 }

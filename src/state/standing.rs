@@ -157,7 +157,7 @@ impl Standings {
         slots: &[&str],
         table: &TableConfig,
     ) -> Result<()> {
-        let what = "read the skipped and quarantined events";
+        let what = "read the skipped, parked and dead-lettered events";
         // A skip names its table, which might have been renamed since.
         let mut sql = format!(
             "SELECT detail->>'event_id' AS id, convert_to(detail->>'key', 'UTF8') AS key, CASE WHEN detail->>'table' = $2 THEN {} ELSE {} END AS standing,

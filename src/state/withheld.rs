@@ -7,7 +7,7 @@ use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
 
-const READ: &str = "read the skipped and quarantined events";
+const READ: &str = "read the skipped, parked and dead-lettered events";
 
 /// The entry of one event.
 #[apply(from_row)]

@@ -33,7 +33,11 @@ impl Halt<'_> {
         // timeout keeps a database outage from delaying the log line.
         let mut polled = (timeout(RECORD_TIMEOUT, self.record_and_poll()).await)
             .unwrap_or_else(|_| Err(Error::transient("PostgreSQL did not answer in time")));
-        tracing::error!(ready = false, refusal = self.refusal.name(), detail = %self.error.detail, "refused: {}", self.error.line());
+        let mut detail = self.error.detail.clone();
+        if let Some(fields) = detail.as_object_mut() {
+            fields.remove("why"); // the message has it
+        }
+        tracing::error!(ready = false, refusal = self.refusal.name(), %detail, "the worker halts: {}", self.error.line());
         while !*stop.borrow() {
             match polled {
                 Ok(last) if *self.seen.get_or_insert(last) != last => {

@@ -150,7 +150,7 @@ fn log_wait(error: &Error, backoff: Duration) {
         tracing::info!(
             ready = false,
             retry_ms,
-            "waiting: {reason}; meanwhile, this worker is a standby"
+            "waiting: {reason}; meanwhile, this is a standby worker"
         );
     } else {
         tracing::warn!(ready = false, retry_ms, "waiting: {reason}");

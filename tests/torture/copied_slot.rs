@@ -214,11 +214,7 @@ impl Cluster {
         if dies {
             self.worker.kill();
         }
-        let refusals = if dies {
-            0
-        } else {
-            self.worker.logged("refused: ").len()
-        };
+        let refusals = if dies { 0 } else { self.worker.halts().len() };
         env.postgres = Arc::new(standby);
         env.client = env.connect();
         env.sql("SELECT pg_promote()");
@@ -230,11 +226,11 @@ impl Cluster {
         let before = emitted(env);
         let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
         let halted = eventually("the worker catches up or halts", || {
-            let halted = self.worker.logged("refused: ").len() > refusals;
+            let halted = self.worker.halts().len() > refusals;
             (halted || env.positions().1 > end.into()).then_some(halted)
         });
         if halted {
-            let refusal = self.worker.logged("refused: ").remove(refusals);
+            let refusal = self.worker.halts().remove(refusals);
             assert_eq!(refusal["refusal"], "gap", "{refusal}");
             eprintln!("{}", refusal["message"]);
             env.wait_refusal_recorded();

@@ -516,11 +516,7 @@ impl<'a> TortureEnv<'a> {
         }
         self.agrees_with_the_table(&committed);
         self.env.check_samples(&samples, &committed, &messages);
-        assert!(
-            self.worker.logged("refused: ").is_empty(),
-            "{:#?}",
-            self.worker.log()
-        );
+        assert!(self.worker.halts().is_empty(), "{:#?}", self.worker.log());
         self.worker.stop();
     }
 

@@ -634,16 +634,12 @@ impl Backfill<'_> {
             )
         } else {
             let omitted = counts.omitted_lines();
+            let rest = boundary.as_ref().map_or(String::new(), |lsn| {
+                format!("rows that were committed after LSN {lsn} are left to the worker\n")
+            });
             format!(
-                "published {} from the outbox with the header {HEADER}={id}, the number of this run; that completes the selected events{}{}\n{omitted}{}",
+                "published {} from the outbox; each has the header {HEADER}={id}, which identifies this run\n{rest}{omitted}{}",
                 counted(published, "event"),
-                (boundary.as_ref())
-                    .map_or(String::new(), |lsn| format!(" committed before LSN {lsn}")),
-                if omitted.is_empty() {
-                    ""
-                } else {
-                    ", except for the omitted rows"
-                },
                 expired::line(expired)
             )
         };

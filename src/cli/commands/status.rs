@@ -4,10 +4,12 @@
 //! timeout, after which it is reported as unreachable.
 
 mod alarms;
+mod json;
 mod query;
 mod screen;
 
-use std::{collections::BTreeSet, io::IsTerminal as _, time::Duration};
+use std::collections::{BTreeMap, BTreeSet};
+use std::{io::IsTerminal as _, time::Duration};
 
 use StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Unreachable, Waiting};
 use query::{PostgresStatus, SlotProgress, duration};
@@ -18,11 +20,11 @@ use crate::cli::args::StatusArgs;
 use crate::cli::terminal::problem::Problem;
 use crate::config::Config;
 use crate::core::{Diagnostic, quote};
-use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::error::{Error, ErrorKind, OUTAGE_RUNBOOK, Refusal, Result};
 use crate::kafka::ClusterMetadata;
 use crate::output::{Report, bytes, print_verbatim, seconds, visible};
 use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning};
-use crate::state::ownership::held_back;
+use crate::state::{owed::Owed, ownership::held_back};
 
 /// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;
@@ -105,7 +107,7 @@ impl Failure {
             problem: Problem {
                 diagnostic,
                 effect: format!("events are delayed{lost}"),
-                section: Some("an-outage"),
+                runbook: Some(OUTAGE_RUNBOOK),
             },
         })
     }
@@ -119,6 +121,13 @@ impl Failure {
             _ => format!("{}{diagnostic}", self.lead),
         }
     }
+}
+
+/// A topic's current partition count, and the count that the partitioner uses.
+#[derive(serde::Serialize)]
+struct Partitions {
+    partitions: i32,
+    placed: i32,
 }
 
 /// The responses of PostgreSQL, Kafka and the worker, from which the status is derived.
@@ -219,6 +228,31 @@ impl<'a> StatusReport<'a> {
 
     fn worker(&self) -> Option<&WorkerStatus> {
         self.worker.as_ref().ok()
+    }
+
+    /// Returns what the slot still owes, with the lost topics that no worker has recorded yet.
+    fn owed(&self) -> Option<Owed> {
+        Some(Owed {
+            lost_topics: self.lost_topics.clone(),
+            ..self.server()?.owed.clone()?
+        })
+    }
+
+    fn topics(&self) -> Result<BTreeMap<&String, Partitions>, &Error> {
+        let topics = self.kafka.as_ref()?.topics.iter().map(|(name, topic)| {
+            let partitions = topic.partitions;
+            let recorded = self
+                .server()
+                .and_then(|server| server.partition_counts.get(name));
+            (
+                name,
+                Partitions {
+                    partitions,
+                    placed: *recorded.unwrap_or(&partitions),
+                },
+            )
+        });
+        Ok(topics.collect())
     }
 
     /// Returns the worker's slot metrics if they are recent. They are preferred because the worker
@@ -356,11 +390,13 @@ impl<'a> StatusReport<'a> {
                     return Err(Failure::delay(e.diagnostic(), ""));
                 }
                 let cause = refusal
-                    .map(|refusal| format!(": {}", refusal.cause()))
+                    .map(|refusal| format!("; the cause was: {}", refusal.diagnostic().message()))
                     .unwrap_or_default();
                 return Ok((
                     Waiting,
-                    format!("the replication slot is being recovered{cause}"),
+                    format!(
+                        "the replication slot is being recovered, and no action is needed{cause}"
+                    ),
                 ));
             }
             // The worker waits to try another recovery.
@@ -554,8 +590,6 @@ impl<'a> StatusReport<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use serde_json::{Value, json};
 
     use super::*;

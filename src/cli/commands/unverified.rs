@@ -46,6 +46,10 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         ids: &args.id,
         verdicts: &args.verdict,
     };
+    let none = match tables.is_empty() && args.id.is_empty() && args.verdict.is_empty() {
+        true => "there are no unverified events",
+        false => "no unverified event matches --id, --table and --verdict",
+    };
     if args.release {
         let what = "release the events";
         let transaction = client.transaction().await.could_not(what)?;
@@ -55,11 +59,10 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
             .await?;
         if count == 0 {
             return Err(
-                Error::usage("nothing was released: there are no such unverified events")
-                    .with_step(Step::with(
-                        "to see what --id, --table and --verdict can select, run",
-                        Command::tailer("unverified"),
-                    )),
+                Error::usage(format!("nothing was released: {none}")).with_step(Step::with(
+                    "to see what --id, --table and --verdict can select, run",
+                    Command::tailer("unverified"),
+                )),
             );
         }
         recount(&transaction, name).await?;
@@ -88,7 +91,7 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         .map(drop);
     }
     if count == 0 {
-        outln!("there are no such unverified events");
+        outln!("{none}");
         return Ok(());
     }
     print_events(count, &events);

@@ -22,8 +22,8 @@ pub(crate) fn is_one_line() -> bool {
 pub(crate) struct Problem {
     pub diagnostic: Diagnostic,
     pub effect: String,
-    /// The anchor of its section in the runbook.
-    pub section: Option<&'static str>,
+    /// Its section in the runbook.
+    pub runbook: Option<&'static str>,
 }
 
 impl Problem {
@@ -51,16 +51,10 @@ impl Problem {
 
     /// Describes the error at which a worker halts.
     pub(crate) fn of_halt(kind: ErrorKind, diagnostic: Diagnostic) -> Self {
-        let section = match kind {
-            ErrorKind::Refusal(Refusal::Poison) => Some("an-unpublishable-event"),
-            ErrorKind::Refusal(Refusal::Gap) => Some("a-lost-slot"),
-            ErrorKind::Refusal(_) => Some("outboxtailerrefused"),
-            _ => None,
-        };
         Problem {
             diagnostic,
             effect: "no later event is published until this is resolved".to_owned(),
-            section,
+            runbook: kind.runbook(),
         }
     }
 }
@@ -72,11 +66,21 @@ impl fmt::Display for Problem {
             write_line(f, "detail", detail)?;
         }
         write_line(f, "effect", &self.effect)?;
-        for (index, step) in self.diagnostic.steps().iter().enumerate() {
-            write_step(f, if index == 0 { "fix" } else { "" }, index + 1, step)?;
+        write!(f, "{}", Fix(&self.diagnostic))?;
+        if let Some(section) = self.runbook {
+            write_line(f, "runbook", section)?;
         }
-        if let Some(section) = self.section {
-            write_line(f, "runbook", &format!("docs/operations.md#{section}"))?;
+        Ok(())
+    }
+}
+
+/// Displays the numbered steps of a diagnostic.
+pub(crate) struct Fix<'a>(pub &'a Diagnostic);
+
+impl fmt::Display for Fix<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (index, step) in self.0.steps().iter().enumerate() {
+            write_step(f, if index == 0 { "fix" } else { "" }, index + 1, step)?;
         }
         Ok(())
     }

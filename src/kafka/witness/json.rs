@@ -177,7 +177,7 @@ impl Stored for LastPublished {
                 let mut at = RowPosition::decode(first)?;
                 for (step, count) in runs {
                     if set_aside.len() + count as usize > ROWS_MAX {
-                        return Err("too many quarantined rows");
+                        return Err("too many parked or dead-lettered rows");
                     }
                     for _ in 0..count {
                         at.row = at.row.saturating_add(step);

@@ -257,8 +257,8 @@ impl fmt::Display for Summary {
         let without_record = match self.count(|verdict| !verdict.has_record()) {
             count @ 1.. if conclusion == Conclusion::Verified => {
                 format!(
-                    "; {} no matching record",
-                    counted_as(count, "event has", "events have")
+                    "; {} no record, for the reasons below",
+                    counted_as(count, "event needs", "events need")
                 )
             }
             _ => String::new(),

@@ -160,7 +160,7 @@ impl Verdict {
             ),
             Verdict::Disputed => cannot_tell(
                 "repeated_id",
-                "an event with this id is skipped, quarantined or not streamed, but the row was written or updated later",
+                "an event with this id is skipped, parked, dead-lettered or not streamed, but the row was written or updated later",
             ),
             Verdict::NotSetUp => cannot_tell(
                 "not_set_up",

@@ -20,10 +20,13 @@ use tokio::task::JoinHandle;
 use super::latency::LatencyHistogram;
 use super::sampler::Sampler;
 use super::status::{SharedStatus, WorkerState};
+use crate::check::lost_topic;
 use crate::check::worker::{Quantiles, StagePositions, WorkerStatus};
 use crate::config::Config;
 use crate::core::hazards::Hazard;
 use crate::core::{Lsn, quote};
+use crate::error::ErrorKind;
+use crate::error::OUTAGE_RUNBOOK;
 use crate::kafka::watchdog::stuck_threads;
 
 /// With this many deadlocked Kafka consumers, the worker asks for a restart.
@@ -192,6 +195,12 @@ fn document(sampler: &Sampler) -> WorkerStatus {
     ]
     .map(|lsn| Lsn::from(lsn).to_string());
     let hazard = |hazard: Hazard| Some((hazard.name().into(), status.hazards.summary(hazard)?));
+    let runbook = match status.state {
+        WorkerState::Blocked | WorkerState::Disconnected => Some(OUTAGE_RUNBOOK),
+        _ => (status.refusal).and_then(|refusal| ErrorKind::Refusal(refusal).runbook()),
+    };
+    let lost_topics = status.lost_topics.iter().take(100);
+    let lost_topics = Vec::from_iter(lost_topics.map(|topic| lost_topic(&sampler.config, topic)));
     WorkerStatus {
         version: env!("CARGO_PKG_VERSION").into(),
         instance: sampler.config.worker.instance.clone(),
@@ -204,6 +213,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         diagnostic: status.reason.clone(),
         ready: status.state.is_ready(),
         refusal: status.refusal.map(|refusal| refusal.name().into()),
+        runbook: runbook.map(str::to_owned),
         since_seconds: status.since.elapsed().as_secs_f64(),
         uptime_seconds: status.started.elapsed().as_secs_f64(),
         positions: StagePositions {
@@ -217,7 +227,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         oldest_unacknowledged_seconds: status.oldest_age().as_secs_f64(),
         parked_events: Some(progress.parked_events),
         dead_letters: Some(counts.quarantined.dead_letters),
-        lost_topics: Some(status.lost_topics),
+        lost_topics: Some(status.lost_topics.len()),
         not_streamed_events: sampled.not_streamed_events,
         left_to_pollers: Some(counts.left_to_pollers),
         unexpanded_payloads: Some(counts.unexpanded.total()),
@@ -241,7 +251,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
             .iter()
             .map(|event| json!(event))
             .collect(),
-        findings: (sampled.findings.iter())
+        findings: (lost_topics.iter().chain(&sampled.findings))
             .chain(status.schema_findings.values().flatten().take(100))
             .map(|finding| json!(finding))
             .collect(),

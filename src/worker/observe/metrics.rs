@@ -186,7 +186,7 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "Current number of partitions of the topic."),
         ("topic_placed_partitions", by_topic(|topic| topic.used),
             "Number of the topic's partitions that the partitioner uses."),
-        ("lost_topics", Gauge(status.lost_topics as f64),
+        ("lost_topics", Gauge(status.lost_topics.len() as f64),
             "Topics that have lost acknowledged events; counted until an operator accepts the loss."),
         ("kafka_queue_messages", Gauge(kafka.queue_messages as f64),
             "Messages in librdkafka's queues."),

@@ -59,8 +59,8 @@ pub(crate) struct Status {
     pub recoveries: RecoveryCounts,
     pub fallbacks: BTreeMap<FallbackReason, u64>,
     pub topics: BTreeMap<String, PartitionCounts>,
-    /// The number of topics that have lost acknowledged events.
-    pub lost_topics: usize,
+    /// The topics that have lost acknowledged events.
+    pub lost_topics: BTreeSet<String>,
     /// The number of failed attempts to fetch a schema.
     pub registry_errors: u64,
     /// The warnings about each Avro schema in use.

@@ -8,7 +8,6 @@ use parking_lot::Mutex;
 
 use super::blocked::{Unacknowledged, id_of};
 use crate::config::Config;
-use crate::core::EventPosition;
 use crate::core::driver::{IgnoreReason, Report};
 use crate::core::hazards::Hazard;
 use crate::core::plural::{counted, counted_as};
@@ -16,6 +15,7 @@ use crate::core::progress::{InFlight, Seq};
 use crate::core::quarantine::{Disposition, QuarantinedEvent};
 use crate::core::router::Record;
 use crate::core::session_state::SessionState;
+use crate::core::{EventPosition, quote};
 use crate::output::Throttle;
 use crate::postgres::time::postgres_micros;
 use crate::worker::carry_over::CarryOver;
@@ -183,7 +183,13 @@ impl Counters {
     pub(super) fn log_ignored(&mut self, state: &SessionState, reason: IgnoreReason) {
         match reason {
             IgnoreReason::Skipped(place) => {
-                tracing::warn!(%place, "event skipped at an operator's request")
+                let id = state
+                    .relay
+                    .driver
+                    .router
+                    .skipped_id(place)
+                    .unwrap_or_default();
+                tracing::warn!(%place, "event {} is not published, because an operator has skipped it", quote::value(id))
             }
             IgnoreReason::NonTransactional { table, lsn }
                 if self.non_transactional_log.allows("") =>

@@ -183,7 +183,9 @@ impl Health {
 
     pub(super) fn tick(&mut self, state: &SessionState, pipeline: &Pipeline, carry: &CarryOver) {
         let mut status = carry.status.lock();
-        status.lost_topics = pipeline.counters.notes.lock().lost.len();
+        status
+            .lost_topics
+            .clone_from(&pipeline.counters.notes.lock().lost);
         let statistics = pipeline.producer.statistics();
         status.kafka.advance(self.statistics, statistics);
         self.statistics = statistics;

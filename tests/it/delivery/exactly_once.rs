@@ -197,7 +197,7 @@ fn delivery_can_be_switched_back_and_forth_under_load() {
             (env.topic.read().len() > before + 20).then_some(())
         });
         worker.stop();
-        assert!(worker.logged("refused: ").is_empty());
+        assert!(worker.halts().is_empty());
     }
     let mut worker = env.start_streaming();
     load.stop();

@@ -154,7 +154,7 @@ impl Tenants {
 
 fn stop(mut worker: Worker) {
     worker.stop();
-    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    assert!(worker.halts().is_empty(), "{:#?}", worker.log());
 }
 
 fn by_entry(name: &str, entry: &str) -> String {
@@ -478,7 +478,7 @@ fn automatic_recovery_verification_and_pruning_follow_the_tables() {
     let mut worker = tenants.env.start();
     let outcome = eventually("the worker recovers or halts", || {
         let mut lines = worker.logged("recovered automatically");
-        lines.pop().or_else(|| worker.logged("refused: ").pop())
+        lines.pop().or_else(|| worker.halts().pop())
     });
     assert_eq!(outcome["published"], 2, "{outcome:#}");
     let warning = worker.wait_for_log("cannot be recovered");

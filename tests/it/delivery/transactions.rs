@@ -209,7 +209,7 @@ fn a_partitioned_outbox_accepts_new_partitions_while_running() {
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (53, 0));
     env.wait_confirmed();
-    assert!(worker.logged("refused: ").is_empty());
+    assert!(worker.halts().is_empty());
     worker.stop();
     // The accepted partitions persist across a restart.
     worker = env.start_streaming();
@@ -274,7 +274,7 @@ fn a_concurrent_detach_does_not_halt_the_worker() {
     insert_day(&mut env, "outbox_event", 1, 5);
     env.wait_delivered();
     env.wait_confirmed();
-    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    assert!(worker.halts().is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
 

@@ -155,7 +155,7 @@ fn follow_advice_on_timestamps(kafka: Arc<Kafka>, setting: &str) {
     let mut worker = eventually("the topic accepts the events", || {
         let mut worker = env.start();
         let is_refused = eventually("the worker publishes or halts", || {
-            match worker.logged("refused: ").len() {
+            match worker.halts().len() {
                 0 => (env.topic.count() == 3).then_some(false),
                 _ => Some(true),
             }

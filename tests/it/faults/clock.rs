@@ -66,7 +66,7 @@ fn the_worker_waits_while_kafka_rejects_its_timestamps() {
     worker.wait_for_log("waiting: "); // until the clock is correct
     set(&clock, "+0");
     env.wait_delivered();
-    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    assert!(worker.halts().is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
 

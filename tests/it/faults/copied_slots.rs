@@ -165,7 +165,7 @@ fn halts(env: &mut TestEnv) -> Worker {
     let before = (env.positions(), env.topic.count());
     let mut worker = env.start();
     eventually("the worker halts or streams", || {
-        (!worker.logged("refused: ").is_empty() || has_streamed(&worker)).then_some(())
+        (!worker.halts().is_empty() || has_streamed(&worker)).then_some(())
     });
     assert!(!has_streamed(&worker), "{:#?}", worker.log());
     let message = worker.wait_for_refusal("gap");
@@ -391,7 +391,7 @@ fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
     assert!(!status.stdout.starts_with("FINE"), "{status:#?}");
     env.reload("RESET synchronized_standby_slots");
     assert_eq!(env.wait_delivered().0.len(), 5);
-    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    assert!(worker.halts().is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
 

@@ -99,7 +99,7 @@ fn the_worker_survives_a_full_postgresql_disk() {
     worker.wait_for_session(2);
     env.insert(1, 10);
     wait_until_confirmed(&mut env);
-    assert!(worker.logged("refused: ").is_empty());
+    assert!(worker.halts().is_empty());
     worker.stop();
 }
 

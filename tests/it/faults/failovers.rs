@@ -149,6 +149,6 @@ fn an_absent_standby_delays_the_stream_and_is_not_a_gap() {
     env.reload("RESET synchronized_standby_slots");
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (10, 0));
-    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    assert!(worker.halts().is_empty(), "{:#?}", worker.log());
     worker.stop();
 }

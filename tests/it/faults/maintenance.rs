@@ -37,7 +37,7 @@ fn other_binaries_of_the_same_major_version_lose_nothing() {
     load.stop();
     env.client = env.connect();
     wait_until_confirmed(&mut env);
-    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    assert!(worker.halts().is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
 
@@ -247,7 +247,7 @@ fn following_the_hint_resumes_after_a_publication_change() {
         env.sql(&change.replace("$P", &env.publication.clone()));
         env.insert(1, 5); // never streamed
         noise(&mut env);
-        let refusals = || worker.logged("refused: ");
+        let refusals = || worker.halts();
         eventually("it refuses", || {
             (refusals().len() == session - 1).then_some(())
         });

@@ -45,7 +45,7 @@ fn a_change_that_excludes_no_row_does_not_halt_the_worker() {
     }
     env.insert(9, 1);
     env.wait_delivered();
-    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    assert!(worker.halts().is_empty(), "{:#?}", worker.log());
     worker.stop();
     let drop = format!("ALTER PUBLICATION {publication} OWNER TO postgres; DROP ROLE {role}");
     env.sql(&drop);

@@ -40,11 +40,13 @@ fn slot_row(env: &mut TestEnv) -> String {
 /// new process halts too. Returns the running worker and its message.
 fn assert_stays_halted(env: &mut TestEnv, mut worker: Worker, reason: &str) -> (Worker, String) {
     let message = worker.wait_for_refusal(reason);
-    let line = worker.logged("refused: ").remove(0);
+    let line = worker.halts().remove(0);
     assert_eq!(line["ready"], false, "{line}");
     let (ready, says) = worker.get("/readyz");
     assert!(
-        ready == 503 && says.starts_with("refused: ") && says.contains(&message[9..]),
+        ready == 503
+            && says.starts_with("refused: ")
+            && says.contains(message.trim_start_matches("the worker halts: ")),
         "{says}: {message}"
     );
     assert_eq!(worker.get("/healthz").0, 200, "a restart would not help");
@@ -136,11 +138,7 @@ pub fn has_streamed(worker: &Worker) -> bool {
 
 /// Waits until the worker has started a session after its last refusal.
 pub fn streams_on(worker: &mut Worker) {
-    let is_refusal = |line: &serde_json::Value| {
-        line["message"]
-            .as_str()
-            .is_some_and(|text| text.contains("refused: "))
-    };
+    let is_refusal = |line: &serde_json::Value| line["refusal"].is_string();
     let what = format!(
         "the worker (pid {}) streams after the refusal",
         worker.pid()
@@ -353,7 +351,7 @@ fn lowering_the_size_limit_while_streaming_makes_no_event_unpublishable() {
     (1..5).for_each(|key| env.insert(key, 300));
     env.wait_delivered();
     env.wait_confirmed();
-    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    assert!(worker.halts().is_empty(), "{:#?}", worker.log());
     worker.stop();
 }
 
@@ -1191,7 +1189,7 @@ fn keys_keep_their_partitions_when_partitions_are_added() {
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (300, 0));
     assert!(messages.iter().all(|m| m.partition < 6));
-    assert!(worker.logged("refused: ").is_empty());
+    assert!(worker.halts().is_empty());
     env.wait_confirmed();
     worker.stop();
 }

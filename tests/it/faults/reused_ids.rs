@@ -184,7 +184,7 @@ fn check_recovery(failure: Failure, witness: &str, delivery: &str, arguments: &[
     let first = reissue(&mut env, 20);
     // The worker's refusal rewrites the position row.
     let mut worker = env.start();
-    worker.wait_for_log("refused: ");
+    worker.wait_for_halt();
     env.wait_refusal_recorded();
     let (ended, report) = recover(&env, arguments);
     assert_eq!(report["published"], 20, "{ended:#?}");

@@ -192,7 +192,7 @@ fn an_immediate_shutdown_of_postgresql_under_load_loses_nothing() {
     wait_for_more_events(&env, 100);
     load.stop();
     wait_until_confirmed(&mut env);
-    assert!(worker.logged("refused: ").is_empty());
+    assert!(worker.halts().is_empty());
     worker.stop();
 }
 
@@ -221,7 +221,7 @@ fn fast_restart(env: &mut TestEnv, worker: &mut Worker) {
     env.postgres.stop("fast");
     env.postgres.start_again();
     env.client = env.connect();
-    assert!(worker.logged("refused: ").is_empty(), "{:#?}", worker.log());
+    assert!(worker.halts().is_empty(), "{:#?}", worker.log());
 }
 
 #[apply(test)]
@@ -508,7 +508,7 @@ fn a_second_worker_waits_and_takes_over() {
         let message = waiting.wait_for_log("in use by another worker");
         assert_eq!(message["ready"], false);
         assert_eq!(message["level"], "INFO");
-        assert!(!waiting.logged("this worker is a standby").is_empty());
+        assert!(!waiting.logged("this is a standby worker").is_empty());
         let sql = format!(
             "SELECT active_pid FROM pg_replication_slots WHERE slot_name = '{}'",
             env.slot

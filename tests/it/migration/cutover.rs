@@ -230,7 +230,7 @@ fn cutover_handback_and_cutover_again_survive_load_and_kills() {
     let (messages, verdict) = env.wait_delivered();
     pollers.into_iter().for_each(Poller::stop);
     assert_eq!(verdict.duplicates, 0, "of {} messages", messages.len());
-    assert!(worker.logged("refused: ").is_empty());
+    assert!(worker.halts().is_empty());
     env.wait_confirmed();
     worker.stop();
 }

@@ -148,7 +148,7 @@ fn the_page_escapes_data_and_tolerates_unknown_values() {
     refused["last_events"] = json!([{ "at": 0, "table": script, "id": script, "key": script }]);
     refused["findings"] = json!([{ "severity": "fault", "name": script, "found": script, "needed": script, "fix": script }]);
     let page = dom(&serve(&refused, usize::MAX));
-    assert!(page.contains(">Refused<"), "{page}");
+    assert!(page.contains(">Halted<"), "{page}");
     assert!(
         !page.contains("<img") && !page.contains("<title>run"),
         "data became a part of the page: {page}"

@@ -314,7 +314,7 @@ fn the_documented_role_can_verify_a_change_after_a_write_to_another_schema() {
     let mut worker = env.start();
     let has_settled = eventually("the worker has checked the WAL", || {
         let has_settled = !worker.logged("no row was excluded").is_empty();
-        (has_settled || !worker.logged("refused: ").is_empty()).then_some(has_settled)
+        (has_settled || !worker.halts().is_empty()).then_some(has_settled)
     });
     assert!(has_settled, "{:#?}", worker.log());
     env.wait_delivered();

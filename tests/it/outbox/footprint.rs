@@ -1,4 +1,4 @@
-//! What a healthy installation costs its servers, as in the table of `docs/verification.md`. These
+//! What a healthy installation costs its servers, as in the table of `docs/testing.md`. These
 //! tests count pages, scans, bytes and rows, and measure no times.
 //!
 //! The installations have the tutorial's production settings, with a short retention. A worker

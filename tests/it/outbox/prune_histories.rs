@@ -548,7 +548,7 @@ impl History {
                     .rposition(|l| l["message"].as_str().is_some_and(matches))
             };
             let streams = last_line(|m| m == "streaming" || m.starts_with("streaming: "));
-            let refuses = last_line(|m| m.contains("refused: "));
+            let refuses = last_line(|m| m.starts_with("the worker halts: "));
             if self.resolve_refusal() || streams <= refuses {
                 return None;
             }

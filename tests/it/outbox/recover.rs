@@ -671,7 +671,7 @@ fn recover_killed_at_any_moment_can_be_run_again() {
         let mut worker = env.start();
         let state = eventually("the worker streams or halts", || {
             let streams = has_streamed(&worker);
-            (streams || !worker.logged("refused: ").is_empty()).then_some(streams)
+            (streams || !worker.halts().is_empty()).then_some(streams)
         });
         if !state {
             recovers(&env, &[]);

@@ -350,9 +350,20 @@ impl Worker {
         self.wait_for_session(1);
     }
 
+    /// Returns the log lines that report a halt.
+    pub fn halts(&self) -> Vec<Value> {
+        let mut lines = self.log();
+        lines.retain(|line| line["refusal"].is_string());
+        lines
+    }
+
+    pub fn wait_for_halt(&mut self) -> Value {
+        self.wait_until("that it halts", |worker| worker.halts().into_iter().next())
+    }
+
     /// Waits until the worker halts with this refusal and stays running. Returns the message.
     pub fn wait_for_refusal(&mut self, reason: &str) -> String {
-        let line = self.wait_for_log("refused: ");
+        let line = self.wait_for_halt();
         assert_eq!(line["refusal"], reason, "{line:#}");
         assert!(
             self.child.try_wait().unwrap().is_none(),

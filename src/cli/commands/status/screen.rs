@@ -1,104 +1,23 @@
-//! Formats the status as text and as JSON.
+//! Formats the status as text: first the verdict, the lag and what needs attention, and then the details.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::io::IsTerminal as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use serde::{Serialize, Serializer};
-use serde_json::{Value, json};
 use strum::VariantArray as _;
 
-use super::StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Waiting};
+use super::StatusLevel::{Fine, Incomplete, Lagging, Waiting};
 use super::query::{PostgresStatus, duration};
-use super::{FRESH_SECONDS, StatusReport};
+use super::{FRESH_SECONDS, Partitions, StatusReport};
 use crate::check::worker::{Quantiles, WorkerStatus};
-use crate::cli::terminal::problem;
+use crate::cli::terminal::problem::{self, Fix};
 use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
-use crate::error::{Error, ErrorKind};
 use crate::output::{bytes, seconds, visible};
 use crate::state::pruning::{KeepReason, PruningStatus};
-use crate::state::{not_streamed, owed::Owed, tables, verification::VerificationStatus};
+use crate::state::{owed::Owed, tables, verification::VerificationStatus};
 use crate::worker::observe::unix_seconds;
-
-/// A topic's current partition count, and the count that the partitioner uses.
-#[derive(Serialize)]
-struct Partitions {
-    partitions: i32,
-    placed: i32,
-}
-
-impl Serialize for StatusReport<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let (level, summary) = self.summary();
-        let server = self.server();
-        let slot = server.map(|server @ PostgresStatus { sample, .. }| {
-            json!({
-                "name": self.config.postgres.slot,
-                "wal_status": sample.wal_status(),
-                "active_pid": server.slot().map(|slot| slot.active_pid),
-                "unconfirmed_bytes": sample.unconfirmed_bytes(),
-                "retained_bytes": sample.retained_bytes(),
-                "lag_seconds": self.lag_seconds(),
-                "headroom_bytes": server.headroom,
-                "seconds_until_lost": self.seconds_until_lost(),
-                "seconds_until_idle_timeout": sample.until_idle_timeout().map(|left| left.as_secs_f64()),
-            })
-        });
-        let position = server
-            .and_then(|server| server.sample.row.as_ref())
-            .map(|row| {
-                json!({
-                    "lsn": row.confirmed.to_string(),
-                    "committed_at": row.committed_at.map(unix_seconds),
-                    "updated_at": unix_seconds(row.updated_at),
-                    "instance": row.instance,
-                    "epoch": row.epoch,
-                })
-            });
-        let refusal = match self.refusal() {
-            Some((ErrorKind::Refusal(kind), why)) => {
-                json!({ "kind": kind.name(), "message": why.to_string(), "diagnostic": why })
-            }
-            _ => Value::Null,
-        };
-        let mut worker = json!(self.worker());
-        if let Value::Object(worker) = &mut worker {
-            worker.retain(|name, _| name != "history" && name != "last_events"); // only the status page needs these
-        }
-        let owed = self.owed();
-        let not_streamed = owed.as_ref().map(|owed| owed.not_streamed);
-        json!({
-            "status": (if level == Incomplete { Fine } else { level }).to_string(),
-            "summary": summary,
-            "slot": slot,
-            "position": position,
-            "refusal": refusal,
-            "problems": self.problems(),
-            "recovering": server.map(|server| server.is_recovering),
-            "last_automatic_recovery": server.map(|server| &server.last_recovery),
-            "owed": owed,
-            "parked_events": server.map(PostgresStatus::parked_events),
-            "not_streamed_events": not_streamed.map(|count| count.events),
-            "not_streamed_is_exact": not_streamed.map(|count| count.is_exact),
-            "unstreamed_tables": server.map(|server| &server.unstreamed_tables),
-            "dropped_tables": server.map(|server| &server.dropped_tables),
-            "topics": self.topics().ok(),
-            "lost_topics": self.lost_topics,
-            "verification": server.map(|server| &server.verification),
-            "pruning": server.map(|server| &server.pruning),
-            "worker": worker,
-            "standbys": self.failover_risks,
-            "errors": {
-                "postgres": self.server.as_ref().err().map(Error::line),
-                "kafka": self.kafka.as_ref().err().map(Error::line),
-                "worker": self.worker.as_ref().err().map(Error::line),
-            },
-        })
-        .serialize(to)
-    }
-}
 
 impl Display for StatusReport<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -112,20 +31,32 @@ impl Display for StatusReport<'_> {
             };
             word = format!("\x1b[1;{color}m{word}\x1b[0m");
         }
-        let screen = &mut Screen {
-            summary: visible(&summary).into_owned(),
-            text: String::new(),
-        };
-        match self.publishing() {
-            Err(failure) if !problem::is_one_line() => {
+        let failure = self.publishing().err();
+        let screen = &mut Screen::default();
+        match &failure {
+            Some(failure) if !problem::is_one_line() => {
                 writeln!(f, "{word}: {}{}", failure.lead, failure.problem)?;
-                for remark in self.alarms().into_iter().filter_map(|alarm| alarm.remark) {
-                    screen.text += &format!("{:<10}{}\n", "also", visible(&remark));
-                }
+                screen.headline = failure.problem.diagnostic.to_string();
             }
-            _ => writeln!(f, "{word}: {}\n", screen.summary)?,
+            _ => {
+                writeln!(f, "{word}: {}\n", visible(&summary))?;
+                screen.headline = summary;
+            }
         }
-        // A refusal recorded by an earlier release has no hint, so print its commands separately.
+        self.show_overview(failure.is_some(), screen);
+        if !screen.text.is_empty() {
+            screen.text.push('\n');
+        }
+        screen.text += "Details\n";
+        self.show_details(screen);
+        f.write_str(&screen.text)
+    }
+}
+
+impl StatusReport<'_> {
+    /// Adds the lag, what is owed, and whatever needs attention besides the headline.
+    fn show_overview(&self, has_failed: bool, screen: &mut Screen) {
+        // A halt that an earlier release has recorded has no hint, so print its commands separately.
         if let Some((_, refusal)) = self.refusal()
             && refusal.hint().is_none()
             && problem::is_one_line()
@@ -134,87 +65,68 @@ impl Display for StatusReport<'_> {
                 screen.line("run", command);
             }
         }
-        match &self.server {
-            Ok(server) => self.show_server(server, screen),
-            Err(e) => screen.line("postgres", e.line()),
+        if let Err(e) = &self.kafka {
+            screen.problem("kafka", &e.diagnostic());
         }
-        match self.topics() {
-            Ok(topics) => self.show_topics(topics, screen),
-            Err(e) => screen.line("kafka", e.line()),
+        let server = match &self.server {
+            Ok(server) => server,
+            Err(e) => return screen.problem("postgres", &e.diagnostic()),
+        };
+        if server.sample.wal_status().is_some() && !server.sample.is_gone() {
+            self.show_retained(server, screen);
         }
-        for alarm in self.alarms().iter().filter(|it| it.name == "lost_topic") {
-            screen.line("kafka", &alarm.diagnostic);
+        if let Some(owed) = self.owed().filter(|owed| !owed.is_empty()) {
+            show_owed(&owed, screen);
         }
-        if let Ok(PostgresStatus {
-            verification: Some(status),
-            ..
-        }) = &self.server
-        {
-            show_verification(status, screen);
+        for alarm in self.alarms() {
+            screen.problem("alarm", &alarm.diagnostic);
         }
-        if let Ok(PostgresStatus {
-            pruning: Some(status),
-            ..
-        }) = &self.server
-        {
-            show_pruning(status, screen);
+        for risk in &self.failover_risks {
+            screen.line("failover", format!("{}: {}", risk.host, risk.found));
+            screen.more(&risk.fix);
+        }
+        if let Some(change) = &server.topic_change {
+            screen.problem("warning", change);
+        }
+        // These fail too while nothing is published, for the headline's reason.
+        if !has_failed {
+            if let Some(why) = server
+                .verification
+                .as_ref()
+                .and_then(|it| it.failure.as_ref())
+            {
+                screen.line("verify", format!("the current pass is not complete: {why}"));
+            }
+            if let Some(why) = server.pruning.as_ref().and_then(|it| it.failure.as_ref()) {
+                screen.line("prune", format!("the last attempt has failed: {why}"));
+            }
+        }
+        if let Some(status) = &server.pruning {
+            show_unchecked_pruning(status, screen);
+        }
+        if let Some(worker) = self.worker() {
+            show_warnings(worker, screen);
+        }
+    }
+
+    /// Adds the LSNs, process ids, past recoveries and counts that need no action.
+    fn show_details(&self, screen: &mut Screen) {
+        if let Some(server) = self.server() {
+            self.show_server(server, screen);
+            if let Some(status) = &server.verification {
+                show_verification(status, screen);
+            }
+            if let Some(status) = &server.pruning {
+                show_pruning(status, screen);
+            }
+        }
+        if let Ok(topics) = self.topics() {
+            self.show_topics(topics, screen);
         }
         match &self.worker {
             Ok(worker) => show_worker(worker, screen),
             Err(e) => screen.line("worker", e.line()),
         }
-        for risk in &self.failover_risks {
-            screen.line("standby", format!("{}: {}", risk.host, risk.found));
-            screen.more(&risk.fix);
-        }
-        f.write_str(&screen.text)
-    }
-}
-
-impl StatusReport<'_> {
-    /// Returns why no events are being published, and then the alarms, each as a diagnostic with a name.
-    fn problems(&self) -> Vec<Value> {
-        let failure = self.publishing().err().map(|failure| {
-            let name = match failure.level {
-                Refused => "halt",
-                ConfigError => "configuration",
-                _ => "outage",
-            };
-            (name, failure.problem.diagnostic)
-        });
-        let alarms = self.alarms().into_iter();
-        let alarms = alarms.map(|alarm| (alarm.name, alarm.diagnostic));
-        let named = |(name, diagnostic): (&str, Diagnostic)| {
-            let mut problem = json!(diagnostic.printable());
-            problem["name"] = name.into();
-            problem
-        };
-        failure.into_iter().chain(alarms).map(named).collect()
-    }
-
-    /// Returns what the slot still owes, with the lost topics that no worker has recorded yet.
-    fn owed(&self) -> Option<Owed> {
-        Some(Owed {
-            lost_topics: self.lost_topics.clone(),
-            ..self.server()?.owed.clone()?
-        })
-    }
-
-    fn topics(&self) -> Result<BTreeMap<&String, Partitions>, &Error> {
-        let topics = self.kafka.as_ref()?.topics.iter().map(|(name, topic)| {
-            let partitions = topic.partitions;
-            let recorded = self
-                .server()
-                .and_then(|server| server.partition_counts.get(name));
-            (
-                name,
-                Partitions {
-                    partitions,
-                    placed: *recorded.unwrap_or(&partitions),
-                },
-            )
-        });
-        Ok(topics.collect())
     }
 
     fn show_server(&self, server: &PostgresStatus, screen: &mut Screen) {
@@ -234,9 +146,6 @@ impl StatusReport<'_> {
             "slot",
             format!("{}, {wal_status}{activity}", self.config.postgres.slot),
         );
-        if !sample.is_gone() {
-            self.show_retained(server, screen);
-        }
         let Some(row) = &sample.row else {
             return screen.line("position", "none");
         };
@@ -264,23 +173,12 @@ impl StatusReport<'_> {
             );
             screen.more(format!("the cause was: {}", last.cause));
         }
-        if let Some(change) = &server.topic_change {
-            screen.line("note", change);
-            screen.more(change.hint().unwrap_or_default());
-        }
         if !server.dropped_tables.is_empty() {
             let names = tables::list(&server.dropped_tables);
             screen.line(
                 "dropped",
                 names + "; the worker forgets a table when none of its events is pending or parked",
             );
-        }
-        if let Some(owed) = self.owed().filter(|owed| !owed.is_empty()) {
-            screen.line("owed", &owed);
-            if owed.not_streamed.events > 0 {
-                screen.line("left out", owed.not_streamed);
-                screen.more(not_streamed::remedy().text());
-            }
         }
     }
 
@@ -296,9 +194,10 @@ impl StatusReport<'_> {
             sample.retained_bytes().map(bytes),
         ]
         .map(|text| text.unwrap_or("?".to_owned()));
-        screen.more(format!(
-            "{lag} behind, {unconfirmed} unconfirmed, {retained} retained"
-        ));
+        screen.line(
+            "lag",
+            format!("{lag} behind, {unconfirmed} unconfirmed, {retained} retained"),
+        );
         let (event, reached) = self.limit();
         match server.headroom {
             None => screen.more(
@@ -324,8 +223,10 @@ impl StatusReport<'_> {
     fn show_topics(&self, topics: BTreeMap<&String, Partitions>, screen: &mut Screen) {
         for (name, Partitions { partitions, placed }) in &topics {
             let mut line = format!("topic {name}, {}", counted(partitions, "partition"));
-            if placed != partitions {
-                line += &format!(", of which the partitioner uses {placed}");
+            if placed < partitions {
+                line += &format!(", of which the worker uses {placed}");
+            } else if placed > partitions {
+                line += &format!(" instead of the recorded {placed}");
             }
             screen.line("kafka", line);
         }
@@ -347,17 +248,19 @@ impl StatusReport<'_> {
     }
 }
 
-fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
-    if let Some(left) = status.begins_in_seconds {
-        let why = "when the oldest watermark is older than prune.retention";
-        screen.line(
-            "prune",
-            format!("can begin in {}, {why}", seconds(left as f64)),
+fn show_owed(owed: &Owed, screen: &mut Screen) {
+    screen.line("owed", format!("Kafka might lack: {owed}"));
+    if owed.skipped_events > 0 {
+        screen.more("a skipped event needs no action; `outbox-tailer backfill --id EVENT_ID --include-skipped` would publish it, late");
+    }
+    if owed.kept_dead_letters > 0 {
+        screen.more(
+            "a kept dead letter was too large for its topic; `outbox-tailer parked` lists it",
         );
     }
-    if let Some(failure) = &status.failure {
-        screen.line("prune", format!("the last attempt has failed: {failure}"));
-    }
+}
+
+fn show_unchecked_pruning(status: &PruningStatus, screen: &mut Screen) {
     if let Some(why) = &status.unchecked {
         screen.line(
             "prune",
@@ -369,6 +272,16 @@ fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
         screen.line(
             "prune",
             format!("verification has skipped {backlogs}, whose rows are deleted without comparing them with Kafka"),
+        );
+    }
+}
+
+fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
+    if let Some(left) = status.begins_in_seconds {
+        let why = "when the oldest watermark is older than prune.retention";
+        screen.line(
+            "prune",
+            format!("can begin in {}, {why}", seconds(left as f64)),
         );
     }
     for reason in KeepReason::VARIANTS {
@@ -402,12 +315,6 @@ fn show_verification(status: &VerificationStatus, screen: &mut Screen) {
             "there is nothing to compare, because the rows are deleted before a pass reads them",
         );
     }
-    if let Some(failure) = &status.failure {
-        screen.more(format!("the current pass is not complete: {failure}"));
-    }
-    if let Some(problem) = status.problem() {
-        screen.more(problem);
-    }
 }
 
 fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
@@ -420,7 +327,7 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
             seconds(worker.since_seconds)
         ),
     );
-    if !worker.diagnostic.message().is_empty() {
+    if !screen.headline.contains(worker.diagnostic.message()) {
         screen.more(&worker.diagnostic);
     }
     let mut load = format!("{} in flight", worker.in_flight_events);
@@ -453,6 +360,9 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
         );
     }
     screen.more(load);
+}
+
+fn show_warnings(worker: &WorkerStatus, screen: &mut Screen) {
     for (count, noun, outcome) in [
         (worker.left_to_pollers, "event", "left to the pollers"),
         (
@@ -473,7 +383,10 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     ] {
         if let Some(count @ 1..) = count {
             let subject = counted_as(count, &format!("{noun} was"), &format!("{noun}s were"));
-            screen.more(format!("{subject} {outcome}; see the worker's log"));
+            screen.line(
+                "warning",
+                format!("{subject} {outcome}; see the worker's log"),
+            );
         }
     }
     for hazard in worker.hazards.values() {
@@ -481,27 +394,35 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     }
     // `check` also examines Kafka and runs later, so a count would differ from its own.
     if !worker.findings.is_empty() {
-        screen.more(
+        screen.line(
+            "warning",
             "the worker has warnings or faults to report; run `outbox-tailer check` to see them",
         );
     }
 }
 
-/// The lines below the summary.
+/// The lines below the headline.
 #[derive(Default)]
 struct Screen {
-    summary: String,
+    headline: String,
     text: String,
 }
 
 impl Screen {
     fn line(&mut self, label: &str, text: impl Display) {
-        let text = text.to_string();
-        let mut text = &*visible(&text);
-        if text.len() > 60 && self.summary.contains(text) {
-            text = "see above for the reason";
+        self.text += &format!("{label:<10}{}\n", visible(&text.to_string()));
+    }
+
+    /// Adds a problem with its steps, unless the headline has all of that.
+    fn problem(&mut self, label: &str, problem: &Diagnostic) {
+        if self.headline.contains(&problem.to_string()) {
+            return;
         }
-        self.text += &format!("{label:<10}{text}\n");
+        if problem::is_one_line() {
+            return self.line(label, problem);
+        }
+        self.line(label, problem.cause());
+        self.text += &Fix(problem).to_string();
     }
 
     /// Adds a line under the previous label.

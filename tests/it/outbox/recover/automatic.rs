@@ -85,7 +85,7 @@ fn all_arrive(env: &mut TestEnv) -> usize {
 /// published from the table.
 fn recovers(worker: &mut Worker) -> u64 {
     let line = eventually("the worker recovers or halts", || {
-        assert_eq!(worker.logged("refused: "), [] as [Value; 0]);
+        assert_eq!(worker.halts(), [] as [Value; 0]);
         assert!(worker.try_wait().is_none());
         worker.logged(RECOVERED).pop()
     });
@@ -99,7 +99,7 @@ pub(super) fn declines(env: &mut TestEnv, reason: &str) -> Worker {
     let mut worker = env.start();
     eventually("the worker recovers or halts", || {
         assert_eq!(worker.logged(RECOVERED), [] as [Value; 0]);
-        worker.logged("refused: ").pop()
+        worker.halts().pop()
     });
     let message = worker.wait_for_refusal("gap");
     assert!(
@@ -135,11 +135,7 @@ fn one_of_two_workers_replaces_a_dropped_slot_under_load() {
     for loss in 1..=2 {
         take_slot_away(&mut env);
         eventually("a worker has recovered and streams", || {
-            assert!(
-                workers
-                    .iter()
-                    .all(|worker| worker.logged("refused: ").is_empty())
-            );
+            assert!(workers.iter().all(|worker| worker.halts().is_empty()));
             (audited(&mut env, "recover") >= loss && env.value(is_streaming)).then_some(())
         });
     }
@@ -667,11 +663,7 @@ fn the_gap_of_a_copied_slot_is_repaired_under_load() {
     let load = Load::start_writers(&env, 1..3, Duration::from_millis(20));
     let mut workers = [env.start(), env.start()];
     eventually("a worker has recovered", || {
-        assert!(
-            workers
-                .iter()
-                .all(|worker| worker.logged("refused: ").is_empty())
-        );
+        assert!(workers.iter().all(|worker| worker.halts().is_empty()));
         (audited(&mut env, "recover") > 0).then_some(())
     });
     load.stop();

@@ -98,7 +98,7 @@ fn a_json_null_in_a_spread_column_gives_no_headers() {
            VALUES (1, 1, 'x', '{}', 'null'), (1, 2, 'x', '{}', E' null\n'), (1, 3, 'x', '{}', NULL), (1, 4, 'x', '{}', '{"a": "b"}')"#,
     );
     crate::support::eventually("the events are published", || {
-        assert_eq!(worker.logged("refused: ").first(), None);
+        assert_eq!(worker.halts().first(), None);
         (env.topic.count() == 4).then_some(())
     });
     let headers: Vec<usize> = env

@@ -50,7 +50,7 @@ fn lose_slot(env: &mut TestEnv, mut worker: Worker) {
 fn assert_recovers(env: &TestEnv) {
     let mut worker = env.start();
     let line = eventually("the worker recovers or halts", || {
-        let refusals = worker.logged("refused: ");
+        let refusals = worker.halts();
         assert!(refusals.is_empty(), "{refusals:#?}");
         worker.logged("recovered automatically").pop()
     });
