@@ -265,39 +265,47 @@ fn example_commands_in_the_manual_and_the_help_parse() {
     }
 }
 
+/// Returns the numbers in a text, as it prints them.
+fn numbers(text: &str) -> Vec<&str> {
+    let words = text.split(|c: char| !(c.is_ascii_digit() || ",.".contains(c)));
+    let numbers = words.map(|number| number.trim_matches([',', '.']));
+    numbers.filter(|number| !number.is_empty()).collect()
+}
+
 #[test]
-fn readme_figures_match_the_benchmarks() {
-    let readme = read("README.md");
-    let figures = read("docs/benchmarks.md");
-    let section = readme
-        .split("\n## Comparison\n")
-        .nth(1)
-        .unwrap()
-        .split("\n## ")
-        .next()
-        .unwrap();
-    let numbers: Vec<&str> = section
-        .split(|c: char| !(c.is_ascii_digit() || ",.".contains(c)))
-        .map(|number| number.trim_matches([',', '.']))
-        .filter(|number| !number.is_empty())
-        .collect();
-    assert!(numbers.len() >= 4, "{numbers:?}");
-    for number in numbers {
-        assert!(
-            figures.contains(number),
-            "{number} is not in docs/benchmarks.md"
-        );
+fn every_row_of_the_readmes_comparisons_matches_a_row_of_the_benchmarks() {
+    let (readme, benchmarks) = (read("README.md"), read("docs/benchmarks.md"));
+    for rival in ["poller", "debezium"] {
+        let (_, rest) = readme.split_once(&format!("<!-- {rival} -->\n")).unwrap();
+        let rows = rest.lines().take_while(|line| line.starts_with('|'));
+        let rows = Vec::from_iter(rows.skip(2));
+        assert!(rows.len() >= 4, "{rows:#?}");
+        for row in rows {
+            let cells = row.split(" | ").skip(1);
+            for (cell, contender) in cells.zip(["outbox-tailer", rival]) {
+                let has_figures = |line: &str| {
+                    line.contains(&format!("| {contender} |"))
+                        && numbers(line)
+                            .windows(numbers(cell).len())
+                            .any(|found| found == numbers(cell))
+                };
+                assert!(
+                    benchmarks.lines().any(has_figures),
+                    "{contender} has no such figures: {row}"
+                );
+            }
+        }
     }
 }
 
 #[test]
-fn the_tests_that_the_guarantees_name_exist() {
+fn the_tests_that_are_named_for_the_promises_exist() {
     let files = crate::files::files_under(&root("tests/it"));
     let sources = files
         .iter()
         .filter_map(|file| std::fs::read_to_string(file).ok());
     let sources: String = sources.collect();
-    let promises = crate::files::section_text("docs/guarantees.md", "## What is promised");
+    let promises = crate::files::section_text("docs/testing.md", "## The test of each promise");
     let names = code(&promises);
     let tests = Vec::from_iter(names.iter().filter(|name| name.matches('_').count() > 2));
     assert!(tests.len() >= 8, "{tests:?}");

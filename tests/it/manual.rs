@@ -35,6 +35,9 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/setup.md", "stack", 4),
     ("docs/setup.md", "sudo", 8), // `sudo` and `sudoedit` are run by scripts/release/check-service.sh
     ("docs/setup.md", "sudoedit", 1),
+    (TUTORIAL, "cargo", 1), // these repeat the commands of the README and of docs/setup.md
+    (TUTORIAL, "sudo", 9),
+    (TUTORIAL, "sudoedit", 1),
 ];
 
 /// Adds the pollers' column and 30 pending events.
@@ -303,10 +306,8 @@ fn prepare_section(
             stage.start_worker();
         }
         ("docs/operations.md", "Operations") => stage.reset(""),
-        ("docs/operations.md", "Runbook") => {
-            stage.reset(PARTITIONED);
-            stage.sql("SELECT pg_create_logical_replication_slot('outbox_tailer', 'pgoutput')");
-        }
+        ("docs/changes.md", "Changes to the database") => stage.reset(PARTITIONED),
+        ("docs/recovery.md", "Standby servers") => stage.set_up(TABLE),
         _ => {}
     }
 }

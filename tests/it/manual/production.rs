@@ -106,6 +106,7 @@ fn follow_the_tutorial(stage: &mut ManualEnv) -> toml::Table {
                     }
                 }
             }
+            PagePart::NotRun(_) => {}
             other => panic!("this test does not follow {other:?}"),
         }
     }
