@@ -295,12 +295,12 @@ fn base_images_have_compatible_versions() {
     for name in ["kafka", "topic"] {
         assert_eq!(
             compose.services[name].image,
-            format!("apache/kafka:{kafka}")
+            format!("docker.io/apache/kafka:{kafka}")
         );
     }
     let postgres = compose.services["postgres"]
         .image
-        .strip_prefix("postgres:")
+        .strip_prefix("docker.io/library/postgres:")
         .expect("the official image");
     assert!(
         read("scripts/postgres.sh").contains(&format!("# VERSION is 14 to {postgres},")),

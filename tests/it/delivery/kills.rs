@@ -243,8 +243,8 @@ fn a_standby_worker_takes_over_without_waiting_for_its_next_attempt() {
     let mut env = TestEnv::new();
     env.init();
     let mut active = env.start_and_deliver(1);
-    env.configure(set().worker("reconnect_max_ms = 600000"));
-    let mut standby = env.start();
+    let slow = [("OUTBOX_TAILER_WORKER_RECONNECT_MAX_MS", "600000")];
+    let mut standby = Worker::start_in(&slow, &env.config, &[]);
     // By then, the pause between two attempts is 12 s or more.
     let polls = "SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database()
                  AND query LIKE '%pg_replication_slots s WHERE%' AND backend_start < now() - interval '26 s'

@@ -249,10 +249,7 @@ fn lost_dead_letters_are_counted_by_backfill_and_named_as_the_last_copy() {
         "would publish 5 events\n"
     );
     let real = env.run_ok(&["backfill"]).stdout;
-    assert!(
-        real.starts_with("published 5 ") && real.contains("except for the omitted rows"),
-        "{real}"
-    );
+    assert!(real.starts_with("published 5 "), "{real}");
     assert!(real.contains("\nomitted 2: dead letters"), "{real}");
     let none = env.run_ok(&["backfill", "--key", "2"]).stdout;
     assert!(

@@ -123,6 +123,7 @@ fn a_forgotten_producer_loses_and_reorders_nothing_whatever_max_in_flight_is() {
     let cluster = Kafka::cluster(&expiry);
     for (in_flight, bumps_epoch) in [(5, false), (1, true), (2, true)] {
         let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&cluster[0]));
+        env.settings.kafka = "producers = 1".to_owned(); // both keys must share an epoch
         env.settings.properties = format!("'max.in.flight' = {in_flight}");
         let (mut env, proxy) = behind_proxy(env, false);
         let mut worker = env.start_and_deliver(1);
