@@ -267,6 +267,8 @@ fn login_failure(
             "correct postgres.password_command, or the files that [postgres] refers to",
         );
     }
+    let refused = Warning::PostgresRefused.fault_if(is_fault);
+    let needed = &format!("a successful login at {endpoint}");
     let fix = match e.sqlstate() {
         Some(code) if code == SqlState::INSUFFICIENT_PRIVILEGE.code() => {
             let current = settings.reread();
@@ -277,16 +279,19 @@ fn login_failure(
         }
         _ if e.kind != ErrorKind::Usage => return unreachable(findings, is_fault, &e.line()),
         Some(_) => "correct postgres.url and the password, or the server's pg_hba.conf",
+        None if e.diagnostic().hint().is_some() => {
+            return findings.explain(refused, &e.diagnostic(), needed);
+        }
         None => "correct that setting in [postgres], or the file that it refers to",
     };
     findings.add(
-        Warning::PostgresRefused.fault_if(is_fault),
+        refused,
         if e.sqlstate().is_some() {
             e.cause()
         } else {
             e.line()
         },
-        &format!("a successful login at {endpoint}"),
+        needed,
         fix,
     );
 }

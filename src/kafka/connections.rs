@@ -120,7 +120,8 @@ pub(super) async fn watch(connections: Weak<Mutex<Connections>>) -> Option<()> {
     let mut rounds = interval_at(Instant::now() + INTERVAL, INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Skip);
     // Since when each client has been refused by a broker that answers others.
-    let mut refused_since = BTreeMap::new();
+    let mut refused_since = BTreeMap::<_, Instant>::new();
+    let mut was_repeated = false;
     loop {
         let now = rounds.tick().await;
         let writers = writers(&connections.upgrade()?).await;
@@ -129,22 +130,25 @@ pub(super) async fn watch(connections: Weak<Mutex<Connections>>) -> Option<()> {
         for (at, broker) in probe(&writers).await {
             let client = writers[at].client.upgrade()?;
             if writers.iter().any(|other| other.hears_from(broker)) {
-                let refused = refusal(client.state(), broker);
-                if earlier.is_empty() && refused_since.is_empty() {
-                    tracing::warn!("{refused}");
-                }
                 let since = earlier.get(&(at, broker)).copied();
                 refused_since.insert((at, broker), since.unwrap_or(now));
-                failure = Some(refused);
+                failure = Some(refusal(client.state(), broker));
             } else {
                 let cause = client.state().broker_errors.cause(true);
                 failure.get_or_insert(cause.explain(format!("broker {broker} does not answer")));
             }
         }
+        let longest = refused_since.values().map(|since| now - *since).max();
+        // A single failed probe can be a slow login.
+        let is_repeated = longest >= Some(INTERVAL);
+        if let Some(failure) = failure.as_ref().filter(|_| is_repeated && !was_repeated) {
+            tracing::warn!("{failure}");
+        }
+        was_repeated = is_repeated;
         let connections = connections.upgrade()?;
         let mut connections = connections.lock();
         connections.failure = failure;
-        connections.is_lasting = (refused_since.values()).any(|at| now - *at >= LASTING_AFTER);
+        connections.is_lasting = longest >= Some(LASTING_AFTER);
     }
 }
 

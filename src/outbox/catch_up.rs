@@ -37,7 +37,7 @@ pub(crate) async fn wait_until_published(
         }
         if waiting.needs_note(NUDGE_AFTER) {
             waiting.note_once("", || {
-                format!("waiting for the worker to publish the events committed before LSN {end}")
+                format!("waiting for the worker to publish the events committed before LSN {end}; `outbox-tailer status` shows whether it is blocked")
             });
             nudge(client).await?;
         }

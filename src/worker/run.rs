@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio_postgres::error::SqlState;
 
 use super::carry_over::CarryOver;
 use super::destination::partitions_restored;
@@ -90,6 +91,12 @@ pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Res
                 Ok(()) => continue,
                 Err(unrepaired) => error = unrepaired,
             }
+        }
+        // Another worker was quicker to take the free slot.
+        if carry.standby_checked.is_some()
+            && error.sqlstate() == Some(SqlState::OBJECT_IN_USE.code())
+        {
+            (error.kind, carry.slot_watch.is_in_use) = (ErrorKind::Standby, true);
         }
         status.lock().record_failure(&error);
         if is_blocked && error.kind == ErrorKind::Transient {

@@ -1,6 +1,8 @@
 //! Kills the worker at each point between a commit and its confirmation. A proxy holds back the
 //! next message, so that the kill happens exactly at that point.
 
+use std::time::{Duration, Instant};
+
 use crate::faults::servers_fail::{wait_until_confirmed, wait_until_sent};
 use crate::support::eventually;
 use crate::support::proxy::Direction::{ToClient, ToServer};
@@ -11,8 +13,6 @@ use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::timeouts::assert_within;
 use crate::support::worker::Worker;
-use std::time::Duration;
-use std::time::Instant;
 
 /// Bytes that identify the startup message of an SQL session and of a walsender session,
 /// respectively.
@@ -236,6 +236,27 @@ fn a_kill_after_the_confirmation_causes_no_duplicates() {
     env.insert(1, 1);
     assert_eq!(count_duplicates(&mut env), 0);
     worker.stop();
+}
+
+#[apply(test)]
+fn a_standby_worker_that_loses_the_race_for_the_slot_keeps_standing_by() {
+    let mut env = TestEnv::new();
+    env.init();
+    let mut active = env.start_and_deliver(1);
+    let direct = env.settings.url.clone();
+    let proxy = postgres_through_a_proxy(&mut env);
+    proxy.inject_on(ToServer, "START_REPLICATION", Hold(ToServer));
+    let mut standby = env.start();
+    standby.wait_for_log("this is a standby worker");
+    active.stop();
+    proxy.wait_for_faults(1);
+    env.configure(set().url(direct));
+    let mut winner = env.start_streaming();
+    proxy.heal();
+    assert_eq!(standby.wait_for_log("SQLSTATE 55006")["level"], "INFO");
+    winner.stop();
+    standby.wait_until_streaming();
+    standby.stop();
 }
 
 #[apply(test)]

@@ -105,6 +105,7 @@ fn an_event_with_a_future_timestamp_column_halts_the_worker_and_can_be_skipped()
     env.wait_refusal_recorded();
     env.run_ok(&["skip", &id]);
     env.wait_delivered_except_skipped();
+    worker.wait_for_log(&format!("event {id} is not published"));
     worker.stop();
 }
 

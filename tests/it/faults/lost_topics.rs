@@ -102,6 +102,10 @@ fn a_topic_recreated_under_the_worker_keeps_its_rows_until_the_loss_is_accepted(
     env.topic.wait_for_count(20);
     assert_eq!(worker.wait_for_log(LOST)["topic"], name);
     watermark_passed(&mut env);
+    eventually("the status page has a finding", || {
+        let status = worker.get("/status.json").1;
+        status.contains("\"topic_lost_events\"").then_some(())
+    });
     assert_rows_are_kept(&mut env);
     assert!(names(&findings(&env, &[])).contains(&"topic_lost_events"));
     worker.kill();

@@ -99,7 +99,8 @@ fn follow_the_tutorial(stage: &mut ManualEnv) -> toml::Table {
                     stage.run_and_compare(&step, &mut [(pending, &mut poll)]);
                     if step.command.ends_with("--dry-run") {
                         let printed = stage.printed("output");
-                        assert!(printed.contains("\"crc32\""), "{printed}");
+                        let (_, after_sql) = printed.rsplit_once(" TRIGGER ").unwrap();
+                        assert!(after_sql.contains("\"crc32\""), "{printed}");
                         let kafka = config["kafka"].as_table_mut().unwrap();
                         kafka.insert("partitioner".into(), "crc32".into());
                         stage.write("outbox-tailer.toml", &config.to_string());

@@ -211,6 +211,12 @@ fn a_recovered_position_is_not_said_to_precede_the_first_event() {
         Some(env.run(&["status"]).stdout).filter(|screen| screen.contains("\nposition "))
     });
     assert!(!screen.contains("before the first event"), "{screen}");
+    let (overview, details) = screen.split_once("\nDetails\n").unwrap();
+    assert!(
+        overview.contains("\nlag ") && !overview.contains("position"),
+        "{screen}"
+    );
+    assert!(details.starts_with("slot "), "{screen}");
 }
 
 /// The worker's HTTP port is not reachable, and its position row is always recent.

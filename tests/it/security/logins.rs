@@ -366,7 +366,7 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
     let script = broker.folder.join("token.sh");
     let runs = broker.folder.join(&env.database);
     env.configure(set().kafka(format!(
-        "oauth_token_command = ['sh', {script:?}, '14', {runs:?}]"
+        "oauth_token_command = ['sh', {script:?}, '14', {runs:?}]\nproducers = 1"
     )));
     let output = env.run_retrying_timeouts(&["init"]);
     assert!(

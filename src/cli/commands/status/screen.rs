@@ -9,7 +9,7 @@ use strum::VariantArray as _;
 
 use super::StatusLevel::{Fine, Incomplete, Lagging, Waiting};
 use super::query::{PostgresStatus, duration};
-use super::{FRESH_SECONDS, Partitions, StatusReport};
+use super::{Partitions, StatusReport};
 use crate::check::worker::{Quantiles, WorkerStatus};
 use crate::cli::terminal::problem::{self, Fix};
 use crate::core::Diagnostic;
@@ -18,6 +18,9 @@ use crate::output::{bytes, seconds, visible};
 use crate::state::pruning::{KeepReason, PruningStatus};
 use crate::state::{owed::Owed, tables, verification::VerificationStatus};
 use crate::worker::observe::unix_seconds;
+
+/// The worker measures its rate every five seconds, while PostgreSQL answers.
+const RATE_LIFETIME_SECONDS: f64 = 7.0;
 
 impl Display for StatusReport<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -79,7 +82,7 @@ impl StatusReport<'_> {
             show_owed(&owed, screen);
         }
         for alarm in self.alarms() {
-            screen.problem("alarm", &alarm.diagnostic);
+            screen.problem("attention", &alarm.diagnostic);
         }
         for risk in &self.failover_risks {
             screen.line("failover", format!("{}: {}", risk.host, risk.found));
@@ -331,8 +334,9 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
         screen.more(&worker.diagnostic);
     }
     let mut load = format!("{} in flight", worker.in_flight_events);
-    // The first point is taken at the start, before any event, and none while PostgreSQL does not answer.
-    let is_current = (worker.slot_sample.iter()).any(|sample| sample.age_seconds < FRESH_SECONDS);
+    // The first point is taken at the start, before any event.
+    let is_current =
+        (worker.slot_sample.iter()).any(|sample| sample.age_seconds < RATE_LIFETIME_SECONDS);
     if worker.ready
         && is_current
         && let Some(point) = worker.history.iter().skip(1).next_back()
@@ -360,6 +364,10 @@ fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
         );
     }
     screen.more(load);
+    // `check` also examines Kafka and runs later, so a count would differ from its own.
+    if !worker.findings.is_empty() {
+        screen.more("the worker has findings about its setup, which `outbox-tailer check` shows");
+    }
 }
 
 fn show_warnings(worker: &WorkerStatus, screen: &mut Screen) {
@@ -391,13 +399,6 @@ fn show_warnings(worker: &WorkerStatus, screen: &mut Screen) {
     }
     for hazard in worker.hazards.values() {
         screen.line("warning", hazard);
-    }
-    // `check` also examines Kafka and runs later, so a count would differ from its own.
-    if !worker.findings.is_empty() {
-        screen.line(
-            "warning",
-            "the worker has warnings or faults to report; run `outbox-tailer check` to see them",
-        );
     }
 }
 
@@ -455,7 +456,7 @@ mod tests {
             shown(&[], true, 3),
             shown(&[0.0], true, 3),
             shown(&[0.0, 35.0], false, 3),
-            shown(&[0.0, 35.0], true, 30),
+            shown(&[0.0, 35.0], true, 13),
         ] {
             assert!(!text.contains("events/s"), "{text}");
         }

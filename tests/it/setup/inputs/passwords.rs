@@ -62,6 +62,11 @@ fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
             .line()
             .contains("empty")
     );
+    env.configure(set().postgres(""));
+    env.assert_usage_error(
+        &["run"],
+        &["none is configured", "set postgres.password_file"],
+    );
 }
 
 #[apply(test)]
