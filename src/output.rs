@@ -168,27 +168,20 @@ const BAR_WIDTH: usize = 20;
 
 /// Prints a remark about the work in progress to standard error.
 pub(crate) fn note(text: &str) {
-    if POSTPONED
-        .try_with(|notes| notes.lock().push(text.to_owned()))
-        .is_err()
-    {
-        sink().note(&visible(text));
+    match POSTPONED.lock().as_mut() {
+        Some(notes) => notes.push(text.to_owned()),
+        None => sink().note(&visible(text)),
     }
 }
 
-tokio::task_local! {
-    static POSTPONED: Mutex<Vec<String>>;
-}
+/// The notes of all threads, while they are being postponed.
+static POSTPONED: Mutex<Option<Vec<String>>> = Mutex::new(None);
 
 /// Prints the notes of `work` after it has ended, so that a long result does not scroll them away.
 pub(crate) async fn with_notes_last<T>(work: impl Future<Output = T>) -> T {
-    let noting = async {
-        (
-            work.await,
-            POSTPONED.with(|notes| notes.lock().split_off(0)),
-        )
-    };
-    let (result, notes) = POSTPONED.scope(Mutex::default(), noting).await;
+    *POSTPONED.lock() = Some(Vec::new());
+    let result = work.await;
+    let notes = POSTPONED.lock().take().unwrap_or_default();
     notes.iter().for_each(|text| note(text));
     result
 }
