@@ -101,7 +101,7 @@ fn without_enough_replicas_nothing_is_acknowledged_or_confirmed() {
     let rest = &brokers[..2];
     rest.iter().for_each(|broker| broker.signal("STOP"));
     env.insert(1, 100);
-    worker.wait_for_log("does not answer");
+    worker.wait_for_log("no answer from Kafka");
     // The event must already be overdue when the brokers answer again.
     eventually("the oldest event is late", || {
         let metrics = worker.get("/metrics").1;

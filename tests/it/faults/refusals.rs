@@ -1076,7 +1076,7 @@ fn a_refusal_that_could_not_be_recorded_is_recorded_later() {
     let row = "INSERT INTO outbox_event (revision, event_type, payload) VALUES (1, 'OrderPaid', '{}') RETURNING event_id::text";
     let id: String = env.value(row);
     worker.wait_for_refusal("poison");
-    worker.wait_for_log("could not record the refusal");
+    worker.wait_for_log("could not record the halt");
     let early = env.run(&["skip", &id]);
     assert_eq!(early.code, Some(2), "{}", early.stderr);
     env.sql("DROP TRIGGER not_now ON outbox_tailer.position");

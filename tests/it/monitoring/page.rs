@@ -288,7 +288,9 @@ fn row_data_becomes_no_command_on_the_page_and_does_not_mirror_it() {
     let commands = |class: &str| {
         let start = format!("<code class=\"{class}\">");
         let texts = page.split(&start).skip(1);
-        Vec::from_iter(texts.map(|text| text.split("</code>").next().unwrap().to_owned()))
+        let mut commands = Vec::from_iter(texts.map(|text| text.split("</code>").next().unwrap()));
+        commands.dedup(); // the finding repeats the steps of the halt
+        commands
     };
     assert!(
         matches!(&commands("command")[..], [raise] if raise.starts_with("kafka-configs.sh ")),
