@@ -104,8 +104,9 @@ fn the_worker_keeps_a_missed_event_on_a_trimmed_topic_until_it_is_repaired() {
     let kept = "prune_kept_rows{reason=\"unverified\"}";
     wait_pruned_to(&mut env, 1);
     let metrics = wait_for_metric(&mut worker, kept, |rows| rows == 1.0);
-    assert_eq!(metrics["unverified_events{verdict=\"missing\"}"], 1.0);
     assert_eq!(metrics["prune_failing"], 0.0);
+    let missing = "unverified_events{verdict=\"missing\"}";
+    wait_for_metric(&mut worker, missing, |events| events == 1.0);
     assert_incomplete(&env, "1 event could not be verified");
     assert_eq!(env.status()["pruning"]["kept"]["unverified"], 1);
     assert_eq!(unverified_ids(&env), [&*missed]);
