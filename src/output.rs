@@ -170,8 +170,13 @@ const BAR_WIDTH: usize = 20;
 pub(crate) fn note(text: &str) {
     match POSTPONED.lock().as_mut() {
         Some(notes) => notes.push(text.to_owned()),
-        None => sink().note(&visible(text)),
+        None => note_now(text),
     }
+}
+
+/// Works like [`note`], but is never postponed.
+fn note_now(text: &str) {
+    sink().note(&visible(text));
 }
 
 /// The notes of all threads, while they are being postponed.

@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
-use crate::output::note;
+use crate::output::note_now;
 
 pub(crate) struct Waiter {
     began: Instant,
@@ -41,7 +41,7 @@ impl Waiter {
     /// Prints `text` as a note, unless the previous note had the same subject.
     pub(crate) fn note_once(&mut self, about: &str, text: impl FnOnce() -> String) {
         if self.last_subject.as_deref() != Some(about) {
-            note(&text());
+            note_now(&text());
             self.last_subject = Some(about.to_owned());
         }
     }
