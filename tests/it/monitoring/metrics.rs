@@ -290,9 +290,7 @@ fn readiness_names_the_unreachable_server_and_recovers_automatically() {
     wait_for_readyz(&mut worker, 200, "streaming");
     assert_eq!(worker.get("/healthz"), (200, "alive\n".to_owned()));
     proxy.black_hole();
-    // Depending on timing, either the unacknowledged event or the unresponsive brokers are reported
-    // first.
-    wait_for_readyz(&mut worker, 503, "blocked: Kafka ");
+    wait_for_readyz(&mut worker, 503, "blocked: no answer from Kafka");
     assert_eq!(worker.get("/healthz").0, 200, "a restart would not help");
     proxy.heal();
     wait_for_readyz(&mut worker, 200, "streaming");

@@ -430,9 +430,9 @@ fn an_event_that_precedes_a_delivered_one_is_not_published_to_a_compacted_topic(
     env.topic.wait_for_count(1);
     worker.stop();
     drop_slot(&mut env);
-    // After the update, no watermark covers the delivered row.
+    // After the update, no watermark covers the delivered row. Once it is counted, either row might be old.
     env.sql(&format!(
-        "UPDATE outbox_event SET revision = 2; {insert} (1, 1, 'First', '1')"
+        "UPDATE outbox_event SET revision = 2; {insert} (1, 1, 'First', '1'); SELECT pg_stat_force_next_flush()"
     ));
     let mut worker = env.start();
     assert_eq!(recovers(&mut worker), 0);
