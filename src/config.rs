@@ -380,13 +380,8 @@ pub(crate) mod tests {
     use super::*;
 
     pub(crate) fn with(file: &str, env: &[(&str, &str)]) -> Result<Config> {
-        let dir = std::env::temp_dir().join(format!(
-            "outbox-tailer-config-{}-{:?}",
-            std::process::id(),
-            std::thread::current().id()
-        ));
-        std::fs::create_dir_all(&dir).unwrap();
-        let path = dir.join("c.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("c.toml");
         std::fs::write(&path, file).unwrap();
         let env = env.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
         load(Some(&path), env, &Overrides::default())

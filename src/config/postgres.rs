@@ -350,8 +350,7 @@ mod tests {
     #[test]
     fn passwords_with_special_characters_survive_every_form() {
         let password = "p@s:s/w#o%r$d{ü}'\"\\ x";
-        let file =
-            std::env::temp_dir().join(format!("outbox-tailer-secret-{}", std::process::id()));
+        let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         std::fs::write(&file, format!("{password}\n")).unwrap();
         let encoded: String = password.bytes().map(|b| format!("%{b:02X}")).collect();
         let quoted = password.replace('\\', "\\\\").replace('\'', "\\'");
@@ -606,8 +605,7 @@ mod tests {
 
     #[test]
     fn a_passfile_gives_the_password_of_its_line() {
-        let file =
-            std::env::temp_dir().join(format!("outbox-tailer-passfile-{}", std::process::id()));
+        let file = tempfile::NamedTempFile::new().unwrap().into_temp_path();
         std::fs::write(
             &file,
             "# of the team\na:5432:d:u:one\nb:*:d:u:one\nc:*:*:*:two\n",
