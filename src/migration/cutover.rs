@@ -425,7 +425,7 @@ async fn settle_pollers_rows(
                 let rows = counted(rows, "delivered event");
                 return Err(Error::transient(format!("could not set the delivery timestamp of {rows} in {}", table.table))
                     .with_hint("check for a trigger, rule or policy that suppresses updates of the table, or a concurrent VACUUM FULL or CLUSTER")
-.with_hint("then run this command again"));
+                    .with_hint("then run this command again"));
             }
             mark_delivered(ctx, table, &which).await?;
             passes += 1;

@@ -112,7 +112,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
             return Err(Error::usage(format!("cannot hand the outbox back, because table {name} never had pollers"))
                 .because(format!("handback drops replication slot {slot}, so the table's events would no longer be published"))
                 .with_hint("give the table its own slot, publication and configuration first (see docs/scaling.md)")
-.with_hint("then run this command again"));
+                .with_hint("then run this command again"));
         }
     }
     let tables =

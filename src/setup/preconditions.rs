@@ -76,7 +76,7 @@ pub(crate) async fn refuse_other_stream(ctx: &Context<'_>) -> Result<()> {
     Err(Error::usage(format!("replication slot {slot} already streams another outbox ({})", tables::list(&streamed)))
         .because("this configuration shares neither a table nor a topic with it")
         .with_hint("set postgres.slot and postgres.publication to other names")
-.with_hint("to replace that outbox on purpose, add the new one in one run of init, and remove the old one in the next"))
+        .with_hint("to replace that outbox on purpose, add the new one in one run of init, and remove the old one in the next"))
 }
 
 /// Checks the options against the existing slot, position row, publication and rows.
@@ -114,8 +114,9 @@ pub(super) async fn check(
         Some(StartProblem::SlotMissing(what) | StartProblem::SlotLost(what))
             if config.recover.automatic =>
         {
-            return Err(Error::transient(what).with_hint("a running worker recovers by itself (recover.automatic), so run this command again afterwards")
-.with_step(Step::with("if it has declined,", Command::tailer("status")).followed_by(" says why")));
+            return Err(Error::transient(what)
+                .with_hint("a running worker recovers by itself (recover.automatic), so run this command again afterwards")
+                .with_step(Step::with("if it has declined,", Command::tailer("status")).followed_by(" says why")));
         }
         Some(problem @ StartProblem::SlotMissing(_)) => {
             return Err(usage(problem).with_step(Step::new("to abandon the events that were not streamed yet instead, add --start-over --from-now").lossy()));

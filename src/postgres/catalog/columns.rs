@@ -184,7 +184,7 @@ fn check_delayed_values(table: &TableConfig, columns: &[Attribute]) -> Result<()
                 );
                 return Err(Error::usage(problem)
                     .with_hint("write the value as PostgreSQL prints it, such as \"true\" for a boolean")
-.with_hint("if the column is not of a text, enum, integer or boolean type, name another one"));
+                    .with_hint("if the column is not of a text, enum, integer or boolean type, name another one"));
             }
         }
     }

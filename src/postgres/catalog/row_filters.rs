@@ -110,7 +110,7 @@ pub(crate) async fn check_keys(client: &impl Query, config: &Config) -> Result<(
             return Err(Error::usage(format!("other_rows is set for table {name}"))
                 .because("it declares that the table also has rows that are not events, but without a row filter those are published too")
                 .with_hint("set postgres.row_filter, and create a publication with a row filter that selects the events")
-.with_hint("or remove other_rows if every row is an event"));
+                .with_hint("or remove other_rows if every row is an event"));
         }
         if config.postgres.row_filter
             && !table.has_other_rows
