@@ -54,6 +54,7 @@ fn assert_waiting_events_share_a_transaction(env: TestEnv, events_per_commit: i6
     release.raise();
     assert_eq!(env.wait_delivered().1.duplicates, 0);
     worker.stop();
+    drop(env); // its final checks allow no retry of an `exactly_once` test that has already failed
 
     let mut batches = batches.lock().unwrap().clone();
     batches.retain(|count| *count > 0);
