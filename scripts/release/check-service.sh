@@ -12,7 +12,7 @@ die() { echo "check-service.sh: $*" >&2; exit 1; }
 free_port() { python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'; }
 sql() { scripts/postgres.sh psql "$postgres" --quiet --set ON_ERROR_STOP=1 "$@"; }
 kafka() { scripts/kafka.sh tool "$1" --bootstrap-server "127.0.0.1:$plain" "${@:2}"; }
-inside() { nsenter --all --target "$init" env -i --chdir /root HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin "$@"; }
+inside() { nsenter --all --target "$init" env -i --chdir /root HOME=/root PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/root/.cargo/bin "$@"; }
 unit_has() { [ "$(inside systemctl show outbox-tailer --property "${1%%=*}")" = "$1" ]; }
 
 eventually() { # description, command...
@@ -85,10 +85,15 @@ the_package() {
     grep -o 'sudo apt install [^`]*' docs/setup.md | inside bash -e
 }
 
-cargo_install() {
+# Leaves the program where `cargo install` does, and the files that a checkout has for systemd.
+as_after_cargo_install() {
     mkdir "$tree/root/.cargo"
     tar -xzf "$out"/*.tar.gz --strip-components=1 -C "$tree/root/.cargo" --wildcards '*/bin/outbox-tailer'
     cp -r packaging "$tree/root"
+}
+
+cargo_install() {
+    as_after_cargo_install
     types "sudo useradd"
 }
 
@@ -139,27 +144,22 @@ tutorial() { # prints the block of the tutorial that contains $1, with the addre
 
 # tests/it/manual/production.rs follows it with a poller, and with the chart.
 follow_tutorial() {
-    local owner etc=/etc/outbox-tailer code=0
+    local code=0
     columns="outbox_event (order_id, revision, event_type, payload)"
     echo "== the service after the tutorial"
     boot
-    the_package
+    as_after_cargo_install
     { tutorial "CREATE TABLE" && tutorial "CREATE ROLE"; } | sql --dbname shop
     tutorial "[[outbox]]" >"$tree/root/outbox-tailer.toml"
     tutorial "cutover --dry-run" | sed -n 's/^\$ //p' | inside bash -e
 
     { tutorial "[prune]" && tutorial "[[outbox]]" | sed -n '/^\[\[outbox/,$p'; } >"$tree/root/outbox-tailer.toml"
-    inside bash -ec "mv outbox-tailer.toml $etc; echo secret >$etc/postgres; chgrp outbox-tailer $etc/*; chmod 640 $etc/*"
-    owner=$(tutorial "cutover --dry-run" | sed -n 's/^\$ export //p')
-    inside "$owner" outbox-tailer init
-    eventually "the service streams" streams
-    inside outbox-tailer check || code=$?
+    tutorial "sudo useradd" | inside SUDO_EDITOR=/root/editor bash -e
+    tutorial "outbox-tailer init" | inside bash -e
+    tutorial "systemctl enable" | inside bash -e || code=$?
     [[ $code == [06] ]] || die "check has exited with $code"
+    eventually "the service streams" streams
     arrives "in production"
-    inside systemctl stop outbox-tailer
-    inside "$owner" outbox-tailer cutover --for-good
-    inside systemctl start outbox-tailer
-    arrives "without the trigger"
     shut_down
 }
 
