@@ -15,6 +15,7 @@ use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
 use crate::core::recovery::retry_delay;
 use crate::error::{DECLINE_REASON, DECLINED, Error, ErrorKind, Result};
+use crate::kafka::topics::MISSING_PARTITIONS;
 use crate::recovery::{AdmittedRecovery, RecoveryReport};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting};
@@ -174,6 +175,10 @@ fn with_decline(gap: &Error, decline: &Error) -> Error {
         .with_detail_after("; ", format!("automatic recovery has declined: {reason}"))
         .with_steps(steps);
     let mut detail = gap.detail.as_object().cloned().unwrap_or_default();
+    // The worker tries again once the topic has those partitions.
+    if let Some(missing) = decline.detail.get(MISSING_PARTITIONS) {
+        detail.insert(MISSING_PARTITIONS.to_owned(), missing.clone());
+    }
     let name = name.unwrap_or(match decline.kind {
         ErrorKind::Refusal(refusal) => refusal.name(),
         _ => "",
