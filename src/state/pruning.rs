@@ -14,6 +14,7 @@ use crate::error::Result;
 use crate::postgres::{Query, encoding::storable_json, time::now_ms};
 
 const RESULT: &str = "result";
+const HAS_DELETED: &str = "has_deleted";
 const WITHOUT_RECORD: &str = "without_record";
 const SKIPPED_BACKLOGS: &str = "skipped_backlogs";
 /// A reason is truncated to this length, because a note must fit into an index entry.
@@ -156,6 +157,17 @@ impl PruningStatus {
             .write(client, slot, [(RESULT, result)])
             .await
     }
+}
+
+/// Records that a worker has pruned rows, which explains the deletes that PostgreSQL has counted.
+pub(crate) async fn record_deletes(client: &impl Query, slot: &str) -> Result<()> {
+    let note = [(HAS_DELETED, true)];
+    NoteKind::Pruning.write(client, slot, note).await
+}
+
+pub(super) async fn has_deleted(client: &impl Query, slot: &str) -> Result<bool> {
+    let notes = NoteKind::Pruning.read(client, slot).await?;
+    Ok(notes.contains_key(HAS_DELETED))
 }
 
 /// Adds to [`PruningStatus::without_record`].

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::{audit, forks::full_xid, position::WRITTEN_BY_SQL};
+use super::{audit, forks::full_xid, position::WRITTEN_BY_SQL, pruning};
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
@@ -69,8 +69,8 @@ pub(crate) struct RecoveryFacts {
     pub started: u32,
     /// The name of the database in which the position row was created.
     pub database: Option<String>,
-    /// Whether `prune` has run in this database, the stream is older than `prune.retention`, or the
-    /// worker of another slot might prune.
+    /// Whether `prune` or the worker has pruned in this database, the stream is older than
+    /// `prune.retention`, or the worker of another slot might prune.
     pub may_be_pruned: bool,
 }
 
@@ -90,7 +90,7 @@ impl RecoveryFacts {
         Ok(Self {
             started: started.try_into().unwrap_or(u32::MAX),
             database,
-            may_be_pruned,
+            may_be_pruned: may_be_pruned || pruning::has_deleted(client, slot).await?,
         })
     }
 

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::Throttle;
 use crate::postgres;
-use crate::state::pruning::PruningStatus;
+use crate::state::pruning::{PruningStatus, record_deletes};
 use crate::state::tables::{self, Scope};
 
 /// Tables whose rows must be checked again are scanned at most this part of the time.
@@ -55,7 +55,12 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
             let mut sql = connect(&config).await?;
             let config = tables::expand(&sql.client, &config, Scope::Streamed).await?;
             let check = KafkaCheck::Wait(&mut waits_for);
-            pass(&config, &mut sql.client, &limits, check, done).await
+            let report = pass(&config, &mut sql.client, &limits, check, done).await?;
+            if report.rows > 0 {
+                // If this fails, the report is still logged, and the next pass tries again.
+                let _ = record_deletes(&sql.client, &config.postgres.slot).await;
+            }
+            Ok::<_, Error>(report)
         };
         match passed.await {
             Ok(report) if report.before.is_none() => log.replace_failure(&config, None).await,
