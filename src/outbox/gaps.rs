@@ -75,11 +75,11 @@ impl NumberGaps {
             key = table.key
         );
         let rows: Vec<(_, _, _, _)> = client
-            .rows("check for gaps in the event numbers", &sql, &[])
+            .rows("check for gaps in the revisions", &sql, &[])
             .await?;
         if rows.len() > GAPS_MAX {
             note(&format!(
-                "table {} has too many gaps in its per-key event numbers to determine which events are missing",
+                "table {} has too many gaps in its revisions to determine which events are missing",
                 table.name
             ));
             return Ok(NumberGaps::default());

@@ -320,7 +320,7 @@ impl Examination<'_, '_> {
                 && numbers_consecutively(self.transaction, table, &self.rows.is_covered()).await?
             {
                 return Ok(Some(Diagnostic::new(format!(
-                    "event number {} of key {} is neither in table {} nor in Kafka",
+                    "revision {} of key {} is neither in table {} nor in Kafka",
                     gap.from,
                     quote::value(&gap.key),
                     table.name

@@ -29,6 +29,7 @@ use crate::recovery::{assessment::Assessment, omissions::SafeBound, uncertain::D
 use crate::recovery::{
     deliveries::Delivery, report::RecoveryReport, rows::OutboxRows, topics::Findings,
 };
+use crate::state::audit::accepted_losses;
 use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::state::{audit, position};
 
@@ -82,7 +83,10 @@ pub(super) async fn find_missing(
             .read_dead_letters(search.rows)
             .await?;
     }
-    let has_all_records = search.found.has_all_records();
+    // A recreated topic begins at offset 0, but lacks the earlier records.
+    let accepted = accepted_losses(transaction, &search.rows.config.postgres.slot).await?;
+    let has_lost = (accepted.iter()).any(|(topic, _)| search.found.topics.contains_key(topic));
+    let has_all_records = search.found.has_all_records() && !has_lost;
     for (table, gaps) in search.rows.tables.iter().zip(&mut search.found.gaps) {
         report
             .missing

@@ -160,14 +160,14 @@ impl fmt::Display for RecoveryReport {
             to,
         } in self.missing.iter().take(SHOWN_GAPS)
         {
-            let numbers = if from == to {
-                format!("number {from}")
+            let revisions = if from == to {
+                format!("revision {from}")
             } else {
-                format!("numbers {from} to {to}")
+                format!("revisions {from} to {to}")
             };
             writeln!(
                 f,
-                "missing: {}, key {}, sequence {numbers}: neither in the table nor in the topic; these events are lost, unless the application leaves gaps when it numbers a key's events",
+                "missing: {}, key {}, {revisions}: neither in the table nor in the topic; these events are lost, unless the application leaves gaps when it numbers a key's events",
                 visible(table),
                 quote::value(key)
             )?;

@@ -299,7 +299,7 @@ fn skip_published(run: &BackfillRun, selected: &mut Vec<TableSelection>) -> bool
             Some(BackfillCursor { at: Some(key), .. }) => format!("key {}", quote::value(key)),
         };
         note(&format!(
-            "backfill {} did not finish; resuming from {from} (use --again to start over)",
+            "backfill {} did not finish; resuming from {from} (--again would begin a new backfill)",
             run.id
         ));
     }

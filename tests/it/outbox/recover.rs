@@ -373,7 +373,7 @@ fn a_restored_copy_is_recovered_when_its_identity_is_accepted() {
 }
 
 #[apply(test)]
-fn deleted_events_are_reported_by_key_and_sequence_number() {
+fn deleted_events_are_reported_by_key_and_revision() {
     let mut env = TestEnv::new();
     half_delivered(&mut env);
     env.exempt(EVENTS, "deleted events are lost");
@@ -384,9 +384,9 @@ fn deleted_events_are_reported_by_key_and_sequence_number() {
     );
     let output = recovers(&env, &[]);
     for gap in [
-        "1, sequence numbers 11 to 12:",
-        "1, sequence number 15:",
-        "6, sequence numbers 1 to 2:",
+        "1, revisions 11 to 12:",
+        "1, revision 15:",
+        "6, revisions 1 to 2:",
     ] {
         assert!(
             output.stdout.contains(&format!("key {gap}")),

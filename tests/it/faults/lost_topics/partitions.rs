@@ -124,6 +124,23 @@ fn a_command_notices_the_loss_before_it_refills_the_partition() {
 }
 
 #[apply(test)]
+fn recover_does_not_report_the_pruned_events_of_an_accepted_loss() {
+    let mut env = losing();
+    env.init();
+    env.insert(BUSY, 5);
+    stream(&mut env);
+    prune(&env, &[]);
+    recreate(&mut env, 6);
+    env.run_ok(&["init", "--accept-lost-topic", &env.topic.name]);
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, 6, 'E', '{}')");
+    let recovered = recover(&mut env);
+    assert!(
+        recovered.stdout.contains("published 1 event") && !recovered.stdout.contains("missing:"),
+        "{recovered:#?}"
+    );
+}
+
+#[apply(test)]
 fn the_loss_of_what_init_has_published_keeps_the_rows() {
     let mut env = losing();
     env.configure(set().kafka("delivery = 'exactly_once'"));

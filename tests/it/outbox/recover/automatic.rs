@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::{delete_records, drop_slot, stored};
 use crate::faults::copied_slots::after_a_lossy_failover;
+use crate::faults::lost_topics::recreate;
 use crate::faults::reused_ids::{self, Failure, IDENTITY, KEPT, fail_over};
 use crate::monitoring::metrics::scrape;
 use crate::outbox::prune::{EAGER, prune, watermark_passed};
@@ -111,7 +112,6 @@ pub(super) fn declines(env: &mut TestEnv, reason: &str) -> Worker {
     worker
 }
 
-/// Returns the output of `status --json`, once PostgreSQL has answered in time.
 /// Returns the text of a finding or a note of `check`.
 fn finding(env: &TestEnv, name: &str) -> String {
     eventually(name, || {
@@ -184,7 +184,7 @@ fn a_deleted_event_is_left_to_an_operator_even_after_a_restart() {
     drop_slot(&mut env);
     env.insert(1, 20);
     env.sql("CREATE TABLE saved AS SELECT * FROM outbox_event WHERE revision = 7; DELETE FROM outbox_event WHERE revision = 7");
-    let reason = "event number 7 of key 1";
+    let reason = "revision 7 of key 1";
     declines(&mut env, reason).kill();
     let status = env.status();
     assert!(
@@ -223,6 +223,38 @@ fn a_skipped_revision_is_no_loss_if_a_delivered_row_has_skipped_one() {
     let mut worker = env.start();
     assert_eq!(recovers(&mut worker), 9);
     worker.stop();
+}
+
+#[apply(test)]
+fn rows_that_the_worker_has_pruned_are_no_evidence_after_the_retention_is_raised() {
+    let mut env = environment("[prune]\nretention = '0s'");
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    watermark_passed(&mut env);
+    worker.wait_for_log("pruned delivered events");
+    worker.stop();
+    eventually("the deletes are counted", || {
+        let counted = "SELECT pg_stat_get_tuples_deleted('outbox_event'::regclass) > 0";
+        env.value::<bool>(counted).then_some(())
+    });
+
+    turn_on(&mut env, "[prune]\nretention = '7d'");
+    drop_slot(&mut env);
+    env.insert(2, 3);
+    assert_eq!(recovers(&mut env.start()), 3);
+}
+
+#[apply(test)]
+fn a_recovery_that_lacks_partitions_resumes_once_they_are_restored() {
+    let mut env = environment("");
+    env.start_streaming().stop();
+    drop_slot(&mut env);
+    recreate(&mut env, 1);
+    env.insert(1, 5);
+    let mut worker = declines(&mut env, "1 partition instead of the recorded 6");
+    env.topic.grow(6);
+    assert_eq!(worker.wait_for_log(RECOVERED)["published"], 5);
+    assert_eq!(all_arrive(&mut env), 0);
 }
 
 #[apply(test)]
