@@ -34,7 +34,10 @@
 //! - `kafka`: the producer, consumers, metadata requests, the witness and the schema registry.
 //! - `postgres`: SQL connections, the replication connection and system catalog queries.
 //! - `state`: the worker's own tables, such as the position row, and whether a row is delivered.
-//! - `outbox`: the rows that an outbox table still holds: republishes, verifies and prunes them.
+//! - `outbox`: the rows that an outbox table still holds, and their records in the topics.
+//! - `verification`: compares those rows with their records.
+//! - `prune`: deletes the rows that are delivered and have expired.
+//! - `republish`: publishes rows from the tables instead of the WAL.
 //! - `setup`: creates, changes and removes the publication, slot, position row and cutover trigger.
 //! - `recovery`: replaces a lost slot, after publishing the missing events.
 //! - `debezium`: translates a connector's configuration.
@@ -79,13 +82,19 @@ mod output;
 #[cfg(feature = "worker")]
 mod postgres;
 #[cfg(feature = "worker")]
+mod prune;
+#[cfg(feature = "worker")]
 mod recovery;
+#[cfg(feature = "worker")]
+mod republish;
 #[cfg(feature = "worker")]
 mod setup;
 #[cfg(feature = "worker")]
 mod signals;
 #[cfg(feature = "worker")]
 mod state;
+#[cfg(feature = "worker")]
+mod verification;
 #[cfg(feature = "worker")]
 mod worker;
 #[cfg(feature = "worker")]

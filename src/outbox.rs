@@ -1,16 +1,11 @@
-//! Works with the rows that the outbox tables still hold: reads them in order, republishes them,
-//! compares them with the topics ([`verification`]) and deletes the delivered ones ([`prune`]).
+//! Reads the rows that the outbox tables still hold, and finds their records in the topics.
 
-pub(crate) mod backfill;
 pub(crate) mod catch_up;
-pub(crate) mod existing_rows;
 pub(crate) mod fingerprints;
 pub(crate) mod gaps;
 pub(crate) mod matching;
 pub(crate) mod order;
 mod order_check;
-pub(crate) mod prune;
-pub(crate) mod publisher;
 pub(crate) mod reading;
 pub(crate) mod record_schemas;
 pub(crate) mod records;
@@ -22,4 +17,3 @@ pub(crate) mod slot_changes;
 pub(crate) mod topic;
 pub(crate) mod topics;
 pub(crate) mod unproven;
-pub(crate) mod verification;

@@ -116,7 +116,7 @@ fn only_the_state_module_uses_audit_action_names() {
 }
 
 /// The top-level modules in dependency order: each may only use those listed before it.
-const LAYERS: [&str; 19] = [
+const LAYERS: [&str; 22] = [
     "core",
     "compat",
     "error",
@@ -127,6 +127,9 @@ const LAYERS: [&str; 19] = [
     "postgres",
     "state",
     "outbox",
+    "verification",
+    "prune",
+    "republish",
     "setup",
     "recovery",
     "debezium",

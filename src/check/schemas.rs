@@ -19,11 +19,12 @@ use crate::kafka::registry::RegistryErrorKind::{Denied, NotFound, Unavailable, U
 use crate::kafka::watchdog::reading;
 use crate::outbox::reading::{READ_TABLE, Scan};
 use crate::outbox::records::{RecordBuilder, unlimited_topic};
+use crate::outbox::rows::StoredTable;
 use crate::outbox::schemas::{FetchError, SchemaFetcher, ambiguity, key_change, length_prefix};
 use crate::outbox::topic::{ReadStart, TopicReader};
-use crate::outbox::{backfill::omission, rows::StoredTable};
 use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters};
 use crate::postgres::{self, CouldNot, Query};
+use crate::republish::backfill::omission;
 use crate::state::schema;
 
 /// The number of rows that are tried in each table.

@@ -11,10 +11,10 @@ use crate::config::{Overrides, duration};
 use crate::migration::{adopt::AdoptArgs, cutover::CutoverArgs};
 use crate::migration::{handback::HandbackArgs, handover::HandoverArgs};
 use crate::outbox::selection::Selection;
-use crate::outbox::verification::locate::LocateArgs;
-use crate::outbox::verification::verdict::Verdict;
 use crate::recovery::RecoverOptions;
 use crate::setup::options::InitOptions;
+use crate::verification::locate::LocateArgs;
+use crate::verification::verdict::Verdict;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
 #[derive(Debug, Parser)]

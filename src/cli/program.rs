@@ -19,10 +19,10 @@ use crate::cli::terminal::{Terminal, suggestions};
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
 use crate::migration::{adopt, cutover, handback};
-use crate::outbox::verification::locate;
 use crate::output::{self, Sink as _, visible};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting, with_expanded};
+use crate::verification::locate;
 use crate::worker::run;
 
 /// Exit code after a second signal.

@@ -97,7 +97,7 @@ impl StoredTable {
     }
 
     /// Checks the order by the values of the order columns.
-    pub(super) async fn check_columns(
+    pub(crate) async fn check_columns(
         &self,
         transaction: &Transaction<'_>,
         condition: &str,

@@ -403,7 +403,7 @@ async fn display_name(encoding: &Utf8Converter, stored: &[u8]) -> Result<String>
 }
 
 /// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
-pub(super) fn unpublishable(table: &str, id: &str, key: &str, why: String) -> Error {
+pub(crate) fn unpublishable(table: &str, id: &str, key: &str, why: String) -> Error {
     let text = format!(
         "event {} of table {} (key {}) cannot be published: {why}",
         quote::value(id),

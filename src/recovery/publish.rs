@@ -7,12 +7,11 @@ use tokio_postgres::Transaction;
 use crate::core::Diagnostic;
 use crate::core::{event::OnPoison, pgoutput::texts::marked, quarantine::Disposition};
 use crate::error::{Destructive, Error, Result};
-use crate::outbox::{
-    publisher::Publisher, reading::Scan, records::digest_of, schemas::WITHOUT_SCHEMA,
-};
+use crate::outbox::{reading::Scan, records::digest_of, schemas::WITHOUT_SCHEMA};
 use crate::output::{ProgressMeter, note};
 use crate::postgres::{catalog::descriptor::Descriptor, encoding::Utf8Converter};
 use crate::recovery::{plan::RecoveryPlan, report::RecoveryReport, rows::OutboxRows, skips::Skips};
+use crate::republish::publisher::Publisher;
 use crate::state::context::Context;
 
 /// One run reports at most this many unpublishable events.

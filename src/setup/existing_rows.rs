@@ -6,10 +6,10 @@ use crate::config::{Config, TableConfig, qualified};
 use crate::core::plural::counted;
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
-use crate::outbox::existing_rows::{self, ExistingRows};
 use crate::output::{note, outln};
 use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, event::EventSql, row_filters::RowFilters};
+use crate::republish::existing_rows::{self, ExistingRows};
 use crate::setup::options::{InitOptions, Policy, RowCounts};
 use crate::state::{context::Context, expired, not_streamed};
 

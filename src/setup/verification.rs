@@ -4,10 +4,10 @@ use serde_json::json;
 
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
-use crate::outbox::verification::pass::start_implicit;
 use crate::output::{note, outln};
 use crate::state::verification::{self, VerificationMode, VerificationRow};
 use crate::state::{audit::AuditAction, context::Context, schema};
+use crate::verification::pass::start_implicit;
 
 /// Fails if turning verification off would let `prune` delete rows that could not be verified.
 pub(crate) async fn validate(ctx: &Context<'_>) -> Result<()> {

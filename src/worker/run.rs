@@ -20,9 +20,9 @@ use super::{observe, verifier};
 use crate::config::{Config, WitnessConfig};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::certificate::ClientCertificate;
-use crate::outbox::prune::background::keep_pruning;
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
+use crate::prune::background::keep_pruning;
 use crate::signals;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);

@@ -10,11 +10,11 @@ use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::reading::ScanTimer;
-use crate::outbox::verification::pass::{self, PassReport};
 use crate::output::Throttle;
 use crate::postgres;
 use crate::state::tables::{self, Scope};
 use crate::state::{position, verification};
+use crate::verification::pass::{self, PassReport};
 
 /// How often the verifier checks the worker's state.
 const TICK: Duration = Duration::from_millis(250);

@@ -20,10 +20,10 @@ use crate::config::{self, Config};
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 use crate::outbox::selection::Selection;
-use crate::outbox::verification::{summary::Conclusion, verify};
 use crate::output::{Waiter, outln, print};
 use crate::postgres::{self, Query};
 use crate::setup::options::InitOptions;
+use crate::verification::{summary::Conclusion, verify};
 use crate::worker::run::run;
 
 /// How many events of each kind of discrepancy are listed.

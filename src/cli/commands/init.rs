@@ -5,9 +5,9 @@ use serde_json::json;
 use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::{Config, TableConfig};
 use crate::error::Result;
-use crate::outbox::existing_rows::faulty_table;
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
 use crate::postgres::catalog::{columns::unsuitable_types, delayed, slot::database};
+use crate::republish::existing_rows::faulty_table;
 use crate::setup::options::{InitOptions, Policy};
 use crate::setup::{
     existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions, verification,

@@ -9,9 +9,9 @@ use crate::check::{Purpose, require_privileges};
 use crate::cli::args::PruneArgs;
 use crate::config::Config;
 use crate::error::Result;
-use crate::outbox::prune::limits::PruneLimits;
-use crate::outbox::prune::pass::{KafkaCheck, connect, pass};
 use crate::output::{Report, note};
+use crate::prune::limits::PruneLimits;
+use crate::prune::pass::{KafkaCheck, connect, pass};
 use crate::state::audit::AuditAction;
 
 /// The retention period if neither `--retention` nor `prune.retention` is set.

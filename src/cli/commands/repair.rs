@@ -11,12 +11,12 @@ use crate::cli::args::{BackfillArgs, RepairArgs};
 use crate::config::Config;
 use crate::core::{Step, plural::counted, quote::Command};
 use crate::error::{Error, Refusal, Result};
-use crate::outbox::backfill::rollback::{self, Destination};
-use crate::outbox::verification::after_repair::unlist_present;
-use crate::outbox::verification::verdict::{Verdict, VerdictClass};
-use crate::outbox::verification::{self, summary::ComparedEvent};
 use crate::output::{outln, print};
+use crate::republish::backfill::rollback::{self, Destination};
 use crate::state::not_streamed;
+use crate::verification::after_repair::unlist_present;
+use crate::verification::verdict::{Verdict, VerdictClass};
+use crate::verification::{self, summary::ComparedEvent};
 
 /// The ids go into one SQL statement and one audit record, which limits their number.
 const EVENTS_MAX: usize = 100_000;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use crate::cli::args::VerifyArgs;
 use crate::config::Config;
 use crate::error::Result;
-use crate::outbox::verification::{self, verdict::Verdict};
 use crate::output::{Report, outln};
 use crate::state::verification::repair_step;
+use crate::verification::{self, verdict::Verdict};
 
 /// Returns the exit code.
 pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {

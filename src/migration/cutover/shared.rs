@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::error::{Error, Result};
-use crate::outbox::prune::limits::page_ranges;
+use crate::prune::limits::page_ranges;
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, execute_with_retry};
 use crate::setup::trigger::{CutoverTable, TriggerMode};
 use crate::state::acknowledged::Heap;

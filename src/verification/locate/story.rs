@@ -15,10 +15,10 @@ use crate::core::quote;
 use crate::error::Result;
 use crate::kafka::reader::CommittedOffsets;
 use crate::outbox::gaps::range_text;
-use crate::outbox::verification::summary::{Conclusion, ReadOffsets, Summary};
-use crate::outbox::verification::verdict::Verdict;
 use crate::output::Report;
 use crate::state::lost_topics::has_dead_letters;
+use crate::verification::summary::{Conclusion, ReadOffsets, Summary};
+use crate::verification::verdict::Verdict;
 
 /// The number of holes that the text lists.
 const HOLES_SHOWN: usize = 20;

@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::{Client, Row};
 
-use super::rows::{StoredTable, unpublishable};
-use super::schemas::{Purpose, SchemaFetcher};
 use crate::config::Config;
 use crate::core::driver::{DeliveryFault, Driver, Goal, NextStep, Outcome, Report};
 use crate::core::hazards::{Hazard, Hazards};
@@ -28,6 +26,8 @@ use crate::kafka::transactions::{
     CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
 };
 use crate::kafka::{self, ClusterMetadata, Producer, tools};
+use crate::outbox::rows::{StoredTable, unpublishable};
+use crate::outbox::schemas::{Purpose, SchemaFetcher};
 use crate::output::note;
 use crate::postgres;
 use crate::postgres::catalog::descriptor::Descriptor;

@@ -13,15 +13,15 @@ use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::Result;
 use crate::outbox::rows::StoredTable;
-use crate::outbox::verification::before_pruning::compare_old_rows;
-use crate::outbox::verification::pass::within_implicit_limit;
-use crate::outbox::verification::summary::Summary;
-use crate::outbox::verification::verdict::Verdict;
 use crate::output::note;
 use crate::postgres::CouldNot;
 use crate::state::pruning::KeepReason;
 use crate::state::unverified::{self, BATCH, Recheck, UnverifiedEvent};
 use crate::state::verification::{self, VerificationMode};
+use crate::verification::before_pruning::compare_old_rows;
+use crate::verification::pass::within_implicit_limit;
+use crate::verification::summary::Summary;
+use crate::verification::verdict::Verdict;
 
 /// The number of ids that a table's rules can hold. Beyond it, they keep more rows.
 const IDS_MAX: usize = 100_000;

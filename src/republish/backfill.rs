@@ -10,11 +10,11 @@ use serde::Serialize;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Client, Row, Transaction};
 
-use super::reading::READ_TABLE;
-use super::rows::StoredTable;
-use super::selection::selection_error;
 use crate::core::plural::counted;
 use crate::error::Result;
+use crate::outbox::reading::READ_TABLE;
+use crate::outbox::rows::StoredTable;
+use crate::outbox::selection::selection_error;
 use crate::output::Report;
 use crate::postgres::Query;
 use crate::state::not_streamed::Entry;

@@ -4,8 +4,8 @@ use tokio_postgres::types::Type;
 
 use crate::outbox::order::EventOrder;
 use crate::outbox::reading::is_integer;
-use crate::outbox::verification::verdict::Verdict;
 use crate::state::standing::Standing;
+use crate::verification::verdict::Verdict;
 
 /// Returns the verdict for a row of transaction `xid` if no record matches it and the topic does not
 /// explain that. Rows below `confirmed_before` are confirmed; it is `None` if the slot is not set up.

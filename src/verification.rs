@@ -35,12 +35,12 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 
-use super::reading::{self, READ_TABLE, Restarts, ScanTimer};
-use super::record_schemas::RecordSchemas;
-use super::selection::Selection;
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Result, blocking};
+use crate::outbox::reading::{self, READ_TABLE, Restarts, ScanTimer};
+use crate::outbox::record_schemas::RecordSchemas;
+use crate::outbox::selection::Selection;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, CouldNot};
 use avro_keys::AvroKeyMatcher;

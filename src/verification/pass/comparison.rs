@@ -17,11 +17,6 @@ use crate::error::{Error, Result};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
-use crate::outbox::verification::records::{RecordScope, RecordSpan};
-use crate::outbox::verification::rows::RowCondition;
-use crate::outbox::verification::summary::{ComparedEvent, Summary};
-use crate::outbox::verification::verdict::Verdict;
-use crate::outbox::verification::{Scope, TRANSACTION_WAIT, compare};
 use crate::state::position::{self, destinations::Destinations};
 use crate::state::unverified::{
     self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent, UnverifiedFilter,
@@ -29,6 +24,11 @@ use crate::state::unverified::{
 use crate::state::verification::VerificationMode::{self, Explicit, Implicit};
 use crate::state::verification::VerifiedTable;
 use crate::state::watermark;
+use crate::verification::records::{RecordScope, RecordSpan};
+use crate::verification::rows::RowCondition;
+use crate::verification::summary::{ComparedEvent, Summary};
+use crate::verification::verdict::Verdict;
+use crate::verification::{Scope, TRANSACTION_WAIT, compare};
 
 /// How long to wait for an idle worker to advance its position, in addition to `worker.idle_interval_ms`.
 const WORKER_WAIT: Duration = Duration::from_secs(60);

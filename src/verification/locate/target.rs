@@ -19,10 +19,10 @@ use crate::outbox::records::{REPUBLISHED_HEADER, headers_of, is_event_header};
 use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::{Selection, selection_error};
 use crate::outbox::topic::header;
-use crate::outbox::verification::verdict::Verdict;
 use crate::postgres::catalog::columns::{check_columns, read_columns};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::{audit, position, schema};
+use crate::verification::verdict::Verdict;
 
 /// An event's id and key, as its record has them. An Avro key is as its column has it.
 pub(super) type RecordIdentity = (Option<Vec<u8>>, Option<Vec<u8>>);
