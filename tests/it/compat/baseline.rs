@@ -1,4 +1,4 @@
-//! The interfaces and the stored state of releases 81b2427, 5ee84c2c and 81a38d31. The tests use
+//! The interfaces and the stored state of the releases from 81b2427 on. The tests use
 //! only the program, so they also run with a release's, which records its expected files.
 
 mod inputs;
@@ -84,6 +84,7 @@ release!(
 );
 
 release!(release_81a38d31, "tests/compat/81a38d31", "");
+release!(release_a8700472, "tests/compat/a8700472", "");
 
 /// Orders are parked, invoices halt the worker, and the topic of refunds loses its records.
 const TABLES: &str = "

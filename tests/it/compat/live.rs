@@ -1,5 +1,6 @@
-//! What release 81a38d31 stores about records and transactions, which no fixture can restore: the
-//! state of implicit verification, and each partition's offset and last record.
+//! What releases store about records and transactions, which no fixture can restore: the state of
+//! implicit verification, each partition's offset and last record, changes of format, pruning
+//! notes, and the steps of a refusal.
 
 use serde_json::json;
 
@@ -13,15 +14,16 @@ use crate::support::oracle::Message;
 use crate::support::released::{self, missing as no_release};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::verification::verify;
 use crate::support::worker::with_program;
 
 /// Lets the release prune five events, and keep one that its stream has missed.
-fn pruned_by_release() -> TestEnv {
+fn pruned_by(release: &str) -> TestEnv {
     let mut env = calm();
     env.exempt(EVENTS, "the test makes the stream miss an event");
     env.exempt(POSITIONS, "the test advances the position");
     env.configure(set().worker(format!("{EAGER}\n[prune]\nretention = '1s'")));
-    with_program(released::program("81a38d31").unwrap(), || {
+    with_program(released::program(release).unwrap(), || {
         env.init();
         env.insert(1, 1);
         env.sql(&format!(
@@ -49,7 +51,7 @@ fn wait_until_stored(env: &mut TestEnv, rows: usize) {
 #[before_release]
 #[unless(no_release)]
 fn implicit_verification_continues_from_the_state_of_81a38d31() {
-    let mut env = pruned_by_release();
+    let mut env = pruned_by("81a38d31");
     let mut worker = env.start_streaming();
     env.insert(2, 5);
     wait_until_stored(&mut env, 1);
@@ -68,7 +70,7 @@ fn implicit_verification_continues_from_the_state_of_81a38d31() {
 fn the_offsets_and_last_records_of_81a38d31_show_a_lost_topic() {
     // Only the hash of the last record shows the loss of a partition that has grown longer.
     for refilled in [0, 20] {
-        let mut env = pruned_by_release();
+        let mut env = pruned_by("81a38d31");
         let other = Message {
             headers: vec![("id".into(), Some("other".into()))],
             ..env.topic.read().remove(0)
@@ -81,4 +83,81 @@ fn the_offsets_and_last_records_of_81a38d31_show_a_lost_topic() {
         });
         worker.stop();
     }
+}
+
+#[apply(test)]
+#[before_release]
+#[unless(no_release)]
+fn the_pruning_notes_of_a8700472_explain_its_deletes() {
+    let mut env = calm();
+    env.exempt(EVENTS, "the slot is dropped");
+    env.exempt(POSITIONS, "the worker replaces the slot");
+    let retain = |retention| {
+        set().worker(format!(
+            "{EAGER}\n[prune]\nretention = '{retention}'\n[recover]\nautomatic = true"
+        ))
+    };
+    env.configure(retain("1s"));
+    let release = released::program("a8700472").unwrap();
+    with_program(release.clone(), || {
+        env.init();
+        let mut worker = env.start_and_deliver(5);
+        wait_until_stored(&mut env, 0);
+        let is_noted = "SELECT count(*) = 2 FROM outbox_tailer.watermark WHERE slot ~ '/pruning/(result|has_deleted)/'";
+        eventually("the notes are stored", || {
+            env.value::<bool>(is_noted).then_some(())
+        });
+        worker.stop();
+    });
+    let pruning = with_program(release, || env.status()["pruning"].clone());
+    for (key, value) in pruning.as_object().unwrap() {
+        assert_eq!(&env.status()["pruning"][key], value, "{key}");
+    }
+
+    // With this retention, only the note shows that no other job has deleted the rows.
+    env.configure(retain("7d"));
+    env.drop_slot();
+    env.insert(2, 3);
+    let mut worker = env.start_streaming();
+    assert_eq!(env.wait_delivered().0.len(), 8);
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+#[unless(no_release)]
+fn a_change_of_format_and_the_steps_of_a_refusal_survive_a8700472() {
+    let mut env = calm();
+    env.exempt(EVENTS, "the keys change their format");
+    let release = released::program("a8700472").unwrap();
+    with_program(release.clone(), || {
+        for setting in ["", "key_format = 'integer'"] {
+            let topic = &env.topic.name;
+            env.configure(set().outbox(format!(
+                "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\n{setting}"
+            )));
+            env.run_ok(&["init"]);
+            let mut worker = env.start_streaming();
+            env.insert(1, 2);
+            watermark_passed(&mut env);
+            worker.stop();
+            env.wait_slot_released();
+        }
+    });
+    let report = verify(&env, &[], 6);
+    assert_eq!(report["verdicts"]["present"], 2, "{report:#}");
+    assert_eq!(
+        report["reasons"]["cannot_tell"],
+        json!({ "earlier_format": 2 }),
+        "{report:#}"
+    );
+
+    env.note_bytes = 2_000_000;
+    env.insert_many(1, 1);
+    let steps = with_program(release, || {
+        assert_eq!(env.run(&["run", "--exit-on-refusal"]).code, Some(3));
+        env.status()["refusal"]["diagnostic"]["steps"].clone()
+    });
+    assert!(steps.to_string().contains("skip"), "{steps:#}");
+    assert_eq!(env.status()["refusal"]["diagnostic"]["steps"], steps);
 }
