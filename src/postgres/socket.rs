@@ -307,6 +307,7 @@ async fn connect_address(settings: &PostgresConfig, address: SocketAddr) -> io::
 }
 
 /// Connects with a receive buffer of this size, or with the system's default if that is 0.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 async fn connect_with(
     settings: &PostgresConfig,
     address: SocketAddr,
@@ -327,6 +328,7 @@ async fn connect_with(
         .with_time(Duration::from_secs(10))
         .with_interval(Duration::from_secs(5));
     options.set_tcp_keepalive(&keepalive.with_retries(3))?;
+    #[cfg(target_os = "linux")]
     options.set_tcp_user_timeout(Some(settings.silence_timeout))?;
     socket.connect(address).await
 }
