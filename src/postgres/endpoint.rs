@@ -11,8 +11,9 @@ use crate::config::{PostgresConfig, TlsMode};
 ///
 /// `transaction_timeout` is omitted because servers before version 17 reject it (see
 /// [`AFTER_LOGIN`]). `lc_monetary` is omitted because it determines an amount's decimals and so
-/// belongs to the data (PostgreSQL manual, "Monetary Types").
-const PINNED_OPTIONS: &str = "-c DateStyle=ISO,MDY -c TimeZone=UTC -c IntervalStyle=postgres \
+/// belongs to the data (PostgreSQL manual, "Monetary Types"). `GMT` prints the same times as `UTC`,
+/// and is the only zone that a server without a time zone database knows.
+const PINNED_OPTIONS: &str = "-c DateStyle=ISO,MDY -c TimeZone=GMT -c IntervalStyle=postgres \
      -c extra_float_digits=1 -c bytea_output=hex -c standard_conforming_strings=on -c quote_all_identifiers=off \
      -c client_min_messages=warning -c default_transaction_isolation=read\\ committed \
      -c statement_timeout=0 -c lock_timeout=0 -c idle_in_transaction_session_timeout=0 -c idle_session_timeout=0 \
