@@ -32,8 +32,16 @@ const CERTIFICATE_RENEWED: &str = "reconnecting with the renewed Kafka client ce
 ///
 /// Fails on a configuration error before the first session, or on a refusal if `exit_on_refusal` is
 /// set.
-pub(crate) async fn run(config: &Config, mut stop: watch::Receiver<bool>) -> Result<()> {
+pub(crate) async fn run(config: &Config, stop: watch::Receiver<bool>) -> Result<()> {
     announce(config);
+    run_unannounced(config, stop).await
+}
+
+/// Works like [`run`], but does not log the settings or warn of those that are unfit for production.
+pub(crate) async fn run_unannounced(
+    config: &Config,
+    mut stop: watch::Receiver<bool>,
+) -> Result<()> {
     postgres::login::limit_retries();
     let status = SharedStatus::new(config);
     observe::start(config, &status)?;

@@ -6,6 +6,8 @@ mod orders;
 mod topic;
 mod verifier;
 
+use std::io::ErrorKind::AddrInUse;
+use std::net::{Ipv4Addr, TcpListener};
 use std::time::Duration;
 
 use rdkafka::mocking::MockCluster;
@@ -24,7 +26,7 @@ use crate::output::{Waiter, outln, print};
 use crate::postgres::{self, Query};
 use crate::setup::options::InitOptions;
 use crate::verification::{summary::Conclusion, verify};
-use crate::worker::run::run;
+use crate::worker::run::run_unannounced;
 
 /// How many events of each kind of discrepancy are listed.
 const EVENTS_LISTED: usize = 3;
@@ -67,6 +69,12 @@ pub(crate) async fn demo(
         server.version / 10_000,
         server.endpoint
     );
+    config.observe.listen = config.observe.listen.map(free_address);
+    if let Some(address) = &config.observe.listen
+        && config.observe.status_page
+    {
+        outln!("status page: http://{address}/");
+    }
     config.postgres.url.dbname(NAME);
     config.postgres.slot = NAME.into();
     config.postgres.publication = NAME.into();
@@ -103,6 +111,17 @@ pub(crate) async fn demo(
     result.and(removed)
 }
 
+/// Returns the address for the status page: the configured one, or a free local one if that is in
+/// use. The worker reports any other error.
+fn free_address(configured: String) -> String {
+    let listener = match TcpListener::bind(&configured) {
+        Err(e) if e.kind() == AddrInUse => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)),
+        bound => bound,
+    };
+    let address = listener.and_then(|listener| listener.local_addr());
+    address.map_or(configured, |address| address.to_string())
+}
+
 async fn run_pipeline(
     server: &Client,
     config: &Config,
@@ -130,8 +149,9 @@ async fn run_pipeline(
     let (stop_worker, worker_stopped) = watch::channel(false);
     // As in `run`, the worker stays on one thread, so its future need not be `Send`.
     let (runtime, worker_config) = (tokio::runtime::Handle::current(), config.clone());
-    let worker =
-        tokio::task::spawn_blocking(move || runtime.block_on(run(&worker_config, worker_stopped)));
+    let worker = tokio::task::spawn_blocking(move || {
+        runtime.block_on(run_unannounced(&worker_config, worker_stopped))
+    });
     let (sender, committed) = mpsc::unbounded_channel();
     let (stop_producer, producer_stopped) = watch::channel(false);
     let producer = tokio::spawn(orders::produce(
