@@ -1,6 +1,6 @@
 # The scripts in scripts/ download and start all servers under .dev/; see CONTRIBUTING.md.
 
-.PHONY: help demo check test coverage differential model sim fuzz torture bench bench-instructions dist image check-install clean
+.PHONY: help demo check test coverage differential model sim fuzz torture bench bench-instructions dist image check-install check-fresh-machine clean
 
 help:
 	@echo 'make demo [EVENTS=n] [RATE=n]        start PostgreSQL and Kafka and run the demo, for n events or until Ctrl-C'
@@ -23,6 +23,7 @@ help:
 	@echo 'make dist                            build a tarball and a Debian package in target/dist, and test them on Debian 11'
 	@echo 'make image                           build the container image, and test it against real servers'
 	@echo 'make check-install                   package the last commit as a crate, and test cargo install from it'
+	@echo 'make check-fresh-machine             run make demo and make test as an ordinary user in a minimal Debian 12'
 	@echo 'make clean                           remove all downloads and build output'
 
 demo:
@@ -70,6 +71,9 @@ image:
 
 check-install:
 	@scripts/release/check-install.sh
+
+check-fresh-machine:
+	@scripts/release/check-fresh-machine.sh
 
 clean:
 	rm -rf .dev target

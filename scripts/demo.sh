@@ -6,21 +6,51 @@
 #   KAFKA_BROKERS   an existing Kafka cluster (the demo creates and deletes a topic)
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-root=$PWD
-dev=${OUTBOX_DEV_DIR:-$root/.dev}
+dev=${OUTBOX_DEV_DIR:-$PWD/.dev}
+source scripts/needs.sh
 
 step() { echo "==> $*" >&2; }
+
+if ! [[ ${EVENTS:-}${RATE:-} =~ ^[0-9]*$ ]]; then
+    echo "usage: make demo [EVENTS=n] [RATE=n], where n is a whole number" >&2
+    exit 2
+fi
+
+url=${DATABASE_URL:-}
+brokers=${KAFKA_BROKERS:-}
+if [ -z "${DEMO_PROGRAM:-}" ]; then need_build; fi
+if [ -n "$url" ]; then
+    step "Using the server of DATABASE_URL: the demo creates and drops the database outbox_tailer_demo there." \
+        "For a temporary server instead, run: make demo DATABASE_URL="
+else
+    step "Looking for PostgreSQL (downloaded on first use)"
+    need_postgres
+fi
+report_needs "make demo"
+
+starts_kafka=false
+if [ -n "$brokers" ]; then
+    step "Using the cluster of KAFKA_BROKERS: the demo creates and deletes a topic there"
+elif ! scripts/install/java.sh installed; then
+    step "Using the built-in mock broker. For a real Kafka, install Java 17 or later and Maven"
+else
+    step "Looking for Kafka (downloaded on first use)"
+    if scripts/kafka.sh fetch >/dev/null; then starts_kafka=true; else step "Using the built-in mock broker instead"; fi
+fi
 
 if [ -n "${DEMO_PROGRAM:-}" ]; then
     program=$DEMO_PROGRAM
 else
     step "Building outbox-tailer (the first build takes several minutes, much of it in rdkafka-sys)"
-    cargo build --features "$(scripts/cargo-features.sh)"
+    cargo build --locked --features "$(scripts/cargo-features.sh)"
     program=${CARGO_TARGET_DIR:-target}/debug/outbox-tailer
 fi
 
+# Prints a port below the ephemeral range on which nothing listens.
 free_port() {
-    python3 -c 'import socket; s = socket.socket(); s.bind(("127.0.0.1", 0)); print(s.getsockname()[1])'
+    local port
+    while port=$((10000 + RANDOM % 1000)) && (: <>"/dev/tcp/127.0.0.1/$port") 2>/dev/null; do :; done
+    echo "$port"
 }
 
 work=${DEMO_WORK:-$dev/demo-$$}
@@ -35,25 +65,20 @@ trap stop EXIT
 trap : INT TERM
 
 mkdir -p "$work"
-url=${DATABASE_URL:-}
 if [ -z "$url" ]; then
-    step "Starting PostgreSQL 18 (downloaded on first use)"
+    step "Starting PostgreSQL $postgres_version"
     port=$(free_port)
-    scripts/postgres.sh start 18 "$work/postgres" "$port" >/dev/null
+    scripts/postgres.sh start "$postgres_version" "$work/postgres" "$port" >/dev/null
     url=postgres://postgres@127.0.0.1:$port/postgres
 fi
-brokers=${KAFKA_BROKERS:-}
-if [ -z "$brokers" ]; then
-    step "Starting Kafka (downloaded on first use)"
-    if brokers=$(scripts/kafka.sh start "$work/kafka" "$(free_port)"); then
-        :
-    elif [ $? -eq 3 ]; then
-        brokers= # Kafka is unavailable here, so the program starts a mock broker
-    else
-        exit 1
-    fi
+if $starts_kafka; then
+    step "Starting Kafka"
+    brokers=$(scripts/kafka.sh start "$work/kafka" "$(free_port)")
 fi
 
+# Otherwise the program would take its brokers from a file in this directory or in /etc.
+export OUTBOX_TAILER_CONFIG=${OUTBOX_TAILER_CONFIG:-$work/empty.toml}
+touch "$work/empty.toml"
 arguments=(--database-url "$url")
 if [ -n "$brokers" ]; then arguments+=(--brokers "$brokers"); fi
 arguments+=(demo)

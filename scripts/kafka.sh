@@ -22,19 +22,11 @@ if [[ -n $old ]]; then artifacts=("org.apache.kafka:kafka_2.12:$old" org.slf4j:s
 die() { local code=$1; shift; echo "kafka.sh: $*" >&2; exit "$code"; }
 usage() { sed -n '4,7s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
-java=java
-if [[ -n ${JAVA_HOME:-} && -x $JAVA_HOME/bin/java ]]; then java=$JAVA_HOME/bin/java; fi
-
-need_java() {
-  local version
-  java_version=$("$java" -version 2>&1 | sed -n 's/.* version "\([^"]*\)".*/\1/p' | head -n 1) || true
-  version=${java_version%%.*}
-  [[ -n $version ]] || die 3 "Kafka is unavailable: java is not installed (Java 17 or newer is needed)"
-  ((version >= 17)) || die 3 "Kafka is unavailable: Java $version found, 17 or newer is needed"
-}
-
 need_jars() {
-  need_java
+  local home
+  home=$("$here/install/java.sh" home)
+  java=$home/bin/java
+  java_version=$(sed -n 's/^JAVA_VERSION="\(.*\)"/\1/p' "$home/release")
   "$here/install/maven.sh" jars "$libs" "${artifacts[@]}"
 }
 

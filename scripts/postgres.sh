@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Development PostgreSQL servers, kept below .dev/ (OUTBOX_DEV_DIR overrides):
 #
+#   postgres.sh default                  fetch the version that the demo and most tests use, and print it
 #   postgres.sh fetch VERSION            last line printed: the installation directory
 #   postgres.sh init  VERSION DATADIR    initdb only (to add certificates before a start)
 #   postgres.sh start VERSION DATADIR PORT [setting=value ...]
@@ -11,7 +12,7 @@
 #   postgres.sh psql  PORT [psql arguments]
 #
 # VERSION is 14 to 18, or one of their releases, such as 18.4, from conda-forge; or 19, from Maven,
-# whose only programs are initdb, pg_ctl and postgres.
+# whose only programs are initdb, pg_ctl and postgres. Without conda, the only version is the system's.
 set -euo pipefail
 shopt -s inherit_errexit
 
@@ -27,8 +28,21 @@ make_dev() {
     [ -e "$dev/.gitignore" ] || echo '*' >"$dev/.gitignore"
 }
 
+has_conda() { "$root/scripts/install/conda-forge.sh" available; }
+
+default() {
+    local dir
+    make_dev
+    if has_conda; then dir=$(fetch 18); else dir=$("$root/scripts/install/system-postgres.sh"); fi
+    "$dir/bin/postgres" --version | sed 's/[^0-9]*\([0-9]*\).*/\1/'
+}
+
 fetch() {
     local version=$1 dir=$dev/postgres/$1
+    if ! [ -d "$dir" ] && ! has_conda && [ "$version" = "$(default)" ]; then
+        "$root/scripts/install/system-postgres.sh"
+        return
+    fi
     [[ $version =~ ^(1[4-8](\.[0-9]+)?|19)$ ]] || die "unknown version $version: 14 to 19, or a release of 14 to 18"
     make_dev
     if [ "$version" = 19 ]; then
@@ -169,6 +183,7 @@ stop() {
 command=${1:-}
 [ $# -eq 0 ] || shift
 case $command in
+    default) [ $# -eq 0 ] || usage; default ;;
     fetch) [ $# -eq 1 ] || usage; fetch "$1" ;;
     init) [ $# -eq 2 ] || usage; prepare "$1" "$2" ;;
     start) [ $# -ge 3 ] || usage; start "$@" ;;
@@ -183,7 +198,7 @@ case $command in
         ;;
     psql)
         [ $# -ge 1 ] || usage
-        psql=$(fetch 18 | tail -n 1)/bin/psql
+        psql=$(fetch "$(default)" | tail -n 1)/bin/psql
         port=$1
         shift
         exec "$psql" -X -h 127.0.0.1 -p "$port" -U postgres -d postgres "$@"

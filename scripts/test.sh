@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # make check: runs formatting, Clippy and the tests that need no server. It downloads nothing but crates.
 # make test: also checks dependencies and docs, and tests the program against real servers.
+#   Without conda, the run is partial: see CONTRIBUTING.md.
 # make test ALL=1: also runs everything that is long: pre-release tests, mutants, more histories and more tortures.
 # make test ALL=1 SHARD=k/n: runs only the k-th of n shares of what is long.
 # Each suite has a time budget in minutes. Exceeding it only prints a warning, because the machine might be busy.
@@ -14,16 +15,93 @@ if ! [[ $shard =~ ^([1-9][0-9]*)/([1-9][0-9]*)$ ]] || ((BASH_REMATCH[1] > BASH_R
 fi
 k=${shard%/*} n=${shard#*/}
 
-# Tests append to this file if they cannot run on this machine. With CI=true, they also fail.
+source scripts/needs.sh
+
+# Estimates the default tests in some files from their source, because nothing is built yet.
+count_tests() { # pattern for the line after #[apply(test)], files...
+    grep --recursive --no-filename --after-context=1 '^#\[apply(test)' "${@:2}" | grep --count "$1" || true
+}
+all_in() { count_tests '^fn \|^#\[unless' "$@"; }
+conditional_in() { count_tests '^#\[unless' "$@"; }
+
+expected_skips=0 remedies=
+expect_skips() { # number of tests, how to get them
+    if (($1 == 0)); then return; fi
+    expected_skips=$((expected_skips + $1))
+    remedies+="${remedies:+, and }$2"
+}
+
+announce_partial_run() {
+    if ! $has_conda; then
+        local runnable=0
+        if $has_kafka; then runnable=$(all_in tests/it/delivery); fi
+        expect_skips $(($(all_in tests/it) - runnable)) "$get_conda"
+    else
+        if [ "$(id -u)" != 0 ]; then expect_skips "$(conditional_in tests/it/faults/disks.rs)" "run as root"; fi
+        if ! has "${OUTBOX_CHROMIUM:-chromium}" && ! { has apt-get && [ "$(id -u)" = 0 ]; }; then
+            expect_skips "$(conditional_in tests/it/monitoring/page.rs)" "install chromium"
+        fi
+        if ! has apt-get; then
+            expect_skips "$(conditional_in tests/it/monitoring/alerts.rs tests/it/faults/clock.rs)" "use Debian 12"
+        fi
+    fi
+    if ((expected_skips == 0)); then return; fi
+    echo "== PARTIAL RUN: it skips about $expected_skips server tests. To get them, $remedies."
+    if [ "${CI:-}" = true ]; then missing_others+=("every test to run, as CI=true asks: $remedies"); fi
+}
+
+need_servers() {
+    if [ -n "${ALL:-}" ]; then
+        need_program git git
+        $has_conda || missing_others+=("conda, for ALL=1: $get_conda")
+    fi
+    if $has_kafka; then need_program pgrep procps; fi
+    if $has_conda; then
+        need_program openssl openssl
+        need_program xz xz-utils
+    fi
+    need_postgres
+    local output
+    if $has_kafka && ! output=$(scripts/kafka.sh fetch 2>&1); then missing_others+=("Kafka: $output"); fi
+}
+
+has_conda=false has_kafka=false
+if scripts/install/conda-forge.sh available; then has_conda=true; fi
+if $has_conda || scripts/install/java.sh installed; then has_kafka=true; fi
+need_build
+need_linters
+if [ "${1:-}" != check ]; then
+    announce_partial_run
+    echo "== looking for the servers (downloaded on first use)"
+    need_servers
+fi
+report_needs "make ${1:-test}"
+
+# Tests append "NAME: REASON" to this file if they cannot run on this machine. With CI=true, they also fail.
 OUTBOX_SKIPPED=$(mktemp)
 export OUTBOX_SKIPPED
 failed=$(mktemp) # the names of the suites that failed
 folder=
+skip() { echo "$1: $2" >>"$OUTBOX_SKIPPED"; }
+
+# Prints each reason once, with the names of the first few tests.
+list_skipped() {
+    sort "$OUTBOX_SKIPPED" | awk -F ': ' '
+        { reason = substr($0, length($1) + 3) }
+        ++count[reason] <= 10 { names[reason] = names[reason] "\n    " $1 }
+        END {
+            for (reason in count) {
+                print "  " reason ":" names[reason]
+                if (count[reason] > 10) print "    and " count[reason] - 10 " more"
+            }
+        }'
+}
+
 finish() {
-    local status=$?
+    local status=$? server_tests
     if [ -s "$OUTBOX_SKIPPED" ]; then
         echo "== skipped:"
-        sort "$OUTBOX_SKIPPED"
+        list_skipped
         if [ "${CI:-}" = true ]; then status=1; fi
     fi
     if [ -s "$failed" ]; then
@@ -31,6 +109,9 @@ finish() {
         status=1
     fi
     echo "== $SECONDS s in all, $(wc -l <"$OUTBOX_SKIPPED") skipped"
+    if server_tests=$(grep --count '^[a-z_]*::' "$OUTBOX_SKIPPED"); then
+        echo "== PARTIAL RUN: it skipped $server_tests server tests. To get them, ${remedies:-provide what the list above names}."
+    fi
     rm -rf "$OUTBOX_SKIPPED" "$failed" "$folder"
     exit "$status"
 }
@@ -49,8 +130,6 @@ suite() { # name, budget in minutes, command...
 
 fetch() {
     for version in 14 15 16 17 18 18.4; do scripts/postgres.sh fetch "$version" >/dev/null || return; done
-    # If Kafka is unavailable, the tests that need it are skipped.
-    scripts/kafka.sh fetch >/dev/null || [ $? = 3 ]
 }
 
 # Downloads what only some tests need. Those tests repeat a download that has failed, and report it.
@@ -105,6 +184,10 @@ check() {
 
 torture() { env "$@" cargo test --quiet --test torture --features "$features"; }
 
+demo() {
+    DATABASE_URL='' KAFKA_BROKERS='' EVENTS=200 DEMO_PROGRAM=${CARGO_TARGET_DIR:-target}/debug/outbox-tailer scripts/demo.sh
+}
+
 # The checks that need no server and no clock, so they can use whatever processor time the other suites leave.
 in_spare_time() {
     renice -n 19 "$BASHPID" >/dev/null || true
@@ -116,22 +199,36 @@ in_spare_time() {
 }
 
 every_commit() {
-    { prefetch || true; } >/dev/null 2>&1 & # runs during the build
+    { $has_conda && prefetch || true; } >/dev/null 2>&1 & # runs during the build
     local fetching=$!
     suite "format" 1 cargo fmt --check
-    suite "dependencies" 1 scripts/dependencies.sh
-    suite "mutation patches apply" 1 git apply --check tests/sim/mutants/*.patch
+    if $has_conda || has cargo-deny; then
+        suite "dependencies" 1 scripts/dependencies.sh
+    else
+        skip "dependencies" "neither cargo-deny nor conda is installed"
+    fi
+    if has git; then
+        suite "mutation patches apply" 1 git apply --check tests/sim/mutants/*.patch
+    else
+        skip "mutation patches apply" "git is not installed"
+    fi
     # One build keeps all processors busy.
     suite "build" 6 cargo test --quiet --no-run --features "$features" --lib --bins --test={fuzz,compat,docker,torture,it}
     wait "$fetching" || true
-    suite "fetch servers" 3 fetch
+    if $has_conda; then suite "fetch servers" 3 fetch; fi
     if [ -s "$failed" ]; then exit; fi
     worker_without_servers
     # The torture mostly waits. The output of the other checks is printed in one piece.
     { output=$(in_spare_time 2>&1) && echo "$output"; } &
     local checking=$!
-    suite "torture" 4 torture KILLS=18 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1
-    suite "real servers" 15 cargo test --test it --features "$features"
+    if $has_conda; then
+        suite "torture" 4 torture KILLS=18 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1
+        suite "real servers" 15 cargo test --test it --features "$features"
+    else
+        skip "torture" "conda is not installed"
+        suite "real servers" 15 cargo test --quiet --test it --features "$features"
+        suite "demo" 2 demo
+    fi
     wait "$checking" || echo "lints and the core" >>"$failed"
 }
 

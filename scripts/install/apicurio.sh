@@ -14,7 +14,7 @@ case $#:${1:-} in
     1:fetch) fetch ;;
     2:run)
         fetch
-        exec "${JAVA_HOME:+$JAVA_HOME/bin/}java" -Xmx400m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 \
+        exec "$("$here/java.sh" home)/bin/java" -Xmx400m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 \
             -Dquarkus.http.host=127.0.0.1 "-Dquarkus.http.port=$2" -jar "$dir"/*-runner.jar
         ;;
     *) sed -n '4,5s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2 ;;

@@ -34,7 +34,7 @@ case ${1:-} in
         ;;
     java)
         fetch
-        exec "${JAVA_HOME:+$JAVA_HOME/bin/}java" -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -cp "$dev/avro-java/*" \
+        exec "$("$root/scripts/install/java.sh" home)/bin/java" -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -cp "$dev/avro-java/*" \
             "$root/tests/it/avro/ReadRecords.java" "${@:2}"
         ;;
     *) sed -n '4,7s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2 ;;

@@ -4,6 +4,8 @@
 #   debian.sh PROGRAM...        install the programs that are missing: chromium, ...
 #   debian.sh unpack PACKAGE    only unpack it, below .dev/ (or $OUTBOX_DEV_DIR): starts no service and needs no
 #                               root; the last line printed is its directory
+#   debian.sh unpack-with-dependencies PACKAGE PATTERN
+#                               also unpack its dependencies that are not installed, unless their names match PATTERN
 #
 # Exit codes: 1 failed, 2 usage error, 3 unavailable on this machine (not Debian, or not root).
 set -euo pipefail
@@ -11,35 +13,46 @@ set -euo pipefail
 die() { local code=$1; shift; echo "debian.sh: $*" >&2; exit "$code"; }
 [ $# -gt 0 ] || die 2 "no program was given"
 
+# Downloads $package into the current directory, and its missing dependencies if $except is set.
+download() { # options of apt-get
+    local apt=(apt-get --quiet --option APT::Sandbox::User=root "$@") plan packages=("$package")
+    if [ -n "$except" ]; then
+        plan=$("${apt[@]}" install --simulate --no-install-recommends "$package") || return
+        mapfile -t packages < <(awk -v except="$except" '$1 == "Inst" && $2 !~ except { print $2 }' <<<"$plan")
+    fi
+    "${apt[@]}" --quiet download "$package" "${packages[@]}"
+}
+
 unpack() {
-    local package=$1 dev out download own=()
+    local package=$1 except=${2:-} dev out own archive
     dev=$(realpath -m "${OUTBOX_DEV_DIR:-$(dirname "${BASH_SOURCE[0]}")/../../.dev}")
     out=$dev/debian/$package
     if [ ! -d "$out" ]; then
         command -v apt-get >/dev/null || die 3 "$package: this system is not Debian"
+        umask 022 # the servers run as a different user
         mkdir -p "$dev/debian"
         tmp=$(mktemp -d "$dev/debian/fetch.XXXXXX")
         trap 'rm -rf "$tmp"' EXIT
         cd "$tmp"
-        download=(apt-get --quiet --quiet --option APT::Sandbox::User=root)
         # The system's package lists might be missing or stale, and only root can update them.
-        if ! "${download[@]}" download "$package" >/dev/null 2>&1; then
+        if ! download >/dev/null 2>&1; then
+            rm -f ./*.deb
             mkdir -p lists/partial archives/partial
             own=(--option "Dir::State::Lists=$tmp/lists" --option "Dir::Cache=$tmp")
-            { "${download[@]}" "${own[@]}" update && "${download[@]}" "${own[@]}" download "$package"; } >&2 ||
-                die 3 "$package: apt-get cannot download it"
+            # This also fails if only an unrelated repository is unreachable.
+            apt-get --quiet --quiet --option APT::Sandbox::User=root "${own[@]}" update >&2 || true
+            download "${own[@]}" >&2 || die 3 "$package: apt-get cannot download it"
         fi
-        dpkg-deb --extract ./*.deb out
+        for archive in ./*.deb; do dpkg-deb --extract "$archive" out; done
         # If a concurrent call finished first, keep its result.
         mv -T out "$out" 2>/dev/null || [ -d "$out" ] || die 1 "cannot write $out"
     fi
     echo "$out"
 }
-if [ "$1" = unpack ]; then
-    [ $# -eq 2 ] || die 2 "unpack needs exactly one package"
-    unpack "$2"
-    exit
-fi
+case $1:$# in
+    unpack:2 | unpack-with-dependencies:3) unpack "${@:2}"; exit ;;
+    unpack*) die 2 "$1 got the wrong number of arguments" ;;
+esac
 
 missing=()
 for program in "$@"; do

@@ -43,11 +43,13 @@ exec 9>"$dir.lock"
 flock 9 # another process might be installing it
 if installed; then exit; fi
 
-command -v mvn >/dev/null || die 3 "$1 is unavailable: mvn is not installed"
+here=$(dirname "${BASH_SOURCE[0]}")
+java_home=$("$here/java.sh" home)
+mvn=$("$here/java.sh" mvn)
 tmp=$(mktemp -d "$dir.XXXXXX")
 trap 'rm -rf "$tmp"' EXIT
 echo "$pom" >"$tmp/pom.xml"
-mvn -q -B -Dstyle.color=never -f "$tmp/pom.xml" -DoutputDirectory="$tmp/out" \
+JAVA_HOME=$java_home "$mvn" -q -B -Dstyle.color=never -f "$tmp/pom.xml" -DoutputDirectory="$tmp/out" \
   "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:${goal[0]}" "${goal[@]:1}" </dev/null >"$tmp/log" 2>&1 ||
   die 3 "$1 is unavailable: Maven could not fetch it: $(sed -n '/ERROR/{s/^.*\[ERROR\] *//p;q}' "$tmp/log" | cut -c 1-300)"
 # PostgreSQL's jar only wraps another archive.

@@ -2,6 +2,7 @@
 
 pub mod check;
 pub mod existing_rows;
+mod fresh_machine;
 pub mod hazards;
 pub mod init;
 pub mod inputs;
