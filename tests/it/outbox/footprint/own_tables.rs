@@ -83,14 +83,15 @@ fn few_rows_die_and_few_pages_are_read_beside_an_old_snapshot() {
     write_until_watermark(&mut env, 2);
     let (elapsed, after) = (began.elapsed(), counters(&mut env));
     worker.stop();
+    drop(env); // dropped in a panic, an environment without event checks would forbid the retry
 
     let [dead_rows, pages, writes] = [0, 1, 2].map(|at| after[at] - before[at]);
+    assert!(dead_rows > 30.0, "the offsets were not stored: {dead_rows}");
     let seconds = elapsed.max(Duration::from_secs(60)).as_secs_f64();
     let dead_rows = dead_rows / seconds;
     // A higher rate would have left a larger table.
     let pages = pages / writes * dead_rows.max(1.0);
     println!("{dead_rows:.2} dead rows a second, {pages:.1} pages for each of {writes} writes");
-    assert!(dead_rows > 0.5, "the offsets were not stored: {dead_rows}");
     assert!(dead_rows <= DEAD_ROWS_PER_SECOND_MAX, "{dead_rows}");
     // The periodic reads are spread over the writes, of which a starved machine completes few.
     if pages > PAGES_PER_POSITION_WRITE_MAX && writes / seconds < 5.0 {

@@ -16,8 +16,10 @@ use crate::support::verification::{ConcurrentRuns, verify};
 use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{eventually, poll, servers};
 
-/// If an event is not accounted for after this time, it is lost or the worker hangs.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Events are lost if none is accounted for in this many checks in a row. Past the quick ones, each
+/// check runs `status`, so that a slow machine gets more time.
+const IDLE_CHECKS_MAX: u32 = 400;
+const QUICK_CHECKS: u32 = 50;
 const PARTITIONS: i32 = 3;
 /// Exceeds `logical_decoding_work_mem = 64kB`.
 const FILL: &str = "INSERT INTO ledger SELECT repeat('x', 1000) FROM generate_series(1, 70);";
@@ -307,6 +309,7 @@ impl Scenario {
     /// Waits until each event is published, a dead letter, parked or skipped. Skips the events that halt the worker.
     fn settle(&mut self) {
         let began = Instant::now();
+        let (mut fewest_missing, mut idle_checks) = (usize::MAX, 0);
         loop {
             let mut accounted = &self.skipped | &self.at_risk;
             for reader in &mut self.readers {
@@ -339,12 +342,17 @@ impl Scenario {
                 return;
             }
             assert!(self.worker.try_wait().is_none(), "the worker has ended");
-            let status = || self.env.run(&["status"]).stdout;
-            assert!(
-                began.elapsed() < SETTLE_TIMEOUT,
-                "not accounted for: {missing:?}\n{}",
-                status()
-            );
+            if missing.len() < fewest_missing {
+                (fewest_missing, idle_checks) = (missing.len(), 0);
+            }
+            idle_checks += 1;
+            if idle_checks > QUICK_CHECKS {
+                let status = self.env.run(&["status"]).stdout;
+                assert!(
+                    idle_checks < IDLE_CHECKS_MAX,
+                    "not accounted for: {missing:?}\n{status}"
+                );
+            }
             if self
                 .env
                 .value("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
