@@ -299,7 +299,7 @@ transforms.outbox.route.topic.replacement={topic}
     fn java_producer(&self) -> Command {
         let fetched = self.site.connect.as_ref();
         let fetched = fetched.expect("it is planned only if Kafka Connect is available");
-        let mut command = Command::new("java");
+        let mut command = servers::jdk("java");
         command
             // The optimizing compiler would take CPU time from the short rounds.
             .args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp"])

@@ -2,15 +2,15 @@
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 
-use crate::support::servers::ROOT;
+use crate::support::servers::{self, ROOT};
 
 pub struct RequestCounter(Child);
 
 impl RequestCounter {
     pub fn attach(broker_pids: impl Iterator<Item = i32>) -> Self {
-        let mut java = Command::new("java");
+        let mut java = servers::jdk("java");
         java.args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"])
             .arg(Path::new(ROOT).join("tests/bench/ProduceRequests.java"))
             .args(broker_pids.map(|pid| pid.to_string()))

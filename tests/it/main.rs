@@ -115,6 +115,9 @@ impl Test {
     }
 }
 
+/// The tests of each group share a broker while any of them runs, so they are not spread out.
+const GROUPS_WITH_A_BROKER: [&str; 2] = ["security::acls::", "security::logins::"];
+
 fn main() {
     delivery::consumers::consume_if_asked();
     support::panics::install_hook();
@@ -130,10 +133,14 @@ fn main() {
         (None, None) => !test.before_release,
     };
     let missing = support::servers::missing();
+    let no_conda = support::servers::no_conda();
     // Tests that share a precondition function evaluate it once.
     let mut asked = HashMap::new();
     let mut obstacle = |test: &Test| {
-        missing.clone().or_else(|| {
+        // The default `delivery` tests need only Kafka and one PostgreSQL of any version.
+        let needs_conda = test.before_release || !test.module.starts_with("it::delivery::");
+        let no_conda = no_conda.clone().filter(|_| needs_conda);
+        no_conda.or(missing.clone()).or_else(|| {
             let (name, missing) = test.unless.filter(|_| !arguments.list)?;
             asked.entry(name).or_insert_with(missing).clone()
         })
@@ -149,9 +156,12 @@ fn main() {
     // A fixed shuffle spreads out the CPU-heavy groups. The longest test starts first.
     trials.sort_by_cached_key(|trial| {
         let mut hasher = DefaultHasher::new();
-        trial.name().hash(&mut hasher);
+        let is_its = |group: &&str| trial.name().starts_with(group);
+        let group = GROUPS_WITH_A_BROKER.into_iter().find(is_its);
+        group.unwrap_or(trial.name()).hash(&mut hasher);
         (!trial.name().starts_with("manual::"), hasher.finish())
     });
+    let processor_time = support::processor_time::ProcessorTime::start();
     let beside_others = libtest_mimic::run(&arguments, trials);
     let late = std::mem::take(&mut *TIMED_OUT.lock().unwrap());
     let alone = (!late.is_empty()).then(|| {
@@ -165,8 +175,11 @@ fn main() {
             late.into_iter().map(|test| trial(test, false)).collect(),
         )
     });
+    if !DURATIONS.lock().unwrap().is_empty() {
+        processor_time.print();
+        print_slowest();
+    }
     support::servers::stop_shared();
-    print_slowest();
     if [&beside_others]
         .into_iter()
         .chain(&alone)
@@ -175,7 +188,8 @@ fn main() {
         support::panics::print_summary();
     }
     beside_others.exit_if_failed();
-    if is_default_run && missing.is_none() && !arguments.list && arguments.skip.is_empty() {
+    let is_complete = is_default_run && missing.is_none() && no_conda.is_none();
+    if is_complete && !arguments.list && arguments.skip.is_empty() {
         support::worker::assert_every_command_ran();
     }
     alone.unwrap_or(beside_others).exit();
@@ -200,6 +214,7 @@ fn trial(test: &'static Test, is_parallel: bool) -> Trial {
         let began = Instant::now();
         support::timeouts::take_timed_out(); // clears the flag of the previous test
         let output = catch_unwind(test.run);
+        support::servers::end_lease();
         DURATIONS
             .lock()
             .unwrap()

@@ -411,7 +411,7 @@ macro_rules! scenarios {
             #[apply(test)]
             $(#[$when])?
             fn $test() {
-                $scenario(&server("18"));
+                $scenario(&server(&crate::support::servers::DEFAULT_VERSION));
             }
         )*
 

@@ -66,7 +66,10 @@ impl ManualEnv {
         fs::write(folder.join("etc/kafka"), "S3cr3t\n").unwrap();
         fs::create_dir_all(folder.join("bin")).unwrap();
         for tool in ["topics", "acls", "configs", "console-consumer"] {
-            let script = format!("#!/bin/sh\nexec {ROOT}/scripts/kafka.sh tool {tool} \"$@\"\n");
+            let script = format!(
+                "#!/bin/sh\nJAVA_HOME='{}' exec {ROOT}/scripts/kafka.sh tool {tool} \"$@\"\n",
+                *servers::JAVA_HOME
+            );
             let program = folder.join(format!("bin/kafka-{tool}.sh"));
             fs::write(&program, script).unwrap();
             fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();

@@ -1242,7 +1242,7 @@ impl Debezium {
         let worker = folder.join("connect.properties");
         std::fs::write(&worker, settings).unwrap();
         let log = std::fs::File::create(folder.join("connect.log")).unwrap();
-        let child = Command::new("java")
+        let child = servers::jdk("java")
             .args([
                 "-Xms64m",
                 "-Xmx512m",

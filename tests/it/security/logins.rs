@@ -46,7 +46,7 @@ fn format_log_dir(folder: &Path) -> String {
         .last()
         .unwrap()
         .to_owned();
-    let created = Command::new("java")
+    let created = servers::jdk("java")
         .args([
             "-cp",
             &format!("{libraries}/*"),
@@ -248,7 +248,7 @@ fn the_suggested_command_converts_a_java_keystore() {
     let mut env = TestEnv::new();
     let store = servers::folder("keystore").join("client.jks");
     let create = "-genkeypair -storetype JKS -keyalg RSA -dname CN=tailer -storepass S3cr3t -keypass S3cr3t -keystore";
-    servers::run(Command::new("keytool").args(create.split(' ')).arg(&store));
+    servers::run(servers::jdk("keytool").args(create.split(' ')).arg(&store));
     let mut init_with = |store: &str| {
         env.configure(set().properties(format!(
             "'security.protocol' = 'SSL'\n'ssl.keystore.location' = '{store}'\n'ssl.keystore.password' = 'S3cr3t'"
@@ -265,7 +265,12 @@ fn the_suggested_command_converts_a_java_keystore() {
         "{} -srcstorepass S3cr3t -deststorepass S3cr3t",
         convert.unwrap()
     );
-    servers::run(Command::new("sh").args(["-c", &convert]));
+    let path = format!("{}/bin", *servers::JAVA_HOME);
+    servers::run(
+        Command::new("/bin/sh")
+            .args(["-c", &convert])
+            .env("PATH", path),
+    );
     // The client starts now, and finds that this broker has no TLS.
     let converted = init_with(&format!("{}.p12", store.display()));
     assert_eq!(converted.code, Some(4), "{converted:#?}");

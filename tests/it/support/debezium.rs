@@ -66,7 +66,7 @@ rootLogger.appenderRef.out.ref=out
         std::fs::write(self.worker_file(), worker).unwrap();
         let logging = folder.join("log4j2.properties");
         std::fs::write(&logging, logs).unwrap();
-        let mut command = Command::new("java");
+        let mut command = servers::jdk("java");
         command
             .args(self.java)
             .arg(format!("-Dlog4j2.configurationFile={}", logging.display()))

@@ -7,6 +7,7 @@ pub mod kafka_proxy;
 pub mod oracle;
 pub mod panics;
 pub mod poller;
+pub mod processor_time;
 pub mod proxy;
 pub mod registry;
 pub mod released;
@@ -33,12 +34,15 @@ pub fn eventually<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T 
 pub fn within<T>(limit: Duration, what: &str, condition: &mut dyn FnMut() -> Option<T>) -> T {
     let began = Instant::now();
     loop {
+        let check = Instant::now();
         if let Some(value) = condition() {
             return value;
         }
         if began.elapsed() >= limit {
             timeouts::fail_timed_out(&format!("timed out after {limit:?} waiting until: {what}"));
         }
+        // A check that starts a program or a client must leave the processors to what it waits for.
+        std::thread::sleep((check.elapsed() * 2).min(Duration::from_secs(1)));
         poll(began);
     }
 }

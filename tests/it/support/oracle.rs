@@ -2,7 +2,7 @@
 //! events.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use rdkafka::admin::{
@@ -113,13 +113,7 @@ impl Topic {
                 |made| matches!(made, Ok(_) | Err((_, RDKafkaErrorCode::TopicAlreadyExists)));
             made.into_iter().all(is_there).then_some(())
         });
-        let consumer: BaseConsumer = consumer(brokers);
-        let is_known = |name: &String| {
-            let metadata = consumer
-                .fetch_metadata(Some(name), Duration::from_secs(5))
-                .ok()?;
-            (metadata.topics()[0].partitions().len() == partitions as usize).then_some(())
-        };
+        let is_known = |name: &str| (partition_count(&admin, name)? == partitions).then_some(());
         names
             .iter()
             .for_each(|name| super::eventually("the topic is known", || is_known(name)));
@@ -142,11 +136,7 @@ impl Topic {
             .for_each(|result| drop(result.unwrap()));
         (self.partitions, self.counter) = (partitions, Mutex::default());
         super::eventually("the topic has grown", || {
-            let consumer: BaseConsumer = consumer(&self.brokers);
-            let metadata = consumer
-                .fetch_metadata(Some(&self.name), Duration::from_secs(5))
-                .ok()?;
-            (metadata.topics()[0].partitions().len() == partitions as usize).then_some(())
+            (partition_count(&admin(&self.brokers), &self.name)? == partitions).then_some(())
         });
     }
 
@@ -160,13 +150,7 @@ impl Topic {
     }
 
     pub fn exists(&self) -> bool {
-        let consumer: BaseConsumer = consumer(&self.brokers);
-        let metadata = consumer.fetch_metadata(Some(&self.name), Duration::from_secs(5));
-        metadata.is_ok_and(|m| {
-            m.topics()
-                .iter()
-                .any(|t| t.name() == self.name && !t.partitions().is_empty())
-        })
+        partition_count(&admin(&self.brokers), &self.name).is_some_and(|count| count > 0)
     }
 
     /// Returns the end offset of each partition.
@@ -438,11 +422,38 @@ fn settings(brokers: &str) -> ClientConfig {
     config
 }
 
-fn admin(brokers: &str) -> AdminClient<DefaultClientContext> {
-    ClientConfig::new()
-        .set("bootstrap.servers", brokers)
-        .create()
-        .unwrap()
+type Admin = AdminClient<DefaultClientContext>;
+
+/// Returns an admin client. Only that of the shared broker is kept, because tests stop the others.
+fn admin(brokers: &str) -> Arc<Admin> {
+    static SHARED: OnceLock<Arc<Admin>> = OnceLock::new();
+    let create = || {
+        let mut config = ClientConfig::new();
+        config
+            .set("bootstrap.servers", brokers)
+            .set("allow.auto.create.topics", "false");
+        Arc::new(config.create().unwrap())
+    };
+    if super::servers::is_shared(brokers) {
+        Arc::clone(SHARED.get_or_init(create))
+    } else {
+        create()
+    }
+}
+
+/// Returns the number of a topic's partitions, or `None` if Kafka does not respond.
+fn partition_count(admin: &Admin, topic: &str) -> Option<i32> {
+    let metadata = admin
+        .inner()
+        .fetch_metadata(Some(topic), Duration::from_secs(5))
+        .ok()?;
+    metadata
+        .topics()
+        .first()?
+        .partitions()
+        .len()
+        .try_into()
+        .ok()
 }
 
 /// Blocks on one future.

@@ -1,11 +1,12 @@
 //! Real servers, started by the project's own scripts.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, OnceLock};
 
 use postgres::{Client, NoTls};
 use tokio::net::TcpSocket;
@@ -59,7 +60,23 @@ pub fn run(command: &mut Command) -> String {
 
 /// Returns why the servers cannot run on this machine, or `None` if they can.
 pub fn missing() -> Option<String> {
-    unavailable("postgres.sh", &["fetch", "18"]).or_else(|| unavailable("kafka.sh", &["fetch"]))
+    unavailable("postgres.sh", &["default"]).or_else(|| unavailable("kafka.sh", &["fetch"]))
+}
+
+/// Without conda, the only PostgreSQL is the system's, and most tools are unavailable.
+pub fn no_conda() -> Option<String> {
+    unavailable("install/conda-forge.sh", &["available"]).map(|_| "conda is not installed".into())
+}
+
+/// The version of PostgreSQL for the tests that name none: 18, or without conda the system's.
+pub static DEFAULT_VERSION: LazyLock<String> =
+    LazyLock::new(|| run_script("postgres.sh", &["default"]));
+
+pub static JAVA_HOME: LazyLock<String> = LazyLock::new(|| run_script("install/java.sh", &["home"]));
+
+/// Returns a command that runs a program of the JDK, such as `java` or `keytool`.
+pub fn jdk(program: &str) -> Command {
+    Command::new(format!("{}/bin/{program}", *JAVA_HOME))
 }
 
 /// Runs a script that installs something, and returns the reason if it fails.
@@ -149,7 +166,7 @@ pub struct Postgres {
 
 impl Postgres {
     pub fn start(settings: &[&str]) -> Self {
-        Self::start_version("18", settings)
+        Self::start_version(&DEFAULT_VERSION, settings)
     }
 
     pub fn start_version(version: &str, settings: &[&str]) -> Self {
@@ -349,9 +366,35 @@ impl Postgres {
         })
     }
 
-    /// Returns the `bin` directory of PostgreSQL 18.
+    /// Returns the `bin` directory of the default version.
     pub fn programs() -> PathBuf {
-        programs_of("18")
+        programs_of(&DEFAULT_VERSION)
+    }
+
+    pub fn create_database(&self, name: &str) {
+        // The default strategy writes the whole template to the WAL. Version 14 always copies files.
+        let strategy = match self.version.as_str() {
+            "14" => "",
+            _ => "STRATEGY FILE_COPY",
+        };
+        let create = format!("CREATE DATABASE {name} {strategy}");
+        self.connect("postgres").batch_execute(&create).unwrap();
+    }
+
+    /// Drops the databases of earlier tests, with their sessions and slots.
+    fn drop_databases(&self) -> Result<(), postgres::Error> {
+        let mut client = Client::connect(&self.url("postgres"), NoTls)?;
+        let statements = "SELECT format('DROP DATABASE %I WITH (FORCE)', datname)
+                          FROM pg_database WHERE NOT datistemplate AND datname <> 'postgres'";
+        for row in client.query(statements, &[])? {
+            client.batch_execute(row.get(0))?;
+        }
+        Ok(())
+    }
+
+    fn pid(&self) -> Option<i32> {
+        let file = std::fs::read_to_string(self.data.join("postmaster.pid")).ok()?;
+        file.lines().next()?.parse().ok()
     }
 
     pub fn log(&self) -> String {
@@ -580,45 +623,58 @@ impl Drop for Kafka {
     }
 }
 
-type Shared<T> = LazyLock<Mutex<Option<Arc<T>>>>;
+static KAFKA: Mutex<Option<Arc<Kafka>>> = Mutex::new(None);
 
-static POSTGRES: Shared<Postgres> = LazyLock::new(|| Mutex::new(None));
-static KAFKA: Shared<Kafka> = LazyLock::new(|| Mutex::new(None));
+/// The servers that tests lease. One is free if only this list refers to it.
+static POSTGRES: Mutex<Vec<Arc<Postgres>>> = Mutex::new(Vec::new());
 
-/// Returns the server shared by all tests that do not stop or reconfigure it. Each test has its own
-/// database.
-pub fn shared_postgres() -> Arc<Postgres> {
-    let mut shared = POSTGRES
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner);
-    let server = shared.get_or_insert_with(|| {
-        let settings = [
-            "max_replication_slots=100",
-            "max_wal_senders=100",
-            "max_prepared_transactions=10",
-            "autovacuum=off",
-        ];
-        Arc::new(Postgres::start(&settings))
-    });
-    Arc::clone(server)
+thread_local! {
+    static LEASE: RefCell<Option<Arc<Postgres>>> = const { RefCell::new(None) };
 }
 
-static SHORT_TRANSACTIONS: Shared<Postgres> = LazyLock::new(|| Mutex::new(None));
+/// Returns a server that this thread has to itself until its test ends, so that it neither decodes
+/// the WAL of other tests nor waits for their transactions. Later tests reuse the server, so it
+/// must not be stopped or reconfigured.
+pub fn shared_postgres() -> Arc<Postgres> {
+    LEASE.with_borrow_mut(|lease| Arc::clone(lease.get_or_insert_with(lease_postgres)))
+}
 
-/// Returns a second shared server, for tests that wait for all older transactions to end. Tests on
-/// it must not keep a transaction open for long.
 pub fn short_transaction_postgres() -> Arc<Postgres> {
-    let mut shared = SHORT_TRANSACTIONS
+    shared_postgres()
+}
+
+pub fn end_lease() {
+    LEASE.take();
+}
+
+fn lease_postgres() -> Arc<Postgres> {
+    let all = || POSTGRES.lock().unwrap();
+    let free = all().iter().find(|it| Arc::strong_count(it) == 1).cloned();
+    if let Some(server) = free {
+        if server.drop_databases().is_ok() {
+            return server;
+        }
+        // A test has left a prepared transaction or an active slot behind.
+        all().retain(|other| !Arc::ptr_eq(other, &server));
+    }
+    let server = Arc::new(Postgres::start(&[
+        "max_replication_slots=100",
+        "max_wal_senders=100",
+        "max_prepared_transactions=10",
+        "autovacuum=off",
+    ]));
+    all().push(Arc::clone(&server));
+    server
+}
+
+/// Returns the process ids of the shared broker, and of the servers that tests lease.
+pub fn shared_pids() -> (Option<i32>, Vec<i32>) {
+    let broker = KAFKA
         .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner);
-    let start = || {
-        Arc::new(Postgres::start(&[
-            "max_replication_slots=100",
-            "max_wal_senders=100",
-            "autovacuum=off",
-        ]))
-    };
-    Arc::clone(shared.get_or_insert_with(start))
+        .ok()
+        .and_then(|it| it.as_deref().map(Kafka::pid));
+    let servers = POSTGRES.lock().unwrap();
+    (broker, servers.iter().filter_map(|it| it.pid()).collect())
 }
 
 /// Returns the broker shared by all tests that do not stop it. Each test has its own topic.
@@ -629,13 +685,11 @@ pub fn shared_kafka() -> Arc<Kafka> {
     Arc::clone(shared.get_or_insert_with(|| Arc::new(kafka_with_proxies())))
 }
 
-pub fn is_shared(kafka: &Arc<Kafka>) -> bool {
-    let shared = KAFKA
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner);
-    shared
-        .as_ref()
-        .is_some_and(|shared| Arc::ptr_eq(shared, kafka))
+/// The address of the shared broker, once it runs.
+static SHARED_BROKERS: OnceLock<String> = OnceLock::new();
+
+pub fn is_shared(brokers: &str) -> bool {
+    SHARED_BROKERS.get().is_some_and(|shared| shared == brokers)
 }
 
 /// Returns the shared broker and a dedicated proxy in front of one of its listeners.
@@ -674,7 +728,9 @@ fn kafka_with_proxies() -> Kafka {
             .push(Proxy::start_on(proxy, listener));
     }
     let all: Vec<&str> = properties.iter().chain(&more).map(String::as_str).collect();
-    Kafka::start_in(vec![SHARED], &all)
+    let kafka = Kafka::start_in(vec![SHARED], &all);
+    SHARED_BROKERS.get_or_init(|| kafka.brokers());
+    kafka
 }
 
 /// A running Apicurio Registry.
@@ -729,8 +785,8 @@ pub fn shared_apicurio() -> SocketAddr {
 
 pub fn stop_shared() {
     drop(APICURIO.lock().map(|mut shared| shared.take()));
-    drop(POSTGRES.lock().map(|mut shared| shared.take()));
-    drop(SHORT_TRANSACTIONS.lock().map(|mut shared| shared.take()));
+    end_lease();
+    POSTGRES.lock().unwrap().clear();
     drop(KAFKA.lock().map(|mut shared| shared.take()));
     let templates = TEMPLATES.lock().map(|mut all| std::mem::take(&mut *all));
     for data in templates.unwrap_or_default().values() {

@@ -10,10 +10,11 @@ use std::io::Write as _;
 /// With `CI=true`, where every test must run.
 pub fn skip(test: &str, reason: &str) {
     let line = format!("{test}: {}\n", reason.replace('\n', " "));
-    eprint!("skipped {line}");
     if let Some(path) = std::env::var_os("OUTBOX_SKIPPED") {
         let file = OpenOptions::new().append(true).create(true).open(path);
         file.unwrap().write_all(line.as_bytes()).unwrap();
+    } else {
+        eprint!("skipped {line}");
     }
     let is_ci = std::env::var_os("CI").is_some_and(|value| value == "true");
     assert!(!is_ci, "{test} must run with CI=true: {reason}");

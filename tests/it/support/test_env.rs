@@ -126,10 +126,7 @@ impl TestEnv {
         topic_settings: &[(&str, &str)],
     ) -> Self {
         let name = unique();
-        postgres
-            .connect("postgres")
-            .batch_execute(&format!("CREATE DATABASE {name}"))
-            .unwrap();
+        postgres.create_database(&name);
         let topic = Topic::create(&kafka.brokers(), &name, 6, topic_settings);
         let mut client = postgres.connect(&name);
         client.batch_execute(tables).unwrap();
@@ -247,8 +244,7 @@ impl TestEnv {
     }
 
     pub fn init_with(&mut self, arguments: &[&str]) {
-        // Creating a slot waits for all older transactions on the server, including those of other
-        // tests.
+        // Creating a slot waits for all older transactions on the server.
         self.run_ok(&[&["init", "--wait", "100"], arguments].concat());
         self.create_observer();
     }
@@ -459,7 +455,7 @@ impl TestEnv {
         let before = self.inventory_ignoring_progress(streams);
         let ended = self.run_retrying_timeouts(&[&["--log", "error"], arguments].concat());
         assert_eq!(ended.code, Some(2), "{arguments:?}: {ended:#?}");
-        // Creating a slot waits for the transactions of other tests on the same server, and prints a note if that is slow.
+        // Creating a slot waits for older transactions, and prints a note if that is slow.
         let errors = ended
             .stderr
             .lines()
@@ -816,7 +812,7 @@ impl Drop for TestEnv {
             ));
         }
         // Hundreds of tests share one broker, and each partition uses some of its memory.
-        if servers::is_shared(&self.kafka) {
+        if servers::is_shared(&self.kafka.brokers()) {
             self.topic.delete();
         }
         if let Err(found) = verdict

@@ -7,6 +7,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -87,8 +88,16 @@ pub fn with_program<T>(program: OsString, scenario: impl FnOnce() -> T) -> T {
     scenario()
 }
 
+static STARTS: AtomicU32 = AtomicU32::new(0);
+
+/// Returns how often the tests have started the program.
+pub fn starts() -> u32 {
+    STARTS.load(Ordering::Relaxed)
+}
+
 /// Returns the program to test. The benchmark substitutes a release build.
 fn command() -> Command {
+    STARTS.fetch_add(1, Ordering::Relaxed);
     let other = OTHER_PROGRAM.with_borrow(Clone::clone);
     let other = other.or_else(|| std::env::var_os("OUTBOX_TAILER_PROGRAM"));
     Command::new(other.unwrap_or_else(|| PROGRAM.into()))
