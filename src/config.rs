@@ -10,6 +10,7 @@ mod layers;
 mod lines;
 mod logs;
 mod memory;
+mod misplaced;
 mod outbox;
 mod patterns;
 mod postgres;
@@ -363,7 +364,7 @@ pub fn parse(
         } else {
             &source_name
         };
-        let error = validation::key_error(origin, &e);
+        let error = validation::key_error(origin, &e, misplaced::hint);
         match invalid_outbox.filter(|_| key.starts_with("outbox")) {
             Some(index) => lines.at_outbox(index, error),
             None => lines.at_key(error),
@@ -443,6 +444,25 @@ pub(crate) mod tests {
         let variable = [("OUTBOX_TAILER_WORKER_WINDOW_EVENTS", "0")];
         let text = error_of(&format!("{BASE}[worker]\nwindow_events = 5"), &variable);
         assert!(!text.contains("line"), "{text}");
+    }
+
+    #[test]
+    fn a_shell_variable_in_the_file_leads_to_the_variable_of_its_key() {
+        let url = "postgres://u:p@localhost/db";
+        for (file, variable) in [
+            (BASE.replace(url, "${DATABASE_URL}"), "POSTGRES_URL"),
+            (BASE.replace(url, "$DATABASE_URL"), "POSTGRES_URL"),
+            (BASE.replace("localhost", "${HOST}"), "POSTGRES_URL"),
+            (BASE.replace("b:9092", "${BROKERS}"), "KAFKA_BROKERS"),
+            (format!("{BASE}producers = '${{N}}'"), "KAFKA_PRODUCERS"),
+        ] {
+            let steps = with(&file, &[]).unwrap_err().diagnostic().steps();
+            let expected = format!("set OUTBOX_TAILER_{variable} instead");
+            assert!(steps[0].text().contains(&expected), "{steps:?}");
+        }
+        let unexpanded = [("OUTBOX_TAILER_POSTGRES_URL", "${DATABASE_URL}")];
+        assert!(error_of(BASE, &unexpanded).contains("unexpanded variable"));
+        assert!(with(&BASE.replace(":p@", ":${p}@"), &[]).is_ok());
     }
 
     #[test]

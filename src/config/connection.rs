@@ -373,6 +373,10 @@ pub(super) fn split(text: &str) -> Result<ParsedConnectionString> {
         "the connection string starts with a quote",
         "remove the surrounding quotes",
     )?;
+    reject_if(
+        text.starts_with('$'),
+        "the connection string is an unexpanded variable",
+    )?;
     let jdbc = text
         .get(..5)
         .is_some_and(|start| start.eq_ignore_ascii_case("jdbc:"));

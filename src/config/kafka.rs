@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
+use super::misplaced::move_hint;
 use super::secret::{Secret, SecretCommand, TokenProvider, TokenSource, if_empty, read_secret};
 use super::text::check_size;
 use super::validation::{
@@ -32,6 +33,7 @@ type Properties = BTreeMap<String, String>;
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KafkaConfig {
+    #[serde(deserialize_with = "comma_separated")]
     pub brokers: String,
     delivery: Delivery,
     #[serde(default)]
@@ -100,6 +102,20 @@ fn brokers_default() -> i32 {
     -1
 }
 
+/// Deserializes the brokers' addresses into librdkafka's format.
+fn comma_separated<'de, D: serde::Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected a string or a list of strings")]
+    enum Addresses {
+        Text(String),
+        List(Vec<String>),
+    }
+    Ok(match Addresses::deserialize(from)? {
+        Addresses::Text(text) => text,
+        Addresses::List(list) => list.join(","),
+    })
+}
+
 /// Deserializes Kafka settings, whose values are all text to Kafka.
 fn scalars<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Properties, D::Error> {
     let text = |(name, value)| match value {
@@ -162,7 +178,9 @@ impl KafkaConfig {
 
     pub(super) fn validate(mut self) -> Result<Self> {
         reject_with_hint(
-            self.brokers.trim().is_empty(),
+            self.brokers
+                .split(',')
+                .all(|broker| broker.trim().is_empty()),
             "kafka.brokers is missing",
             "set it in the configuration file, in OUTBOX_TAILER_KAFKA_BROKERS or with --brokers",
         )?;
@@ -334,6 +352,12 @@ fn canonical(given: Properties) -> Result<Properties> {
                 _ => "",
             },
         )?;
+        if let Some(hint) = move_hint(&name) {
+            return Err(usage_error(
+                format!("{name} is not a librdkafka property"),
+                hint,
+            ));
+        }
         let name = match &*name {
             "compression.codec" => "compression.type",
             "max.in.flight" => IN_FLIGHT,
@@ -406,6 +430,21 @@ mod tests {
                 message.contains("ordering; use kafka.brokers; correct line"),
                 "{message}"
             );
+        }
+    }
+
+    #[test]
+    fn brokers_may_be_a_list() {
+        let file = |list| BASE.replace("'b:9092'", list);
+        let config = with(&file("['a:1', 'b:2']"), &[]).unwrap();
+        assert_eq!(config.kafka.brokers, "a:1,b:2");
+        for (list, expected) in [
+            ("[]", "is missing"),
+            ("['', '']", "is missing"),
+            ("['a:b']", "not a valid list"),
+            ("[9092]", "a list of strings"),
+        ] {
+            assert!(error_of(&file(list), &[]).contains(expected), "{list}");
         }
     }
 

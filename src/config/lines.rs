@@ -1,10 +1,12 @@
 //! Points a configuration error to its line in the file.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use toml::Table;
 use toml::de::DeTable;
 
+use super::layers::{env_name, variables};
 use crate::error::Error;
 
 /// Where the file sets the values that are in effect.
@@ -17,6 +19,8 @@ pub(super) struct Lines {
     keys: Vec<(String, String, usize)>,
     /// The first line of each `[[outbox]]` section.
     outboxes: Vec<usize>,
+    /// For each line whose value looks like `${NAME}` or `$NAME`, the variable that does set its key.
+    unexpanded: BTreeMap<usize, String>,
 }
 
 impl Lines {
@@ -48,6 +52,12 @@ impl Lines {
                 if value(&own) == value(merged) {
                     let line = line_at(key.span().start);
                     lines.keys.push((section.to_owned(), name.to_owned(), line));
+                    if let Some(toml::Value::String(text)) = value(&own)
+                        && (text.starts_with('$') || text.contains("${"))
+                        && variables().iter().any(|(key, _)| *key == (section, name))
+                    {
+                        lines.unexpanded.insert(line, env_name((section, name)));
+                    }
                 }
             }
         }
@@ -55,7 +65,7 @@ impl Lines {
     }
 
     /// Adds the line of the first key that the error names.
-    pub(super) fn at_key(&self, error: Error) -> Error {
+    pub(super) fn at_key(&self, mut error: Error) -> Error {
         let cause = error.cause();
         let is_in_key = |c: char| c.is_alphanumeric() || "_-.".contains(c);
         let words = Vec::from_iter(cause.split(|c| !is_in_key(c)));
@@ -70,10 +80,17 @@ impl Lines {
             let unknown = format!("{}: unknown field `{name}`", self.file);
             cause.starts_with(&unknown).then_some(line)
         });
-        match named.min().map(|(_, line)| line).or(unknown_section) {
-            Some(line) => error.with_hint(format!("correct line {line} of {}", self.file)),
-            None => error,
+        let Some(line) = named.min().map(|(_, line)| line).or(unknown_section) else {
+            return error;
+        };
+        if let Some(variable) = self.unexpanded.get(line) {
+            let hint =
+                format!("set {variable} instead, because variables in the file are not expanded");
+            error = Error::usage(&cause)
+                .with_hint(hint)
+                .with_steps(error.diagnostic().steps());
         }
+        error.with_hint(format!("correct line {line} of {}", self.file))
     }
 
     /// Adds the line of the `[[outbox]]` section with this index.

@@ -118,8 +118,13 @@ pub(super) fn key_of(error: &toml::de::Error) -> String {
     key.unwrap_or_default().trim_end_matches('`').to_owned()
 }
 
-/// Reports an unknown key or an invalid value in the layer `origin`.
-pub(super) fn key_error(origin: &str, error: &toml::de::Error) -> Error {
+/// Reports an unknown key or an invalid value in the layer `origin`. `misplaced` takes a section and a
+/// key that it does not have, and says where that key belongs.
+pub(super) fn key_error(
+    origin: &str,
+    error: &toml::de::Error,
+    misplaced: fn(&str, &str) -> Option<String>,
+) -> Error {
     let key = key_of(error);
     let line = error.message().trim().replace('\n', " ");
     let report = |problem: &str, hint: &str| match &*key {
@@ -133,11 +138,12 @@ pub(super) fn key_error(origin: &str, error: &toml::de::Error) -> Error {
     } else if let [kind, unknown, rest @ ..] = &pieces[..]
         && kind.starts_with("unknown ")
     {
-        let known = Vec::from_iter(rest.iter().copied().skip(1).step_by(2)).join(" ");
-        report(
-            &format!("{kind}`{}`", shortened(unknown)),
-            &did_you_mean(unknown, &known),
-        )
+        let known = Vec::from_iter(rest.iter().copied().skip(1).step_by(2));
+        let hint = match misplaced(&key, unknown).filter(|_| *kind == "unknown field ") {
+            Some(hint) => format!("{hint}. Valid names here: {}", known.join(", ")),
+            None => did_you_mean(unknown, &known.join(" ")),
+        };
+        report(&format!("{kind}`{}`", shortened(unknown)), &hint)
     } else if key == "outbox" && line.contains("expected a sequence") {
         report(
             "expected an array of tables",
