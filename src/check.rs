@@ -9,6 +9,7 @@ mod finding;
 pub(crate) mod grants;
 pub(crate) mod hazards;
 pub(crate) mod kinds;
+mod owners;
 pub(crate) mod publication;
 pub(crate) mod schemas;
 mod security;
@@ -21,6 +22,7 @@ pub(crate) mod worker;
 
 pub(crate) use finding::{Finding, Severity};
 pub(crate) use grants::Purpose;
+pub(crate) use owners::with_real_owner;
 pub(crate) use topics::lost_topic;
 
 use std::{cmp::Reverse, time::Duration};
@@ -33,6 +35,7 @@ use crate::core::quote::Command;
 use crate::core::start_check::Slot;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::topics::is_other_cluster;
+use crate::postgres::errors::check_command;
 use crate::postgres::{catalog::slot::read_slot, replication::ReplicationSession};
 use crate::setup::trigger::FlagArgs;
 use crate::state::diagnosis::{self, NOT_SET_UP, StartProblem};
@@ -45,6 +48,7 @@ use brokers::KafkaCheck;
 use finding::{Findings, error_text};
 use grants::RolePrivileges;
 use kinds::{Fault, Note, Warning};
+use owners::Owners;
 use server::{Server, connect_to_all, unreachable};
 
 /// The default age above which an open transaction is reported. It leaves room for batch jobs.
@@ -453,11 +457,33 @@ pub(crate) async fn require_replication(config: &Config) -> Result<()> {
 /// through.
 pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Result<()> {
     let server = &Server::connect(config).await?;
-    RolePrivileges::new(server, purpose, None)
-        .check(true)
-        .await?;
-    let as_owner = "name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL";
-    require_no_faults(server, Some(as_owner))
+    let privileges = RolePrivileges::new(server, purpose, None);
+    privileges.check(true).await?;
+    if server.findings.faults() == 0 {
+        return Ok(());
+    }
+    let owners = Owners::read(server).await?;
+    if owners.is_table_owner() {
+        return require_no_faults(server, None);
+    }
+    let log_in = owners.log_in_hint();
+    let needs_ownership = server
+        .findings
+        .list()
+        .iter()
+        .any(|it| it.is(Fault::Ownership));
+    require_no_faults(server, Some(&log_in)).map_err(|error| {
+        // The configured login is usually the worker's, so a command never offers it the owner's role.
+        let without_sql = Error::usage(error.cause()).with_hint(&log_in);
+        if privileges.is_worker_in_place_of_owner(&owners) {
+            without_sql
+        } else if needs_ownership {
+            let lead = "or, unless the worker uses this role, give it what it lacks; for the statements, run";
+            without_sql.with_step(Step::with(lead, check_command()))
+        } else {
+            error
+        }
+    })
 }
 
 /// `alternative` fixes all faults at once.

@@ -5,6 +5,7 @@ use tokio_postgres::Client;
 
 use super::finding::Finding;
 use super::kinds::{Fault, Note, Warning};
+use super::owners::{Owners, TABLES};
 use super::server::{REPLICATION_ADVICE, Server};
 use crate::core::Diagnostic;
 use crate::core::Step;
@@ -103,11 +104,6 @@ const PRIVILEGES: &[(&str, &str, &[Purpose], Condition)] = &[
     // `handover --seal`, which counts as `cutover`, records a watermark.
     ("watermark",      "SELECT, INSERT, DELETE", &[Run, Cutover], Always),
 ];
-
-/// Joins the outbox tables as `c`, given their schemas (`$1`) and names (`$2`). It replaces `$TABLES`.
-const TABLES: &str = "unnest($1::text[], $2::text[]) AS w(schema, name)
-  JOIN pg_namespace n ON n.nspname = w.schema
-  JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = w.name";
 
 /// Lists the missing privileges on the worker's tables, given their names (`$1`) and privileges
 /// (`$2`). If the schema does not exist yet, all are missing.
@@ -349,12 +345,12 @@ impl<'a> RolePrivileges<'a> {
             role,
             ..
         } = self;
-        let [mut lacks, own, outbox] = self.lacking().await?;
+        let [database, mut own, outbox] = self.lacking().await?;
+        let has_schema = server.is_true(HAS_SCHEMA).await?;
         // A role that creates the schema owns it, and needs no grants.
         let can_create_schema = "has_database_privilege(current_database(), 'CREATE')";
-        if server.is_true(HAS_SCHEMA).await? {
-            lacks.extend(own);
-        } else if is_named
+        if !has_schema
+            && is_named
             && !purpose.creates_slot()
             && !own.is_empty()
             && !server.is_true(can_create_schema).await?
@@ -366,7 +362,10 @@ impl<'a> RolePrivileges<'a> {
                 self.grants(&own) + " -- after `outbox-tailer init`",
             );
         }
-        lacks.extend(outbox);
+        if !has_schema {
+            own.clear();
+        }
+        let lacks = [database, own, outbox].concat();
 
         let mut of_others: Vec<(String, String, bool)> = Vec::new();
         if purpose.creates_slot() {
@@ -381,18 +380,58 @@ impl<'a> RolePrivileges<'a> {
             let sql = OWNED.replace("$TABLES", TABLES);
             of_others = server.sql.client.rows(what, &sql, params).await?;
         }
+        if !lacks.is_empty() || !of_others.is_empty() {
+            let owners = Owners::read(server).await?;
+            // Otherwise this is probably the wrong database, and the missing table is the fault to report.
+            if has_schema || owners.has_tables() || self.tables.is_empty() {
+                self.report(lacks, of_others, &owners);
+            }
+        }
+        self.check_row_security("row_security_active(c.oid)").await
+    }
+
+    /// Reports the privileges that the current role `lacks`, and the rows of [`OWNED`].
+    fn report(
+        &self,
+        mut lacks: Vec<String>,
+        mut of_others: Vec<(String, String, bool)>,
+        owners: &Owners,
+    ) {
+        let RolePrivileges {
+            server,
+            purpose,
+            role,
+            ..
+        } = self;
+        let mut real_owner = String::new();
+        if lacks.iter().any(|it| is_on_own_schema(it)) || !of_others.is_empty() {
+            if let Some(fault) = owners.transfer_fault() {
+                server.findings.list().push(fault);
+                lacks.retain(|it| !is_on_own_schema(it));
+                of_others.clear();
+            } else if let Some(mismatch) = owners.mismatch() {
+                real_owner = format!(" ({mismatch})");
+            }
+        }
+        let fix = |statements: String| {
+            if self.is_worker_in_place_of_owner(owners) {
+                Step::new(owners.log_in_hint())
+            } else {
+                Step::sql(&statements)
+            }
+        };
         if !lacks.is_empty() {
-            // This is probably the worker's role, which should not be given the owner's privileges.
-            let rather = if of_others.is_empty() {
+            // This might be the worker's role, although the configuration does not say so.
+            let rather = if of_others.is_empty() || owners.is_table_owner() {
                 ""
             } else {
                 "/* log in as the table's owner, or */ "
             };
             server.report(
                 Fault::Privileges,
-                format!("role {role} lacks these privileges: {}", lacks.join(" and ")),
+                format!("role {role} lacks these privileges: {}{real_owner}", lacks.join(" and ")),
                 &format!("the privileges that `outbox-tailer {purpose}` uses, or another role in OUTBOX_TAILER_DATABASE_URL"),
-                Step::sql(&(rather.to_owned() + &self.grants(&lacks))),
+                fix(rather.to_owned() + &self.grants(&lacks)),
             );
         }
         for (object, owner, is_superuser) in of_others {
@@ -408,10 +447,19 @@ impl<'a> RolePrivileges<'a> {
                 Fault::Ownership,
                 format!("{object} is owned by {owner}, not by {role}"),
                 &format!("ownership, which `outbox-tailer {purpose}` requires and no privilege can replace"),
-                Step::sql(&format!("/* log in as {owner}, or */ {statement} TO {role};")),
+                fix(format!("/* log in as {owner}, or, unless the worker uses this role, */ {statement} TO {role};")),
             );
         }
-        self.check_row_security("row_security_active(c.oid)").await
+    }
+
+    /// Returns whether `postgres.worker_role` is running a command of the table's owner, whose privileges
+    /// it should not get.
+    pub(super) fn is_worker_in_place_of_owner(&self, owners: &Owners) -> bool {
+        let worker = self.server.config.postgres.worker_role.as_deref();
+        self.purpose.creates_slot()
+            && owners.has_tables()
+            && !owners.is_table_owner()
+            && worker.is_some_and(|worker| quoted_identifier(worker) == self.role)
     }
 
     /// Returns what still keeps the worker's role `name` from running. `denied` could not be granted.
@@ -448,6 +496,10 @@ impl<'a> RolePrivileges<'a> {
                 "the privileges that `outbox-tailer run` uses",
                 self.grants(denied) + " -- as the owner of each object",
             );
+        }
+        if denied.iter().any(|it| is_on_own_schema(it)) {
+            let fault = Owners::read(server).await?.transfer_fault();
+            server.findings.list().extend(fault);
         }
         self.check_row_security(HAS_ROW_SECURITY).await?;
         Ok(server.findings.take())
@@ -500,6 +552,14 @@ impl<'a> RolePrivileges<'a> {
             .await?;
         Ok(rows.iter().map(|row| quote::sql(row)).collect())
     }
+}
+
+/// Returns whether privileges, in GRANT syntax, are on schema `outbox_tailer` or on an object in it.
+fn is_on_own_schema(privileges: &str) -> bool {
+    privileges.split_once(" ON ").is_some_and(|(_, object)| {
+        let name = object.trim_start_matches("SEQUENCE ");
+        object == "SCHEMA outbox_tailer" || name.starts_with("outbox_tailer.")
+    })
 }
 
 const HAS_SCHEMA: &str = "to_regnamespace('outbox_tailer') IS NOT NULL";

@@ -94,7 +94,7 @@ fn table_fault(
             Fault::TableMissing,
             format!("table {name} does not exist in this database"),
             "every configured outbox table",
-            "correct `table` in [[outbox]], or create the table",
+            "correct `table` in [[outbox]] or the database in the connection string, or create the table",
         ));
     };
     let logged = "an ordinary or partitioned table that is WAL-logged";

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, FromArgMatches as _, ValueEnum as _};
 use tokio::{runtime::Builder, sync::watch};
 
-use crate::check::Purpose;
+use crate::check::{Purpose, with_real_owner};
 use crate::cli::args::{Cli, Command, GlobalArgs, LogFormat};
 use crate::cli::commands::{
     accept_gap, backfill, check, demo, drop, handover, init, manual, parked, peek, prune, recover,
@@ -16,6 +16,7 @@ use crate::cli::commands::{
 use crate::cli::terminal::logs::{EscapedFields, EscapedJson};
 use crate::cli::terminal::problem::{self, Problem};
 use crate::cli::terminal::{Terminal, suggestions};
+use crate::cli::tips::with_tip;
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
 use crate::migration::{adopt, cutover, handback};
@@ -32,7 +33,9 @@ const FORCED: i32 = 5;
 pub fn main() -> ExitCode {
     // If librdkafka initialized OpenSSL, `exit` would free it under the threads that still use it.
     openssl::init();
-    let matches = Cli::command().get_matches();
+    let matches = Cli::command()
+        .try_get_matches()
+        .unwrap_or_else(|e| with_tip(e).exit());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
     let (name, options) = matches.subcommand().unwrap_or(("", &matches));
     if Purpose::from_str(name, false).is_ok() {
@@ -99,25 +102,33 @@ async fn command(cli: Cli) -> Result<u8> {
     }
     let file = configuration_file(&cli, &overrides)?;
     let config: Config = config::load(file.as_deref(), config::environment(), &overrides)?;
+    match configured_command(cli.command, &config).await {
+        Err(error) => Err(with_real_owner(&config, error).await),
+        code => code,
+    }
+}
+
+/// Runs a command that needs the configuration, and returns its exit code.
+async fn configured_command(command: Command, config: &Config) -> Result<u8> {
     // `run`, `init`, `check` and `status` expand the table patterns themselves.
-    let expanded = async || expand_connecting(&config, Scope::Streamed).await;
-    match cli.command {
-        Command::Run(_) => run::run(&config, stop_on_signals()?).await?,
-        Command::Init(args) => init::init(&config, &args).await?,
-        Command::Parked(args) => parked::parked(&config, &args).await?,
-        Command::Skip(args) => skip::skip(&config, &args).await?,
-        Command::Check(args) => return check::check(&config, &args).await,
-        Command::Status(args) => return status::status(&config, &args).await,
-        Command::Verify(args) => return restarting(&config, &*args, verify::verify).await,
-        Command::Locate(args) => return restarting(&config, &args, locate::locate).await,
+    let expanded = async || expand_connecting(config, Scope::Streamed).await;
+    match command {
+        Command::Run(_) => run::run(config, stop_on_signals()?).await?,
+        Command::Init(args) => init::init(config, &args).await?,
+        Command::Parked(args) => parked::parked(config, &args).await?,
+        Command::Skip(args) => skip::skip(config, &args).await?,
+        Command::Check(args) => return check::check(config, &args).await,
+        Command::Status(args) => return status::status(config, &args).await,
+        Command::Verify(args) => return restarting(config, &*args, verify::verify).await,
+        Command::Locate(args) => return restarting(config, &args, locate::locate).await,
         Command::Unverified(args) => unverified::unverified(&expanded().await?, &args).await?,
-        Command::Repair(args) => restarting(&config, &*args, repair::repair).await?,
+        Command::Repair(args) => restarting(config, &*args, repair::repair).await?,
         Command::Peek(args) => peek::peek(&expanded().await?, &args).await?,
         Command::Cutover(args) => cutover::cutover(&expanded().await?, &args).await?,
         Command::Handback(args) => handback::handback(&expanded().await?, &args).await?,
-        Command::Recover(args) => restarting(&config, &args, recover::recover).await?,
+        Command::Recover(args) => restarting(config, &args, recover::recover).await?,
         Command::Backfill(args) => _ = backfill::backfill(&expanded().await?, &args).await?,
-        Command::Prune(args) => restarting(&config, &args, prune::prune).await?,
+        Command::Prune(args) => restarting(config, &args, prune::prune).await?,
         Command::AcceptGap(args) => accept_gap::accept_gap(&expanded().await?, &args).await?,
         Command::Drop(args) => drop::drop_slot(&expanded().await?, &args).await?,
         Command::Handover(args) => handover::handover(&expanded().await?, &args).await?,

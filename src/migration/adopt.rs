@@ -18,7 +18,7 @@ use serde::Deserialize as _;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::check::require_replication;
+use crate::check::{require_replication, with_real_owner};
 use crate::config::{self, Config, Overrides, reject_if, reject_with_hint};
 use crate::core::quote::Command;
 use crate::core::start_check::{Slot, WORKER_NAME};
@@ -119,9 +119,10 @@ pub(crate) async fn adopt(path: Option<&Path>, flags: &Overrides, args: &AdoptAr
         _ => e,
     };
     interruptible(async {
-        take_over(&config, args, &plan)
-            .await
-            .map_err(with_rerun_hint)
+        match take_over(&config, args, &plan).await {
+            Err(e) => Err(with_rerun_hint(with_real_owner(&config, e).await)),
+            done => done,
+        }
     })
     .await
 }

@@ -88,19 +88,33 @@ pub(crate) fn sql_error(what: &str, e: tokio_postgres::Error) -> Error {
         "42501" if db.routine() == Some("check_enable_rls") => error.with_hint(
             "connect as a role that row-level security exempts, or have a superuser give this one the attribute BYPASSRLS",
         ),
-        "42501" => {
-            let check = Command::tailer("check").option("--for", COMMAND.get().map_or("init", String::as_str));
-            error
-                .with_hint("grant the missing privileges as the table's owner")
-                .with_step(Step::with("to list them, run", check))
-                .with_hint("or, for one command, set OUTBOX_TAILER_DATABASE_URL to connect as that owner")
-        }
+        "42501" => error.with_steps(privilege_steps()),
         _ if is_shared_session(code) => error.because("a connection pooler probably shares this session with other clients").with_hint(CONNECT_DIRECTLY),
         "42P01" | "3F000" if SETTING_UP.try_with(|()| ()).is_err() => error.with_hint(
             "check that this database has been set up, by `outbox-tailer init` or, when migrating from a poller, by `outbox-tailer cutover`",
         ),
         _ => error,
     }
+}
+
+/// Returns the command that lists the privileges which the running one lacks.
+pub(crate) fn check_command() -> Command {
+    Command::tailer("check").option("--for", COMMAND.get().map_or("init", String::as_str))
+}
+
+/// Returns the general advice for a role that lacks a privilege.
+pub(crate) fn privilege_steps() -> [Step; 3] {
+    [
+        Step::new("grant the missing privileges as the table's owner"),
+        Step::with("to list them, run", check_command()),
+        Step::new("or, for one command, set OUTBOX_TAILER_DATABASE_URL to connect as that owner"),
+    ]
+}
+
+/// Returns whether `error` has only that general advice. Its SQLSTATE would not show that, because
+/// row-level security and a missing REPLICATION attribute have the same one.
+pub(crate) fn is_missing_privilege(error: &Error) -> bool {
+    error.diagnostic().steps() == privilege_steps()
 }
 
 /// Returns whether an SQLSTATE says that a prepared statement already exists, or does not. The client

@@ -88,7 +88,8 @@ async fn check_suitable(client: &Client, table: &TableConfig, now: &Descriptor) 
         return Err(
             Error::usage(format!("cannot add table {name} to the publication"))
                 .because("it belongs to another role")
-                .with_hint("change its owner, or make this role a member of the owner"),
+                .with_hint("set OUTBOX_TAILER_DATABASE_URL to connect as its owner")
+.with_hint("or, unless the worker uses this role, change the owner or make this role a member of it"),
         );
     }
     Ok(())

@@ -6,7 +6,8 @@ use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::{Config, TableConfig};
 use crate::error::Result;
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
-use crate::postgres::catalog::{columns::unsuitable_types, delayed, slot::database};
+use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
+use crate::postgres::catalog::{delayed, slot::database};
 use crate::republish::existing_rows::faulty_table;
 use crate::setup::options::{InitOptions, Policy};
 use crate::setup::{
@@ -49,6 +50,8 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         migrations::create_sample(&mut ctx).await?;
     }
     if ctx.is_fresh().await? || (args.start_over && !args.dry_run) {
+        // In the wrong database, no privilege would help.
+        check_columns(ctx.client(), &config.tables).await?;
         require_privileges(config, Purpose::Init).await?;
     }
     verification::validate(&ctx).await?;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use super::drain::begin;
 use crate::check::brokers::KeySample;
 use crate::config::{TableConfig, WitnessConfig, qualified};
-use crate::core::quote::{self, Command};
+use crate::core::quote;
 use crate::core::{Step, plural::counted, router::Partitioner, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
@@ -19,7 +19,8 @@ use crate::output::note;
 use crate::postgres::catalog::tables::{tables, topic};
 use crate::postgres::catalog::{descriptor::table_parameters, members::MemberSql};
 use crate::postgres::{
-    CouldNot, Query, encoding::Utf8Converter, query::Params, time::postgres_micros,
+    CouldNot, Query, encoding::Utf8Converter, errors::privilege_steps, query::Params,
+    time::postgres_micros,
 };
 use crate::state::context::Context;
 
@@ -75,11 +76,7 @@ async fn require_none(ctx: &Context<'_>, sql: &str, parameters: Params<'_>) -> R
     }
     Err(Error::usage("permission denied")
         .because(format!("the role lacks {}", missing.join(", ")))
-        .with_step(
-            Step::run(Command::tailer("check --for cutover"))
-                .followed_by(" to list every missing privilege"),
-        )
-        .with_hint("or set OUTBOX_TAILER_DATABASE_URL to connect as the table's owner"))
+        .with_steps(privilege_steps()))
 }
 
 /// Fails if the witness record cannot be read or the witness file cannot be written. A dry run

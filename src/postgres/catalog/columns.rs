@@ -6,9 +6,10 @@ use postgres_types::Type;
 
 use super::attributes::{self, Attribute};
 use super::members::MemberSql;
+use super::slot::database;
 use crate::config::TableConfig;
 use crate::core::event::{Header, Time};
-use crate::core::{Diagnostic, convert::Column, outbox::ColumnName};
+use crate::core::{Diagnostic, convert::Column, outbox::ColumnName, quote};
 use crate::error::{Error, Result};
 use crate::postgres::Query;
 
@@ -38,7 +39,10 @@ pub(crate) async fn check_columns(client: &impl Query, tables: &[TableConfig]) -
             if table.pattern.is_some() {
                 continue; // it was dropped a moment ago, which the next expansion shows
             }
-            return Err(Error::usage(table.not_found()));
+            let database = quote::quoted_identifier(&database(client).await?);
+            return Err(Error::usage(table.not_found()).with_hint(format!(
+                "or, if {database} is the wrong database, correct the connection string"
+            )));
         }
         let wanted = table
             .columns()

@@ -1,6 +1,7 @@
 //! Tests that the grants which `check` suggests are sufficient: a new role with exactly those can
 //! run each command.
 
+mod owners;
 mod worker_role;
 
 use std::io::{BufRead, BufReader};

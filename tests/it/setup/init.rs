@@ -513,7 +513,7 @@ fn a_missing_privilege_is_reported_before_anything_is_created() {
     ));
     env.log_in_as(&role);
     for (grant, lacks) in [
-        ("SELECT", "GRANT CREATE ON DATABASE"),
+        ("SELECT", "CREATE ON DATABASE"),
         (
             &*format!("GRANT CREATE ON DATABASE {database} TO {role}"),
             "is owned by postgres",

@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use futures_util::TryFutureExt as _;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 
-use crate::check::worker::WorkerStatus;
+use crate::check::{with_real_owner, worker::WorkerStatus};
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn, pgoutput};
 use crate::error::{Error, ErrorKind, Result};
@@ -166,7 +167,8 @@ pub(super) async fn servers(
                 limit.as_secs()
             ))
         };
-        let server = timeout(limit, postgres(config))
+        let read = postgres(config).or_else(async |e| Err(with_real_owner(config, e).await));
+        let server = timeout(limit, read)
             .await
             .map_err(silent)
             .and_then(|read| read);

@@ -14,7 +14,7 @@ use crate::support::worker;
 
 /// Gives the outbox an owner that is not a superuser, and logs in as it. Returns the name of a
 /// role for the worker, which needs quoting and has no privileges.
-fn with_roles(env: &mut TestEnv, attributes: &str) -> String {
+pub(super) fn with_roles(env: &mut TestEnv, attributes: &str) -> String {
     let name = env.database.clone();
     env.sql(&format!(
         "CREATE ROLE owner_{name} LOGIN REPLICATION; CREATE ROLE \"Worker-{name}\" {attributes};
