@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Boots Debian 11 with systemd and runs the `sudo` commands from docs/setup.md, once with the package and once as after
 # `cargo install`. The service must publish to a real Kafka under the unit's restrictions, and restart after a kill.
-# Then it follows docs/tutorial.md from the poller's table to the service.
+# Then it follows docs/tutorial.md from a new service's table to production.
 # Uses the output of scripts/release/dist.sh. Needs Debian and root.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -57,6 +57,8 @@ boot() {
     echo "127.0.0.1 localhost" >"$tree/etc/hosts"
     # The container shares this machine's network, and must not run timers or time synchronization on it.
     rm -f "$tree"/etc/systemd/system/{timers.target.wants/*,sysinit.target.wants/systemd-timesyncd.service}
+    # As on Red Hat's systems, sudo does not search /usr/local/bin.
+    install -m 440 /dev/stdin "$tree/etc/sudoers.d/path" <<<'Defaults secure_path=/usr/sbin:/usr/bin:/sbin:/bin'
     # This script stands in for the user's edits in sudoedit.
     install /dev/stdin "$tree/root/editor" <<END
 #!/bin/sh
@@ -142,6 +144,9 @@ tutorial() { # prints the block of the tutorial that contains $1, with the addre
         s/localhost:9092|kafka1:[^\"]*/127.0.0.1:$plain/; s/0.0.0.0:9464/127.0.0.1:0/"
 }
 
+# Runs the commands of a console block of the tutorial. The topic exists, and the container lacks Kafka's tools.
+console() { tutorial "$1" | sed -n '/kafka-topics/d; s/^\$ //p' | inside bash -e; }
+
 # tests/it/manual/production.rs follows it with a poller, and with the chart.
 follow_tutorial() {
     local code=0
@@ -151,11 +156,11 @@ follow_tutorial() {
     as_after_cargo_install
     { tutorial "CREATE TABLE" && tutorial "CREATE ROLE"; } | sql --dbname shop
     tutorial "[[outbox]]" >"$tree/root/outbox-tailer.toml"
-    tutorial "cutover --dry-run" | sed -n 's/^\$ //p' | inside bash -e
+    console "granted USAGE"
 
     { tutorial "[prune]" && tutorial "[[outbox]]" | sed -n '/^\[\[outbox/,$p'; } >"$tree/root/outbox-tailer.toml"
     tutorial "sudo useradd" | inside SUDO_EDITOR=/root/editor bash -e
-    tutorial "outbox-tailer init" | inside bash -e
+    console "shop_owner:secret@pg1"
     tutorial "systemctl enable" | inside bash -e || code=$?
     [[ $code == [06] ]] || die "check has exited with $code"
     eventually "the service streams" streams

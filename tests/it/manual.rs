@@ -9,6 +9,7 @@
 
 mod blocks;
 mod compare;
+mod new_service;
 mod production;
 mod stage;
 
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use outbox_tailer::internal::config::{self, Overrides};
 
-use self::blocks::{PagePart, parts};
+use self::blocks::{PagePart, parts, parts_without};
 use self::stage::{ManualEnv, OutputTrigger, TABLE};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, ROOT};
@@ -26,6 +27,7 @@ use crate::support::servers::{Postgres, ROOT};
 /// The commands that this test does not run, as (page, program, count).
 const NOT_RUN: &[(&str, &str, usize)] = &[
     ("README.md", "cargo", 1), // run by scripts/release/check-install.sh
+    ("README.md", "make", 2),  // a `delivery` test runs the demo
     ("docs/cluster-managers.md", "kubectl", 1), // not tested: it needs CloudNativePG
     ("docs/helm.md", "helm", 1), // run by scripts/release/check-deployments.sh
     ("docs/setup.md", "alias", 1),
@@ -36,7 +38,7 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/setup.md", "sudo", 8), // `sudo` and `sudoedit` are run by scripts/release/check-service.sh
     ("docs/setup.md", "sudoedit", 1),
     (TUTORIAL, "cargo", 1), // these repeat the commands of the README and of docs/setup.md
-    (TUTORIAL, "sudo", 9),
+    (TUTORIAL, "sudo", 8),
     (TUTORIAL, "sudoedit", 1),
 ];
 
@@ -45,6 +47,11 @@ const POLLED: &str = "CREATE ROLE tailer LOGIN; ALTER TABLE outbox ADD published
     SELECT n % 5, 'OrderPaid', '{}' FROM generate_series(1, 30) n";
 const MARK: &str = "UPDATE outbox SET published_at = now() WHERE published_at IS NULL";
 const TUTORIAL: &str = "docs/tutorial.md";
+/// The headings of the tutorial's two paths, of which a reader follows one.
+const NEW_SERVICE: &str = "For a new service";
+const POLLER: &str = "In place of a poller";
+const WRITE: &str = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+    SELECT n, txid_current(), 'OrderPaid', '{}' FROM generate_series(1, 30) n";
 
 #[apply(test)]
 fn every_command_in_the_manual_prints_what_the_page_shows() {
@@ -60,7 +67,8 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
     for page in &pages {
         let text = std::fs::read_to_string(format!("{ROOT}/{page}")).unwrap();
         let mut debezium = None;
-        for part in parts(&text) {
+        // That section has its own test.
+        for part in parts_without(&text, NEW_SERVICE) {
             match part {
                 PagePart::Heading(heading) => {
                     let began = Instant::now();
@@ -179,15 +187,14 @@ fn prepare_section(
         *debezium = None; // the sections of this page are independent
     }
     match (page, heading) {
-        ("README.md", "outbox-tailer") => stage.reset(""),
-        (TUTORIAL, "Tutorial: replace a poller") => {
-            stage.reset("");
+        ("README.md", "outbox-tailer") => stage.reset("DROP ROLE shop_owner"), // the example creates it
+        (TUTORIAL, "Tutorial") => stage.reset(""),
+        (TUTORIAL, POLLER) => {
             stage.topic();
+            stage.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
+            stage.sql(WRITE);
         }
-        (TUTORIAL, "3. Cut over" | "4. Start the worker") => stage.sql(
-            "INSERT INTO outbox_event (order_id, revision, event_type, payload)
-             SELECT n, txid_current(), 'OrderPaid', '{}' FROM generate_series(1, 30) n",
-        ),
+        (TUTORIAL, "4. Start the worker") => stage.sql(WRITE),
         ("docs/frameworks.md", "Recipes") => stage.reset(crate::migration::frameworks::TABLES),
         ("docs/frameworks.md", "MassTransit" | "Spring Modulith") => {
             stage.sql("DROP PUBLICATION outbox_tailer");

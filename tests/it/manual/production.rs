@@ -10,17 +10,14 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::{Value, json};
 
-use super::blocks::{PagePart, parts};
+use super::blocks::{PagePart, parts_without};
 use super::stage::ManualEnv;
-use super::{TUTORIAL, prepare_section, psql, yaml_blocks};
+use super::{NEW_SERVICE, POLLER, TUTORIAL, WRITE, prepare_section, psql, yaml_blocks};
 use crate::deployment::helm::{Pod, example, object, render};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
-use crate::support::servers::{self, ROOT, free_port};
+use crate::support::servers::{self, ROOT};
 use crate::support::worker::{self, Worker};
-
-const WRITE: &str = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
-    SELECT n, txid_current(), 'OrderPaid', '{}' FROM generate_series(1, 30) n";
 
 /// Publishes the pending rows with librdkafka's default partitioner, which is not the worker's.
 fn poll_once(client: &mut Client, brokers: &str) {
@@ -50,7 +47,7 @@ fn poll_once(client: &mut Client, brokers: &str) {
 }
 
 /// Asserts that the topic has every row exactly once, and each key's events in one partition and in order.
-fn assert_delivered(stage: &ManualEnv) {
+pub(super) fn assert_delivered(stage: &ManualEnv) {
     let ids = "SELECT array_agg(event_id::text) FROM outbox_event";
     let ids: Vec<String> = stage.connect().query_one(ids, &[]).unwrap().get(0);
     let records = Topic::at(&stage.localize("localhost:9092"), "orders", 6).wait_for(&ids);
@@ -69,18 +66,26 @@ fn assert_delivered(stage: &ManualEnv) {
     }
 }
 
-/// Runs steps 1 to 5, stops the worker, and returns the configuration with the settings of step 6.
-fn follow_the_tutorial(stage: &mut ManualEnv) -> toml::Table {
+/// Returns the parts of the tutorial, without the path that has this heading.
+pub(super) fn tutorial_without(path: &str) -> Vec<PagePart> {
+    parts_without(
+        &std::fs::read_to_string(format!("{ROOT}/{TUTORIAL}")).unwrap(),
+        path,
+    )
+}
+
+/// Runs all that needs no `sudo`, stops the worker, and returns the last configuration.
+pub(super) fn follow(stage: &mut ManualEnv, parts: Vec<PagePart>) -> toml::Table {
     let brokers = stage.localize("localhost:9092");
     let mut config = toml::Table::new();
-    for part in parts(&std::fs::read_to_string(format!("{ROOT}/{TUTORIAL}")).unwrap()) {
+    for part in parts {
         match part {
             PagePart::Heading(heading) => {
-                if heading == "2. Configure" {
-                    stage.sql(WRITE);
-                    poll_once(&mut stage.connect(), &brokers);
-                }
                 prepare_section(stage, TUTORIAL, &heading, &mut None);
+                if heading == POLLER {
+                    poll_once(&mut stage.connect(), &brokers);
+                    stage.sql(WRITE);
+                }
             }
             PagePart::Sql(sql) => psql(stage, &sql),
             PagePart::Toml(file, text) => {
@@ -119,22 +124,13 @@ fn follow_the_tutorial(stage: &mut ManualEnv) -> toml::Table {
 #[apply(test)]
 fn the_tutorial_leads_to_production_on_hosts_and_then_with_the_chart() {
     let mut stage = ManualEnv::new();
-    let config = follow_the_tutorial(&mut stage);
+    let config = follow(&mut stage, tutorial_without(NEW_SERVICE));
 
-    // Step 6 on two hosts. The first of the two PostgreSQL servers is down.
-    let hosts = format!("127.0.0.1:{},localhost:5432", free_port());
-    let config = config
-        .to_string()
-        .replace("pg1:5432,pg2:5432", &hosts)
-        .replace("kafka1:9092,kafka2:9092,kafka3:9092", "localhost:9092")
-        .replace("0.0.0.0:9464", "127.0.0.1:0");
+    // Step 6 on two hosts.
+    let config = config.to_string().replace("0.0.0.0:9464", "127.0.0.1:0");
     let config = stage.localize(&config);
     let file = servers::folder("production").join("outbox-tailer.toml");
     std::fs::write(&file, &config).unwrap();
-    stage.run(&format!(
-        "env OUTBOX_TAILER_DATABASE_URL=postgres://shop_owner:secret@localhost:5432/shop outbox-tailer --config {} init",
-        file.display()
-    ));
     let mut on_hosts = [(); 2].map(|()| Worker::start(&file, &[]));
     for worker in &mut on_hosts {
         eventually("the worker streams or stands by", || {
@@ -152,7 +148,7 @@ fn the_tutorial_leads_to_production_on_hosts_and_then_with_the_chart() {
     config["observe"].as_object_mut().unwrap().remove("listen");
     let continuation: Value = serde_saphyr::from_str(&yaml_blocks("docs/helm.md")[1]).unwrap();
     let mut values = example();
-    values["defaults"]["host"] = json!(stage.localize(&hosts));
+    values["defaults"]["host"] = json!(stage.localize("pg1:5432,pg2:5432"));
     values["defaults"]["config"] = json!({});
     values["streams"] = continuation["streams"].clone();
     values["streams"][0]["config"] = config;

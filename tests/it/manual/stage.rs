@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use postgres::Client;
 
-use super::blocks::{PagePart, Step, parts};
+use super::blocks::Step;
 use super::compare::output_matches;
 use crate::faults::lost_topics::delete;
 use crate::support::oracle::Topic;
@@ -24,6 +24,18 @@ const DATABASE: &str = "shop";
 pub const TABLE: &str =
     "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,
     type text NOT NULL, payload jsonb NOT NULL); ALTER TABLE outbox OWNER TO shop_owner";
+/// The configuration for the pages that show none. Its `[[outbox]]` is that of `docs/setup.md`.
+const CONFIGURATION: &str = r#"[postgres]
+url = "postgres://postgres:secret@localhost:5432/shop"
+[kafka]
+brokers = "localhost:9092"
+[[outbox]]
+table = "public.outbox"
+topic = "orders"
+id = "id"
+key = "order_id"
+headers = [{ name = "type", column = "type" }]
+"#;
 
 /// An action to run once a command's output contains the given text.
 pub type OutputTrigger<'a> = (&'static str, &'a mut dyn FnMut(&mut Client));
@@ -49,6 +61,12 @@ impl ManualEnv {
         let names = vec![
             ("localhost:5432", format!("localhost:{}", postgres.port)),
             ("localhost:9092", kafka.kafka.brokers()),
+            // The first of the two servers is down.
+            (
+                "pg1:5432,pg2:5432",
+                format!("127.0.0.1:{},localhost:{}", free_port(), postgres.port),
+            ),
+            ("kafka1:9092,kafka2:9092,kafka3:9092", kafka.kafka.brokers()),
             ("localhost:9093", format!("127.0.0.1:{}", kafka.port)),
             ("127.0.0.1:9465", format!("127.0.0.1:{}", free_port())),
             ("127.0.0.1:9464", format!("127.0.0.1:{}", free_port())),
@@ -125,12 +143,7 @@ impl ManualEnv {
             delete(&Topic::at(&self.kafka.kafka.brokers(), name, 1));
         }
         self.sql(tables);
-        let readme = fs::read_to_string(format!("{ROOT}/README.md")).unwrap();
-        for part in parts(&readme) {
-            if let PagePart::Toml(file, text) = part {
-                self.write(&file, &text);
-            }
-        }
+        self.write("outbox-tailer.toml", CONFIGURATION);
     }
 
     pub fn topic(&self) {
@@ -179,7 +192,7 @@ impl ManualEnv {
         self.wait_until("(SELECT bool_and(confirmed_lsn >= fence_lsn) FROM outbox_tailer.position, outbox_tailer.ownership)");
     }
 
-    fn wait_until(&self, condition: &str) {
+    pub fn wait_until(&self, condition: &str) {
         let mut client = self.connect();
         eventually(condition, || {
             client
