@@ -18,7 +18,33 @@ pub struct Error {
     source: Option<Box<dyn std::error::Error + Send + Sync>>,
     /// Data that is stored with a refusal in the position row, for the command that clears it.
     pub detail: Value,
+    typed_cause: Option<Box<Cause>>,
     sqlstate: Option<Box<str>>,
+}
+
+/// A cause that some caller handles. Unlike [`Error::detail`], it is neither stored nor logged.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// The credentials could not be read, so the server was not contacted.
+    CredentialsUnavailable,
+    /// The Kafka user is not authorized to use the `transactional.id`.
+    TransactionalIdDenied,
+    /// A migration has interfered with reading a table. A new snapshot can succeed.
+    ConcurrentMigration,
+    /// The session's outbox tables are no longer the current ones.
+    TablesChanged,
+    /// Only the table with this name cannot be added.
+    FaultyTable(String),
+    /// A scan has stopped at this number of rows.
+    TooManyRows(u64),
+    /// The registry has no schema for an event.
+    NoSchema { table: String, event_id: String },
+    /// A stored row or a parked event cannot be published.
+    UnpublishableRow {
+        table: String,
+        event_id: String,
+        why: String,
+    },
 }
 
 /// The class of an error, which determines the exit code and whether the worker retries.
@@ -221,6 +247,7 @@ impl Error {
             diagnostic: Box::new(why.into()),
             source: None,
             detail: Value::Null,
+            typed_cause: None,
             sqlstate: None,
         }
     }
@@ -259,6 +286,15 @@ impl Error {
     pub fn with_detail(mut self, detail: Value) -> Self {
         self.detail = detail;
         self
+    }
+
+    pub(crate) fn with_cause(mut self, cause: Cause) -> Self {
+        self.typed_cause = Some(Box::new(cause));
+        self
+    }
+
+    pub(crate) fn typed_cause(&self) -> Option<&Cause> {
+        self.typed_cause.as_deref()
     }
 
     /// Adds the detail of the message, which follows a colon.

@@ -18,7 +18,7 @@ use super::delivery_errors::witness_denied;
 use super::end_txn;
 use super::polled_producer::{NO_EVENT, PolledProducer};
 use super::producer::Producer;
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Cause, Error, Refusal, Result};
 
 /// How long a Kafka transaction stays open while more events are waiting. Each commit pauses
 /// publishing for about 15 ms.
@@ -36,12 +36,9 @@ pub fn transactional_id(prefix: &str, system_identifier: &str, slot: &str) -> St
     format!("{prefix}/{system_identifier}/{slot}")
 }
 
-/// A key in an error's detail: the Kafka user is not authorized to use the `transactional.id`.
-const DENIED: &str = "transactional_id_denied";
-
 /// Returns whether a transaction call failed for lack of an ACL on the `transactional.id`.
 pub(super) fn is_denied(e: &Error) -> bool {
-    e.detail[DENIED] == true
+    e.typed_cause() == Some(&Cause::TransactionalIdDenied)
 }
 
 /// The state of the producer after a successful Kafka commit.
@@ -204,7 +201,7 @@ fn failed(what: &str, e: &KafkaError) -> Error {
         Some(TransactionalIdAuthorizationFailed) => Error::transient(what)
             .because("this Kafka user is not authorized to use the transactional.id")
             .with_hint("grant the Write and Describe ACLs on the TransactionalId prefix in kafka.transactional_id_prefix (by default outbox-tailer), or set that key to a prefix that is allowed")
-            .with_detail(serde_json::json!({ DENIED: true })),
+            .with_cause(Cause::TransactionalIdDenied),
         // A commit begins only after all of its events are acknowledged.
         Some(MessageSizeTooLarge) => Error::refusal(Refusal::Kafka, what)
             .because("the witness record, which lists the events that one PostgreSQL transaction has parked or dead-lettered, is too large")

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
 use postgres_protocol::escape::escape_identifier;
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::sleep;
 use tokio_postgres::types::{FromSql, Type};
 use tokio_postgres::{Client, IsolationLevel, Portal, Row, RowStream, Transaction};
 
 use crate::config::{TableConfig, qualified};
-use crate::error::{Error, Result};
+use crate::error::{Cause, Error, Result};
 use crate::output::note;
 use crate::postgres::catalog::descriptor::table_parameters;
 use crate::postgres::{CouldNot, Query, rows_as_streamed};
@@ -275,11 +275,9 @@ impl DataFiles {
 fn changed(table: &str, how: &str) -> Error {
     Error::transient(format!("table {table} {how} while it was being read"))
         .with_hint("try again when the migration has finished")
-        .with_detail(json!({ REWRITTEN: table }))
+        .with_cause(Cause::ConcurrentMigration)
 }
 
-/// The key in an error's detail that names a rewritten table.
-const REWRITTEN: &str = "rewritten_table";
 const RESTARTS_MAX: u32 = 3;
 const MIGRATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -290,7 +288,7 @@ pub(crate) struct Restarts(u32);
 impl Restarts {
     /// Returns whether a new snapshot can avoid this error.
     pub(crate) fn can_avoid(error: &Error) -> bool {
-        !error.detail[REWRITTEN].is_null()
+        error.typed_cause() == Some(&Cause::ConcurrentMigration)
     }
 
     /// Returns the error, unless the caller should start again with a new snapshot.

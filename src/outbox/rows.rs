@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 
 use postgres_protocol::escape::escape_identifier;
-use serde_json::json;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Transaction};
 
@@ -23,7 +22,7 @@ use crate::core::pgoutput::texts::{display, marked};
 use crate::core::pgoutput::{Column, Relation};
 use crate::core::quote;
 use crate::core::topics::TopicPattern;
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Cause, Error, Refusal, Result};
 use crate::postgres::catalog::{delayed::delayed_sql, members::MemberSql, row_filters::RowFilters};
 use crate::postgres::encoding::{AS_STORED_SQL, Utf8Converter};
 use crate::postgres::{self, CouldNot, Query};
@@ -402,7 +401,7 @@ async fn display_name(encoding: &Utf8Converter, stored: &[u8]) -> Result<String>
         .unwrap_or_else(|| display(&marked(stored)).into_owned()))
 }
 
-/// Returns the refusal for an unpublishable event. Its JSON detail identifies the event.
+/// Returns the refusal for an unpublishable event. Its [`Cause`] identifies the event.
 pub(crate) fn unpublishable(table: &str, id: &str, key: &str, why: String) -> Error {
     let text = format!(
         "event {} of table {} (key {}) cannot be published: {why}",
@@ -410,7 +409,11 @@ pub(crate) fn unpublishable(table: &str, id: &str, key: &str, why: String) -> Er
         quote::text(table),
         quote::value(key)
     );
-    Error::refusal(Refusal::Poison, text).with_detail(json!({ "event_id": id, "table": table }))
+    Error::refusal(Refusal::Poison, text).with_cause(Cause::UnpublishableRow {
+        table: table.to_owned(),
+        event_id: id.to_owned(),
+        why,
+    })
 }
 
 /// An event that is unpublishable because one of its columns cannot be converted to UTF-8.

@@ -2,20 +2,16 @@
 
 use std::sync::Arc;
 
-use serde_json::json;
 use tokio_postgres::error::SqlState;
 
 use crate::config::{Config, PostgresConfig};
 use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::{Diagnostic, quote};
-use crate::error::{Error, Result};
+use crate::error::{Cause, Error, Result};
 use crate::kafka::registry::RegistryErrorKind::{self, NotFound};
 use crate::kafka::registry::{RegistryClient, RegistryError};
 use crate::postgres;
 use crate::state::notes::{self, KeySchema};
-
-/// A key in an error's detail: the table and the id of an event for which the registry has no schema.
-pub(crate) const WITHOUT_SCHEMA: &str = "without_schema";
 
 /// The reason why a schema was not fetched.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +38,7 @@ impl FetchError {
     }
 
     /// Converts the error. If the registry has no usable schema for this event, the error names the
-    /// event, also under [`WITHOUT_SCHEMA`] in its JSON detail.
+    /// event, also in [`Cause::NoSchema`].
     pub(crate) fn into_error_of(self, table: &str, event_id: &str) -> Error {
         match self {
             FetchError::Registry(error) if error.is_gone() => {
@@ -51,8 +47,10 @@ impl FetchError {
                     quote::value(event_id),
                     quote::text(table)
                 );
-                Error::transient(*error.within(message).diagnostic)
-                    .with_detail(json!({ WITHOUT_SCHEMA: [table, event_id] }))
+                Error::transient(*error.within(message).diagnostic).with_cause(Cause::NoSchema {
+                    table: table.to_owned(),
+                    event_id: event_id.to_owned(),
+                })
             }
             other => other.into_error(),
         }

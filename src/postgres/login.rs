@@ -14,12 +14,10 @@ use parking_lot::Mutex;
 
 use super::endpoint::{Endpoint, endpoints};
 use crate::config::{PostgresConfig, TlsMode, likely_mistake};
-use crate::error::{Error, ErrorKind, Result, blocking};
+use crate::error::{Cause, Error, ErrorKind, Result, blocking};
 
 /// How often the credentials are read before a user that keeps changing is an error.
 const READS_MAX: usize = 3;
-/// A key in an error's detail: the error occurred before the server was contacted.
-const UNAVAILABLE: &str = "credentials_unavailable";
 
 /// The time between two attempts after a rejection, for each configured host. With `sslmode=prefer` an attempt can be two
 /// logins.
@@ -81,7 +79,7 @@ impl Login {
 
 /// Returns whether a login failed because its credentials could not be read.
 pub(crate) fn are_unavailable(e: &Error) -> bool {
-    e.detail[UNAVAILABLE] == true
+    e.typed_cause() == Some(&Cause::CredentialsUnavailable)
 }
 
 /// Opens a session with `connect`, unless the server has just rejected a login. In that case it returns the same error at once.
@@ -127,7 +125,7 @@ async fn log_in<T, F: Future<Output = Result<T>>>(
         Login::read(&settings, endpoint)
     })
     .await?
-    .map_err(|e| e.with_detail(serde_json::json!({ UNAVAILABLE: true })))?;
+    .map_err(|e| e.with_cause(Cause::CredentialsUnavailable))?;
     loop {
         match connect(login.clone()).await {
             // invalid_authorization_specification: `pg_hba.conf` might allow only unencrypted connections, and libpq

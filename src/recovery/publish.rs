@@ -6,8 +6,8 @@ use tokio_postgres::Transaction;
 
 use crate::core::Diagnostic;
 use crate::core::{event::OnPoison, pgoutput::texts::marked, quarantine::Disposition};
-use crate::error::{Destructive, Error, Result};
-use crate::outbox::{reading::Scan, records::digest_of, schemas::WITHOUT_SCHEMA};
+use crate::error::{Cause, Destructive, Error, Result};
+use crate::outbox::{reading::Scan, records::digest_of};
 use crate::output::{ProgressMeter, note};
 use crate::postgres::{catalog::descriptor::Descriptor, encoding::Utf8Converter};
 use crate::recovery::{plan::RecoveryPlan, report::RecoveryReport, rows::OutboxRows, skips::Skips};
@@ -191,24 +191,26 @@ impl Republisher {
 
     /// Remembers the event that `error` names. Any other error is returned.
     fn note_unpublishable(&mut self, skips: &Skips<'_>, error: Error) -> Result<()> {
-        let name = |table: &serde_json::Value, id: &serde_json::Value| {
-            Some(skips.name(table.as_str()?, id.as_str()?))
-        };
-        let (detail, without_schema) = (&error.detail, &error.detail[WITHOUT_SCHEMA]);
-        if let Some(name) = name(&detail["table"], &detail["event_id"]) {
-            self.unpublishable.entry(name).or_insert(error);
-            return if self.unpublishable.len() < NAMED_MAX {
-                Ok(())
-            } else {
-                self.check_publishable()
-            };
+        match error.typed_cause() {
+            Some(Cause::UnpublishableRow {
+                table, event_id, ..
+            }) => {
+                let name = skips.name(table, event_id);
+                self.unpublishable.entry(name).or_insert(error);
+                if self.unpublishable.len() < NAMED_MAX {
+                    Ok(())
+                } else {
+                    self.check_publishable()
+                }
+            }
+            // This error stays transient.
+            Some(Cause::NoSchema { table, event_id }) => {
+                let name = skips.name(table, event_id);
+                Err(Error::new(error.kind, error.diagnostic())
+                    .or_give_up("as a last resort", Destructive::SkipRows(vec![&name])))
+            }
+            _ => Err(error),
         }
-        // If the registry has no schema for the event, the error stays transient.
-        let Some(name) = name(&without_schema[0], &without_schema[1]) else {
-            return Err(error);
-        };
-        Err(Error::new(error.kind, error.diagnostic())
-            .or_give_up("as a last resort", Destructive::SkipRows(vec![&name])))
     }
 
     /// Fails if events cannot be published, and says how to skip them.

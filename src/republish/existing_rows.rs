@@ -11,13 +11,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use postgres_protocol::escape::escape_literal;
-use serde_json::json;
 use tokio_postgres::{Client, Row, Transaction};
 
 use super::publisher::{CommitMark, Publisher};
 use crate::config::{Config, TableConfig};
 use crate::core::Step;
-use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::error::{Cause, Error, ErrorKind, Refusal, Result};
 use crate::kafka::{offsets::checks::Destination, witness};
 use crate::outbox::order::EventOrder;
 use crate::outbox::reading::{self, READ_TABLE, Scan};
@@ -37,17 +36,17 @@ use crate::state::{position, quarantine};
 const BATCH_ROWS: usize = 10_000;
 const BATCH_BYTES: usize = 16 << 20;
 
-/// The key in an error's detail that names the one table to which the error applies.
-const FAULTY: &str = "faulty_table";
-
 /// Marks an error as one that keeps only this table from being added.
 pub(crate) fn about_table(error: Error, table: &str) -> Error {
-    error.with_detail(json!({ FAULTY: table }))
+    error.with_cause(Cause::FaultyTable(table.to_owned()))
 }
 
 /// Returns the table that [`about_table`] has named.
 pub(crate) fn faulty_table(error: &Error) -> Option<&str> {
-    error.detail[FAULTY].as_str()
+    match error.typed_cause()? {
+        Cause::FaultyTable(table) => Some(table),
+        _ => None,
+    }
 }
 
 /// Checks the unpublished rows of all of `config`'s tables, without changing anything. Returns an
@@ -537,8 +536,11 @@ fn with_poison_hint(error: Error) -> Error {
         return error;
     }
     let hint = "once the event can be published or on_poison is set, run this command again, because the table was not added (deleting the row would lose the event)";
-    match error.detail["table"].as_str().map(str::to_owned) {
-        Some(table) => about_table(error.with_hint(hint), &table),
-        None => error.with_hint(hint),
+    match error.typed_cause() {
+        Some(Cause::UnpublishableRow { table, .. }) => {
+            let table = table.clone();
+            about_table(error.with_hint(hint), &table)
+        }
+        _ => error.with_hint(hint),
     }
 }

@@ -694,8 +694,5 @@ fn new_driver(
 
 fn unpublishable_error(event: &UnpublishableEvent) -> Error {
     let key = event.key.as_deref().unwrap_or("NULL");
-    let why = event.why.to_string();
-    let mut error = unpublishable(&event.table, &event.event_id, key, why.clone());
-    error.detail["why"] = why.into();
-    error
+    unpublishable(&event.table, &event.event_id, key, event.why.to_string())
 }

@@ -8,7 +8,6 @@ mod decisions;
 use std::collections::{HashMap, HashSet};
 
 use bytemuck::{Pod, Zeroable};
-use serde_json::json;
 use tokio::sync::oneshot;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Row, Transaction};
@@ -26,7 +25,7 @@ use crate::core::event::Time;
 use crate::core::router::Partitioner;
 use crate::core::routing::RoutingDecision;
 use crate::core::row::EventOrigin;
-use crate::error::{Error, Result};
+use crate::error::{Cause, Error, Result};
 use crate::outbox::reading::{self, READ_TABLE, ScanInParts, ScanTimer, is_integer, while_locked};
 use crate::outbox::records::{RecordBuilder, unlimited_topic};
 use crate::outbox::rows::StoredTable;
@@ -49,12 +48,12 @@ pub(super) type RowCondition<'a> = &'a (dyn Fn(&StoredTable) -> String + Sync);
 /// The number of rows between two checks of the clock.
 const PROGRESS_EVERY: u64 = 256;
 
-/// The key in an error's detail for the number of rows at which a scan has stopped.
-const TOO_MANY: &str = "too_many_rows";
-
 /// Returns the number of rows so far, if the error is that they exceed [`RowScan::rows_max`].
 pub(super) fn too_many(error: &Error) -> Option<u64> {
-    error.detail[TOO_MANY].as_u64()
+    match error.typed_cause()? {
+        Cause::TooManyRows(count) => Some(*count),
+        _ => None,
+    }
 }
 
 /// What the comparison needs to know about one row. Entries sort by their fingerprint.
@@ -298,7 +297,7 @@ impl RowScan<'_> {
             scanned.count += 1;
             if self.rows_max.is_some_and(|limit| scanned.count > limit) {
                 return Err(Error::transient("there are too many rows to compare")
-                    .with_detail(json!({ TOO_MANY: scanned.count })));
+                    .with_cause(Cause::TooManyRows(scanned.count)));
             }
             if count % PROGRESS_EVERY == 0 {
                 progress.update(count);

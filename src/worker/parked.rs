@@ -16,7 +16,7 @@ use crate::config::Config;
 use crate::core::hazards::Hazard;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
-use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::error::{Cause, Error, ErrorKind, Refusal, Result};
 use crate::kafka::transactions::EncodedWitness;
 use crate::kafka::{self, witness};
 use crate::postgres::replication::ReplicationStream;
@@ -232,9 +232,10 @@ fn reason(event: &ParkedCopy, error: &Error) -> String {
         Some(column) => format!(
             "the parked copy of the event has no column {column}; if the column was renamed, list both names in [[outbox]], or set missing_columns = \"ignore\" to omit a header; then restart the worker and retry"
         ),
-        None => error.detail["why"]
-            .as_str()
-            .map_or_else(|| error.line(), str::to_owned),
+        None => match error.typed_cause() {
+            Some(Cause::UnpublishableRow { why, .. }) => why.clone(),
+            _ => error.line(),
+        },
     }
 }
 

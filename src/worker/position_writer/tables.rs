@@ -7,23 +7,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio_postgres::types::ToSql;
 
 use super::connection::{Connection, Operation};
 use super::partitions::SessionPartitions;
 use crate::config::Config;
 use crate::core::Lsn;
-use crate::error::{Error, Result};
+use crate::error::{Cause, Error, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, table_parameters};
 use crate::state::diagnosis::StartProblem;
 use crate::state::{position, quarantine, tables};
 
-const TABLES_CHANGED: &str = "tables_changed";
-
 /// Returns whether the error only asks for a session with the current tables.
 pub(crate) fn is_table_change(error: &Error) -> bool {
-    error.detail[TABLES_CHANGED] == true
+    error.typed_cause() == Some(&Cause::TablesChanged)
 }
 
 /// Fails with such an error unless `names` is empty.
@@ -32,7 +30,7 @@ fn require_none(how: &str, names: &[String]) -> Result<()> {
         return Ok(());
     }
     let what = format!("outbox tables were {how} ({})", tables::list(names));
-    Err(Error::transient(what).with_detail(json!({ TABLES_CHANGED: true })))
+    Err(Error::transient(what).with_cause(Cause::TablesChanged))
 }
 
 pub(super) struct SessionTables {
