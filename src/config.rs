@@ -36,6 +36,7 @@ pub(crate) use kafka::KafkaConfig;
 pub use layers::Overrides;
 pub(crate) use layers::{SEARCH_DIRECTORIES, environment, find_config_file};
 pub(crate) use logs::log_filter;
+pub(crate) use memory::limit as memory_limit;
 pub(crate) use outbox::{FormatName, sample_table};
 pub(crate) use patterns::{DroppedTable, TableMatches, TablePattern};
 pub(crate) use postgres::PostgresConfig;

@@ -47,6 +47,7 @@ mod compaction;
 mod deliveries;
 mod evidence;
 mod filters;
+mod memory;
 mod missing;
 mod old_slot;
 mod omissions;

@@ -7,7 +7,7 @@ use std::path::Path;
 const UNLIMITED: usize = usize::MAX / 4;
 
 /// Returns the lowest limit of the group and its ancestors, in bytes.
-pub(super) fn limit() -> Option<usize> {
+pub(crate) fn limit() -> Option<usize> {
     let groups = read_to_string("/proc/self/cgroup").ok()?;
     limit_of(&groups, Path::new("/sys/fs/cgroup"))
 }

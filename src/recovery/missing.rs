@@ -27,7 +27,7 @@ use crate::postgres::{
 use crate::recovery::sightings::{Candidate, Sightings};
 use crate::recovery::{assessment::Assessment, omissions::SafeBound, uncertain::Decision};
 use crate::recovery::{
-    deliveries::Delivery, report::RecoveryReport, rows::OutboxRows, topics::Findings,
+    deliveries::Delivery, memory, report::RecoveryReport, rows::OutboxRows, topics::Findings,
 };
 use crate::state::audit::accepted_losses;
 use crate::state::forks::{CLOCK_SKEW, full_xid};
@@ -45,8 +45,12 @@ pub(super) async fn find_missing(
     assessment: &mut Assessment,
 ) -> Result<Vec<Digest>> {
     rows.assign_withheld(transaction).await?;
-    rows.check_sizes(transaction).await?;
     let plan = rows.plan;
+    if let Some(shortage) = memory::shortage(rows, transaction).await? {
+        // A lasting doubt must be stored while its evidence exists.
+        assessment.settle(plan)?;
+        return Err(shortage);
+    }
     let sealed = plan.row.as_ref().and_then(|row| {
         Some(UNIX_EPOCH + Duration::from_secs_f64(row.seal.as_ref()?.at) - CLOCK_SKEW)
     });

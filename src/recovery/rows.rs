@@ -10,7 +10,7 @@ use crate::core::{Sources, Step, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::outbox::order::TransactionOrder;
-use crate::outbox::reading::{self, Scan};
+use crate::outbox::reading::Scan;
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
 use crate::outbox::{
@@ -206,34 +206,6 @@ impl<'a> OutboxRows<'a> {
     /// Works like [`Self::unproven`], but excludes the rows that cannot be converted to UTF-8.
     pub(super) fn condition(&self, table: &StoredTable) -> String {
         table.without_unconvertible(&self.unproven(table))
-    }
-
-    /// Fails if a worker would have to read a row above `worker.row_bytes_max`.
-    pub(super) async fn check_sizes(&self, transaction: &Transaction<'_>) -> Result<()> {
-        let (Some(limit), Some(_)) = (self.config.worker.row_bytes_max, self.plan.automatic) else {
-            return Ok(());
-        };
-        for table in &self.tables {
-            let sizes = table.columns.iter().map(|column| {
-                let text = reading::text(&reading::column(&column.name));
-                format!("coalesce(octet_length({text}), 0)::bigint")
-            });
-            // CASE keeps the server from measuring the other rows.
-            let sql = format!(
-                "SELECT EXISTS (SELECT FROM {} WHERE CASE WHEN {} THEN {} > {limit} END)",
-                table.from,
-                self.condition(table),
-                Vec::from_iter(sizes).join(" + ")
-            );
-            if transaction.one(reading::READ_TABLE, &sql, &[]).await? {
-                let problem = format!(
-                    "a row of table {} has more than {limit} bytes (worker.row_bytes_max), which only the command can read",
-                    table.name
-                );
-                return Err(Error::refusal(Refusal::Poison, problem));
-            }
-        }
-        Ok(())
     }
 
     /// Fails if a key has several missing events whose order is unknown. Call it before anything is

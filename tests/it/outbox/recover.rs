@@ -30,6 +30,7 @@ mod deletes;
 mod doubts;
 mod filters;
 mod maintenance;
+mod memory;
 mod order;
 mod rewrites;
 mod scale;

@@ -54,7 +54,7 @@ fn set_up(postgres: Arc<Postgres>, table: &str, more: &str) -> TestEnv {
     env
 }
 
-fn environment(more: &str) -> TestEnv {
+pub(super) fn environment(more: &str) -> TestEnv {
     set_up(servers::short_transaction_postgres(), OUTBOX, more)
 }
 
@@ -70,21 +70,21 @@ fn take_slot_away(env: &mut TestEnv) {
     });
 }
 
-fn audited(env: &mut TestEnv, action: &str) -> i64 {
+pub(super) fn audited(env: &mut TestEnv, action: &str) -> i64 {
     env.value(&format!(
         "SELECT count(*) FROM outbox_tailer.audit WHERE action = '{action}'"
     ))
 }
 
 /// Waits until the topic has every stored event in order, and returns the number of duplicates.
-fn all_arrive(env: &mut TestEnv) -> usize {
+pub(super) fn all_arrive(env: &mut TestEnv) -> usize {
     let committed = stored(env);
     oracle::check(&committed, &env.topic.wait_for(committed.ids())).duplicates
 }
 
 /// Waits until the worker has recovered and streams, and returns the number of events that it has
 /// published from the table.
-fn recovers(worker: &mut Worker) -> u64 {
+pub(super) fn recovers(worker: &mut Worker) -> u64 {
     let line = eventually("the worker recovers or halts", || {
         assert_eq!(worker.halts(), [] as [Value; 0]);
         assert!(worker.try_wait().is_none());
