@@ -3,6 +3,8 @@
 //! Such events cannot be recovered. If each key's events are numbered consecutively, they show as
 //! gaps in the numbers.
 
+mod predecessors;
+
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -12,7 +14,7 @@ use crate::error::Result;
 use crate::outbox::reading::{READ_TABLE, text};
 use crate::outbox::rows::StoredTable;
 use crate::output::note;
-use crate::postgres::Query;
+use crate::postgres::{Query, apply, from_row};
 use crate::state::standing::Standing;
 
 /// An inclusive range of one key's event numbers that are neither in the table nor in the topic.
@@ -26,6 +28,9 @@ pub(crate) struct MissingRange {
 
 /// A table with more gaps than this is not analyzed.
 const GAPS_MAX: usize = 100_000;
+
+/// How many rows are searched for a skipped number before the whole table is.
+const SAMPLE_ROWS: u32 = 1000;
 
 /// The gaps in one table's event numbers, indexed by key and by the first number after the gap.
 #[derive(Debug, Default)]
@@ -54,25 +59,17 @@ impl NumberGaps {
         let (Some(_), [number]) = (&table.number_header, &*table.order) else {
             return Ok(NumberGaps::default());
         };
-        let is_kept = is_kept(table);
+        let rows = predecessors::query(client, table, number, condition).await?;
         // If most numbers are not their predecessor plus one, the column is not a per-key counter,
         // and no gaps are reported.
         let sql = format!(
-            "WITH rows AS MATERIALIZED (
-               SELECT * FROM (
-                 SELECT {key} AS key, {number}::bigint AS number, {condition} AS wanted,
-                        lag({number}::bigint) OVER events AS before, lag({is_kept}, 1, false) OVER events AS is_kept
-                 FROM {} WHERE {key} IS NOT NULL AND {number} IS NOT NULL
-                 WINDOW events AS (PARTITION BY {key} ORDER BY {number})) all_rows
-               WHERE wanted),
+            "WITH rows AS MATERIALIZED ({rows}),
              shape AS (SELECT count(*) FILTER (WHERE number > before + 1) AS gaps, count(before) AS followers FROM rows)
              SELECT {}, rows.before, rows.number, rows.is_kept FROM rows, shape
              WHERE rows.number > coalesce(rows.before, 0) + 1 AND (shape.gaps < 100 OR shape.gaps * 2 < shape.followers)
              LIMIT {}",
-            table.from,
             text("rows.key"),
-            GAPS_MAX + 1,
-            key = table.key
+            GAPS_MAX + 1
         );
         let rows: Vec<(_, _, _, _)> = client
             .rows("check for gaps in the revisions", &sql, &[])
@@ -176,26 +173,8 @@ pub(crate) fn range_text(from: i64, to: i64) -> String {
     }
 }
 
-/// Returns the SQL condition that `prune` keeps row `r` although it deletes later ones.
-fn is_kept(table: &StoredTable) -> String {
-    table.standings.any("true", |standing| match standing {
-        Standing::Parked
-        | Standing::Skipped
-        | Standing::PartialDeadLetter
-        | Standing::Pollers
-        | Standing::NotStreamed
-        | Standing::DeadLetter
-        | Standing::Bypassed
-        | Standing::Disputed => true,
-        Standing::Polled | Standing::Unproven | Standing::Acknowledged => false,
-    })
-}
-
 /// Returns whether the `order` column counts each key's events, so that a missing number is a
 /// missing event. `is_covered` is the SQL condition that the slot has streamed past row `r`.
-///
-/// That is assumed if no delivered row skips a number. If no delivered row has a predecessor to show
-/// that, fewer than a quarter of all rows may skip one.
 pub(crate) async fn numbers_consecutively(
     client: &impl Query,
     table: &StoredTable,
@@ -207,15 +186,47 @@ pub(crate) async fn numbers_consecutively(
     let is_delivered = table.standings.any(is_covered, |standing| {
         matches!(standing, Standing::Acknowledged | Standing::Polled)
     });
-    let sql = format!(
-        "SELECT coalesce(bool_and(step <= 1) FILTER (WHERE is_proven), count(*) FILTER (WHERE step > 1) * 4 < count(step))
+    let count = |limit: &str| {
+        format!(
+        "SELECT count(step) AS total, count(*) FILTER (WHERE step > 1) AS skips, bool_or(step > 1) FILTER (WHERE is_proven) AS has_delivered_skip
          FROM (SELECT {number}::bigint - lag({number}::bigint) OVER events AS step, {is_delivered} AND NOT lag({}) OVER events AS is_proven
-               FROM {} WINDOW events AS (PARTITION BY {} ORDER BY {number})) steps",
-        is_kept(table),
+               FROM {} WINDOW events AS (PARTITION BY {} ORDER BY {number}) LIMIT {limit}) steps",
+        predecessors::is_kept(table),
         table.from,
         table.key
-    );
-    client.one(READ_TABLE, &sql, &[]).await
+    )
+    };
+    // One delivered row that skips a number settles it, and an index yields the first rows cheaply.
+    if predecessors::has_index(client, table).await? {
+        let sql = count(&SAMPLE_ROWS.to_string());
+        let sample: NumberSteps = client.one(READ_TABLE, &sql, &[]).await?;
+        if sample.has_delivered_skip == Some(true) {
+            return Ok(false);
+        }
+    }
+    let steps: NumberSteps = client.one(READ_TABLE, &count("ALL"), &[]).await?;
+    Ok(steps.are_consecutive())
+}
+
+/// The steps from one row's number to that of the next row with the same key.
+#[apply(from_row)]
+struct NumberSteps {
+    total: i64,
+    /// How many steps skip a number.
+    skips: i64,
+    /// Whether one of those leads to a delivered row. `None` if no delivered row has a predecessor.
+    has_delivered_skip: Option<bool>,
+}
+
+impl NumberSteps {
+    /// Returns whether no delivered row skips a number. If none could show that, fewer than a
+    /// quarter of all rows may skip one.
+    fn are_consecutive(&self) -> bool {
+        match self.has_delivered_skip {
+            Some(has_skip) => !has_skip,
+            None => self.skips * 4 < self.total,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -249,6 +260,24 @@ mod tests {
             .map(|m| (m.from, m.to))
             .collect();
         assert_eq!(found, expected, "({after:?}, {end}) without {published:?}");
+    }
+
+    #[test]
+    fn the_share_of_skips_counts_only_without_delivered_rows() {
+        for (total, skips, has_delivered_skip, expected) in [
+            (100, 1, Some(true), false),
+            (100, 99, Some(false), true),
+            (100, 24, None, true),
+            (100, 25, None, false),
+            (0, 0, None, false),
+        ] {
+            let steps = NumberSteps {
+                total,
+                skips,
+                has_delivered_skip,
+            };
+            assert_eq!(steps.are_consecutive(), expected, "{skips} of {total}");
+        }
     }
 
     #[test]

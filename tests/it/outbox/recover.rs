@@ -32,6 +32,7 @@ mod filters;
 mod maintenance;
 mod memory;
 mod order;
+mod revisions;
 mod rewrites;
 mod scale;
 mod unpublishable;
