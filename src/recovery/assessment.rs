@@ -134,3 +134,44 @@ pub(super) fn declined(reason: Decline, evidence: Option<Diagnostic>) -> Error {
     }
     error.with_detail(json!({ DECLINED: reason.name() }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::fork::HistoryLoss;
+    use crate::recovery::plan::AutomaticRun;
+
+    #[test]
+    fn a_worker_declines_for_the_reason_whose_evidence_can_disappear() {
+        let loss = HistoryLoss::RuledOut;
+        let plan = RecoveryPlan {
+            automatic: Some(AutomaticRun { loss }),
+            ..RecoveryPlan::default()
+        };
+        let mut assessment = Assessment::default();
+        assert!(assessment.settle(&plan).is_ok());
+        for graver in [Decline::Setup, Decline::DeletedRows, Decline::ReusedIds] {
+            assessment.add(Doubt::new(graver, "found"));
+            let refusal = assessment.settle(&plan).unwrap_err();
+            assert_eq!(refusal.detail[DECLINED], graver.name());
+        }
+    }
+
+    #[test]
+    fn the_command_stops_for_an_open_choice_and_a_dry_run_only_for_a_remedy() {
+        let doubt = || Doubt::new(Decline::UnknownDelivery, "found");
+        for (doubt, expected) in [
+            (doubt(), [false, false]),
+            (doubt().needs_choice(true), [false, false]),
+            (doubt().needs_choice(false), [true, false]),
+            (doubt().needs_remedy(), [true, true]),
+        ] {
+            let (assessment, mut plan) = (Assessment(vec![doubt]), RecoveryPlan::default());
+            let stops = [false, true].map(|dry_run| {
+                plan.args.dry_run = dry_run;
+                assessment.settle(&plan).is_err()
+            });
+            assert_eq!(stops, expected, "{assessment:?}");
+        }
+    }
+}

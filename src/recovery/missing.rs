@@ -26,9 +26,7 @@ use crate::postgres::{
 };
 use crate::recovery::sightings::{Candidate, Sightings};
 use crate::recovery::{assessment::Assessment, omissions::SafeBound, uncertain::Decision};
-use crate::recovery::{
-    deliveries::Delivery, memory, report::RecoveryReport, rows::OutboxRows, topics::Findings,
-};
+use crate::recovery::{memory, report::RecoveryReport, rows::OutboxRows, topics::Findings};
 use crate::state::audit::accepted_losses;
 use crate::state::forks::{CLOCK_SKEW, full_xid};
 use crate::state::{audit, position};
@@ -284,14 +282,8 @@ impl Search<'_, '_> {
         }
         let with_losses = self.rows.topics_of(&with_losses);
         let in_doubt = self.found.topics.iter().filter(|(name, topic)| {
-            let has_no_record =
-                |event: &Digest| self.rows.events.of(*event) == Some(Delivery::NoRecord);
-            // Repeating an updated row would break `exactly_once`, or roll a compacted key back.
-            let is_strict = self.rows.config.kafka.exactly_once || topic.is_compacted == Some(true);
-            let may_be_old = topic.rewritten.iter().any(has_no_record)
-                || (is_strict || topic.has_counted_updates)
-                    && topic.updated.iter().any(has_no_record);
-            topic.is_incomplete && (with_losses.contains(*name) || may_be_old)
+            let exactly_once = self.rows.config.kafka.exactly_once;
+            topic.needs_older_records(&self.rows.events, with_losses.contains(*name), exactly_once)
         });
         self.compare(in_doubt.map(|(name, _)| name.clone()).collect(), None)
             .await

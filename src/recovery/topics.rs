@@ -14,6 +14,7 @@ use crate::outbox::topic::{ReadStart, TopicReader, header, origin};
 use crate::outbox::{gaps::NumberGaps, reused_ids::has_column_timestamps};
 use crate::output::note;
 use crate::recovery::{
+    deliveries::{Deliveries, Delivery},
     rows::OutboxRows,
     sightings::{AvroKeySearch, Sightings},
 };
@@ -50,6 +51,24 @@ pub(super) struct TopicSearch {
     pub expired: Vec<Digest>,
     /// The lowest timestamp of the records that were read, in milliseconds since 1970.
     pub oldest_ms: Option<i64>,
+}
+
+impl TopicSearch {
+    /// Returns whether the records that were not read might contradict those that were.
+    /// `has_losses`: a table that routes to the topic lacks a revision.
+    pub(super) fn needs_older_records(
+        &self,
+        events: &Deliveries,
+        has_losses: bool,
+        exactly_once: bool,
+    ) -> bool {
+        let has_no_record = |event: &Digest| events.of(*event) == Some(Delivery::NoRecord);
+        // Repeating an updated row would break `exactly_once`, or roll a compacted key back.
+        let is_strict = exactly_once || self.is_compacted == Some(true);
+        let may_be_old = self.rewritten.iter().any(has_no_record)
+            || (is_strict || self.has_counted_updates) && self.updated.iter().any(has_no_record);
+        self.is_incomplete && (has_losses || may_be_old)
+    }
 }
 
 /// How to read one topic.
@@ -246,5 +265,52 @@ impl Findings {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EVENT: Digest = [1; 16];
+
+    fn partly_read() -> (TopicSearch, Deliveries) {
+        let mut events = Deliveries::default();
+        events.add_row(EVENT, false);
+        let topic = TopicSearch {
+            is_incomplete: true,
+            ..TopicSearch::default()
+        };
+        (topic, events)
+    }
+
+    #[test]
+    fn older_records_are_read_for_a_missing_revision_but_not_for_a_new_row() {
+        let (mut topic, events) = partly_read();
+        assert!(!topic.needs_older_records(&events, false, true));
+        assert!(topic.needs_older_records(&events, true, false));
+        topic.is_incomplete = false;
+        assert!(!topic.needs_older_records(&events, true, false));
+    }
+
+    #[test]
+    fn older_records_are_read_for_a_rewritten_row_without_a_record() {
+        let (mut topic, mut events) = partly_read();
+        topic.rewritten.push(EVENT);
+        assert!(topic.needs_older_records(&events, false, false));
+        events.set(EVENT, Delivery::Delivered);
+        assert!(!topic.needs_older_records(&events, false, false));
+    }
+
+    #[test]
+    fn older_records_are_read_for_an_update_that_was_counted_or_must_not_be_repeated() {
+        let (mut topic, events) = partly_read();
+        topic.updated.push(EVENT);
+        assert!(!topic.needs_older_records(&events, false, false));
+        assert!(topic.needs_older_records(&events, false, true));
+        topic.is_compacted = Some(true);
+        assert!(topic.needs_older_records(&events, false, false));
+        (topic.is_compacted, topic.has_counted_updates) = (Some(false), true);
+        assert!(topic.needs_older_records(&events, false, false));
     }
 }
