@@ -12,6 +12,7 @@ use crate::migration::{adopt::AdoptArgs, cutover::CutoverArgs};
 use crate::migration::{handback::HandbackArgs, handover::HandoverArgs};
 use crate::outbox::selection::Selection;
 use crate::recovery::RecoverOptions;
+use crate::republish::backfill::args::BackfillArgs;
 use crate::setup::options::InitOptions;
 use crate::verification::locate::LocateArgs;
 use crate::verification::verdict::Verdict;
@@ -348,40 +349,6 @@ pub struct RepairArgs {
     #[arg(long)]
     pub dry_run: bool,
     /// Seconds to wait for the worker to catch up, and again for open Kafka transactions to end
-    #[arg(long, default_value_t = 60, value_name = "SECONDS")]
-    pub wait: u64,
-}
-
-#[derive(Debug, Args, Default)]
-pub struct BackfillArgs {
-    #[command(flatten)]
-    pub selection: Selection,
-    /// Select only events that accept-gap or init --from-now skipped
-    #[arg(long, conflicts_with = "topic")]
-    pub not_streamed: bool,
-    /// Publish the events with these IDs although an operator has skipped them
-    #[arg(long, hide_short_help = true, requires = "id")]
-    pub include_skipped: bool,
-    /// Let --not-streamed publish to a compacted topic, although an old event can then replace its
-    /// key's current state
-    #[arg(long)]
-    pub allow_rollback: bool,
-    /// Publish to this topic instead of the configured one
-    #[arg(long, value_name = "NAME")]
-    pub topic: Option<String>,
-    /// Maximum number of events to publish per second
-    #[arg(long, value_name = "N", default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..))]
-    pub rate: u32,
-    /// Restart an interrupted backfill from the beginning instead of resuming it
-    #[arg(long)]
-    pub again: bool,
-    /// Count the events without publishing them
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Print the result as a JSON object
-    #[arg(long)]
-    pub json: bool,
-    /// Seconds to wait for the worker to publish the events committed before this command started
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     pub wait: u64,
 }

@@ -1,6 +1,9 @@
 //! The bookkeeping of `backfill`: which rows it omits because the stream did not publish them either,
 //! and which entries of `outbox_tailer.not_streamed` it clears.
 
+pub(crate) mod args;
+pub(crate) mod plan;
+pub(crate) mod publish;
 pub(crate) mod rollback;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};

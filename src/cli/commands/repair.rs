@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::backfill::{backfill, topics};
-use crate::cli::args::{BackfillArgs, RepairArgs};
+use super::backfill::backfill;
+use crate::cli::args::RepairArgs;
 use crate::config::Config;
 use crate::core::{Step, plural::counted, quote::Command};
 use crate::error::{Error, Refusal, Result};
 use crate::output::{outln, print};
 use crate::republish::backfill::rollback::{self, Destination};
+use crate::republish::backfill::{args::BackfillArgs, plan::topics};
 use crate::state::not_streamed;
 use crate::verification::after_repair::unlist_present;
 use crate::verification::verdict::{Verdict, VerdictClass};
