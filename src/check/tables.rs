@@ -1,7 +1,10 @@
 //! Checks the outboxes: which tables and prefixes are configured, their columns and cutover trigger,
 //! and their rows' encoding, ids, order, retention and partition.
 
-use tokio_postgres::GenericClient;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tokio_postgres::{GenericClient, error::SqlState};
 
 use super::kinds::{Fault, Note, Warning};
 use super::{CheckArgs, finding::Finding, grants::Purpose, server::Server};
@@ -22,6 +25,9 @@ use crate::setup::trigger::{
 use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
 use crate::state::ownership::{OwnerColumn, Ownership, POLLERS_COLUMN, held_back};
 use crate::state::tables;
+
+/// The time limit for counting the rows that wait for a poller, in all tables together.
+const HELD_ROWS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reports table patterns that match nothing, and matching tables that are not streamed yet.
 pub(super) async fn patterns(server: &Server) -> Result<()> {
@@ -325,8 +331,7 @@ pub(super) async fn cutover_trigger(
     }
     if let Some(ownership) = ownership
         && ownership.phase == Streaming
-        && ownership.may_count(client).await?
-        && let rows @ 1.. = ownership.held(client).await?
+        && let Some(rows @ 1..) = count_held_rows(server, now, ownership).await?
     {
         server.report(
             Warning::LeftToPollers,
@@ -412,4 +417,33 @@ pub(super) async fn cutover_trigger(
         }
     }
     Ok(())
+}
+
+/// Counts the rows that wait for a poller, in the tables with `delayed`. Without an index, that takes
+/// a scan. Returns `None` if it takes too long, or if no table can be counted.
+async fn count_held_rows(
+    server: &Server,
+    now: &Descriptor,
+    ownership: &Ownership,
+) -> Result<Option<u64>> {
+    let client = &server.sql.client;
+    let mut delayed = ownership.clone();
+    for (table, oid) in server.tables(now) {
+        if table.delayed.is_none() {
+            delayed.columns.remove(&oid);
+        }
+    }
+    if delayed.columns.is_empty() || !delayed.may_count(client).await? {
+        return Ok(None);
+    }
+    let what = "set statement_timeout";
+    let limit = format!("SET statement_timeout = {}", HELD_ROWS_TIMEOUT.as_millis());
+    client.script(what, &limit).await?;
+    let count = timeout(HELD_ROWS_TIMEOUT, delayed.held(client)).await;
+    client.script(what, "RESET statement_timeout").await?;
+    match count {
+        Ok(Err(e)) if e.sqlstate() == Some(SqlState::QUERY_CANCELED.code()) => Ok(None),
+        Ok(count) => count.map(Some),
+        Err(_) => Ok(None),
+    }
 }

@@ -27,7 +27,14 @@ fn patience(retention: Duration, has_failed: bool) -> Duration {
 
 /// Prunes each time a newer watermark passes the retention period. Errors are logged and retried, so
 /// it never returns.
-pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<()> {
+///
+/// `latest_session` numbers the worker's streaming sessions. It returns `None` in a standby worker,
+/// which leaves pruning to the active one.
+pub(crate) async fn keep_pruning(
+    config: Config,
+    retention: Duration,
+    latest_session: impl Fn() -> Option<u64>,
+) -> Result<()> {
     let limits = PruneLimits {
         retention,
         rows_max: u64::MAX,
@@ -43,6 +50,11 @@ pub(crate) async fn keep_pruning(config: Config, retention: Duration) -> Result<
     let mut stalled = BTreeMap::<String, (i64, Instant)>::new();
     loop {
         sleep(std::mem::replace(&mut pause, interval)).await;
+        if latest_session().is_none() {
+            // The active worker replaces the stored result meanwhile.
+            (done, log.stored) = (None, None);
+            continue;
+        }
         let mut waits_for = |slot: &str, verified_before, has_failed| {
             let now = (verified_before, Instant::now());
             let known = stalled.entry(slot.to_owned()).or_insert(now);

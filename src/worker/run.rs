@@ -47,8 +47,12 @@ pub(crate) async fn run_unannounced(
     observe::start(config, &status)?;
     verifier::start(config, &status)?;
     let _heartbeat = spawn(heartbeat(status.clone()));
-    let _pruning =
-        (config.prune.retention).map(|retention| spawn(keep_pruning(config.clone(), retention)));
+    let _pruning = config.prune.retention.map(|retention| {
+        let status = status.clone();
+        spawn(keep_pruning(config.clone(), retention, move || {
+            latest_session(&status)
+        }))
+    });
     let mut carry = CarryOver::new(config, status.clone());
     // Once startup has succeeded, configuration errors are retried, because no operator is likely
     // to be watching.
@@ -157,6 +161,15 @@ pub(crate) async fn run_unannounced(
         }
     }
     Ok(())
+}
+
+/// Returns the number of the latest streaming session, or `None` if this is or might become a standby worker.
+fn latest_session(status: &SharedStatus) -> Option<u64> {
+    let status = status.lock();
+    match (status.state, status.sessions) {
+        (WorkerState::Standby, _) | (WorkerState::Starting, 0) => None,
+        (_, session) => Some(session),
+    }
 }
 
 fn log_wait(error: &Error, backoff: Duration) {
