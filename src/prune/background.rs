@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::floors::Floors;
 use super::limits::{PruneLimits, PruneReport};
 use super::pass::{KafkaCheck, connect, pass};
 use crate::config::Config;
@@ -45,16 +46,18 @@ pub(crate) async fn keep_pruning(
     let interval = (retention / 20).clamp(Duration::from_secs(1), Duration::from_secs(60));
     let mut pause = interval;
     let mut done = None;
+    let mut floors = Floors::default();
     let mut log = PruneLog::default();
     // For each slot whose passes are behind: how far they have come, and since when.
     let mut stalled = BTreeMap::<String, (i64, Instant)>::new();
     loop {
         sleep(std::mem::replace(&mut pause, interval)).await;
-        if latest_session().is_none() {
+        let Some(session) = latest_session() else {
             // The active worker replaces the stored result meanwhile.
             (done, log.stored) = (None, None);
             continue;
-        }
+        };
+        floors.enter_session(session);
         let mut waits_for = |slot: &str, verified_before, has_failed| {
             let now = (verified_before, Instant::now());
             let known = stalled.entry(slot.to_owned()).or_insert(now);
@@ -67,7 +70,7 @@ pub(crate) async fn keep_pruning(
             let mut sql = connect(&config).await?;
             let config = tables::expand(&sql.client, &config, Scope::Streamed).await?;
             let check = KafkaCheck::Wait(&mut waits_for);
-            let report = pass(&config, &mut sql.client, &limits, check, done).await?;
+            let report = pass(&config, &mut sql.client, &limits, check, done, &mut floors).await?;
             if report.rows > 0 {
                 // If this fails, the report is still logged, and the next pass tries again.
                 let _ = record_deletes(&sql.client, &config.postgres.slot).await;

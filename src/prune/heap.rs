@@ -10,13 +10,16 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Row, Transaction};
 
+use super::floors::Floors;
 use super::limits::{PruneLimits, PruneReport, page_ranges};
 use super::rules::{TableRules, keep_reason};
 use crate::config::qualified;
 use crate::core::plural::counted;
 use crate::error::Result;
+use crate::postgres::page_ranges::in_pages;
 use crate::postgres::{CouldNot, Query, SqlResult, apply, from_row};
 use crate::state::acknowledged::Heap;
+use crate::state::forks::full_xid;
 use crate::state::pruning::KeepReason;
 
 /// The lock timeout for dropping a partition. It is short because writers queue behind the lock
@@ -54,6 +57,7 @@ pub(super) async fn prune(
     rules: &TableRules<'_>,
     heap: &Heap,
     limits: &PruneLimits,
+    floors: &mut Floors,
     report: &mut PruneReport,
 ) -> Result<()> {
     let name = &heap.name;
@@ -62,11 +66,13 @@ pub(super) async fn prune(
     if rules.blocks.is_empty() && heap.is_partition() && is_expired(client, heap, limits).await? {
         let references = References::to(client, heap).await?;
         for tries in 1.. {
+            let began = Instant::now();
             match drop_partition(client, proven, heap, &references, limits).await {
                 Err(e) if has_sqlstate(&e, LOCKED) => sleep(limits.pause).await,
                 Err(e) if has_sqlstate(&e, UNDROPPABLE) => break,
                 dropped => {
                     let Some(rows) = dropped.could_not(&format!("drop partition {name}"))? else {
+                        report.scan_time += began.elapsed();
                         break;
                     };
                     report.rows += rows;
@@ -101,6 +107,7 @@ pub(super) async fn prune(
         kept: BTreeMap::new(),
         left: Vec::new(),
     };
+    let floors = floors.of(heap.oid, heap.filenode);
     let mut pages = page_ranges(heap);
     let is_backward = pruner.references.has_self_reference();
     while report.rows < limits.rows_max
@@ -111,16 +118,26 @@ pub(super) async fn prune(
             pages.next()
         }
     {
+        let first_page = range.start;
+        if !floors.can_have_older(first_page, report.xid) {
+            continue;
+        }
         let began = Instant::now();
-        let rows = pruner.scan(&range, is_backward).await?;
+        let RangeScan { rows, floor } = pruner.scan(&in_pages(range), is_backward).await?;
         report.scan_time += began.elapsed();
         let limit = limits.rows_max - report.rows;
-        report.rows += if limits.dry_run {
-            limit.min(rows.len() as u64)
-        } else {
-            pruner.delete_all(&rows, limit).await?
-        };
+        if limits.dry_run {
+            report.rows += limit.min(rows.len() as u64);
+            continue;
+        }
+        let deleted = pruner.delete_all(&rows, limit).await?;
+        report.rows += deleted;
+        // After a locked or rejected row, the range keeps its old floor and is scanned again.
+        if deleted == rows.len() as u64 {
+            floors.set(first_page, floor);
+        }
     }
+    report.is_provisional |= heap.is_rewritten(&*pruner.client).await?;
     for text in pruner.references.hidden().filter(|_| limits.dry_run) {
         report.leave(name, format!("any events {text}; this role cannot read that table, so the dry run counts them as deletable"));
     }
@@ -226,6 +243,14 @@ enum DeleteOutcome {
     Stopped(&'static str),
 }
 
+/// The result of scanning one page range.
+struct RangeScan {
+    /// The ctids of the rows to delete.
+    rows: Vec<String>,
+    /// The range's [floor](super::floors) once they are all deleted.
+    floor: i64,
+}
+
 /// How statements reach the rows of a heap.
 struct RowSource {
     relation: String,
@@ -279,10 +304,10 @@ struct RowPruner<'a> {
 }
 
 impl RowPruner<'_> {
-    /// Returns the ctids of the rows in `pages` that are proven to be published and that no
+    /// Finds the rows in `pages` that are proven to be published and that no
     /// readable foreign key references. A delayed row is always kept, because the ownership column
     /// does not prove that a poller has sent it.
-    async fn scan(&mut self, pages: &str, is_backward: bool) -> Result<Vec<String>> {
+    async fn scan(&mut self, pages: &str, is_backward: bool) -> Result<RangeScan> {
         let RowPruner {
             heap,
             old_events,
@@ -290,37 +315,57 @@ impl RowPruner<'_> {
             ..
         } = *self;
         let order = if is_backward { "DESC" } else { "ASC" };
-        // OFFSET keeps the planner from evaluating the subquery's expressions once for each use.
+        // `facts` is NULL unless the row is an old event. OFFSET keeps the planner from evaluating
+        // it once for each use.
         let sql = format!(
-            "SELECT reason, referenced_by, is_delayed, count(*),
-                    array_agg(place::text ORDER BY place {order}) FILTER (WHERE reason IS NULL AND referenced_by IS NULL) AS places
-             FROM (SELECT r.ctid AS place, {reason} AS reason, {} AS referenced_by, {} AS is_delayed
-                   {} AND {pages} AND {old_events} OFFSET 0) rows
-             GROUP BY reason, referenced_by, is_delayed",
+            "SELECT facts IS NOT NULL AS is_old, facts[1] AS reason, facts[2] AS referenced_by, facts[3] = 1 AS is_delayed, count, oldest,
+                    ARRAY(SELECT p.place::text FROM unnest(places) p (place) ORDER BY p.place {order}) AS places
+             FROM (SELECT facts, count(*), min(xid) AS oldest, array_agg(place) FILTER (WHERE facts = '{{NULL,NULL,0}}') AS places
+                   FROM (SELECT r.ctid AS place, {} AS xid, CASE WHEN {old_events} THEN ARRAY[{reason}, {}, ({})::integer] END AS facts
+                         {} AND {pages} OFFSET 0) rows
+                   GROUP BY facts) groups",
+            full_xid("r.xmin"),
             self.references.referencing_key_sql(),
             heap.is_delayed,
             self.source.from_where,
         );
-        let what = format!("scan {}", heap.name);
+        let what = &format!("scan {}", heap.name);
+        let transaction = self.client.transaction().await.could_not(what)?;
+        // The `xmin` of this snapshot is at most that of the scan's. A parallel scan would read the
+        // whole heap.
+        let prepare = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint,
+                              set_config('max_parallel_workers_per_gather', '0', true)";
+        let mut floor: i64 = transaction.one(what, prepare, &[]).await?;
+        let groups: Vec<Row> = transaction.rows(what, &sql, &[]).await?;
+        transaction.commit().await.could_not(what)?;
         let mut rows = Vec::new();
-        for group in self.client.rows::<Row>(&what, &sql, &[]).await? {
-            let count = i64::unsigned_abs(group.get("count"));
-            let delayed = bool::then_some(group.get("is_delayed"), KeepReason::Delayed);
-            if let Some(reason) = delayed.or(keep_reason(&group, "reason")) {
-                self.keep(reason, reason.describe().to_string(), count);
-            } else if let Some(at) = group.get::<_, Option<i32>>("referenced_by") {
-                let why = self.references.0[at as usize].text.clone();
-                self.keep(KeepReason::Referenced, why, count);
-            } else {
-                rows = group.get("places");
+        for group in groups {
+            if group.get("is_old") {
+                let Some((reason, why)) = self.reason_to_keep(&group) else {
+                    rows = group.get("places");
+                    continue;
+                };
+                self.keep(reason, why, i64::unsigned_abs(group.get("count")));
             }
+            floor = floor.min(group.get("oldest"));
         }
         // Start at a random row, so that the same undeletable rows do not block every pass.
         if self.references.hidden().next().is_some() && !is_backward {
             let start = fastrand::usize(..=rows.len());
             rows.rotate_left(start);
         }
-        Ok(rows)
+        Ok(RangeScan { rows, floor })
+    }
+
+    /// Returns why a group of old events is kept, with a description.
+    fn reason_to_keep(&self, group: &Row) -> Option<(KeepReason, String)> {
+        let delayed = bool::then_some(group.get("is_delayed"), KeepReason::Delayed);
+        if let Some(reason) = delayed.or(keep_reason(group, "reason")) {
+            return Some((reason, reason.describe().to_string()));
+        }
+        let at = group.get::<_, Option<i32>>("referenced_by")?;
+        let why = self.references.0[at as usize].text.clone();
+        Some((KeepReason::Referenced, why))
     }
 
     /// Deletes up to `limit` of the rows in batches, and returns how many were deleted.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::Serialize;
@@ -9,7 +10,7 @@ use serde::Serialize;
 use crate::core::plural::{counted, counted_as};
 use crate::error::Error;
 use crate::output::{ProgressMeter, Report, note, seconds};
-use crate::postgres::page_ranges::{PAGES, in_pages};
+use crate::postgres::page_ranges::PAGES;
 use crate::state::acknowledged::Heap;
 use crate::state::expired;
 use crate::state::pruning::{KeepReason, KeptRows};
@@ -54,7 +55,7 @@ pub(crate) struct PruneReport {
     #[serde(skip)]
     pub warnings: BTreeSet<String>,
     /// Rows were kept for a reason that can end before the next watermark: a topic has lost events,
-    /// or the rows are not verified.
+    /// the rows are not verified, or a rewrite has moved them.
     #[serde(skip)]
     pub is_provisional: bool,
     /// The first error that kept a table or partition from being pruned.
@@ -149,8 +150,9 @@ impl fmt::Display for PruneReport {
     }
 }
 
-/// Walks through a heap, and shows the progress. Each item is the SQL condition for [`PAGES`] pages.
-pub(crate) fn page_ranges(heap: &Heap) -> impl DoubleEndedIterator<Item = String> + use<> {
+/// Walks through a heap, and shows the progress. Each range has [`PAGES`] pages, even the last one, so
+/// that it stays the same when the heap grows.
+pub(crate) fn page_ranges(heap: &Heap) -> impl DoubleEndedIterator<Item = Range<u32>> + use<> {
     let pages = heap.pages;
     let mut progress = ProgressMeter::new(
         format!("pages of {} scanned", heap.name),
@@ -160,6 +162,6 @@ pub(crate) fn page_ranges(heap: &Heap) -> impl DoubleEndedIterator<Item = String
     (0..pages).step_by(PAGES as usize).map(move |page| {
         progress.update(done);
         done += u64::from(PAGES);
-        in_pages(page..pages.min(page.saturating_add(PAGES)))
+        page..page.saturating_add(PAGES)
     })
 }

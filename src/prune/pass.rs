@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 
+use super::floors::Floors;
 use super::limits::{PruneLimits, PruneReport};
 use super::rules::{RuleContext, Stream, TableRules};
 use super::{comparison, heap};
@@ -61,6 +62,7 @@ pub(crate) async fn pass(
     limits: &PruneLimits,
     mut check: KafkaCheck<'_>,
     done: Option<i64>,
+    floors: &mut Floors,
 ) -> Result<PruneReport> {
     let mut report = PruneReport {
         dry_run: limits.dry_run,
@@ -138,14 +140,17 @@ pub(crate) async fn pass(
             report.go_unchecked("Kafka did not answer");
         }
     }
+    let heaps = tables.iter().flat_map(|rules| &rules.heaps);
+    floors.retain(&heaps.map(|heap| heap.oid).collect());
     for rules in &tables {
+        report.scan_time += rules.scan_time;
         for (_, why) in &rules.blocks {
             report.warn(&rules.table.name(), why);
             report.is_provisional = true;
         }
         for heap in &rules.heaps {
             if report.rows < limits.rows_max
-                && let Err(e) = heap::prune(client, rules, heap, limits, &mut report).await
+                && let Err(e) = heap::prune(client, rules, heap, limits, floors, &mut report).await
             {
                 report.fail(e);
             }

@@ -96,6 +96,8 @@ pub(super) struct TableRules<'a> {
     pub blocks: Vec<(KeepReason, String)>,
     /// The result of the command's own comparison, which covers [`Self::uncompared`].
     pub absent: Option<AbsentIds>,
+    /// How long it took to match the entries of unpublished and missing events with their rows.
+    pub scan_time: Duration,
     is_old: String,
     filter: String,
     /// That every slot has confirmed the row.
@@ -128,7 +130,9 @@ impl<'a> TableRules<'a> {
         let publications = Vec::from_iter(states.iter().map(|state| &*state.row.publication));
         let proof = DeliveryProof::new(client, &states, context.retention).await?;
         let filters = RowFilters::read(client, &publications).await?;
+        let began = Instant::now();
         let standings = Standings::read(client, &names, table, oid).await?;
+        let mut scan_time = began.elapsed();
         if let Some(entries) = &standings.not_streamed {
             entries.check_ids(client, &table.name()).await?;
         }
@@ -150,6 +154,7 @@ impl<'a> TableRules<'a> {
                 blocks.push((KeepReason::AwaitingVerification, why.to_owned()));
             }
             let row = stream.verification.as_ref();
+            let began = Instant::now();
             // After a change of the ids, an explicit pass compares all rows again.
             if let Some(row) = row.filter(|row| !is_strict && row.status.problem().is_some())
                 && unverified::has_orphan(client, &row.name, table, &standings.event).await?
@@ -157,6 +162,7 @@ impl<'a> TableRules<'a> {
                 let reason = KeepReason::UnmatchedEntry;
                 blocks.push((reason, format!("all events: {}", reason.describe())));
             }
+            scan_time += began.elapsed();
             let is_traced =
                 |heap: &&Heap| is_carried && heap.is_traced(&stream.state.row, context.now);
             let traced = Vec::from_iter(heaps.iter().filter(is_traced).map(|heap| heap.oid));
@@ -187,6 +193,7 @@ impl<'a> TableRules<'a> {
             heaps,
             blocks,
             absent: None,
+            scan_time,
             is_old: context.watermark.covers("r"),
             filter: filters.condition(oid),
             is_confirmed: proof.map_or("false".into(), |proof| proof.watermark.covers("r")),

@@ -93,6 +93,8 @@ pub(crate) struct Heap {
     pub name: String,
     /// The relation's size in pages.
     pub pages: u32,
+    /// The file that had this size. A rewrite creates another one.
+    pub filenode: Option<u32>,
     /// The partition's key in the publication definition, or `None` for an unpartitioned table.
     leaf: Option<String>,
     /// The SQL condition, never NULL, for a row that is meant for later.
@@ -118,19 +120,20 @@ impl Heap {
         } else {
             vec![&root.oid]
         };
-        let sql = "SELECT oid, oid::regclass::text, pg_relation_size(oid) / current_setting('block_size')::bigint
+        let sql = "SELECT oid, oid::regclass::text, pg_relation_filenode(oid), pg_relation_size(oid) / current_setting('block_size')::bigint
                    FROM pg_class WHERE oid = ANY ($1::oid[]) ORDER BY 2";
         let rows = client
             .rows("read the partitions of the outbox table", sql, &[&oids])
             .await?;
         let members = MemberSql::read(client, table).await?;
         let is_delayed = delayed::condition(client, table, &members).await?;
-        let heap = |(oid, name, pages): (_, _, Option<i64>)| {
+        let heap = |(oid, name, filenode, pages): (_, _, _, Option<i64>)| {
             Ok(Heap {
                 oid,
                 root: root.oid,
                 name,
                 pages: pages.ok_or_else(missing)?.try_into().unwrap_or(u32::MAX),
+                filenode,
                 leaf: leaves.get(&oid).cloned(),
                 is_delayed: is_delayed.as_deref().unwrap_or("false").to_owned(),
             })
@@ -147,6 +150,13 @@ impl Heap {
                 .is_some_and(|now| accepted.traces(leaf, now))
         };
         accepted.descriptor.by_oid(self.root).is_some() && self.leaf.iter().all(is_traced)
+    }
+
+    /// Returns whether the rows have moved to another file since the heap was read.
+    pub(crate) async fn is_rewritten(&self, client: &impl Query) -> Result<bool> {
+        let sql = "SELECT pg_relation_filenode($1::oid) IS DISTINCT FROM $2::oid";
+        let what = "read the filenode of the outbox table";
+        client.one(what, sql, &[&self.oid, &self.filenode]).await
     }
 
     pub(crate) fn is_partition(&self) -> bool {

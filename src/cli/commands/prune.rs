@@ -10,6 +10,7 @@ use crate::cli::args::PruneArgs;
 use crate::config::Config;
 use crate::error::Result;
 use crate::output::{Report, note};
+use crate::prune::floors::Floors;
 use crate::prune::limits::PruneLimits;
 use crate::prune::pass::{KafkaCheck, connect, pass};
 use crate::state::audit::AuditAction;
@@ -43,6 +44,7 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         &limits,
         KafkaCheck::Compare,
         None,
+        &mut Floors::default(),
     )
     .await?;
     let has_pruned = report.rows > 0 || !report.partitions.is_empty();

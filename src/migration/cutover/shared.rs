@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::error::{Error, Result};
+use crate::postgres::page_ranges::in_pages;
 use crate::prune::limits::page_ranges;
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, execute_with_retry};
 use crate::setup::trigger::{CutoverTable, TriggerMode};
@@ -31,7 +32,7 @@ pub(crate) async fn mark_delivered(
 ) -> Result<u64> {
     let mut marked = 0;
     for heap in Heap::of(ctx.client(), &table.config, &ctx.describe().await?).await? {
-        for pages in page_ranges(&heap) {
+        for pages in page_ranges(&heap).map(in_pages) {
             let update = update_sql(
                 table,
                 &format!("ONLY {}", heap.name),
