@@ -11,3 +11,4 @@ mod heap;
 pub(crate) mod limits;
 pub(crate) mod pass;
 mod rules;
+pub(crate) mod wraparound;

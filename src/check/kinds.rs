@@ -255,6 +255,8 @@ pub(crate) enum Warning {
     ReplicationFactor,
     /// No replication slot is free for `peek` or for recreating the worker's slot.
     ReplicationSlots,
+    /// The server uses so many transaction ids within `prune.retention` that pruning stops.
+    RetentionTooLong,
     /// An outbox table contains rows that a new replication slot will not stream.
     RowsBeforeSlot,
     /// Stored rows do not fit the current Avro schemas.

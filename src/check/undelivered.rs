@@ -15,6 +15,7 @@ use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
 use crate::outbox::reused_ids::numbered_tables;
 use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::postgres::catalog::descriptor::Descriptor;
+use crate::prune::wraparound;
 use crate::state::deletes::unexplained_deletes;
 use crate::state::verification::{self, VerificationMode};
 use crate::state::{
@@ -74,6 +75,12 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
     {
         let needed = "rows that are less than 2^32 transactions old";
         findings.explain(Note::NeverPruned, &found, needed);
+    }
+    if matches!(purpose, Purpose::Run | Purpose::Prune)
+        && let Some(found) = wraparound::check_configured(client, config).await?
+    {
+        let needed = "a retention in which the server uses fewer than 2^32 transaction ids";
+        findings.explain(Warning::RetentionTooLong, &found, needed);
     }
 
     if let Err(missing) = verification::check(client, config).await {

@@ -102,6 +102,7 @@ struct PruneLog {
     /// `None` until a result is stored.
     stored: Option<PruningStatus>,
     kept: BTreeSet<String>,
+    has_wraparound: bool,
     failures: Throttle,
 }
 
@@ -114,6 +115,10 @@ impl PruneLog {
             tracing::warn!("could not prune some delivered events: {text}");
         }
         self.kept = report.warnings;
+        if let Some(warning) = report.wraparound.as_ref().filter(|_| !self.has_wraparound) {
+            tracing::warn!("{warning}");
+        }
+        self.has_wraparound = report.wraparound.is_some();
         let was_unchecked = self
             .stored
             .as_ref()

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
 use crate::error::Error;
 use crate::output::{ProgressMeter, Report, note, seconds};
@@ -58,6 +59,9 @@ pub(crate) struct PruneReport {
     /// the rows are not verified, or a rewrite has moved them.
     #[serde(skip)]
     pub is_provisional: bool,
+    /// The warning that transaction ids wrap around within the retention period.
+    #[serde(skip)]
+    pub wraparound: Option<Diagnostic>,
     /// The first error that kept a table or partition from being pruned.
     #[serde(skip)]
     pub failure: Option<Error>,

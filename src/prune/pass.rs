@@ -10,7 +10,7 @@ use tokio_postgres::error::SqlState;
 use super::floors::Floors;
 use super::limits::{PruneLimits, PruneReport};
 use super::rules::{RuleContext, Stream, TableRules};
-use super::{comparison, heap};
+use super::{comparison, heap, wraparound};
 use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::error::{Destructive, Error, ErrorKind, Result};
@@ -96,6 +96,8 @@ pub(crate) async fn pass(
     };
     report.before = Some(watermark.taken_at.clone());
     report.xid = watermark.xid;
+    report.wraparound =
+        wraparound::check(&*client, &config.postgres.slot, limits.retention).await?;
     let now = position::describe(client, config).await?;
     let own = &slots.streams[0].state;
     if let Some(problem) = diagnosis::publication(config, &own.row, &now).pop() {

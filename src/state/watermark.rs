@@ -103,6 +103,25 @@ pub(crate) async fn check_age(client: &impl Query, config: &Config) -> Result<Op
     }))
 }
 
+/// The time since a watermark, and the number of transaction ids that the server has used in it.
+#[apply(from_row)]
+pub(crate) struct WatermarkAge {
+    pub seconds: f64,
+    pub xids: f64,
+}
+
+/// Returns the age of each watermark, starting with the newest.
+pub(crate) async fn ages(client: &impl Query, slot: &str) -> Result<Vec<WatermarkAge>> {
+    let sql = format!(
+        "SELECT extract(epoch FROM now() - taken_at)::float8 AS seconds,
+                pg_snapshot_xmax(pg_current_snapshot())::text::float8 - pg_snapshot_xmin(snapshot)::text::float8 AS xids
+         FROM outbox_tailer.watermark w WHERE {} AND taken_at < now() ORDER BY seconds",
+        is_own()
+    );
+    let notes = NoteKind::Origin.prefix(slot);
+    client.rows(READ, &sql, &[&slot, &notes]).await
+}
+
 /// Returns a transaction id before which the server's statistics are incomplete, if they were reset
 /// while the slot had watermarks. A crash resets them all.
 pub(crate) async fn statistics_since(client: &impl Query, slot: &str) -> Result<Option<i64>> {

@@ -47,6 +47,9 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         &mut Floors::default(),
     )
     .await?;
+    if let Some(warning) = &report.wraparound {
+        note(&format!("warning: {warning}"));
+    }
     let has_pruned = report.rows > 0 || !report.partitions.is_empty();
     if !args.dry_run && (has_pruned || report.missing > 0) {
         let detail = json!({

@@ -514,6 +514,34 @@ fn transaction_ids_after_a_wraparound_are_not_treated_as_old() {
 }
 
 #[apply(test)]
+fn a_retention_in_which_transaction_ids_wrap_around_is_reported() {
+    let server = Arc::new(Postgres::start(&[]));
+    for next in [60_000, 120_000, 131_000] {
+        server.skip_transactions(next * 32_768);
+    }
+    let mut env = TestEnv::on(server, servers::shared_kafka());
+    env.configure(set().worker("[prune]\nretention = '30d'"));
+    env.init();
+    env.sql(&format!(
+        "INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
+         VALUES ('{}', '0/1', '1000:1000:', now() - interval '31 days')",
+        env.slot
+    ));
+    let says = |env: &TestEnv, text: &str| {
+        [&["check", "--json"][..], &["status"], &["prune"]].map(|command| {
+            let output = env.run_retrying_timeouts(command);
+            let output = output.stdout + &output.stderr;
+            Vec::from_iter(output.split_whitespace())
+                .join(" ")
+                .contains(text)
+        })
+    };
+    assert_eq!(says(&env, "to 15d or less"), [true; 3]);
+    env.configure(set().worker("[prune]\nretention = '15d'"));
+    assert_eq!(says(&env, "too long to prune"), [false; 3]);
+}
+
+#[apply(test)]
 fn locked_rows_are_left_for_the_next_pass() {
     let mut env = calm();
     let mut worker = delivered(&mut env, 5);

@@ -99,6 +99,10 @@ impl StatusReport<'_> {
             let remark = found.message().to_owned();
             add("one_producer", Fine, Some(remark), found.clone());
         }
+        if let Some(found) = &server.retention_too_long {
+            let remark = found.message().to_owned();
+            add("retention_too_long", Fine, Some(remark), found.clone());
+        }
         if let Some(found) = &server.never_pruned {
             let remark = found.message().to_owned();
             add("never_pruned", Fine, Some(remark), found.clone());

@@ -16,6 +16,7 @@ use crate::output::seconds;
 use crate::postgres::{
     self, Query, query::Params, replication::ReplicationSession, time::system_time,
 };
+use crate::prune::wraparound;
 use crate::state::diagnosis::StartProblem;
 use crate::state::lost_topics::TopicNotes;
 use crate::state::owed::Owed;
@@ -60,6 +61,7 @@ pub(super) struct PostgresStatus {
     pub verification: Option<VerificationStatus>,
     /// `None` if the worker does not prune, or has not tried yet.
     pub pruning: Option<PruningStatus>,
+    pub retention_too_long: Option<Diagnostic>,
     /// Set if nothing has pruned for so long that old rows will appear to be new.
     pub never_pruned: Option<Diagnostic>,
     pub refusal: Option<Error>,
@@ -281,6 +283,9 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
                 .unwrap_or(None),
             None => None,
         },
+        retention_too_long: wraparound::check_configured(client, config)
+            .await
+            .unwrap_or(None),
         never_pruned: watermark::check_age(client, config).await.unwrap_or(None),
         topic_notes: TopicNotes::read(client, config, name)
             .await
@@ -453,6 +458,7 @@ pub(super) mod tests {
             topic_notes: TopicNotes::default(),
             verification: None,
             pruning: None,
+            retention_too_long: None,
             never_pruned: None,
             refusal: None,
             is_recovering: false,
