@@ -4,6 +4,7 @@
 //! The installations have the tutorial's production settings, with a short retention. A worker
 //! records one watermark when it starts and then none, so no row grows old until the test restarts it.
 
+mod cut_over;
 mod own_tables;
 mod statements;
 
