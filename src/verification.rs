@@ -24,6 +24,7 @@ mod matching;
 mod names;
 pub(crate) mod pass;
 mod records;
+mod row_entry;
 mod rows;
 mod sorter;
 pub(crate) mod summary;

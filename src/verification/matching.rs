@@ -5,7 +5,7 @@ use bytemuck::{Pod, Zeroable};
 use super::fingerprint::{RecordEntry, RecordHasher};
 use super::names::{EventNames, NameRef};
 use super::records::TopicLog;
-use super::rows::{RowEntry, RowFlag};
+use super::row_entry::{RowEntry, RowFlag};
 use super::sorter::{SmallSorter, Sorter};
 use super::summary::Summary;
 use super::verdict::{Verdict, VerdictClass};

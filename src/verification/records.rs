@@ -12,7 +12,8 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 
 use super::avro_keys::AvroKeyMatcher;
 use super::fingerprint::{RecordEntry, RecordHasher};
-use super::rows::{RowFlag, ScannedRows};
+use super::row_entry::RowFlag;
+use super::rows::ScannedRows;
 use super::sorter::{SmallSorter, Sorter};
 use super::verdict::Verdict;
 use crate::config::KafkaConfig;

@@ -19,17 +19,18 @@ const READ: &str = "read the changes to the outbox table's columns";
 /// The last alterations of the columns that make up one part of a record.
 #[derive(Default)]
 pub(crate) struct AlteredColumns {
-    last_xid: Option<i64>,
+    pub last_xid: Option<i64>,
     /// A change between `timestamp` and `timestamptz` needs no rewrite in the time zone UTC.
-    last_timestamp_xid: Option<i64>,
+    pub last_timestamp_xid: Option<i64>,
 }
 
 /// What the catalogs show about the alterations of one table.
+#[derive(Default)]
 pub(crate) struct Alterations {
     /// The transactions that can have rewritten the table or a partition.
-    rewrites: BTreeSet<i64>,
+    pub rewrites: BTreeSet<i64>,
     /// The last transaction that can have filled the table before it replaced another one.
-    filled_until: Option<i64>,
+    pub filled_until: Option<i64>,
     pub identity: AlteredColumns,
     pub value: AlteredColumns,
     pub headers: AlteredColumns,

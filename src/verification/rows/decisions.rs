@@ -2,9 +2,12 @@
 
 use tokio_postgres::types::Type;
 
+use crate::core::router::Partitioner;
 use crate::outbox::order::EventOrder;
 use crate::outbox::reading::is_integer;
 use crate::state::standing::Standing;
+use crate::verification::history::retyped::Alterations;
+use crate::verification::row_entry::RowFlag;
 use crate::verification::verdict::Verdict;
 
 /// Returns the verdict for a row of transaction `xid` if no record matches it and the topic does not
@@ -30,26 +33,54 @@ pub(super) fn if_unpublishable(if_absent: Verdict) -> Verdict {
     }
 }
 
-/// What a row's transaction id shows about its age. An UPDATE or a rewrite of the table replaces the
-/// id of the inserting transaction.
-#[derive(Clone, Copy)]
-pub(super) struct RowAge {
-    pub xid: i64,
-    /// Whether that transaction can have rewritten the table.
-    pub is_rewrite: bool,
-    /// Whether that transaction can have copied the row from another table, or updated it.
-    pub is_copy_or_update: bool,
+/// What has happened to a table and its destination, and can explain why a record is absent or differs.
+#[derive(Default)]
+pub(super) struct TableChanges {
+    pub has_updates: bool,
+    pub alterations: Alterations,
+    /// The transaction ids from which the present topic, format and cluster apply.
+    pub topic_before: Option<i64>,
+    pub format_before: Option<i64>,
+    pub cluster_before: Option<i64>,
+    pub earlier_partitioners: Vec<Partitioner>,
+    /// The transaction that first set the stream up, or 0.
+    pub set_up_xid: i64,
 }
 
-impl RowAge {
-    /// Returns the transaction that inserted the row, if that is certain.
-    pub(super) fn inserted_by(self) -> Option<i64> {
-        (!self.is_rewrite && !self.is_copy_or_update).then_some(self.xid)
+impl TableChanges {
+    /// Returns a row's transaction id if it is certainly that of the INSERT. An UPDATE, a rewrite or a
+    /// copy of the table replaces it.
+    pub(super) fn inserted_by(&self, xid: i64) -> Option<i64> {
+        let may_be_replaced = self.has_updates
+            || self.alterations.is_rewrite(xid)
+            || self.alterations.may_be_copy(xid);
+        (!may_be_replaced).then_some(xid)
     }
 
-    /// Returns whether the row can precede a change that applies from transaction `change` on.
-    pub(super) fn may_precede(self, change: Option<i64>) -> bool {
-        change.is_some_and(|before| self.xid < before || self.is_rewrite)
+    /// Returns the [`RowFlag`] of each change that can have followed the event of a row. Rows below
+    /// `excused_before` need no record in the row's topic.
+    pub(super) fn flags(&self, xid: i64, excused_before: Option<i64>) -> u16 {
+        let altered = &self.alterations;
+        let may_precede = |change: Option<i64>| {
+            change.is_some_and(|before| xid < before || altered.is_rewrite(xid))
+        };
+        let is_retyped = |columns| altered.might_have_retyped(columns, xid, self.set_up_xid);
+        RowFlag::MaybeUpdated.when(self.has_updates)
+            | RowFlag::KeysMoved.when(!self.earlier_partitioners.is_empty())
+            | RowFlag::EarlierTopic.when(may_precede(self.topic_before.max(excused_before)))
+            | RowFlag::EarlierCluster.when(may_precede(self.cluster_before))
+            | RowFlag::EarlierFormat.when(may_precede(self.format_before))
+            | RowFlag::ValueRetyped.when(is_retyped(&altered.value))
+            | RowFlag::HeadersRetyped.when(is_retyped(&altered.headers))
+            | RowFlag::HeadersRetyped.when(is_retyped(&altered.identity))
+    }
+
+    /// Returns the hash of a key with each partitioner that can have placed it, and zero for the others.
+    pub(super) fn earlier_hashes(&self, key: &[u8]) -> [u32; Partitioner::ALL.len()] {
+        Partitioner::ALL.map(|by| match self.earlier_partitioners.contains(&by) {
+            true => by.hash(key),
+            false => 0,
+        })
     }
 }
 
@@ -83,6 +114,7 @@ pub(super) fn rank_columns(
 
 #[cfg(test)]
 mod tests {
+    use super::RowFlag::*;
     use super::*;
 
     #[test]
@@ -106,27 +138,77 @@ mod tests {
         assert_eq!(if_unpublishable(Verdict::Pending), Verdict::Pending);
     }
 
-    fn age(is_rewrite: bool, is_copy_or_update: bool) -> RowAge {
-        RowAge {
-            xid: 10,
-            is_rewrite,
-            is_copy_or_update,
-        }
+    const REWRITE: i64 = 50;
+
+    fn rewritten() -> TableChanges {
+        let mut changes = TableChanges::default();
+        changes.alterations.rewrites.insert(REWRITE);
+        changes
+    }
+
+    fn set(flags: impl IntoIterator<Item = RowFlag>) -> u16 {
+        flags.into_iter().map(|flag| flag.when(true)).sum()
     }
 
     #[test]
-    fn a_rewritten_or_updated_row_can_be_of_any_age() {
-        assert_eq!(age(false, false).inserted_by(), Some(10));
-        assert_eq!(age(true, false).inserted_by(), None);
-        assert_eq!(age(false, true).inserted_by(), None);
+    fn a_rewritten_copied_or_updated_row_can_be_of_any_age() {
+        let mut changes = rewritten();
+        changes.alterations.filled_until = Some(9);
+        assert_eq!(changes.inserted_by(10), Some(10));
+        assert_eq!(changes.inserted_by(9), None);
+        assert_eq!(changes.inserted_by(REWRITE), None);
+        changes.has_updates = true;
+        assert_eq!(changes.inserted_by(10), None);
     }
 
     #[test]
     fn only_a_rewrite_lets_a_newer_row_precede_a_change() {
-        assert!(age(false, false).may_precede(Some(11)));
-        assert!(!age(false, true).may_precede(Some(10)));
-        assert!(age(true, false).may_precede(Some(10)));
-        assert!(!age(true, false).may_precede(None));
+        assert_eq!(rewritten().flags(REWRITE, None), 0);
+        let mut changes = TableChanges {
+            topic_before: Some(10),
+            format_before: Some(20),
+            cluster_before: Some(30),
+            ..rewritten()
+        };
+        let all = set([EarlierTopic, EarlierFormat, EarlierCluster]);
+        assert_eq!(changes.flags(9, None), all);
+        assert_eq!(
+            changes.flags(10, None),
+            set([EarlierFormat, EarlierCluster])
+        );
+        assert_eq!(changes.flags(20, None), set([EarlierCluster]));
+        assert_eq!(changes.flags(REWRITE, None), all);
+        changes.has_updates = true;
+        assert_eq!(changes.flags(30, None), set([MaybeUpdated]));
+    }
+
+    #[test]
+    fn an_accepted_loss_excuses_only_older_rows() {
+        let changes = TableChanges::default();
+        assert_eq!(changes.flags(9, Some(10)), set([EarlierTopic]));
+        assert_eq!(changes.flags(10, Some(10)), 0);
+    }
+
+    #[test]
+    fn a_new_type_explains_only_its_part_of_the_rows_that_it_has_changed() {
+        let mut changes = rewritten();
+        changes.alterations.value.last_xid = Some(REWRITE);
+        assert_eq!(changes.flags(REWRITE, None), set([ValueRetyped]));
+        assert_eq!(changes.flags(REWRITE + 1, None), 0);
+        changes.alterations.identity.last_timestamp_xid = Some(60);
+        assert_eq!(changes.flags(59, None), set([HeadersRetyped]));
+        assert_eq!(changes.flags(60, None), 0);
+    }
+
+    #[test]
+    fn a_key_can_have_moved_only_from_a_partitioner_that_was_used() {
+        let used = Partitioner::ALL[0];
+        let changes = TableChanges {
+            earlier_partitioners: vec![used],
+            ..TableChanges::default()
+        };
+        assert_eq!(changes.flags(10, None), set([KeysMoved]));
+        assert_eq!(changes.earlier_hashes(b"key")[..2], [used.hash(b"key"), 0]);
     }
 
     #[test]
