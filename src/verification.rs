@@ -219,6 +219,7 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
             .map(|log| (log.name.clone(), log.offsets()))
             .collect(),
         is_read_from_origin: logs.iter().all(TopicLog::is_read_from_origin),
+        has_unread_explanations: logs.iter().any(TopicLog::has_unread_explanations),
         lsn: history.wal_end.clone(),
         position: history.position.map(|lsn| lsn.to_string()),
         names: scanned.names,

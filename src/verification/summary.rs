@@ -113,6 +113,8 @@ pub(crate) struct Summary {
     pub topics: ReadOffsets,
     /// Whether every record that the topics ever had was read.
     pub is_read_from_origin: bool,
+    /// Whether earlier records than were read might explain an absence differently.
+    pub has_unread_explanations: bool,
     pub lsn: String,
     pub position: Option<String>,
     pub(super) names: EventNames,

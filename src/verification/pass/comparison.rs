@@ -3,7 +3,8 @@
 //! An UPDATE or a rewrite gives a row a new transaction id, so its record can precede the new ones.
 //! Before an explicit pass reports an event, it therefore searches the whole topic. An implicit pass
 //! looks back only a little, and calls a row missing only if the server has counted no such change.
-//! The server counts late and can forget, so a search of the whole topic then precedes the alarm.
+//! The server counts late and can forget, so a search of the whole topic precedes the alarm even
+//! then. In both kinds of pass, that search has a time limit.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -32,10 +33,11 @@ use crate::verification::{Scope, TRANSACTION_WAIT, compare};
 
 /// How long to wait for an idle worker to advance its position, in addition to `worker.idle_interval_ms`.
 const WORKER_WAIT: Duration = Duration::from_secs(60);
-/// How long before an event was listed as missing an implicit pass searches again for its record.
+/// How long before an event was listed the first pass of a process searches again for its record.
 const RECHECK_BEFORE: Duration = Duration::from_secs(2 * 3600);
-/// The limits of an implicit pass's search of whole topics: its duration, and its records per second.
+/// How long a pass searches whole topics for the records of rows that are new.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(600);
+/// An implicit pass reads at least this many records per second in that search.
 const SEARCH_RATE: u32 = 50_000;
 
 /// The result of a pass.
@@ -87,7 +89,7 @@ impl Pass<'_> {
         };
         if let Some(oldest) = Recheck::Repairable.oldest(client, name).await? {
             let mut spans = vec![self.new_records.clone()];
-            spans.extend(searches_old_records.then(|| self.old_records(oldest)));
+            spans.extend(searches_old_records.then(|| old_records(oldest)));
             for span in spans {
                 let rows = listed(Recheck::Repairable);
                 let found = self.compare(&rows, span, false, Verdict::is_found).await?;
@@ -148,23 +150,10 @@ impl Pass<'_> {
         unverified::delete_all(self.client, self.name, entries).await
     }
 
-    /// Returns where the record of an event can be that was listed at `listed_at` or later.
-    fn old_records(&self, listed_at: SystemTime) -> RecordSpan {
-        let since = listed_at.duration_since(UNIX_EPOCH).unwrap_or_default();
-        match self.mode {
-            Explicit => RecordSpan::Whole,
-            Implicit => RecordSpan::Between {
-                since_ms: since.saturating_sub(RECHECK_BEFORE).as_millis() as i64,
-                until_ms: i64::MAX,
-                further: 0,
-            },
-        }
-    }
-
     /// Compares rows, and stores those that `prune` must keep. `are_new` says that they were
     /// written since the previous pass.
     pub(super) async fn verify(&mut self, rows: RowCondition<'_>, are_new: bool) -> Result<()> {
-        let summary = self.compare_until_final(rows).await?;
+        let summary = self.compare_until_final(rows, are_new).await?;
         self.report.compared_events += summary.count(|_| true);
         let is_complete = summary.is_read_from_origin;
         // Whether a row without a record is missing, by table. It is determined when needed.
@@ -253,20 +242,62 @@ impl Pass<'_> {
     }
 
     /// Compares rows until each has a final verdict.
-    async fn compare_until_final(&mut self, rows: RowCondition<'_>) -> Result<Summary> {
+    async fn compare_until_final(&self, rows: RowCondition<'_>, are_new: bool) -> Result<Summary> {
+        let new_records = &self.new_records;
+        let summary = self.compare_published(rows, new_records, false).await?;
+        if summary.count(Verdict::needs_operator) == 0 || matches!(new_records, RecordSpan::Whole) {
+            return Ok(summary);
+        }
+        if self.mode == Implicit {
+            drop(summary);
+            return self.compare_published(rows, new_records, true).await;
+        }
+        let mut search = Box::pin(self.compare_published(rows, &RecordSpan::Whole, false));
+        // The search may be abandoned only if, without finding a record, it would give the same verdicts.
+        if are_new && !summary.has_unread_explanations {
+            if let Ok(searched) = timeout(SEARCH_TIMEOUT, &mut search).await {
+                return searched;
+            }
+            // The search must continue meanwhile: it can hold a lock that a migration waits for.
+            let are_original = tokio::select! {
+                searched = &mut search => return searched,
+                are_original = self.have_all_original_xids() => are_original?,
+            };
+            if are_original {
+                tracing::warn!(
+                    "stopped searching the whole topics for unverified events after ten minutes"
+                );
+                return Ok(summary);
+            }
+        }
+        drop(summary);
+        search.await
+    }
+
+    async fn have_all_original_xids(&self) -> Result<bool> {
+        for index in 0..self.tables.len() {
+            if !self.has_original_xids(index).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Compares rows, and again if the worker had yet to publish some of them.
+    async fn compare_published(
+        &self,
+        rows: RowCondition<'_>,
+        span: &RecordSpan,
+        looks_back: bool,
+    ) -> Result<Summary> {
         let might_be_listed = |verdict: Verdict| match verdict {
             Verdict::Pollers | Verdict::DeadLetter => false,
             _ => verdict.needs_operator() || !verdict.is_found(),
         };
-        let mut is_widened = matches!(self.new_records, RecordSpan::Whole);
         let mut has_waited = false;
         loop {
-            let span = match self.mode {
-                Explicit if is_widened => RecordSpan::Whole,
-                _ => self.new_records.clone(),
-            };
             let summary = self
-                .compare(rows, span, is_widened, might_be_listed)
+                .compare(rows, span.clone(), looks_back, might_be_listed)
                 .await?;
             if summary.has(Verdict::OpenTransaction) {
                 return Err(Error::transient(
@@ -281,8 +312,6 @@ impl Pass<'_> {
                 let slot = &self.config.postgres.slot;
                 wait_until_published(self.client, slot, self.committed_before, wait).await?;
                 has_waited = true;
-            } else if summary.count(Verdict::needs_operator) > 0 && !is_widened {
-                is_widened = true;
             } else {
                 return Ok(summary);
             }
@@ -314,6 +343,7 @@ impl Pass<'_> {
             records: RecordScope {
                 span,
                 looks_back,
+                judges_whole_topics: self.mode == Explicit,
                 rate: Some(self.rate),
                 ..RecordScope::default()
             },
@@ -326,5 +356,16 @@ impl Pass<'_> {
     fn entry(&self, event: ComparedEvent) -> UnverifiedEvent {
         let oid = self.tables[event.table_index].verified.oid;
         event.into_entry(oid)
+    }
+}
+
+/// Returns where to search again for the events that were listed at `listed_at` or later. `repair`
+/// searches the rest.
+fn old_records(listed_at: SystemTime) -> RecordSpan {
+    let since = listed_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+    RecordSpan::Between {
+        since_ms: since.saturating_sub(RECHECK_BEFORE).as_millis() as i64,
+        until_ms: i64::MAX,
+        further: 0,
     }
 }
