@@ -19,6 +19,7 @@ mod avro_keys;
 pub(crate) mod before_pruning;
 mod fingerprint;
 mod history;
+mod identity_filter;
 pub(crate) mod locate;
 mod matching;
 mod names;

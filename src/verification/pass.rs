@@ -6,7 +6,8 @@
 //! its records after those offsets.
 //!
 //! Each pass scans every outbox table once, because rows have no commit LSN and `xmin`
-//! cannot be indexed. Order is checked only among the events of one pass.
+//! cannot be indexed. Order is checked only among the events of one pass. The rows that pollers
+//! have published are left out.
 //!
 //! The first explicit pass compares all rows. Implicit verification [starts](start_implicit) at the
 //! present instead, and skips a backlog rather than exceed its limits.
@@ -33,6 +34,7 @@ use crate::postgres::catalog::row_filters::{RowFilters, STATISTICS_DELAY};
 use crate::postgres::{self, Query};
 use crate::state::acknowledged::Heap;
 use crate::state::position::{self, PositionRow};
+use crate::state::standing::Standing;
 use crate::state::verification::{
     self, FinishedPass, VerificationCursor, VerificationMode, VerifiedTable,
 };
@@ -291,13 +293,19 @@ async fn run_locked(
     pass.recheck(is_first).await?;
     let rows = |stored: &StoredTable| {
         let is_this = |table: &&PassTable| table.verified.oid == stored.oid;
-        match tables.iter().find(is_this) {
+        let by_age = match tables.iter().find(is_this) {
             // The age of a row that was frozen long ago can be negative.
             Some(table) if table.compares_all_rows => {
                 format!("age(r.xmin) NOT BETWEEN 0 AND {newest}")
             }
             _ => new_rows.clone(),
+        };
+        if stored.standings.owner_column.is_none() {
+            return by_age;
         }
+        // Whether `prune` deletes a row that a poller has published does not depend on its record.
+        let is_compared = |standing| standing != Standing::Polled;
+        format!("{by_age} AND {}", stored.standings.any("true", is_compared))
     };
     pass.rows_max = rows_max;
     if let Err(error) = pass.verify(&rows, true).await {

@@ -1,7 +1,7 @@
 //! Reads the committed records of the topics that the selected rows are routed to, and decides
 //! whether Kafka can have removed a record or might be hiding it.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Weak;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,6 +12,7 @@ use rdkafka::message::{BorrowedMessage, Message as _};
 
 use super::avro_keys::AvroKeyMatcher;
 use super::fingerprint::{RecordEntry, RecordHasher};
+use super::identity_filter::IdentityFilter;
 use super::row_entry::RowFlag;
 use super::rows::ScannedRows;
 use super::sorter::{SmallSorter, Sorter};
@@ -116,6 +117,7 @@ impl RecordReader {
             }
         }
         let rows = scanned.rows.in_memory();
+        self.scope.is_limited_to_expected_partitions &= rows.is_some();
         if self.scope.is_limited_to_expected_partitions {
             let rows = rows.into_iter().flatten();
             let places = BTreeSet::from_iter(
@@ -127,17 +129,16 @@ impl RecordReader {
                     .map(|(topic, partition)| (topics[topic as usize].clone(), partition)),
             );
         }
-        // With few rows, this keeps the records of a large topic from being written to temporary files.
-        let wanted = rows.map(|rows| rows.iter().map(|row| row.fingerprint.identity).collect());
+        let wanted = std::mem::take(&mut scanned.identities);
         topics.drain(..self.logs.len());
-        self.read(topics, wanted).await
+        self.read(topics, Some(wanted)).await
     }
 
-    /// Reads some topics. `wanted` has the identities of all rows, if they fit in memory.
+    /// Reads some topics. `wanted` has the identities of all rows, once the scan has ended.
     pub(super) async fn read(
         mut self,
         topics: Vec<String>,
-        wanted: Option<HashSet<u64>>,
+        wanted: Option<IdentityFilter>,
     ) -> Result<Self> {
         if topics.is_empty() {
             return Ok(self);
@@ -186,7 +187,7 @@ impl RecordReader {
         &mut self,
         reader: &TopicReader,
         logs: Vec<TopicLog>,
-        wanted: Option<HashSet<u64>>,
+        wanted: Option<IdentityFilter>,
         mut progress: ProgressMeter,
     ) -> Result<()> {
         let began = Instant::now();
@@ -222,7 +223,7 @@ impl RecordReader {
                 self.avro_keys.add(message, entry)?;
                 if wanted
                     .as_ref()
-                    .is_none_or(|wanted| wanted.contains(&entry.fingerprint.identity))
+                    .is_none_or(|wanted| wanted.might_contain(entry.fingerprint.identity))
                 {
                     self.records.push(entry)?;
                 }

@@ -12,6 +12,7 @@ use super::avro_keys::{AvroKeyRows, KeyVersions};
 use super::fingerprint::RecordHasher;
 use super::history::StreamHistory;
 use super::history::retyped::Alterations;
+use super::identity_filter::IdentityFilter;
 use super::names::{EventNames, ScannedTable};
 use super::row_entry::{RowEntry, RowFlag};
 use super::sorter::{SmallSorter, Sorter};
@@ -54,6 +55,7 @@ pub(super) fn too_many(error: &Error) -> Option<u64> {
 #[derive(Default)]
 pub(super) struct ScannedRows {
     pub rows: Sorter<RowEntry>,
+    pub identities: IdentityFilter,
     pub names: EventNames,
     pub topics: Vec<String>,
     topic_indexes: HashMap<String, u32>,
@@ -262,6 +264,7 @@ impl RowScan<'_> {
                     .avro_keys
                     .add(hasher, &record, fingerprint.identity, name)?;
             }
+            scanned.identities.insert(fingerprint.identity);
             scanned.rows.push(RowEntry {
                 fingerprint,
                 key: hasher.hash((stored.oid, topic, key)),

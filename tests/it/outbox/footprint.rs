@@ -6,6 +6,7 @@
 
 mod cut_over;
 mod own_tables;
+mod passes;
 mod statements;
 
 use std::sync::Arc;

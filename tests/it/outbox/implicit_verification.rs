@@ -42,7 +42,7 @@ fn init_worker_role(env: &mut TestEnv) -> String {
 }
 
 /// Writes an event that the stream misses without any sign of a gap, and returns its id.
-fn miss_event(env: &mut TestEnv) -> String {
+pub fn miss_event(env: &mut TestEnv) -> String {
     env.wait_slot_released();
     let id = env.value(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
