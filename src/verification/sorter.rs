@@ -3,7 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::binary_heap::{BinaryHeap, PeekMut};
 use std::fs::File;
-use std::io::{self, Read as _, Seek as _, Write as _};
+use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt as _;
 use std::sync::mpsc::{Receiver, sync_channel};
 
 use bytemuck::Pod;
@@ -23,13 +24,15 @@ pub(super) fn temporary_file_error(e: io::Error) -> Error {
     Error::transient(message).because(e).with_hint(hint)
 }
 
-/// An external merge sort. Its files have no name, so they disappear even if the process is killed.
+/// An external merge sort. Its file has no name, so it disappears even if the process is killed.
 ///
 /// An entry must begin with the `u64` that [`Ord`] compares first. Sorting is fastest if that is a hash.
 pub(super) struct Sorter<T, const BYTES: usize = RUN_BYTES> {
     entries: Vec<T>,
     run_len: usize,
-    runs: Vec<File>,
+    /// Holds `runs` sorted runs, one after the other.
+    file: Option<File>,
+    runs: usize,
 }
 
 /// An auxiliary sorter, which uses a quarter of the memory.
@@ -46,7 +49,8 @@ impl<T, const BYTES: usize> Sorter<T, BYTES> {
         Sorter {
             entries: Vec::new(),
             run_len: bytes / size_of::<T>(),
-            runs: Vec::new(),
+            file: None,
+            runs: 0,
         }
     }
 
@@ -66,15 +70,15 @@ impl<T: Pod + Ord + Send, const BYTES: usize> Sorter<T, BYTES> {
 
     /// Returns all entries in no particular order, unless some are in temporary files.
     pub(super) fn in_memory(&self) -> Option<&[T]> {
-        self.runs.is_empty().then_some(&self.entries)
+        self.file.is_none().then_some(&self.entries)
     }
 
     fn write_run(&mut self) -> io::Result<()> {
         radix_sort(&mut self.entries, FIRST_SHIFT);
-        let mut file = tempfile::tempfile()?;
+        let file = self.file.take().map_or_else(tempfile::tempfile, Ok)?;
+        let file = self.file.insert(file);
         file.write_all(bytemuck::cast_slice(&self.entries))?;
-        file.rewind()?;
-        self.runs.push(file);
+        self.runs += 1;
         self.entries.clear();
         Ok(())
     }
@@ -85,14 +89,14 @@ impl<T: Pod + Ord + Send, const BYTES: usize> Sorter<T, BYTES> {
             batch: Default::default(),
             later: None,
         };
-        if self.runs.is_empty() {
-            sorted.batch = self.entries.into_iter();
-        } else {
-            let later = spawn_merge(self.runs, self.run_len, self.entries);
+        if let Some(file) = self.file {
+            let later = spawn_merge(file, self.runs, self.run_len, self.entries);
             sorted.later = Some(
                 later.map_err(|e| Error::transient("could not start a thread").with_source(e))?,
             );
             sorted.receive()?;
+        } else {
+            sorted.batch = self.entries.into_iter();
         }
         Ok(sorted)
     }
@@ -141,32 +145,39 @@ impl<T> Sorted<T> {
 
 /// The size of one read from a run, and of one batch of the result.
 const BUFFER_BYTES: usize = 64 << 10;
+/// Many runs share the memory of one, but each reads at least this much at a time.
+const READ_BYTES_MIN: usize = 4 << 10;
 const QUEUED_BATCHES: usize = 32;
 
-/// Merges `files`, which have `run_len` entries each, with `last_run`, on a thread of its own while
+/// Merges the `count` runs in `file`, which have `run_len` entries each, with `last_run`, on a thread of its own while
 /// the caller processes earlier entries. The last batch is empty or an
 /// error. The thread also ends when the receiver is dropped.
 fn spawn_merge<T: Pod + Ord + Send>(
-    files: Vec<File>,
+    file: File,
+    count: usize,
     run_len: usize,
     last_run: Vec<T>,
 ) -> io::Result<Receiver<io::Result<Vec<T>>>> {
+    let read_len = (run_len / count).clamp(
+        READ_BYTES_MIN / size_of::<T>(),
+        BUFFER_BYTES / size_of::<T>(),
+    );
     let (sender, receiver) = sync_channel(QUEUED_BATCHES);
     let thread = std::thread::Builder::new().name("merge".to_owned());
     thread.spawn(move || {
         let merge = || {
             // The runs that have entries left are boxed, so that the heap moves only pointers.
             let mut runs = BinaryHeap::new();
-            let on_disk = files.iter().map(|_| (Vec::new(), run_len));
-            for (number, (buffer, unread)) in on_disk.chain([(last_run, 0)]).enumerate() {
+            let on_disk = (0..count).map(|number| (Vec::new(), number * run_len, run_len));
+            for (buffer, at, unread) in on_disk.chain([(last_run, usize::MAX, 0)]) {
                 let mut run = Run {
                     head: T::zeroed(),
-                    number,
+                    at,
                     buffer,
                     next: 0,
                     unread,
                 };
-                if run.advance(&files)? {
+                if run.advance(&file, read_len)? {
                     runs.push(Reverse(Box::new(run)));
                 }
             }
@@ -177,7 +188,7 @@ fn spawn_merge<T: Pod + Ord + Send>(
                     && let Some(mut run) = runs.peek_mut()
                 {
                     batch.push(run.0.head);
-                    if !run.0.advance(&files)? {
+                    if !run.0.advance(&file, read_len)? {
                         PeekMut::pop(run);
                     }
                 }
@@ -191,12 +202,12 @@ fn spawn_merge<T: Pod + Ord + Send>(
     Ok(receiver)
 }
 
-/// A sorted run. Runs sort by their heads, and then by their numbers, which differ.
+/// A sorted run. Runs sort by their heads, and then by their places in the file, which differ.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Run<T> {
     head: T,
-    /// The index of the run's file, if it has one.
-    number: usize,
+    /// The index in the file of the first unread entry.
+    at: usize,
     buffer: Vec<T>,
     /// The index in `buffer` of the entry after `head`.
     next: usize,
@@ -206,14 +217,16 @@ struct Run<T> {
 
 impl<T: Pod> Run<T> {
     /// Moves `head` to the next entry, and returns whether there is one.
-    fn advance(&mut self, files: &[File]) -> io::Result<bool> {
+    fn advance(&mut self, file: &File, read_len: usize) -> io::Result<bool> {
         if self.next == self.buffer.len() {
             if self.unread == 0 {
                 return Ok(false);
             }
-            let len = self.unread.min(BUFFER_BYTES / size_of::<T>());
+            let len = self.unread.min(read_len);
             self.buffer.resize(len, T::zeroed());
-            (&files[self.number]).read_exact(bytemuck::cast_slice_mut(&mut self.buffer))?;
+            let offset = self.at as u64 * size_of::<T>() as u64;
+            file.read_exact_at(bytemuck::cast_slice_mut(&mut self.buffer), offset)?;
+            self.at += len;
             self.unread -= len;
             self.next = 0;
         }
@@ -276,7 +289,14 @@ mod tests {
     #[test]
     fn entries_come_back_sorted_from_any_number_of_runs() {
         let mut random = fastrand::Rng::with_seed(1);
-        let sizes = [(0, 7), (1, 7), (7, 7), (8, 7), (100, 7), (70_000, 30_000)];
+        let sizes = [
+            (0, 7),
+            (1, 7),
+            (7, 7),
+            (8, 7),
+            (20_000, 7),
+            (70_000, 30_000),
+        ];
         for ((count, run_len), distinct) in sizes
             .into_iter()
             .flat_map(|size| [(size, 3), (size, u64::MAX)])
@@ -307,7 +327,7 @@ mod tests {
             ..Sorter::default()
         };
         (0..10).for_each(|number| sorter.push([number, 0_u64]).unwrap());
-        sorter.runs[0].set_len(32).unwrap();
+        sorter.file.as_ref().unwrap().set_len(32).unwrap();
         assert!(sorter.into_sorted().is_err());
     }
 }
