@@ -10,6 +10,7 @@ pub(crate) mod grants;
 pub(crate) mod hazards;
 pub(crate) mod kinds;
 mod owners;
+pub(crate) mod pass_cost;
 pub(crate) mod publication;
 pub(crate) mod schemas;
 mod security;
@@ -136,6 +137,10 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
             Some(Purpose::Init | Purpose::Cutover) => hazards::check(config, |_| None).await,
             _ => hazards::check_stream(config, row).await,
         });
+        if let Some(cost) = pass_cost::note(config, TIME_LIMIT).await {
+            let needed = "nothing, if the server can afford these reads";
+            findings.push(Finding::of(Note::VerificationCost, &cost, needed));
+        }
     }
     findings.extend(kafka.findings.take());
     if (config.verify.is_some() || matches!(purpose, Some(Purpose::Verify | Purpose::Backfill)))

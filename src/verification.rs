@@ -17,6 +17,7 @@
 pub(crate) mod after_repair;
 mod avro_keys;
 pub(crate) mod before_pruning;
+pub(crate) mod cost;
 mod fingerprint;
 mod history;
 mod identity_filter;
@@ -27,6 +28,7 @@ pub(crate) mod pass;
 mod records;
 mod row_entry;
 mod rows;
+pub(crate) mod schedule;
 mod sorter;
 pub(crate) mod summary;
 pub(crate) mod verdict;

@@ -371,6 +371,8 @@ pub(crate) enum Note {
     TopicsUnchecked,
     /// The role cannot see how long some transactions have been open.
     TransactionsHidden,
+    /// Verification passes read more than 50 GB a day from the outbox tables.
+    VerificationCost,
     /// `prune` deletes rows without continuous verification.
     VerificationOff,
     /// A certificate of the PostgreSQL server has a weak key.

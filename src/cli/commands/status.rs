@@ -14,6 +14,7 @@ use std::{io::IsTerminal as _, time::Duration};
 use StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Unreachable, Waiting};
 use query::{PostgresStatus, SlotProgress, duration};
 
+use crate::check::pass_cost;
 use crate::check::slot::{FailoverRisk, failover_risks};
 use crate::check::worker::{SlotMetrics, WorkerState, WorkerStatus, fetch_status};
 use crate::cli::args::StatusArgs;
@@ -146,6 +147,8 @@ struct StatusReport<'a> {
     missing_witness: Option<&'a str>,
     /// Topics that have lost acknowledged events.
     lost_topics: BTreeSet<String>,
+    /// What verification passes read, if that is much.
+    pass_cost: Option<Diagnostic>,
 }
 
 impl Report for StatusReport<'_> {
@@ -182,11 +185,12 @@ fn own_worker(
 impl<'a> StatusReport<'a> {
     async fn collect(config: &'a Config, lag_seconds_max: f64) -> Self {
         let mut worker_is_frozen = false;
-        let ((server, kafka, lost_topics), worker, mut failover_risks, missing_witness) = tokio::join!(
+        let ((server, kafka, lost_topics), worker, mut failover_risks, missing_witness, pass_cost) = tokio::join!(
             query::servers(config),
             fetch_status(config, &mut worker_is_frozen),
             failover_risks(&config.postgres, query::CONNECT_LIMIT),
-            query::missing_witness(config)
+            query::missing_witness(config),
+            pass_cost::note(config, query::CONNECT_LIMIT)
         );
         let has_slot = server
             .as_ref()
@@ -203,6 +207,7 @@ impl<'a> StatusReport<'a> {
             failover_risks,
             missing_witness,
             lost_topics,
+            pass_cost,
         };
         // Probing decodes WAL, so skip it if the worker is known to be halted, blocked or caught up.
         let lag = report
@@ -632,6 +637,7 @@ mod tests {
             failover_risks: Vec::new(),
             missing_witness: None,
             lost_topics: BTreeSet::new(),
+            pass_cost: None,
         }
         .summary()
     }

@@ -68,6 +68,7 @@ impl Serialize for StatusReport<'_> {
             "topics": self.topics().ok(),
             "lost_topics": self.lost_topics,
             "verification": server.map(|server| &server.verification),
+            "verification_cost": self.pass_cost,
             "pruning": server.map(|server| &server.pruning),
             "worker": worker,
             "standbys": self.failover_risks,

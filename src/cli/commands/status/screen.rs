@@ -119,6 +119,9 @@ impl StatusReport<'_> {
             if let Some(status) = &server.verification {
                 show_verification(status, screen);
             }
+            if let Some(cost) = &self.pass_cost {
+                screen.problem("note", cost);
+            }
             if let Some(status) = &server.pruning {
                 show_pruning(status, screen);
             }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use serde_json::json;
 
 use super::{Cluster, HISTORY_RECORDS, NEW_EVENTS, insert_new_events, produce_history};
-use crate::outbox::continuous_verification::{next_pass, unverified_ids};
+use crate::outbox::continuous_verification::{finding, next_pass, unverified_ids};
 use crate::outbox::implicit_verification::miss_event;
 use crate::outbox::prune::{EAGER, calm};
 use crate::support::eventually;
@@ -81,4 +81,36 @@ fn a_restart_with_a_listed_row_does_not_read_the_old_records() {
     println!("fetched {small} and {large} bytes after a restart");
     assert!(small > NEW_EVENTS * 500, "nothing was searched: {small}");
     assert!(large <= 2 * small && small <= 2 * large, "{small}, {large}");
+}
+
+#[apply(test)]
+fn check_and_status_note_passes_that_read_much() {
+    let mut env = cut_over(0);
+    let note = |env: &TestEnv| finding(env, "run", "verification_cost");
+    assert_eq!(note(&env), None);
+    let mut worker = env.start_streaming();
+    let check_code = env.run_retrying_timeouts(&["check"]).code;
+    // A megabyte each second is 86 GB a day.
+    env.note_bytes = 1000;
+    env.insert_many(1, 1000);
+    let found = note(&env).unwrap();
+    assert_eq!(found["severity"], "note");
+    assert_eq!(env.run_retrying_timeouts(&["check"]).code, check_code);
+    let advice = r#"set verify.interval = "10min""#;
+    let fix = found["fix"].as_str().unwrap();
+    assert!(fix.contains(advice) && fix.contains("TMPDIR"), "{fix}");
+    eventually("status has the note", || {
+        let screen = env.run_ok(&["status"]).stdout;
+        (screen.contains("GB a day") && screen.contains(advice)).then_some(())
+    });
+    assert_eq!(env.status()["problems"], json!([]));
+    worker.stop();
+
+    env.topic.set("cleanup.policy", "compact");
+    eventually("the advice is to prune", || {
+        let fix = note(&env)?["fix"].to_string();
+        (fix.contains("prune.retention") && !fix.contains("verify.interval")).then_some(())
+    });
+    env.configure(set().worker("[verify]\ninterval = '10min'"));
+    assert_eq!(note(&env), None);
 }
