@@ -3,6 +3,7 @@
 mod changes;
 mod load;
 mod losses;
+mod search_limit;
 
 use std::time::Duration;
 
