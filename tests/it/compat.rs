@@ -38,7 +38,7 @@ const LARGEST: (&str, &str) = ("max.message.bytes", "4000");
 
 fn shop(tables: &str) -> TestEnv {
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         tables,
         &[LARGEST],
@@ -224,7 +224,7 @@ fn the_worker_resumes_from_the_state_that_the_release_stored() {
 #[apply(test)]
 fn init_creates_the_same_schema_as_the_release() {
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         OUTBOX,
         &[],
@@ -244,7 +244,7 @@ fn init_creates_the_same_schema_as_the_release() {
 #[apply(test)]
 fn the_grants_of_the_release_are_enough_for_the_worker() {
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         OUTBOX,
         &[],

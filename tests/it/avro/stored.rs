@@ -558,7 +558,7 @@ fn a_backfill_with_another_key_schema_changes_neither_the_stream_nor_the_order()
 #[unless(no_apicurio)]
 fn cutover_tries_the_pollers_rows_before_it_publishes_them() {
     let table = format!("{OUTBOX}; ALTER TABLE outbox_event ADD published_at timestamptz");
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), &table, &[]);
     let registry = Registry::apicurio();
     configure(&mut env, &registry, "", "payload_format = 'avro'");

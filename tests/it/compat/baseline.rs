@@ -388,10 +388,7 @@ fn continue_from_stored_state(release: &Release) {
 }
 
 fn accept_each_warning(release: &Release) {
-    let env = TestEnv::on(
-        servers::short_transaction_postgres(),
-        servers::shared_kafka(),
-    );
+    let env = TestEnv::on(servers::shared_postgres(), servers::shared_kafka());
     let mut listed = String::new();
     if surface::is_recording() {
         let error = env.run(&["check", "--accept", "?"]).stderr;

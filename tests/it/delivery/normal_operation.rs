@@ -284,7 +284,7 @@ fn the_demo_ends_by_itself_and_counts() {
 
 #[apply(test)]
 fn the_demo_without_kafka_uses_the_mock_broker_and_says_so() {
-    let env = servers::short_transaction_postgres();
+    let env = servers::shared_postgres();
     let output = Command::new(env!("CARGO_BIN_EXE_outbox-tailer"))
         .args([
             "--database-url",

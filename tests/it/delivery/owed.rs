@@ -33,7 +33,7 @@ pub fn record_missing(env: &mut TestEnv, key: i64) -> String {
 }
 
 fn with_tables(tables: &str) -> TestEnv {
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let limit = [("max.message.bytes", "100000")];
     let env = TestEnv::with(postgres, servers::shared_kafka(), tables, &limit);
     let mut env = eager(env);

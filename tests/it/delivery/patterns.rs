@@ -33,7 +33,7 @@ impl Tenants {
 
     /// Uses a server without long transactions, on which watermarks advance promptly.
     fn calm() -> Self {
-        let server = servers::short_transaction_postgres();
+        let server = servers::shared_postgres();
         let mut env = TestEnv::on(server, servers::shared_kafka());
         env.settings.worker = EAGER.to_owned();
         Self::of(env)

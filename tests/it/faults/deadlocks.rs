@@ -10,7 +10,7 @@ use crate::outbox::continuous_verification::{next_pass, unverified_ids};
 use crate::outbox::prune::EAGER;
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, FETCH, KafkaProxy};
-use crate::support::servers::{self, shared_kafka, short_transaction_postgres};
+use crate::support::servers::{self, shared_kafka, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
@@ -84,7 +84,7 @@ impl Deadlocks {
 
 /// Returns an environment with delivered events, in which starting a worker fetches no record.
 fn with_witness_file() -> (TestEnv, KafkaProxy) {
-    let mut env = TestEnv::on(short_transaction_postgres(), shared_kafka());
+    let mut env = TestEnv::on(shared_postgres(), shared_kafka());
     let file = servers::folder("deadlock").join(format!("{}.json", env.database));
     env.settings.witness = format!("kind = 'file'\nfile = '{}'", file.display());
     let (mut env, proxy) = behind_proxy(env, false);

@@ -19,10 +19,7 @@ fn with_settings(env: &mut TestEnv, settings: &[(&str, &str)]) {
 
 #[apply(test)]
 fn a_slot_is_created_despite_the_timeouts_of_the_role() {
-    let mut env = TestEnv::on(
-        servers::short_transaction_postgres(),
-        servers::shared_kafka(),
-    );
+    let mut env = TestEnv::on(servers::shared_postgres(), servers::shared_kafka());
     let short = "'100ms'";
     with_settings(
         &mut env,

@@ -38,7 +38,7 @@ const ORDERS: i64 = 100;
 /// Creates the sample tables with a pollers' column, on a server without long-running transactions.
 fn shop(tables: &str) -> TestEnv {
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         tables,
         &[],
@@ -341,7 +341,7 @@ fn with_a_flag(server: Arc<Postgres>) -> TestEnv {
 
 #[apply(test)]
 fn a_row_with_a_pending_flag_and_a_timestamp_is_not_treated_as_delivered() {
-    let mut env = with_a_flag(servers::short_transaction_postgres());
+    let mut env = with_a_flag(servers::shared_postgres());
     env.sql("UPDATE outbox_event SET published_at = now()"); // as a column default would
     let cutover = ["cutover", "--flag", "sent", "--drain", "--wait", "60"];
     let says = ["6 events are undelivered", "column that nothing else uses"];
@@ -357,7 +357,7 @@ fn a_row_with_a_pending_flag_and_a_timestamp_is_not_treated_as_delivered() {
 
 #[apply(test)]
 fn the_timestamp_of_a_failed_attempt_is_not_a_delivery() {
-    let mut env = with_a_flag(servers::short_transaction_postgres());
+    let mut env = with_a_flag(servers::shared_postgres());
     // This attempt fails after the last check, and before the trigger exists.
     env.sql(
         "CREATE FUNCTION attempt() RETURNS event_trigger LANGUAGE plpgsql AS
@@ -382,7 +382,7 @@ fn the_timestamp_of_a_failed_attempt_is_not_a_delivery() {
 #[apply(test)]
 #[before_release]
 fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
-    let mut env = with_a_flag(servers::short_transaction_postgres());
+    let mut env = with_a_flag(servers::shared_postgres());
     env.sql("ALTER TABLE outbox_event ALTER sent TYPE text USING CASE order_id WHEN 1 THEN 'FAILED' ELSE 'SENT' END");
     env.assert_usage_error(
         &["cutover", "--flag", "sent"],
@@ -449,7 +449,7 @@ fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
 #[apply(test)]
 #[before_release]
 fn a_constraint_that_ties_the_flag_to_the_timestamp_holds_through_cutover_and_handback() {
-    let mut env = with_a_flag(servers::short_transaction_postgres());
+    let mut env = with_a_flag(servers::shared_postgres());
     env.sql(
         "UPDATE outbox_event SET published_at = now() WHERE sent;
          ALTER TABLE outbox_event ADD CHECK ((sent IS TRUE) = (published_at IS NOT NULL))",
@@ -490,7 +490,7 @@ fn a_constraint_that_ties_the_flag_to_the_timestamp_holds_through_cutover_and_ha
 
 #[apply(test)]
 fn a_likely_flag_column_causes_a_warning_and_cannot_be_added_after_the_cutover() {
-    let mut env = with_a_flag(servers::short_transaction_postgres());
+    let mut env = with_a_flag(servers::shared_postgres());
     env.sql("UPDATE outbox_event SET sent = true, published_at = now()");
     let reported = env.run_ok(&["cutover", "--dry-run"]).stderr;
     assert!(
@@ -507,7 +507,7 @@ fn a_likely_flag_column_causes_a_warning_and_cannot_be_added_after_the_cutover()
 #[apply(test)]
 #[before_release]
 fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
-    let mut env = with_a_flag(servers::short_transaction_postgres());
+    let mut env = with_a_flag(servers::shared_postgres());
     let mut cutover = worker::spawn(&env.config, &["cutover", "--flag", "sent", "--wait", "60"]);
     let mut message = BufReader::new(cutover.stdout.take().unwrap())
         .lines()
@@ -530,7 +530,7 @@ fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
 
 #[apply(test)]
 fn a_delivered_event_without_a_timestamp_is_not_published_again() {
-    let mut env = with_a_flag(servers::short_transaction_postgres());
+    let mut env = with_a_flag(servers::shared_postgres());
     env.sql(
         "CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END';
          CREATE TRIGGER missed BEFORE UPDATE ON outbox_event FOR EACH ROW WHEN (OLD.order_id = 1) EXECUTE FUNCTION nothing()",
@@ -837,7 +837,7 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_streaming_has_started() 
 #[before_release]
 fn cutover_after_id_starts_streaming_without_a_gap() {
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         "CREATE TABLE outbox_event (event_id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, order_id bigint NOT NULL,
            revision bigint NOT NULL, event_type text NOT NULL, payload jsonb NOT NULL)",
@@ -1509,7 +1509,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
             .to_owned(),
     ];
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         &tables.concat(),
         &[],
@@ -1811,7 +1811,7 @@ fn cutover_works_with_a_custom_schema_and_ownership_column() {
                                              payload jsonb, processed_at timestamptz);
                   INSERT INTO sales.events (order_id) VALUES (1)";
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         tables,
         &[],

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::setup::check::findings;
 use crate::support::eventually;
-use crate::support::servers::{free_port, shared_kafka, short_transaction_postgres};
+use crate::support::servers::{free_port, shared_kafka, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 
@@ -66,7 +66,7 @@ fn sql(env: &mut TestEnv, statements: &str) {
 
 /// Returns an environment in which `check` and `status` can ask the worker.
 fn with_reachable_worker() -> TestEnv {
-    let mut env = TestEnv::on(short_transaction_postgres(), shared_kafka());
+    let mut env = TestEnv::on(shared_postgres(), shared_kafka());
     env.configure(set().observe(format!("listen = '127.0.0.1:{}'", free_port())));
     env
 }
@@ -194,7 +194,7 @@ fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
 
 #[apply(test)]
 fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_checked() {
-    let mut env = TestEnv::on(short_transaction_postgres(), shared_kafka());
+    let mut env = TestEnv::on(shared_postgres(), shared_kafka());
     env.run_ok(&["init", "--wait", "100"]);
     sql(
         &mut env,
@@ -302,7 +302,7 @@ fn check_reports_a_refusal_for_a_column_that_was_renamed_back() {
 
 #[apply(test)]
 fn the_documented_role_can_verify_a_change_after_a_write_to_another_schema() {
-    let mut env = TestEnv::on(short_transaction_postgres(), shared_kafka());
+    let mut env = TestEnv::on(shared_postgres(), shared_kafka());
     env.sql("CREATE SCHEMA \"The App\"; CREATE TABLE \"The App\".t (n int)");
     env.init();
     env.log_in_as_tailer();

@@ -466,10 +466,7 @@ fn status_and_peek_work_on_older_servers() {
 /// The server is idle, so that the worker does not notice the change for a while.
 #[apply(test)]
 fn a_changed_publication_is_reported_while_the_worker_still_streams() {
-    let mut env = TestEnv::on(
-        servers::short_transaction_postgres(),
-        servers::shared_kafka(),
-    );
+    let mut env = TestEnv::on(servers::shared_postgres(), servers::shared_kafka());
     env.init();
     let mut worker = env.start_and_deliver(1);
     let publication = env.publication.clone();
@@ -489,7 +486,7 @@ fn a_changed_publication_is_reported_while_the_worker_still_streams() {
 #[before_release]
 fn the_status_is_fine_after_a_handback() {
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         OUTBOX,
         &[],

@@ -20,10 +20,10 @@ pub fn eager(mut env: TestEnv) -> TestEnv {
     env
 }
 
-/// Returns an environment with [`EAGER`] settings, on a server without long-running transactions.
+/// Returns an environment with [`EAGER`] settings.
 pub fn calm() -> TestEnv {
     eager(TestEnv::on(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
     ))
 }
@@ -233,7 +233,7 @@ fn rows_that_were_never_streamed_are_kept_after_updates_and_rewrites() {
 fn a_skipped_event_is_kept() {
     let table = OUTBOX.replace("order_id bigint NOT NULL", "order_id bigint");
     let mut env = eager(TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         &table,
         &[],
@@ -300,7 +300,7 @@ fn a_changed_type_of_the_id_column_is_refused() {
         "event_id text PRIMARY KEY DEFAULT upper(gen_random_uuid()::text)",
     );
     let mut env = eager(TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         &table,
         &[],
@@ -395,7 +395,7 @@ fn insert_past(env: &mut TestEnv, from: i64, at: &str) {
 
 pub fn partitioned() -> TestEnv {
     eager(TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         PARTITIONED,
         &[],

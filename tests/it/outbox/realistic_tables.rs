@@ -410,7 +410,7 @@ fn backfill_waits_once_for_many_tables_and_accepts_their_configured_names() {
 #[apply(test)]
 fn a_drain_stops_if_a_poller_is_running_and_loses_nothing() {
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         poller::TABLES,
         &[],

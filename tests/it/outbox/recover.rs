@@ -924,7 +924,7 @@ fn a_table_that_the_slot_never_streamed_does_not_count_as_delivered() {
         .replace("outbox_order_revision_key", "extra_key");
     let tables = format!("{OUTBOX}; {extra}");
     let mut env = eager(TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         &tables,
         &[],

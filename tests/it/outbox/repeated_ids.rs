@@ -23,7 +23,7 @@ pub fn by_revision(table: &str, topic: &str) -> String {
 }
 
 fn environment(tables: &str) -> TestEnv {
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let limit = [("max.message.bytes", "100000")];
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), tables, &limit);
     env.exempt(EVENTS, "the payloads identify the events");

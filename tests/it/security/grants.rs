@@ -27,7 +27,7 @@ const PRIVILEGE_FINDINGS: &[&str] = &[
 /// superuser, and TEMPORARY is revoked from PUBLIC.
 fn locked_down(columns: &str, topic: &[(&str, &str)]) -> TestEnv {
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         OUTBOX,
         topic,

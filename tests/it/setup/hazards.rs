@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::outbox::prune::{EAGER, watermark_passed};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
-use crate::support::servers::{free_port, shared_kafka, short_transaction_postgres};
+use crate::support::servers::{free_port, shared_kafka, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::{CommandOutput, Worker};
@@ -15,7 +15,7 @@ const TABLE: &str = "CREATE TABLE event (id serial PRIMARY KEY, aggregateid text
 const EXPIRED: &str = "already older than retention.ms";
 
 fn new_env(outbox: &str) -> TestEnv {
-    let mut env = TestEnv::with(short_transaction_postgres(), shared_kafka(), TABLE, &[]);
+    let mut env = TestEnv::with(shared_postgres(), shared_kafka(), TABLE, &[]);
     env.exempt(EVENTS, "the events are in another table");
     env.exempt(POSITIONS, "recover creates the slot before the position");
     env.configure(

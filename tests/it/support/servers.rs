@@ -639,10 +639,6 @@ pub fn shared_postgres() -> Arc<Postgres> {
     LEASE.with_borrow_mut(|lease| Arc::clone(lease.get_or_insert_with(lease_postgres)))
 }
 
-pub fn short_transaction_postgres() -> Arc<Postgres> {
-    shared_postgres()
-}
-
 pub fn end_lease() {
     LEASE.take();
 }

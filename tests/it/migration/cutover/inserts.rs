@@ -14,7 +14,7 @@ const FLAG: &[&str] = &["cutover", "--flag", "sent", "--drain", "--wait", "60"];
 
 fn env() -> TestEnv {
     TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         TABLE,
         &[],

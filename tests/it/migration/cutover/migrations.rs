@@ -24,7 +24,7 @@ fn polled(types: &str, status: &str) -> TestEnv {
            event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id bigint NOT NULL, revision bigint NOT NULL DEFAULT 1,
            event_type text DEFAULT 'T', payload jsonb DEFAULT '1', status {status} NOT NULL DEFAULT 'NEW', published_at timestamptz)"
     );
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), &tables, &[]);
     env.exempt(EVENTS, "the tests count the records");
     env.exempt(POSITIONS, "commands replace the slot");

@@ -53,10 +53,7 @@ fn write_until_watermark(env: &mut TestEnv, watermarks: i64) {
 /// verification writes the same rows as implicit verification.
 #[apply(test)]
 fn few_rows_die_and_few_pages_are_read_beside_an_old_snapshot() {
-    let mut env = TestEnv::on(
-        servers::short_transaction_postgres(),
-        servers::shared_kafka(),
-    );
+    let mut env = TestEnv::on(servers::shared_postgres(), servers::shared_kafka());
     env.exempt(EVENTS, "checking fifty partitions would only add load");
     env.topic.delete();
     let name = format!("{}_wide", env.database);

@@ -55,7 +55,7 @@ fn set_up(postgres: Arc<Postgres>, table: &str, more: &str) -> TestEnv {
 }
 
 pub(super) fn environment(more: &str) -> TestEnv {
-    set_up(servers::short_transaction_postgres(), OUTBOX, more)
+    set_up(servers::shared_postgres(), OUTBOX, more)
 }
 
 /// Drops the slot even if a worker is streaming from it.
@@ -306,7 +306,7 @@ fn an_unknown_order_a_changed_publication_and_an_unpublishable_event_are_decline
         "",
     );
     let mut env = set_up(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         &table,
         "[prune]\nretention = '7d'",
     );
@@ -415,7 +415,7 @@ fn evidence_of_another_database_outlasts_the_decline() {
 fn evidence_in_the_slot_of_a_dropped_or_replaced_table_stops_recover() {
     let table = OUTBOX.replace("outbox_event", "tenant_a.outbox_event");
     let tables = format!("{OUTBOX}; CREATE SCHEMA tenant_a; {table}");
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), &tables, &[]);
     let entry = |table| {
         format!(
@@ -447,7 +447,7 @@ fn evidence_in_the_slot_of_a_dropped_or_replaced_table_stops_recover() {
 #[apply(test)]
 #[before_release]
 fn an_event_that_precedes_a_delivered_one_is_not_published_to_a_compacted_topic() {
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let mut env = TestEnv::with(
         postgres,
         servers::shared_kafka(),
@@ -481,7 +481,7 @@ fn the_streamed_tables_of_a_pattern_are_recovered_and_a_new_one_is_left_to_init(
     };
     let tables = tenant("tenant_a") + &tenant("tenant_b");
     let mut env = TestEnv::with(
-        servers::short_transaction_postgres(),
+        servers::shared_postgres(),
         servers::shared_kafka(),
         &tables,
         &[],
@@ -732,7 +732,7 @@ fn lose_slot_hours_later(env: &mut TestEnv, mut worker: Worker) {
 
 #[apply(test)]
 fn with_exactly_once_a_rewritten_row_is_searched_for_in_the_whole_topic() {
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), REVISIONS, &[]);
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     env.settings.outbox = by_revision("outbox_event", &env.topic.name);
@@ -757,7 +757,7 @@ fn with_exactly_once_a_rewritten_row_is_searched_for_in_the_whole_topic() {
 #[apply(test)]
 #[before_release]
 fn with_exactly_once_a_new_payload_type_is_no_reason_to_decline() {
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), REVISIONS, &[]);
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     env.settings.outbox = by_revision("outbox_event", &env.topic.name);
@@ -867,7 +867,7 @@ fn an_old_installation_with_the_settings_of_the_tutorial_recovers() {
 #[apply(test)]
 #[before_release]
 fn pruned_events_after_a_kept_row_are_not_taken_for_lost() {
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), OUTBOX, &[]);
     turn_on(&mut env, "");
     env.insert(1, 3);

@@ -41,7 +41,7 @@ fn warns(env: &TestEnv) -> bool {
 }
 
 fn check_only_later_deletes_count(table: &str) {
-    let mut env = cut_over(servers::short_transaction_postgres(), table);
+    let mut env = cut_over(servers::shared_postgres(), table);
     assert!(!warns(&env));
     drop_slot(&mut env);
     env.insert(2, 3);
@@ -81,7 +81,7 @@ fn all_deletes_count_after_a_reset_or_a_cutover_by_an_earlier_release() {
         "SELECT pg_stat_reset_single_table_counters('outbox_event'::regclass)",
         "UPDATE outbox_tailer.audit SET detail = detail - 'counted_deletes'",
     ] {
-        let mut env = cut_over(servers::short_transaction_postgres(), OUTBOX);
+        let mut env = cut_over(servers::shared_postgres(), OUTBOX);
         env.sql(change);
         env.sql(DELETE_ONE);
         assert!(warns(&env), "{change}");

@@ -38,7 +38,7 @@ fn environment_on(postgres: Arc<Postgres>, topic: &[(&str, &str)]) -> TestEnv {
 }
 
 fn environment(topic: &[(&str, &str)]) -> TestEnv {
-    environment_on(servers::short_transaction_postgres(), topic)
+    environment_on(servers::shared_postgres(), topic)
 }
 
 /// Streams what `write` commits until a watermark covers it, and then drops the slot.

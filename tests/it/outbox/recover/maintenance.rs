@@ -18,7 +18,7 @@ mod partitions;
 
 /// Returns an outbox with text payloads, whose ids are the revisions of each key.
 fn environment() -> TestEnv {
-    environment_on(servers::short_transaction_postgres())
+    environment_on(servers::shared_postgres())
 }
 
 fn environment_on(postgres: Arc<Postgres>) -> TestEnv {
@@ -110,7 +110,7 @@ fn a_recovery_discards_the_watermarks_of_a_logical_copy() {
 
 #[apply(test)]
 fn a_pruned_dead_letter_is_not_taken_for_lost() {
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let limit = [("max.message.bytes", "100000")];
     let mut env = eager(TestEnv::with(
         postgres,

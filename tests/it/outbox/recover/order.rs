@@ -38,7 +38,7 @@ fn assert_published_in_order(env: &TestEnv, count: u32) {
 
 #[apply(test)]
 fn transaction_ids_order_the_events_if_the_operator_chooses_them() {
-    let mut env = environment(servers::short_transaction_postgres(), "");
+    let mut env = environment(servers::shared_postgres(), "");
     let check = env.run(&["check", "--json"]).json();
     let named = |list: &str| {
         check[list]
@@ -72,7 +72,7 @@ fn transaction_ids_order_the_events_if_the_operator_chooses_them() {
 #[before_release]
 fn a_column_keeps_its_order_and_transaction_ids_break_its_ties() {
     let column = ", at timestamptz DEFAULT clock_timestamp()";
-    let mut env = environment(servers::short_transaction_postgres(), column);
+    let mut env = environment(servers::shared_postgres(), column);
     drop_slot(&mut env);
     for (number, at) in [
         (5, "'2002-01-01'"),

@@ -13,7 +13,7 @@ fn with_gap(table: &str, delivered: &str, gap: &str) -> TestEnv {
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) SELECT *, 'E', '1' FROM ({rows}) rows"
         )
     };
-    let postgres = servers::short_transaction_postgres();
+    let postgres = servers::shared_postgres();
     let mut env = eager(TestEnv::with(postgres, servers::shared_kafka(), table, &[]));
     env.exempt(EVENTS, "a dry run publishes nothing");
     env.exempt(POSITIONS, "the slot is dropped");

@@ -111,12 +111,7 @@ impl Scenario {
             compression,
             ..
         } = options;
-        let mut env = TestEnv::with(
-            servers::short_transaction_postgres(),
-            servers::shared_kafka(),
-            "",
-            &[],
-        );
+        let mut env = TestEnv::with(servers::shared_postgres(), servers::shared_kafka(), "", &[]);
         let name = format!("{}_events", env.database);
         env.sql(&format!(
             "CREATE DATABASE {name} ENCODING '{encoding}' TEMPLATE template0 LC_COLLATE 'C' LC_CTYPE 'C'"

@@ -20,10 +20,7 @@ const BY_KEY: &str = "PARTITION BY RANGE (order_id);
 /// Returns a streaming worker that recovers automatically, and has
 /// published two events each of keys 1 and 2.
 fn streaming(partitions: &str) -> (TestEnv, Worker) {
-    let (postgres, kafka) = (
-        servers::short_transaction_postgres(),
-        servers::shared_kafka(),
-    );
+    let (postgres, kafka) = (servers::shared_postgres(), servers::shared_kafka());
     let mut env = TestEnv::with(postgres, kafka, &format!("{COLUMNS} {partitions}"), &[]);
     env.exempt(EVENTS, "partitions take events with them");
     env.exempt(POSITIONS, "the slot is replaced");

@@ -23,7 +23,7 @@ struct Store {
 
 impl Store {
     fn new(settings: &str) -> Self {
-        let postgres = servers::short_transaction_postgres();
+        let postgres = servers::shared_postgres();
         let mut env = TestEnv::with(postgres, servers::shared_kafka(), STORE, &[]);
         env.exempt(EVENTS, "the payloads identify the events");
         env.exempt(POSITIONS, "the slot is replaced");
