@@ -101,7 +101,8 @@ pub(crate) async fn verify(
 async fn compare(config: &Config, mut scope: Scope<'_>) -> Result<Summary> {
     let mut restarts = Restarts::default();
     loop {
-        match compare_snapshot(config, &mut scope).await {
+        // Unboxed, this large future would overflow the stack of a debug build.
+        match Box::pin(compare_snapshot(config, &mut scope)).await {
             Ok(summary) => return Ok(summary),
             Err(error) => restarts.allow(error)?,
         }
