@@ -85,7 +85,7 @@ async fn command(cli: Cli) -> Result<u8> {
     let mut overrides = cli.common.overrides();
     match &cli.command {
         Command::Demo(args) => {
-            return demo::demo(&cli.common, args, stop_on_signals()?)
+            return demo::demo(&cli.common, args, stop_on_signals(demo::LEFTOVERS)?)
                 .await
                 .map(|()| 0);
         }
@@ -113,7 +113,10 @@ async fn configured_command(command: Command, config: &Config) -> Result<u8> {
     // `run`, `init`, `check` and `status` expand the table patterns themselves.
     let expanded = async || expand_connecting(config, Scope::Streamed).await;
     match command {
-        Command::Run(_) => run::run(config, stop_on_signals()?).await?,
+        Command::Run(_) => {
+            let if_forced = "unconfirmed events are published again at the next start";
+            run::run(config, stop_on_signals(if_forced)?).await?;
+        }
         Command::Init(args) => init::init(config, &args).await?,
         Command::Parked(args) => parked::parked(config, &args).await?,
         Command::Skip(args) => skip::skip(config, &args).await?,
@@ -202,13 +205,11 @@ fn configuration_file(cli: &Cli, overrides: &Overrides) -> Result<Option<PathBuf
 }
 
 /// Returns a flag that the first SIGTERM or SIGINT sets. The second signal exits at once.
-fn stop_on_signals() -> Result<watch::Receiver<bool>> {
+fn stop_on_signals(if_forced: &'static str) -> Result<watch::Receiver<bool>> {
     let (stop, stopped) = watch::channel(false);
     signals::on_stop_signal(move |_| {
         if stop.send_replace(true) {
-            say(
-                "forced to stop by a second signal; unconfirmed events are published again at the next start",
-            );
+            say(&format!("forced to stop by a second signal; {if_forced}"));
             std::process::exit(FORCED);
         }
         signals::notify_waiters(); // interrupts the `init` step of `demo`

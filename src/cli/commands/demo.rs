@@ -31,6 +31,10 @@ use crate::worker::run::run_unannounced;
 /// How many events of each kind of discrepancy are listed.
 const EVENTS_LISTED: usize = 3;
 
+/// What a demo leaves behind if it cannot clean up.
+pub(crate) const LEFTOVERS: &str = "the database and the replication slot outbox_tailer_demo might remain, \
+    and the slot retains WAL; to remove them, run the demo again and let it finish";
+
 /// Runs the demo. Fails if an event is lost or out of order, or a server is unreachable.
 pub(crate) async fn demo(
     common: &GlobalArgs,
@@ -64,6 +68,7 @@ pub(crate) async fn demo(
     config.kafka.exactly_once = false; // requires a witness topic
     let server_settings = config.postgres.clone();
     let server = postgres::connect(&server_settings).await?;
+    require_createdb(&server.client).await?;
     outln!(
         "database: {NAME}, created for the demo, on PostgreSQL {} at {}",
         server.version / 10_000,
@@ -109,6 +114,16 @@ pub(crate) async fn demo(
         topic::delete(&config.kafka).await;
     }
     result.and(removed)
+}
+
+async fn require_createdb(client: &Client) -> Result<()> {
+    let sql = "SELECT rolsuper OR rolcreatedb FROM pg_roles WHERE rolname = current_user";
+    let may_create: bool = client.one("read the role's attributes", sql, &[]).await?;
+    if may_create {
+        return Ok(());
+    }
+    Err(Error::usage("this role may not create the demo's database")
+        .with_hint("connect as a superuser"))
 }
 
 /// Returns the address for the status page: the configured one, or a free local one if that is in

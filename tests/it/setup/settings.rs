@@ -11,7 +11,7 @@ use crate::support::oracle::Topic;
 use crate::support::servers::{self, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
-use crate::support::worker::CommandOutput;
+use crate::support::worker::{self, CommandOutput};
 
 /// Runs the program in `folder`, with only the given environment variables.
 fn run_at(folder: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> CommandOutput {
@@ -198,6 +198,54 @@ fn ignored_url_parameters_are_logged() {
         "{}",
         refused.stderr
     );
+}
+
+#[apply(test)]
+fn a_demo_with_an_ordinary_role_asks_for_a_superuser() {
+    let server = shared_postgres();
+    server
+        .connect("postgres")
+        .batch_execute("CREATE ROLE visitor LOGIN")
+        .unwrap();
+    let url = server.url("postgres").replace("postgres@", "visitor@");
+    let output = run_at(Path::new("."), &[], &["--database-url", &url, "demo"]);
+    assert_eq!(output.code, Some(2), "{output:#?}");
+    assert!(
+        output.stderr.contains("connect as a superuser") && !output.stdout.contains("created"),
+        "{output:#?}"
+    );
+}
+
+#[apply(test)]
+fn a_demo_that_is_forced_to_stop_names_the_slot_that_the_next_one_removes() {
+    let server = shared_postgres();
+    let config = servers::folder("demo").join("empty.toml");
+    std::fs::write(&config, "").unwrap();
+    let url = server.url("postgres");
+    let demo = worker::spawn(&config, &["--database-url", &url, "demo", "--rate", "5"]);
+    let mut client = server.connect("postgres");
+    let slots =
+        "SELECT FROM pg_replication_slots WHERE confirmed_flush_lsn IS NOT NULL AND NOT temporary";
+    eventually("the slot exists", || {
+        client.query(slots, &[]).unwrap().pop()
+    });
+    // Both signals arrive before the demo can react to one.
+    let signals = format!(
+        "for s in STOP INT TERM CONT; do kill -s $s {}; done",
+        demo.id()
+    );
+    servers::run(Command::new("sh").args(["-c", &signals]));
+    let forced = worker::finish(demo);
+    assert!(
+        forced
+            .stderr
+            .contains("slot outbox_tailer_demo might remain"),
+        "{forced:#?}"
+    );
+
+    let next = worker::run(&config, &["--database-url", &url, "demo", "--events", "1"]);
+    assert_eq!(next.code, Some(0), "{next:#?}");
+    assert!(client.query(slots, &[]).unwrap().is_empty());
 }
 
 #[apply(test)]
