@@ -14,7 +14,7 @@ use crate::core::quote::{self, Command, quoted_identifier};
 use crate::core::step::Role;
 use crate::error::{Error, Result};
 use crate::postgres::catalog::descriptor::table_parameters;
-use crate::postgres::errors::{check_command, is_missing_privilege};
+use crate::postgres::errors::{COMMAND, check_command, is_missing_privilege};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::tables::expand_for_check;
 
@@ -160,9 +160,9 @@ impl Owners {
         }
         if self.foreign.iter().any(ForeignObject::is_publication) {
             let effect = if self.has_row_filter {
-                "-- with a row filter, this halts the worker until you run outbox-tailer recover"
+                "-- with a row filter, this halts the worker until you run outbox-tailer recover with the previous [[outbox]] entries"
             } else {
-                "-- then let a worker run, which checks the altered publication"
+                "-- before the next init, let a worker with the previous [[outbox]] entries stream, which checks the altered publication"
             };
             statements.push(effect.to_owned());
         }
@@ -181,8 +181,12 @@ impl Owners {
         ))
     }
 
-    /// Replaces the advice of a privilege error, if a [mismatch](Self::mismatch) explains it.
+    /// Replaces the advice of a privilege error, if the wrong login or a [mismatch](Self::mismatch) explains it.
     fn explain(&self, error: &Error) -> Option<Error> {
+        let is_init = COMMAND.get().is_some_and(|name| name == "init");
+        if is_init && self.has_tables() && !self.is_table_owner() {
+            return Some(Error::usage(error.cause()).with_hint(self.log_in_hint()));
+        }
         if self.foreign.first()?.is_publication() && !error.cause().contains("publication") {
             return None;
         }

@@ -98,10 +98,10 @@ impl StartProblem {
     pub(crate) fn explain(self) -> ProblemDescription {
         let recover = |what| needs_recover(Refusal::Gap, Diagnostic::new(what));
         let mismatch = |what, sources| {
-            let init = Step::run(Command::tailer("init"));
+            let init = Step::with("otherwise run", Command::tailer("init"));
             Error::refusal(Refusal::Publication, what)
+                .with_hint("if the worker was started with outdated [[outbox]] entries, update them and restart the worker")
                 .with_step(init.followed_by(&format!(" to add or remove {sources}")))
-                .with_hint("or correct [[outbox]] and restart the worker")
         };
         let ((name, needed), error) = match self {
             Self::NotSetUp(what) => (SET_UP, schema::needs_init(what)),

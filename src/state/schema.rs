@@ -85,6 +85,7 @@ pub(crate) async fn check(client: &impl Query) -> Result<()> {
                 "to migrate from a poller, instead run",
                 Command::tailer("cutover"),
             ))
+            .with_hint("if it was set up already, check that the connection string names the right database")
             .with_sqlstate(code),
         _ => e,
     })?;

@@ -63,12 +63,24 @@ fn after_init_by_a_superuser_each_command_shows_the_owner_how_to_take_over() {
         )
     };
     let both = entry("outbox_event") + &entry("second");
-    env.configure(set().outbox(both));
-    env.assert_usage_error(&["init"], &["owned by postgres", "ALTER PUBLICATION"]);
-    transfer(&env);
-    worker.wait_for_session(2);
     worker.stop();
+    env.configure(set().outbox(&both));
+    let says = [
+        "owned by postgres",
+        "ALTER PUBLICATION",
+        "a worker with the previous [[outbox]] entries",
+    ];
+    env.assert_usage_error(&["init"], &says);
+    transfer(&env);
+    env.configure(set().outbox(""));
+    env.start_and_deliver(1).stop();
+    env.configure(set().outbox(both));
     env.run_ok(&["init", "--wait", "100"]);
+
+    // With an outdated configuration, `init` would remove the table again.
+    env.configure(set().outbox(""));
+    let halt = env.start().wait_for_halt().to_string();
+    assert!(halt.contains("restart the worker; otherwise run"), "{halt}");
 }
 
 #[apply(test)]
@@ -123,7 +135,13 @@ fn the_workers_role_is_sent_to_the_owner_and_offered_no_privileges() {
     let named = env.assert_usage_error(&["init"], &[&log_in]).stderr;
     let mut faults = findings(&env, &[]);
     faults.retain(|finding| finding["severity"] == "fault");
-    for text in [unnamed, named, format!("{faults:?}")] {
+
+    env.log_in_as(&format!("owner_{}", env.database));
+    env.init();
+    env.log_in_as(&role);
+    env.configure(set().worker("[verify]\ninterval = '1h'"));
+    let later = env.assert_usage_error(&["init"], &[&log_in]).stderr;
+    for text in [unnamed, named, later, format!("{faults:?}")] {
         assert!(text.contains(&log_in) && !text.contains("GRANT"), "{text}");
     }
 }
@@ -142,5 +160,6 @@ fn in_the_wrong_database_the_table_is_missing_and_no_privilege() {
         "\"postgres\" is the wrong database",
     ];
     env.assert_usage_error(&["init"], &says);
+    env.assert_usage_error(&["run"], &["names the right database"]);
     assert_lacks_nothing(&env, "init");
 }
