@@ -122,8 +122,10 @@ fn main() {
     delivery::consumers::consume_if_asked();
     support::panics::install_hook();
     let mut arguments = Arguments::from_args();
-    // More threads than cores, because a test spends much of its time waiting.
-    arguments.test_threads.get_or_insert(9);
+    // More threads than cores, because a test spends much of its time waiting. Still more would only
+    // prolong each test, and with it the periodic work of its workers and servers.
+    let cores = std::thread::available_parallelism().map_or(2, usize::from);
+    arguments.test_threads.get_or_insert((3 * cores).min(9));
     let shard = std::env::var("OUTBOX_SHARD").ok();
     let is_default_run = shard.is_none() && arguments.filter.is_none();
     let is_selected = |test: &&'static Test| match (&arguments.filter, &shard) {

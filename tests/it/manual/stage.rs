@@ -365,10 +365,10 @@ impl ManualEnv {
         })
     }
 
-    /// Asserts that the last command has succeeded. A transient error counts as a timeout.
+    /// Asserts that the last command has succeeded. A transient error counts as a timeout, also in Kafka's tools.
     fn assert_succeeded(&self, line: &str, status: ExitStatus) {
         let what = format!("{line}: {status}: {}", self.printed("output"));
-        if status.code() == Some(4) {
+        if status.code() == Some(4) || (!status.success() && what.contains("TimeoutException")) {
             fail_timed_out(&what);
         }
         assert!(status.success(), "{what}");
