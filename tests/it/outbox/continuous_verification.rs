@@ -241,9 +241,16 @@ fn an_updated_row_is_found_among_the_old_records() {
     );
 
     env.sql("BEGIN; DELETE FROM outbox_event; COMMIT");
+    // Only a pass with a new event has that result, so the application keeps writing.
+    let mut writer = env.connect();
+    let cancel = writer.cancel_token();
+    let _stop = crate::support::Defer(|| _ = cancel.cancel_query(postgres::NoTls));
+    let write = "DO $$ BEGIN FOR n IN 2..4000 LOOP
+                   INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (n, 1, 'T', '1');
+                   DELETE FROM outbox_event; COMMIT; PERFORM pg_sleep(0.1);
+                 END LOOP; END $$";
+    std::thread::spawn(move || writer.batch_execute(write));
     eventually("there is nothing to compare", || {
-        env.sql("BEGIN; INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (pg_current_xact_id()::text::bigint, 1, 'T', '1');
-                 DELETE FROM outbox_event; COMMIT");
         (next_pass(&mut env)["nothing_to_compare"] == true).then_some(())
     });
     eventually("status says so", || {

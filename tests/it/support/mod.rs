@@ -42,7 +42,9 @@ pub fn within<T>(limit: Duration, what: &str, condition: &mut dyn FnMut() -> Opt
             timeouts::fail_timed_out(&format!("timed out after {limit:?} waiting until: {what}"));
         }
         // A check that starts a program or a client must leave the processors to what it waits for.
-        std::thread::sleep((check.elapsed() * 2).min(Duration::from_secs(1)));
+        // The limit varies, so that checks do not fall in step with the worker's periodic work.
+        let pause_max = Duration::from_millis(fastrand::u64(500..1500));
+        std::thread::sleep((check.elapsed() * 2).min(pause_max));
         poll(began);
     }
 }
