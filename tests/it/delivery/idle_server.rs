@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use postgres::types::PgLsn;
 
 use crate::support::eventually;
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::timeouts::assert_within;
@@ -47,6 +47,7 @@ fn wait_for_idle_wal(env: &mut TestEnv) {
 }
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn a_changed_publication_is_refused_although_nothing_is_written() {
     let server = Arc::new(Postgres::start(&[]));
     let changes = [

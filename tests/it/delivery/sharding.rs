@@ -10,7 +10,7 @@ use crate::faults::servers_fail::wait_for_more_events;
 use crate::outbox::continuous_verification::next_pass;
 use crate::outbox::prune::{EAGER, calm, stored, watermark_passed};
 use crate::support::eventually;
-use crate::support::servers::ROOT;
+use crate::support::servers::{ROOT, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
@@ -109,6 +109,7 @@ fn split(env: &mut TestEnv, mut alone: Worker) -> [Share; 2] {
 }
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn the_new_slots_take_over_what_the_old_one_owes() {
     let mut env = calm();
     env.use_separate_publication();
@@ -182,6 +183,7 @@ fn the_new_slots_take_over_what_the_old_one_owes() {
 }
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
     let mut env = calm();
     env.use_separate_publication();
@@ -258,6 +260,7 @@ fn two_workers_take_over_from_one_under_load_as_the_manual_says() {
 }
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
     let mut env = TestEnv::new();
     let publication = env.publication.clone();

@@ -72,6 +72,10 @@ pub fn no_conda() -> Option<String> {
 pub static DEFAULT_VERSION: LazyLock<String> =
     LazyLock::new(|| run_script("postgres.sh", &["default"]));
 
+pub fn no_row_filters() -> Option<String> {
+    (*DEFAULT_VERSION == "14").then(|| "PostgreSQL 14 has no row filters".to_owned())
+}
+
 pub static JAVA_HOME: LazyLock<String> = LazyLock::new(|| run_script("install/java.sh", &["home"]));
 
 /// Returns a command that runs a program of the JDK, such as `java` or `keytool`.
