@@ -45,7 +45,7 @@ pub(crate) enum Fault {
     NotSetUp,
     /// The configured tables or prefixes differ from those that were set up for the slot.
     OutboxTables,
-    /// The role does not own an object that the command alters, or the table's owner cannot use what another role has set up.
+    /// The role does not own a schema, table, publication or function that the command needs.
     Ownership,
     /// `kafka.partitioner` differs from the recorded partitioner.
     PartitionerChanged,
