@@ -18,18 +18,18 @@ fetch() {
     (
         flock 9
         [ -d "$client/lib/python3.12/site-packages/confluent_kafka-$version.dist-info" ] ||
-            "$client/bin/python" -m pip install --quiet --disable-pip-version-check --root-user-action ignore \
+            "$client/bin/python" -I -m pip install --quiet --disable-pip-version-check --root-user-action ignore \
                 "confluent-kafka[avro]==$version" >&2
     ) 9>"$client.lock"
 }
 
 case ${1:-} in
     fetch) fetch ;;
-    python) fetch; exec "$client/bin/python" "$root/tests/it/avro/consumer.py" "${@:2}" ;;
+    python) fetch; exec "$client/bin/python" -I "$root/tests/it/avro/consumer.py" "${@:2}" ;;
     with-psycopg)
         fetch
-        "$client/bin/python" -c 'import psycopg' 2>/dev/null ||
-            "$client/bin/python" -m pip install --quiet --disable-pip-version-check --root-user-action ignore 'psycopg[binary]>=3.2,<4' >&2
+        "$client/bin/python" -I -c 'import psycopg' 2>/dev/null ||
+            "$client/bin/python" -I -m pip install --quiet --disable-pip-version-check --root-user-action ignore 'psycopg[binary]>=3.2,<4' >&2
         echo "$client/bin/python"
         ;;
     java)
