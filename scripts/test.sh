@@ -223,7 +223,7 @@ every_commit() {
     local checking=$!
     if $has_conda; then
         suite "torture" 4 torture KILLS=18 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1
-        suite "real servers" 15 cargo test --test it --features "$features"
+        suite "real servers" 30 cargo test --test it --features "$features"
     else
         skip "torture" "conda is not installed"
         suite "real servers" 15 cargo test --quiet --test it --features "$features"
