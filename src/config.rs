@@ -455,6 +455,10 @@ pub(crate) mod tests {
             (BASE.replace(url, "$DATABASE_URL"), "POSTGRES_URL"),
             (BASE.replace("localhost", "${HOST}"), "POSTGRES_URL"),
             (BASE.replace("b:9092", "${BROKERS}"), "KAFKA_BROKERS"),
+            (
+                format!("postgres.url = '{url}'\nkafka.brokers = ['${{BROKER}}']"),
+                "KAFKA_BROKERS",
+            ),
             (format!("{BASE}producers = '${{N}}'"), "KAFKA_PRODUCERS"),
         ] {
             let steps = with(&file, &[]).unwrap_err().diagnostic().steps();

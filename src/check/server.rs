@@ -278,7 +278,9 @@ fn login_failure(
             &format!("GRANT CONNECT ON DATABASE {database} TO {user};")
         }
         _ if e.kind != ErrorKind::Usage => return unreachable(findings, is_fault, &e.line()),
-        Some(_) => "correct postgres.url and the password, or the server's pg_hba.conf",
+        Some(_) => {
+            "correct postgres.url (or the variable that replaces it), the password, or the server's pg_hba.conf"
+        }
         None if e.diagnostic().hint().is_some() => {
             return findings.explain(refused, &e.diagnostic(), needed);
         }

@@ -41,7 +41,7 @@ const NOT_COMMANDS: [(&str, &str); 7] = [
 
 /// Replaces clap's suggestion, which goes by spelling, if the meaning of the rejected word is known.
 pub(super) fn with_tip(mut error: Error) -> Error {
-    if let Some(tip) = tip(&error) {
+    if let Some(tip) = tip(&mut error) {
         error.remove(ContextKind::SuggestedSubcommand);
         error.insert(
             ContextKind::Suggested,
@@ -51,7 +51,8 @@ pub(super) fn with_tip(mut error: Error) -> Error {
     error
 }
 
-fn tip(error: &Error) -> Option<String> {
+/// Also hides a rejected URL, which can have a password.
+fn tip(error: &mut Error) -> Option<String> {
     let rejected = match error.kind() {
         ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,
         ErrorKind::UnknownArgument => ContextKind::InvalidArg,
@@ -65,6 +66,7 @@ fn tip(error: &Error) -> Option<String> {
     {
         Some((*tip).to_owned())
     } else if is_listed("postgres://* postgresql://*", &word) {
+        error.insert(rejected, ContextValue::String("postgres://...".to_owned()));
         Some("set the connection string in OUTBOX_TAILER_DATABASE_URL".to_owned())
     } else if word.ends_with(".toml") || Path::new(&word).is_file() {
         let option = quote::option("--config", &word);
@@ -89,13 +91,16 @@ mod tests {
             ("run shop.toml", "write --config shop.toml"),
             ("check Makefile", "write --config Makefile"),
             ("a;b.toml", "write --config 'a;b.toml'"),
-            ("init postgres://u@h/d", "OUTBOX_TAILER_DATABASE_URL"),
+            ("init postgres://u:secret@h/d", "OUTBOX_TAILER_DATABASE_URL"),
             ("statsu", "'status'"),
         ] {
             let words = ["outbox-tailer"].into_iter().chain(line.split(' '));
             let error = with_tip(Cli::try_parse_from(words).unwrap_err());
             let text = error.to_string();
-            assert!(text.contains(expected), "{text}");
+            assert!(
+                text.contains(expected) && !text.contains("secret"),
+                "{text}"
+            );
             assert_eq!((text.matches("tip:").count(), error.exit_code()), (1, 2));
         }
     }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use toml::Table;
 use toml::de::DeTable;
+use toml::{Table, Value};
 
 use super::layers::{env_name, variables};
 use crate::error::Error;
@@ -52,8 +52,7 @@ impl Lines {
                 if value(&own) == value(merged) {
                     let line = line_at(key.span().start);
                     lines.keys.push((section.to_owned(), name.to_owned(), line));
-                    if let Some(toml::Value::String(text)) = value(&own)
-                        && (text.starts_with('$') || text.contains("${"))
+                    if value(&own).is_some_and(|value| has_variable(&value))
                         && variables().iter().any(|(key, _)| *key == (section, name))
                     {
                         lines.unexpanded.insert(line, env_name((section, name)));
@@ -104,6 +103,14 @@ impl Lines {
     pub(super) fn outbox(&self, index: usize) -> OutboxSection {
         let line = self.outboxes.get(index);
         OutboxSection(line.map(|line| (self.file.clone(), *line)))
+    }
+}
+
+fn has_variable(value: &Value) -> bool {
+    match value {
+        Value::String(text) => text.starts_with('$') || text.contains("${"),
+        Value::Array(items) => items.iter().any(has_variable),
+        _ => false,
     }
 }
 

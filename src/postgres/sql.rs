@@ -231,7 +231,7 @@ fn connect_error(
         }
         if kind == ErrorKind::Usage && error.diagnostic().hint().is_none() {
             return error
-                .with_hint("correct postgres.url and the password, or the server's pg_hba.conf");
+                .with_hint("correct postgres.url (or the variable that replaces it), the password, or the server's pg_hba.conf");
         }
         return error;
     }
