@@ -16,7 +16,7 @@ const ROLLBACK: &str = "an event that arrives behind a newer one rolls its key b
 /// Warns of events that are out of order. `events` begins the sentence, as "3 events will" does.
 pub(crate) fn warn_of_order(events: &str) {
     note(&format!(
-        "warning: {events} arrive after newer events with the same key; consumers must not let a record with the header {REPUBLISHED_HEADER} overwrite newer state"
+        "warning: {events} arrive after newer events with the same key; consumers must not let a record with the header {REPUBLISHED_HEADER} overwrite newer state, and may discard and rebuild a key's state only if all of its events are republished while the application is paused"
     ));
 }
 

@@ -1,5 +1,7 @@
 //! `backfill` republishes stored events, byte for byte, while a worker is streaming.
 
+mod consumers;
+
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
