@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use serde_json::json;
 
+use crate::config::qualified;
 use crate::core::Step;
+use crate::core::plural::counted;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Result};
-use crate::output::outln;
-use crate::postgres::CouldNot;
+use crate::output::{note, outln};
+use crate::postgres::{CouldNot, Query};
 use crate::state::lost_topics::{self, TopicNotes};
-use crate::state::{audit::AuditAction, context::Context};
+use crate::state::{audit::AuditAction, context::Context, tables::list};
 
 const KAFKA_LIMIT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,9 +44,13 @@ pub(crate) async fn accept(ctx: &mut Context<'_>, topic: &str) -> Result<()> {
     } else {
         "their outbox rows, which are the last copy of any event that was not republished"
     };
+    // Counting can take long, and the loss must be current when it is accepted.
+    let released = describe_rows(ctx, topic).await?;
     let mut loss = find_loss(ctx, topic).await?;
+    warn_without_backfill(ctx, topic, &loss).await?;
     if ctx.dry_run {
         outln!("-- accept that topic {topic} has lost events; prune could then delete {given_up}");
+        outln!("-- that would release {released}");
         return Ok(());
     }
     let mut waiting = ctx.waiter();
@@ -60,6 +66,7 @@ pub(crate) async fn accept(ctx: &mut Context<'_>, topic: &str) -> Result<()> {
                 .await?;
             transaction.commit().await.could_not(what)?;
             outln!("accepted that topic {topic} has lost events; prune can now delete {given_up}");
+            outln!("released {released}");
             return Ok(());
         }
         transaction.rollback().await.could_not(what)?;
@@ -79,6 +86,56 @@ pub(crate) async fn accept(ctx: &mut Context<'_>, topic: &str) -> Result<()> {
             })?;
         loss = find_loss(ctx, topic).await?;
     }
+}
+
+/// Counts the rows that the loss keeps from `prune`, which include those for a table's other topics.
+async fn describe_rows(ctx: &Context<'_>, topic: &str) -> Result<String> {
+    const TABLES: &str =
+        "of the tables that publish to this topic; prune's other rules still apply to them";
+    ctx.disable_statement_timeout().await?;
+    let mut rows = 0;
+    for table in &ctx.config.tables {
+        if !lost_topics::publishes_to(table, topic) {
+            continue;
+        }
+        let sql = format!("SELECT count(*) FROM {}", qualified(table));
+        match ctx
+            .client()
+            .one::<u64>("count the outbox rows", &sql, &[])
+            .await
+        {
+            Ok(count) => rows += count,
+            // Accepting a loss needs no access to the table.
+            Err(error) => {
+                note(&format!("warning: {}", error.line()));
+                return Ok(format!("the rows {TABLES}"));
+            }
+        }
+    }
+    Ok(format!("{} {TABLES}", counted(rows, "row")))
+}
+
+/// Warns of the tables whose events might not have been republished to the topic.
+async fn warn_without_backfill(ctx: &Context<'_>, topic: &str, loss: &TopicLoss) -> Result<()> {
+    let backfilled = match loss {
+        TopicLoss::Recorded { .. } => {
+            lost_topics::backfilled_tables(ctx.client(), ctx.slot_name(), topic).await?
+        }
+        TopicLoss::Unrecorded | TopicLoss::Refilled => Vec::new(),
+    };
+    let tables = ctx.config.tables.iter();
+    let others: Vec<String> = tables
+        .filter(|table| table.topic.may_route_to(topic))
+        .map(|table| table.name())
+        .filter(|name| !backfilled.contains(name))
+        .collect();
+    if !others.is_empty() {
+        note(&format!(
+            "warning: no backfill of all rows of {} has completed since the loss was detected; once prune has deleted a row, its event cannot be republished",
+            list(&others)
+        ));
+    }
+    Ok(())
 }
 
 /// Compares the topic with its recorded offsets, even if a loss is already recorded, because it

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use self::journal::JournalEntry;
-use super::notes::NoteKind;
+use super::{forks::full_xid, notes::NoteKind};
 use crate::config::{Config, TableConfig};
 use crate::core::Step;
 use crate::core::quote::Command;
@@ -271,6 +271,33 @@ pub(crate) async fn store_in_audit(
         ..JournalEntry::default()
     };
     journal::append(client, slot, &entry).await
+}
+
+/// Returns the tables of which a backfill of all rows has finished since the topic's loss was first
+/// recorded. A role without access to the audit records gets none.
+pub(crate) async fn backfilled_tables(
+    client: &impl Query,
+    slot: &str,
+    topic: &str,
+) -> Result<Vec<String>> {
+    // Neither a note nor the end of a backfill has a time, so their transaction ids are compared.
+    let sql = format!(
+        "WITH loss (xid) AS (
+           SELECT {xid} FROM outbox_tailer.watermark r WHERE slot = $3::text || $2::text || '/'
+           UNION ALL
+           SELECT {xid} FROM outbox_tailer.audit r WHERE {is_journaled})
+         SELECT DISTINCT jsonb_array_elements_text(detail->'selection'->'tables') FROM outbox_tailer.audit r
+         WHERE slot = $1 AND action = 'backfill' AND detail->>'done' = 'true' AND {xid} > (SELECT min(xid) FROM loss)
+           AND coalesce(detail->'selection'->>'topic', $2) = $2
+           AND NOT EXISTS (SELECT FROM jsonb_each(detail->'selection') criterion
+                           WHERE criterion.key NOT IN ('tables', 'topic') AND criterion.value::text NOT IN ('null', '[]', 'false'))",
+        xid = full_xid("r.xmin"),
+        is_journaled = journal::IS_CURRENT_LOSS_SQL,
+    );
+    let what = "read the backfills from outbox_tailer.audit";
+    let notes = NoteKind::Lost.prefix(slot);
+    let tables = client.rows(what, &sql, &[&slot, &topic, &notes]).await;
+    Ok(if_allowed(tables)?.unwrap_or_default())
 }
 
 /// Deletes the recorded loss and the last records of a topic, and its stored offsets unless

@@ -12,6 +12,14 @@ use crate::error::Result;
 use crate::kafka::offsets::{PartitionOffsets, raise};
 use crate::postgres::Query;
 
+/// The SQL condition that audit record `r` has a loss of topic `$2` that still applies to slot `$1`.
+pub(super) const IS_CURRENT_LOSS_SQL: &str = "
+r.slot = $1::text || '/offsets' AND r.detail->'lost' ? $2::text AND NOT EXISTS (
+  SELECT FROM outbox_tailer.audit later WHERE later.id > r.id AND (
+    later.slot = r.slot AND later.detail->'accepted' ? $2::text
+    OR later.slot = $1 AND later.action = 'accept-lost-topic' AND later.detail->>'topic' = $2
+    OR later.slot = $1 AND later.action IN ('drop', 'handback')))";
+
 /// Changes to the stored state of topics, which apply in the order of the fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

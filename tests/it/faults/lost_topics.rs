@@ -20,6 +20,7 @@ use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::worker::{self, Worker};
 
 const LOST: &str = "has lost events that Kafka had acknowledged";
+const NO_BACKFILL: &str = "no backfill of all rows of public.outbox_event";
 
 /// Returns a worker that has delivered five events, which `prune` would delete.
 fn delivered(kafka: &str) -> (TestEnv, Worker) {
@@ -96,6 +97,7 @@ fn a_topic_recreated_under_the_worker_keeps_its_rows_until_the_loss_is_accepted(
         &["init", "--accept-lost-topic", &name],
         &["is not known to have lost events"],
     );
+    env.run_ok(&["backfill"]);
     recreate(&mut env, 6);
     // The new topic outgrows the old one at once, so only the offsets of the acknowledgements show the loss.
     env.insert(1, 20);
@@ -118,12 +120,22 @@ fn a_topic_recreated_under_the_worker_keeps_its_rows_until_the_loss_is_accepted(
     };
     has_lost(&mut worker, 1);
 
+    // Neither the backfill before the loss nor a partial one counts.
+    env.run_ok(&["backfill", "--to-revision", "2"]);
+    let plan = env.run_ok(&["init", "--accept-lost-topic", &name, "--dry-run"]);
+    assert!(
+        plan.stdout.contains("would release 25 rows") && plan.stderr.contains(NO_BACKFILL),
+        "{plan:#?}"
+    );
     env.run_ok(&["backfill"]);
     let rows = stored(&mut env);
     env.topic.wait_for(&rows);
-    env.run_ok(&["init", "--accept-lost-topic", &name, "--dry-run"]);
     assert_rows_are_kept(&mut env);
-    env.run_ok(&["init", "--accept-lost-topic", &name]);
+    let accepted = env.run_ok(&["init", "--accept-lost-topic", &name]);
+    assert!(
+        accepted.stdout.contains("released 25 rows") && !accepted.stderr.contains(NO_BACKFILL),
+        "{accepted:#?}"
+    );
     has_lost(&mut worker, 0);
     assert_eq!(status(&env)["lost_topics"], json!([]));
     prune(&env, &[]);
@@ -196,7 +208,8 @@ fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
     env.wait_slot_released();
     recreate(&mut env, 6);
     status_with_loss(&env);
-    env.run_ok(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
+    let accepted = env.run_ok(&["init", "--accept-lost-topic", &name, "--wait", "1"]);
+    assert!(accepted.stderr.contains(NO_BACKFILL), "{accepted:#?}");
     assert_eq!(status(&env)["lost_topics"], json!([]));
 }
 
