@@ -123,17 +123,39 @@ pub(crate) async fn ages(client: &impl Query, slot: &str) -> Result<Vec<Watermar
 }
 
 /// Returns a transaction id before which the server's statistics are incomplete, if they were reset
-/// while the slot had watermarks. A crash resets them all.
+/// or the server was promoted while the slot had watermarks. A crash resets them all, and a standby
+/// server does not count the changes that it replays.
 pub(crate) async fn statistics_since(client: &impl Query, slot: &str) -> Result<Option<i64>> {
+    // After a restart, SQL shows only that a promotion has happened at some time before it.
+    let precedes_promotion = "coalesce(lsn <= $3::pg_lsn,
+        taken_at <= pg_postmaster_start_time() AND (SELECT timeline_id > 1 FROM pg_control_checkpoint()))";
     let sql = format!(
-        "SELECT CASE WHEN min(taken_at) <= min(reset.at) THEN
-                  coalesce(min(pg_snapshot_xmax(snapshot)::text::bigint) FILTER (WHERE taken_at > reset.at),
+        "WITH mine AS (
+           SELECT pg_snapshot_xmax(snapshot)::text::bigint AS next_xid,
+                  (taken_at <= ({STATISTICS_RESET}) OR {precedes_promotion}) IS TRUE AS is_earlier
+           FROM outbox_tailer.watermark w WHERE {})
+         SELECT CASE WHEN bool_or(is_earlier) THEN
+                  coalesce(min(next_xid) FILTER (WHERE NOT is_earlier),
                            pg_snapshot_xmax(pg_current_snapshot())::text::bigint) END
-         FROM outbox_tailer.watermark w, ({STATISTICS_RESET}) reset (at) WHERE {}",
+         FROM mine",
         is_own()
     );
     let notes = NoteKind::Origin.prefix(slot);
-    client.one(READ, &sql, &[&slot, &notes]).await
+    let replayed = end_of_replay(client).await?;
+    client.one(READ, &sql, &[&slot, &notes, &replayed]).await
+}
+
+/// Returns the LSN up to which the server has replayed WAL, if it has done so since it started.
+async fn end_of_replay(client: &impl Query) -> Result<Option<Lsn>> {
+    let what = "determine whether the server was promoted";
+    match client
+        .one::<Option<Lsn>>(what, "SELECT pg_last_wal_replay_lsn()", &[])
+        .await
+    {
+        // A hosted service might not support the function, or deny it.
+        Err(e) if matches!(e.sqlstate(), Some("0A000" | "42883" | "42501")) => Ok(None),
+        result => result,
+    }
 }
 
 /// Returns the `xmin` and the LSN of a watermark without recording it.

@@ -695,3 +695,58 @@ fn status_shows_when_pruning_can_begin_after_the_watermarks_were_copied() {
         screen.contains("can begin in 4.0 s").then_some(())
     });
 }
+
+/// The standby is older than every watermark, so the time of its statistics reveals nothing.
+#[apply(test)]
+fn a_row_that_was_updated_into_the_row_filter_is_kept_after_a_promotion() {
+    let primary = Arc::new(Postgres::start_version("18", &[]));
+    let mut env = eager(TestEnv::on(primary, servers::shared_kafka()));
+    env.exempt(EVENTS, "the test's own slot is not on the standby");
+    env.exempt(POSITIONS, "there are two slots and two rows");
+    env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+    let settings = [
+        "hot_standby_feedback=on",
+        "primary_slot_name=standby",
+        "sync_replication_slots=on",
+    ];
+    let standby = Postgres::standby_of(&env.postgres, &settings);
+    env.client = env.connect();
+    let (publication, topic) = (env.publication.clone(), env.topic.name.clone());
+    env.sql(&format!(
+        "CREATE PUBLICATION {publication} FOR TABLE outbox_event WHERE (event_type <> 'Draft') WITH (publish = 'insert')"
+    ));
+    env.configure(set().postgres("row_filter = true").outbox(format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nother_rows = true\n"
+    )));
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'Draft', '1')");
+    env.sql("UPDATE outbox_event SET event_type = 'OrderPaid'");
+    let draft = stored(&mut env);
+    watermark_passed(&mut env);
+    env.wait_slot_synced(&standby);
+    worker.stop();
+    // A clean shutdown sends all WAL to the standby.
+    env.postgres.stop("fast");
+    standby
+        .connect("postgres")
+        .batch_execute("SELECT pg_promote()")
+        .unwrap();
+    env.move_to(Arc::new(standby));
+
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    env.insert(1, 3);
+    watermark_passed(&mut env);
+    worker.stop();
+    // A comparison with Kafka would keep the row as missing.
+    env.configure(set().worker("[prune]\nverify = false"));
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env), draft);
+
+    env.postgres.stop("fast");
+    env.postgres.start_again();
+    env.client = env.connect();
+    prune(&env, &[]);
+    assert_eq!(stored(&mut env), draft);
+}
