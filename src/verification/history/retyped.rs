@@ -65,11 +65,13 @@ impl Alterations {
         );
         let mut rewrites: Vec<i64> = client.rows(READ, &sql, &[&name]).await?;
         rewrites.extend(altered.iter().map(|(_, xid, _)| xid));
-        // A replacement is filled before it is renamed, and before it joins a publication.
+        // A replacement is filled before it is renamed, and before it joins a publication. With
+        // `FOR ALL TABLES` it joins none, but its row type is renamed too, and no GRANT changes that.
         let sql = format!(
-            "SELECT max(least({}, {})) FROM pg_class c JOIN pg_publication_rel p ON p.prrelid = c.oid WHERE c.oid = to_regclass($1)",
+            "SELECT max(least({}, {})) FROM pg_class c JOIN pg_type t ON t.oid = c.reltype
+             LEFT JOIN pg_publication_rel p ON p.prrelid = c.oid WHERE c.oid = to_regclass($1)",
             full_xid("c.xmin"),
-            full_xid("p.xmin")
+            full_xid("coalesce(p.xmin, t.xmin)")
         );
         let filled_until = client.one(READ, &sql, &[&name]).await?;
 

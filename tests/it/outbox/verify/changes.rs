@@ -347,3 +347,38 @@ fn init_clears_the_alert_of_an_unrecorded_change_but_not_that_of_an_earlier_loss
     );
     worker.stop();
 }
+
+#[apply(test)]
+fn expired_events_of_a_replaced_table_are_not_missing_with_a_publication_of_all_tables() {
+    let mut env = edited_env();
+    env.configure(set().worker(EAGER));
+    env.topic.set("retention.ms", "86400000");
+    let publication = env.publication.clone();
+    env.sql(&format!(
+        "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish = 'insert')"
+    ));
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 5);
+    watermark_passed(&mut env);
+    worker.stop();
+    env.drop_slot();
+    env.sql("CREATE TABLE fresh (LIKE outbox_event INCLUDING ALL)");
+    env.sql("INSERT INTO fresh SELECT * FROM outbox_event");
+    env.sql("ALTER TABLE outbox_event RENAME TO former; ALTER TABLE fresh RENAME TO outbox_event");
+    env.run_ok(&["recover", "--wait", "100"]);
+
+    // This event is too young to have expired, and a GRANT does not put that in doubt.
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    env.insert(1, 1);
+    env.sql("GRANT SELECT ON outbox_event TO PUBLIC");
+    watermark_passed(&mut env);
+    delete_records(&env, 0);
+    // Retention explains absent records only if the stream is old enough.
+    env.sql("UPDATE outbox_tailer.audit SET at = at - interval '1 year' WHERE action = 'init'");
+    let report = verify(&env, &[], 3);
+    assert_eq!(report["verdicts"]["cannot_tell"], 5, "{report:#}");
+    assert_eq!(report["verdicts"]["missing"], 1, "{report:#}");
+    worker.stop();
+}
