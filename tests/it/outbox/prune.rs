@@ -722,9 +722,9 @@ fn a_row_that_was_updated_into_the_row_filter_is_kept_after_a_promotion() {
     let mut worker = env.start_streaming();
     env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'Draft', '1')");
     env.sql("UPDATE outbox_event SET event_type = 'OrderPaid'");
-    let draft = stored(&mut env);
-    watermark_passed(&mut env);
     env.wait_slot_synced(&standby);
+    watermark_passed(&mut env);
+    let before_promotion = stored(&mut env);
     worker.stop();
     // A clean shutdown sends all WAL to the standby.
     env.postgres.stop("fast");
@@ -742,11 +742,11 @@ fn a_row_that_was_updated_into_the_row_filter_is_kept_after_a_promotion() {
     // A comparison with Kafka would keep the row as missing.
     env.configure(set().worker("[prune]\nverify = false"));
     prune(&env, &[]);
-    assert_eq!(stored(&mut env), draft);
+    assert_eq!(stored(&mut env), before_promotion);
 
     env.postgres.stop("fast");
     env.postgres.start_again();
     env.client = env.connect();
     prune(&env, &[]);
-    assert_eq!(stored(&mut env), draft);
+    assert_eq!(stored(&mut env), before_promotion);
 }
