@@ -71,7 +71,7 @@ impl KeepReason {
                 "cannot determine which rows were delivered, because the partition already held rows when the worker first saw it, and their records were not found"
             }
             Self::RowFilter => {
-                "rows were updated, an update into the row filter is not published, and their records were not found"
+                "rows might have been updated, an update into the row filter is not published, and their records were not found"
             }
             Self::Delayed => "marked as delayed, and possibly not sent",
             Self::Referenced => "referenced by a foreign key",
