@@ -298,7 +298,8 @@ impl Search<'_, '_> {
             .read(self.rows, topics, since)
             .await?;
         if self.found.sightings.sort() {
-            let candidates = self.candidates().await?;
+            let others = self.other_candidates().await?;
+            let candidates = self.without_values.iter().chain(&others).collect();
             self.found
                 .sightings
                 .judge(candidates, &mut self.rows.events)?;
@@ -306,10 +307,10 @@ impl Search<'_, '_> {
         Ok(())
     }
 
-    /// Returns the unproven rows, and all other rows with the key and id of one. Of those whose
-    /// values are compared, it returns only the ones that a record matches.
-    async fn candidates(&mut self) -> Result<Vec<Candidate>> {
-        let mut candidates = self.without_values.clone();
+    /// Returns the unproven rows whose values are compared, and all other rows with the key and id
+    /// of an unproven one. It omits those whose fingerprint no record has.
+    async fn other_candidates(&mut self) -> Result<Vec<Candidate>> {
+        let mut candidates = Vec::new();
         let twins = self.find_twins().await?;
         for (at, search) in self.tables.iter().enumerate() {
             let (table, labels) = (&self.rows.tables[at], &mut self.rows.labels[at]);

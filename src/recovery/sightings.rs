@@ -14,7 +14,7 @@ use crate::outbox::records::{Digest, RecordIdentity};
 use crate::recovery::deliveries::{Deliveries, Delivery};
 
 /// A row to which a record with its fingerprint might belong.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Candidate {
     pub fingerprint: Digest,
     /// The hashes of the values that its record can have, or `None` if any value matches.
@@ -32,7 +32,7 @@ struct Sighting {
     shows: Delivery,
 }
 
-impl Comparable<Sighting> for Candidate {
+impl Comparable<Sighting> for &Candidate {
     fn is_copy(&self, record: &Sighting) -> bool {
         (self.values.as_ref()).is_none_or(|values| values.contains(&record.value))
     }
@@ -149,7 +149,7 @@ impl Sightings {
     /// Gives each record to at most one of the rows, and records the results in `events`.
     pub(super) fn judge(
         &mut self,
-        mut rows: Vec<Candidate>,
+        mut rows: Vec<&Candidate>,
         events: &mut Deliveries,
     ) -> Result<()> {
         rows.sort_unstable();
