@@ -64,7 +64,8 @@ mod withheld;
 
 use assessment::{Assessment, Doubt, declined};
 use evidence::Examination;
-use {publish::Republisher, report::LostMessages, rows::OutboxRows};
+use report::{AUDITED_GAPS, LostMessages};
+use {publish::Republisher, rows::OutboxRows};
 
 pub(crate) use automatic::AdmittedRecovery;
 pub(crate) use omissions::UnprovenOptions;
@@ -182,6 +183,9 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     files.check_unchanged(&interruptible(lock_tables(&transaction, &config.tables)).await?)?;
     let search = missing::find_missing(rows, &transaction, &now, &mut report, &mut assessment);
     let omitted = interruptible(search).await?;
+    if plan.automatic.is_some() {
+        report.log_missing();
+    }
     let search = yield_to_migrations(&transaction, rows.search_reused_ids(client));
     for found in interruptible(search).await? {
         if found.is_suspected()
@@ -417,7 +421,7 @@ async fn write_position(
         "dropped_tables": report.dropped_tables,
         "lost_messages": report.lost_messages,
         "automatic": plan.automatic.is_some(),
-        "missing": Vec::from_iter(report.missing.iter().take(1000)),
+        "missing": Vec::from_iter(report.missing.iter().take(AUDITED_GAPS)),
     });
     AuditAction::Recover
         .record(&transaction, slot, &detail)

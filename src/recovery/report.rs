@@ -15,8 +15,10 @@ use crate::output::{Report, visible};
 use crate::recovery::{assessment::Assessment, plan::RecoveryPlan};
 use crate::state::expired;
 
-/// The text report lists at most this many gaps; `--json` lists all.
+/// The text report and the log list at most this many gaps; `--json` lists all.
 const SHOWN_GAPS: usize = 20;
+/// The audit record lists at most this many.
+pub(super) const AUDITED_GAPS: usize = 1000;
 
 /// What a recovery did, or would do in a dry run.
 #[derive(Debug, Default, Serialize)]
@@ -61,6 +63,33 @@ pub(crate) struct RecoveryReport {
     pub lost_messages: Option<LostMessages>,
     pub missing: Vec<MissingRange>,
     pub reused_ids: Vec<ReusedIds>,
+}
+
+impl RecoveryReport {
+    /// Logs the missing revisions for a worker, which prints no report.
+    pub(super) fn log_missing(&self) {
+        for range in self.missing.iter().take(SHOWN_GAPS) {
+            tracing::warn!("{}", missing_line(range));
+        }
+        if let more @ 1.. = self.missing.len().saturating_sub(SHOWN_GAPS) {
+            tracing::warn!(
+                "missing: {more} more (a completed recovery lists up to {AUDITED_GAPS} in outbox_tailer.audit)"
+            );
+        }
+    }
+}
+
+fn missing_line(range: &MissingRange) -> String {
+    let revisions = if range.from == range.to {
+        format!("revision {}", range.from)
+    } else {
+        format!("revisions {} to {}", range.from, range.to)
+    };
+    format!(
+        "missing: {}, key {}, {revisions}: neither in the table nor in the topic; these events are lost, unless the application leaves gaps when it numbers a key's events",
+        visible(&range.table),
+        quote::value(&range.key)
+    )
 }
 
 impl Report for RecoveryReport {}
@@ -153,24 +182,8 @@ impl fmt::Display for RecoveryReport {
                 visible(table)
             )?;
         }
-        for MissingRange {
-            table,
-            key,
-            from,
-            to,
-        } in self.missing.iter().take(SHOWN_GAPS)
-        {
-            let revisions = if from == to {
-                format!("revision {from}")
-            } else {
-                format!("revisions {from} to {to}")
-            };
-            writeln!(
-                f,
-                "missing: {}, key {}, {revisions}: neither in the table nor in the topic; these events are lost, unless the application leaves gaps when it numbers a key's events",
-                visible(table),
-                quote::value(key)
-            )?;
+        for range in self.missing.iter().take(SHOWN_GAPS) {
+            writeln!(f, "{}", missing_line(range))?;
         }
         if let more @ 1.. = self.missing.len().saturating_sub(SHOWN_GAPS) {
             writeln!(f, "missing: {more} more (--json lists them all)")?;

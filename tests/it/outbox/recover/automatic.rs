@@ -222,6 +222,7 @@ fn a_skipped_revision_is_no_loss_if_a_delivered_row_has_skipped_one() {
     env.sql(&insert("11, 20"));
     let mut worker = env.start();
     assert_eq!(recovers(&mut worker), 9);
+    worker.wait_for_log("key 1, revision 15: neither in the table nor in the topic");
     worker.stop();
 }
 
