@@ -4,7 +4,7 @@
 //! A low rank alone does not show that an event is old. With a sequence, it can have committed after
 //! the delivered one. With a revision, its key can have been deleted and created again.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use tokio_postgres::Transaction;
 
@@ -15,11 +15,16 @@ use crate::outbox::{order::EventOrder, rows::StoredTable};
 use crate::recovery::{deliveries::Delivery, rows::OutboxRows, topics::TopicSearch};
 use crate::state::standing::Standing;
 
+/// How many keys of superseded events are named.
+const NAMED_KEYS: usize = 5;
+
 /// The missing events whose key has a later record.
 #[derive(Default)]
 pub(super) struct Superseded {
     /// The events that might be old, and that come first by a revision which cannot be repeated.
     pub certain: Vec<Digest>,
+    /// The first few keys of those events.
+    pub certain_keys: BTreeSet<String>,
     /// The other events that might be old, and that come first.
     pub probable: Vec<Digest>,
     /// By topic, the events for which the topic's cleanup policy or the order is unknown, and
@@ -110,14 +115,14 @@ impl Superseded {
             );
             let is_revision = table.order_source.is_revision();
             let is_commit_order = is_revision && table.has_unique_order(transaction).await?;
-            let mut judge = |by_topic: HashMap<String, KeyRows>| {
+            let mut judge = |key: &[u8], by_topic: HashMap<String, KeyRows>| {
                 for (topic, of_key) in by_topic {
                     let is_known = is_ordered && topics[&topic].is_compacted.is_some();
                     let acknowledged = of_key.acknowledged;
                     found
                         .recreated
                         .extend(of_key.recreated().unwrap_or_default());
-                    found.add(&topic, of_key, |event, rank| {
+                    found.add(&topic, key, of_key, |event, rank| {
                         // A revision that was streamed after the watermark exceeds those before it.
                         let may_be_streamed =
                             is_revision && passed.contains(&event) && Some(rank) > acknowledged;
@@ -136,7 +141,7 @@ impl Superseded {
             while let Some(row) = scan.next().await? {
                 let row_key = reading::bytes(&row, 5).unwrap_or_default();
                 if row_key != key {
-                    judge(std::mem::take(&mut by_topic));
+                    judge(&key, std::mem::take(&mut by_topic));
                     key = row_key.to_vec();
                 }
                 let label = rows.labels[at].read(&row, 5);
@@ -161,13 +166,19 @@ impl Superseded {
                     (false, None) => {} // it is skipped
                 }
             }
-            judge(by_topic);
+            judge(&key, by_topic);
         }
         Ok(found)
     }
 
     /// `judge` is asked about the events whose rank is below that of a delivered one.
-    fn add(&mut self, topic: &str, of_key: KeyRows, judge: impl Fn(Digest, i64) -> Confidence) {
+    fn add(
+        &mut self,
+        topic: &str,
+        key: &[u8],
+        of_key: KeyRows,
+        judge: impl Fn(Digest, i64) -> Confidence,
+    ) {
         let Some(delivered) = of_key.delivered else {
             return;
         };
@@ -178,7 +189,13 @@ impl Superseded {
                 _ => Confidence::Possible,
             };
             let events = match confidence {
-                Confidence::Certain => &mut self.certain,
+                Confidence::Certain => {
+                    if self.certain_keys.len() < NAMED_KEYS {
+                        self.certain_keys
+                            .insert(String::from_utf8_lossy(key).into_owned());
+                    }
+                    &mut self.certain
+                }
                 Confidence::Probable => &mut self.probable,
                 Confidence::Possible => self.possible.entry(topic.to_owned()).or_default(),
             };

@@ -33,7 +33,7 @@ pub struct UnprovenOptions {
     pub since_column: Option<String>,
 }
 
-/// Returns the steps for events that an operator can only publish or omit.
+/// Returns the steps to publish or omit events that might have expired.
 pub(super) fn choices(may_be_compacted: bool) -> [Step; 2] {
     let omit = "to leave them unpublished and listed in outbox_tailer.not_streamed until you have examined them, add --omit-unproven";
     let steps = match may_be_compacted {
@@ -47,6 +47,16 @@ pub(super) fn choices(may_be_compacted: bool) -> [Step; 2] {
         ],
     };
     steps.map(|text| Step::new(text).lossy())
+}
+
+/// Returns the steps for events whose order column might contradict their commit order, in a topic
+/// that might be compacted.
+pub(super) fn order_choices() -> [Step; 2] {
+    [
+        "if a key was created again, or if in doubt, add --omit-unproven to leave the events unpublished and listed in outbox_tailer.not_streamed, and afterwards have the application emit the current state of their keys again",
+        "or, if their transactions merely overlapped or used a savepoint, or the topic is not compacted, add --repeat-unproven, with which an old event would be repeated and roll its key back",
+    ]
+    .map(|text| Step::new(text).lossy())
 }
 
 /// A value for `--since` that precedes every transaction of the gap, if a watermark provides one.

@@ -49,6 +49,9 @@ pub(crate) struct RecoveryReport {
     /// The number of missing events that were omitted because their key has a later record in a
     /// compacted topic.
     pub superseded: u64,
+    /// The first few keys of those events.
+    #[serde(skip)]
+    pub superseded_keys: BTreeSet<String>,
     /// The number of events that count as delivered because they precede `--since`.
     pub assumed_delivered: u64,
     /// The number of events that were left unpublished, and recorded in `outbox_tailer.not_streamed`.
@@ -66,6 +69,15 @@ pub(crate) struct RecoveryReport {
 }
 
 impl RecoveryReport {
+    /// Explains why the superseded events are omitted, and names some of their keys.
+    pub(crate) fn superseded_reason(&self) -> String {
+        let keys = Vec::from_iter(self.superseded_keys.iter().map(|key| quote::value(key)));
+        format!(
+            "the topic is compacted, and has a later event with the same key (such as {}); if such a key has started again at revision 1, its new events are lost, so have the application emit its current state again",
+            keys.join(", ")
+        )
+    }
+
     /// Logs the missing revisions for a worker, which prints no report.
     pub(super) fn log_missing(&self) {
         for range in self.missing.iter().take(SHOWN_GAPS) {
@@ -111,6 +123,7 @@ impl fmt::Display for RecoveryReport {
             counted(self.published, "event"),
             expired::line(self.expired_events)
         )?;
+        let omitted = format!(" omitted: {}", self.superseded_reason());
         let lines = [
             (
                 self.unproven,
@@ -145,7 +158,7 @@ impl fmt::Display for RecoveryReport {
                 "",
                 "event is",
                 "events are",
-                " omitted: the topic is compacted, and has a later event with the same key",
+                omitted.as_str(),
             ),
             (
                 self.assumed_delivered,

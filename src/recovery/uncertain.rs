@@ -11,7 +11,7 @@ use crate::outbox::reading::Scan;
 use crate::outbox::records::{Digest, digest_of};
 use crate::output::note;
 use crate::recovery::assessment::{Assessment, Doubt};
-use crate::recovery::omissions::{SafeBound, choices};
+use crate::recovery::omissions::{SafeBound, choices, order_choices};
 use crate::recovery::{compaction::Superseded, deliveries::Delivery, topics::Findings};
 use crate::recovery::{report::RecoveryReport, rows::OutboxRows};
 
@@ -42,13 +42,14 @@ impl Decision<'_, '_> {
         let (topics, is_proven) = (&self.found.topics, self.is_proven());
         let superseded = Superseded::find(self.rows, transaction, topics, is_proven).await?;
         self.report.superseded = self.omit(&superseded.certain);
+        self.report.superseded_keys = superseded.certain_keys;
         self.apply_bound(transaction, &superseded.probable).await?;
         self.keep_probably_superseded(superseded.probable);
         self.ask_about_expired();
         for (topic, events) in superseded.possible {
             self.ask(events, false, |count| {
                 format!(
-                    "{} not in topic {topic}, and compaction might be the reason: the topic has other events with the same key, but its cleanup policy or the order of the events is unknown, as for a key that was created again",
+                    "{} not in topic {topic}, and compaction might be the reason: the topic has other events with the same key, but its cleanup policy or the order of the events is unknown; if a key was deleted and created again, the deletion would come last in revision order, and a compacted topic would keep it",
                     counted_as(count, "event is", "events are")
                 )
             });
@@ -166,7 +167,8 @@ impl Decision<'_, '_> {
     }
 
     /// Adds a doubt about those of `events` that are missing, and omits them if the operator has
-    /// chosen that. `is_about_age`: `--since` answers it. `describe` takes their number.
+    /// chosen that. `is_about_age`: `--since` answers it; otherwise it is about their order.
+    /// `describe` takes their number.
     fn ask(
         &mut self,
         mut events: Vec<Digest>,
@@ -184,9 +186,12 @@ impl Decision<'_, '_> {
         let is_bounded = is_about_age && options.since.is_some();
         let is_chosen = is_bounded || options.repeat_unproven || options.omit_unproven;
         if !is_chosen && plan.automatic.is_none() {
-            finding = finding
-                .with_steps(is_about_age.then(|| self.safe_bound.step()))
-                .with_steps(choices(self.may_be_compacted(&events)));
+            finding = match is_about_age {
+                true => finding
+                    .with_step(self.safe_bound.step())
+                    .with_steps(choices(self.may_be_compacted(&events))),
+                false => finding.with_steps(order_choices()),
+            };
         }
         let doubt = Doubt::new(Decline::UnknownDelivery, finding);
         self.assessment.add(doubt.needs_choice(is_chosen));

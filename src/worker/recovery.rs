@@ -203,8 +203,9 @@ fn log(report: &RecoveryReport) {
     );
     if report.superseded > 0 {
         tracing::warn!(
-            "{} omitted: the topic is compacted, and has a later event with the same key",
-            counted_as(report.superseded, "event was", "events were")
+            "{} omitted: {}",
+            counted_as(report.superseded, "event was", "events were"),
+            report.superseded_reason()
         );
     }
     if report.keys_out_of_order > 0 {

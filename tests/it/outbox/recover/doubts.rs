@@ -186,7 +186,14 @@ fn a_key_of_a_compacted_topic_is_not_rolled_back() {
     env.insert(2, 1);
     env.insert(3, 2);
     let expected = json!({ "published": 3, "superseded": 4, "keys_out_of_order": 0, "doubts": [] });
-    assert_recovers(&env, &["--dry-run"], &expected);
+    let planned = recovers(&env, &["--dry-run"]).stdout;
+    for text in [
+        "would publish 3 events",
+        "4 events are omitted",
+        "(such as 1, 2)",
+    ] {
+        assert!(planned.contains(text), "{planned}");
+    }
     assert_recovers(&env, &["--repeat-unproven"], &expected);
     let last = [("1", 3), ("2", 4), ("3", 2)].map(|(key, revision)| (key.to_owned(), revision));
     assert_eq!(last_revisions(&mut env), last.into());
@@ -207,6 +214,15 @@ fn recover_asks_if_it_is_unknown_which_event_of_a_compacted_key_is_later() {
     assert_recovers(&env, &["--omit-unproven"], &expected);
 }
 
+/// What both questions about a key that might have been created again say.
+const RECREATED_KEY_ADVICE: &[&str] = &[
+    "the deletion would come last",
+    "created again, or if in doubt, add --omit-unproven",
+    "emit the current state",
+    "overlapped or used a savepoint",
+    "roll its key back",
+];
+
 /// A compacted topic has revision 3 of a key that is created again during the gap. No index keeps
 /// revisions from being repeated.
 fn after_a_key_is_created_again() -> TestEnv {
@@ -226,11 +242,7 @@ fn after_a_key_is_created_again() -> TestEnv {
 #[apply(test)]
 fn recover_asks_about_a_compacted_key_that_was_created_again() {
     let mut env = after_a_key_is_created_again();
-    let expected = [
-        "2 events are not in topic",
-        "created again",
-        "roll its key back",
-    ];
+    let expected = [&["2 events are not in topic"][..], RECREATED_KEY_ADVICE].concat();
     env.assert_usage_error(&["recover"], &expected);
     turn_on(&mut env, "");
     declines(&mut env, "created again").stop();
@@ -255,7 +267,7 @@ fn recover_asks_about_a_compacted_key_that_was_deleted_and_created_again_in_the_
     }
     env.assert_usage_error(
         &["recover"],
-        &["3 events have a key that", "--omit-unproven"],
+        &[&["3 events have a key that"][..], RECREATED_KEY_ADVICE].concat(),
     );
     let expected = json!({ "published": 2, "not_streamed": 3 });
     assert_recovers(&env, &["--omit-unproven"], &expected);
