@@ -17,6 +17,7 @@ use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, slot::database};
 use crate::recovery::assessment::{Assessment, Doubt};
 use crate::recovery::filters::updated_out_of_filter;
+use crate::recovery::old_slot::doubt_deleted;
 use crate::recovery::{partitions::find_departed, report::RecoveryReport, rows::OutboxRows};
 use crate::state::deletes::unexplained_deletes;
 use crate::state::recovery::{RecoveryFacts, rewritten_since_position};
@@ -53,14 +54,19 @@ impl Examination<'_, '_> {
             self.check_database(assessment).await?;
             self.check_watermarks(assessment).await?;
             if let Some(found) = self.deleted_rows().await? {
-                assessment.add(Doubt::new(Decline::DeletedRows, found));
+                assessment.add(doubt_deleted(self.rows, self.transaction, found).await?);
             }
             let passed = self.rows.passed.as_ref();
             if let Some(row) = &self.rows.plan.row
                 && let Some(found) =
                     find_departed(self.transaction, &row.descriptor, self.now, passed).await?
             {
-                assessment.add(self.doubt_departed(found));
+                // Only a partition that still exists has a step.
+                let doubt = match found.steps().is_empty() {
+                    true => doubt_deleted(self.rows, self.transaction, found).await?,
+                    false => self.doubt_detached(found),
+                };
+                assessment.add(doubt);
             }
             self.check_bypassed_rows(assessment).await?;
             let filtered = updated_out_of_filter(self.rows, client, self.transaction).await?;
@@ -182,11 +188,11 @@ impl Examination<'_, '_> {
         Ok(())
     }
 
-    /// Makes the command stop if a partition can be attached again. Afterwards, nothing could tell its
-    /// missing events from the delivered ones.
-    fn doubt_departed(&self, mut found: Diagnostic) -> Doubt {
+    /// Makes the command stop for a partition that can be attached again. Afterwards, nothing could
+    /// tell its missing events from the delivered ones.
+    fn doubt_detached(&self, mut found: Diagnostic) -> Doubt {
         let plan = self.rows.plan;
-        let is_settled = found.steps().is_empty() || plan.args.unproven.omit_unproven;
+        let is_settled = plan.args.unproven.omit_unproven;
         if !is_settled && plan.automatic.is_none() {
             let omit =
                 "or, to leave its events unpublished without any record, add --omit-unproven";

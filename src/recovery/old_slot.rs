@@ -6,7 +6,7 @@ use tokio_postgres::{Client, Transaction};
 
 use crate::config::{Config, DroppedTable};
 use crate::core::quote::{self, Command};
-use crate::core::{Diagnostic, Lsn, Step, plural::counted_as};
+use crate::core::{Diagnostic, Lsn, Step, plural::counted_as, recovery::Decline};
 use crate::error::{Destructive, Refusal, Result};
 use crate::outbox::{reading::READ_TABLE, slot_changes};
 use crate::output::note;
@@ -15,7 +15,7 @@ use crate::postgres::{
     self, Query,
     catalog::slot::{drop_slot, read_slot},
 };
-use crate::recovery::rows::OutboxRows;
+use crate::recovery::{assessment::Doubt, rows::OutboxRows};
 use crate::state::consistent_point;
 
 /// The SQLSTATEs of a slot that no retry can decode: its publication was recreated (before
@@ -42,7 +42,7 @@ pub(super) async fn check<'a>(
     let (plan, slot) = (rows.plan, &rows.config.postgres.slot);
     let replaceable = Ok(Ok(Replaceable(slot)));
     let mut decoder = postgres::connect(&rows.config.postgres).await?;
-    if (read_slot(&decoder.client, slot).await?).is_none_or(|found| found.lost(slot).is_some()) {
+    if !retains_wal(&decoder.client, slot).await? {
         return replaceable;
     }
     let config = &with_former_tables(rows);
@@ -58,7 +58,7 @@ pub(super) async fn check<'a>(
         Err(e) if e.sqlstate().is_some_and(|code| UNDECODABLE.contains(&code)) => {
             if until.is_none() {
                 note(&format!(
-                    "could not decode replication slot {slot}, so unpublished events that were deleted from the outbox table cannot be recovered: {}",
+                    "could not decode replication slot {slot}, so unpublished events that were deleted from the outbox table cannot be recovered by this command: {}",
                     e.line()
                 ));
             }
@@ -105,7 +105,9 @@ pub(super) async fn check<'a>(
     if plan.automatic.is_some() {
         return Ok(Err(found));
     }
-    let is_gap = plan.is_caused_by(Refusal::Publication) || plan.is_caused_by(Refusal::Gap);
+    // After a halt over the publication, `accept-gap` would lose the deleted events that the
+    // publication has excluded, which are not counted here.
+    let is_gap = plan.is_caused_by(Refusal::Gap);
     // With a recreated publication, `accept-gap` would skip everything that was written before
     // it.
     let is_recreated = plan
@@ -123,11 +125,44 @@ pub(super) async fn check<'a>(
         let condition = "to keep the slot, so that the worker publishes what it still holds";
         diagnostic = Destructive::AcceptGap.suggest(diagnostic, condition);
     }
+    Ok(Err(diagnostic.with_steps(rescue_or_discard(slot))))
+}
+
+/// Returns the doubt for `evidence` that rows were deleted. It stops the command if the slot's WAL
+/// might have their events although [`check`] finds none, because the publication has excluded them.
+pub(super) async fn doubt_deleted(
+    rows: &OutboxRows<'_>,
+    transaction: &Transaction<'_>,
+    evidence: Diagnostic,
+) -> Result<Doubt> {
+    let slot = &rows.config.postgres.slot;
+    if !rows.plan.is_caused_by(Refusal::Publication) || !retains_wal(transaction, slot).await? {
+        return Ok(Doubt::new(Decline::DeletedRows, evidence));
+    }
+    // The steps of the evidence are left out, because they would only discard it.
+    let finding = Diagnostic::new(format!(
+        "replication slot {slot} might hold the only copy of deleted events that the publication has excluded"
+    ))
+    .with_detail(evidence.cause())
+    .with_steps(rescue_or_discard(slot));
+    Ok(Doubt::new(Decline::DeletedRows, finding).needs_choice(false))
+}
+
+async fn retains_wal(client: &impl Query, slot: &str) -> Result<bool> {
+    let found = read_slot(client, slot).await?;
+    Ok(found.is_some_and(|found| found.lost(slot).is_none()))
+}
+
+/// Returns the steps for events that only the slot has.
+fn rescue_or_discard(slot: &str) -> [Step; 2] {
+    let rescue = Step::new(
+        "to save the deleted events, pause the application and read them with test_decoding, as in docs/recovery.md#only-the-slot-has-the-events",
+    );
     let drop = format!("SELECT pg_drop_replication_slot({})", quote::literal(slot));
     let lead =
         "or, to discard the deleted events and publish those in the table, drop the slot with";
-    let step = Step::with(lead, Command::sql(&drop)).followed_by(", and run this command again");
-    Ok(Err(diagnostic.with_step(step.lossy())))
+    let discard = Step::with(lead, Command::sql(&drop)).followed_by(", and run this command again");
+    [rescue, discard.lossy()]
 }
 
 /// Returns the configuration in which every recorded table that is not recovered from counts as

@@ -1007,13 +1007,10 @@ fn events_that_only_the_slot_has_are_not_discarded() {
         env.value::<bool>("SELECT refusal IS NOT NULL FROM outbox_tailer.position")
             .then_some(())
     });
-    env.assert_usage_error(
-        &["recover"],
-        &[
-            "3 events are in replication slot",
-            "outbox-tailer accept-gap",
-        ],
-    );
+    let expected = ["3 events are in replication slot", "test_decoding"];
+    let stopped = env.assert_usage_error(&["recover"], &expected);
+    // That command still works, but loses the event of key 3.
+    assert!(!stopped.stderr.contains("accept-gap"), "{stopped:#?}");
     env.run_ok(&["accept-gap"]);
     worker.wait_for_session(1);
     let (messages, verdict) = env.wait_delivered();

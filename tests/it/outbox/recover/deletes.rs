@@ -1,11 +1,13 @@
-//! The rolled-back deletes with which `cutover` tests its trigger do not disable automatic recovery.
+//! Counted deletes stop a recovery, except the rolled-back ones with which `cutover` tests its trigger.
 
 use std::sync::Arc;
 
-use super::drop_slot;
+use postgres::SimpleQueryMessage;
+
+use super::{drop_slot, recovers};
 use crate::setup::check::{findings, names};
 use crate::support::eventually;
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, ROOT};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 
@@ -101,4 +103,63 @@ fn the_recorded_deletes_survive_a_restart_but_not_a_crash() {
     env.client = env.connect();
     env.sql(DELETE_ONE);
     assert!(warns(&env));
+}
+
+/// Runs the manual's SQL for reading a slot, and returns the inserts that it prints.
+fn read_slot_as_in_the_manual(env: &mut TestEnv) -> Vec<String> {
+    let page = std::fs::read_to_string(format!("{ROOT}/docs/recovery.md")).unwrap();
+    let (_, section) = page.split_once("# Only the slot has the events").unwrap();
+    let (_, block) = section.split_once("```sql").unwrap();
+    let (sql, _) = block.split_once("```").unwrap();
+    let sql = sql.replace("'outbox_tailer'", &format!("'{}'", env.slot));
+    let mut inserts = Vec::new();
+    for message in env.client.simple_query(&sql).unwrap() {
+        if let SimpleQueryMessage::Row(row) = message
+            && let Ok(Some(data)) = row.try_get("data")
+        {
+            inserts.push(data.to_owned());
+        }
+    }
+    inserts
+}
+
+#[apply(test)]
+fn the_slot_is_kept_for_the_deleted_events_of_a_recreated_table() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the test counts the events");
+    env.exempt(POSITIONS, "the slot is replaced");
+    env.run_ok(&["init", "--wait", "100"]);
+    env.sql(&format!("DROP TABLE outbox_event; {OUTBOX}"));
+    env.insert(1, 1);
+    env.insert(2, 1);
+    env.sql(DELETE_ONE);
+    eventually("the delete is counted", || {
+        (counted(&mut env) > 0).then_some(())
+    });
+    let add = format!(
+        "ALTER PUBLICATION {} ADD TABLE outbox_event",
+        env.publication
+    );
+    env.sql(&add);
+
+    let expected = [
+        "might hold the only copy",
+        "counted 1 deleted row",
+        "docs/recovery.md#only-the-slot-has-the-events",
+        "pg_drop_replication_slot",
+    ];
+    let stopped = env.assert_usage_error(&["recover", "--wait", "100"], &expected);
+    for harmful in ["accept-gap", "pg_stat_reset"] {
+        assert!(!stopped.stderr.contains(harmful), "{stopped:#?}");
+    }
+    assert_eq!(env.topic.count(), 0);
+
+    let inserts = read_slot_as_in_the_manual(&mut env);
+    assert_eq!(inserts.len(), 2, "{inserts:#?}");
+    for column in ["order_id[bigint]:1 ", r#"payload[jsonb]:'{"n": 1}'"#] {
+        assert!(inserts[0].contains(column), "{inserts:#?}");
+    }
+    drop_slot(&mut env);
+    recovers(&env, &[]);
+    assert_eq!(env.topic.count(), 1);
 }
