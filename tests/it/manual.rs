@@ -314,7 +314,7 @@ fn prepare_section(
         }
         ("docs/operations.md", "Operations") => stage.reset(""),
         ("docs/changes.md", "Changes to the database") => stage.reset(PARTITIONED),
-        ("docs/recovery.md", "Standby servers") => stage.set_up(TABLE),
+        ("docs/recovery.md", "Recovery") => stage.set_up(TABLE),
         _ => {}
     }
 }

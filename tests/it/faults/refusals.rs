@@ -1269,7 +1269,7 @@ fn deleted_rows_written_under_another_table_name_can_be_accepted_as_a_gap() {
     });
     let named = env.run(&["recover", "--wait", "100"]);
     assert!(
-        named.code == Some(2) && named.line().contains("`outbox-tailer accept-gap`"),
+        named.code == Some(2) && named.line().contains("test_decoding"),
         "{named:?}"
     );
     env.run_ok(&["accept-gap", "--wait", "100"]);
