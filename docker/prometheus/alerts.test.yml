@@ -199,6 +199,26 @@ tests:
               runbook: docs/operations.md#outboxtailerrecovered
       - { alertname: OutboxTailerRecovered, eval_time: 140m }
 
+  - name: lost commits are reported for an hour, also by a worker that has just started
+    interval: 1m
+    input_series:
+      - { series: 'outbox_tailer_lost_commit_incidents_total{job="running", instance="x"}', values: "0+0x71 1+0x78" }
+      - { series: 'outbox_tailer_lost_commit_incidents_total{job="started", instance="x"}', values: "_x72 1+0x78" }
+    alert_rule_test:
+      - { alertname: OutboxTailerLostCommits, eval_time: 70m }
+      - alertname: OutboxTailerLostCommits
+        eval_time: 90m
+        exp_alerts:
+          - exp_labels: { severity: warning, job: running }
+            exp_annotations:
+              summary: A failover or restore might have lost commits that are in Kafka; consumers can drop new events as duplicates
+              runbook: docs/operations.md#outboxtailerlostcommits
+          - exp_labels: { severity: warning, job: started }
+            exp_annotations:
+              summary: A failover or restore might have lost commits that are in Kafka; consumers can drop new events as duplicates
+              runbook: docs/operations.md#outboxtailerlostcommits
+      - { alertname: OutboxTailerLostCommits, eval_time: 140m }
+
   - name: less than an hour is left
     interval: 1m
     input_series:

@@ -156,10 +156,13 @@ pub(crate) struct ReusedIds {
     pub last_published_id: Option<i64>,
     /// Whether the sequence has yet to reach `last_published_id`.
     pub is_sequence_behind: bool,
-    /// The statement that advances the sequence; `None` if the column has none.
+    /// The statement that advances the sequence; `None` if the column has none, or it has caught up.
     pub setval: Option<String>,
     /// Why `ids` might be incomplete.
     pub incomplete: Option<String>,
+    /// Whether the sequence is known to have reached `last_published_id`.
+    #[serde(skip)]
+    has_sequence_caught_up: bool,
     /// Whether there were too many rows to compare.
     #[serde(skip)]
     is_truncated: bool,
@@ -229,9 +232,14 @@ pub(crate) async fn find_reused_ids(
         let Some(sequence) = table.sequence else {
             continue;
         };
-        found.setval = Some(sequence.setval(found.last_published_id));
-        if let (Some(last), Ok(sql)) = (found.last_published_id, &sql) {
-            found.is_sequence_behind = sequence.is_behind(&sql.client, last).await.unwrap_or(false);
+        if let (Some(last), Ok(sql)) = (found.last_published_id, &sql)
+            && let Ok(Some(is_behind)) = sequence.is_behind(&sql.client, last).await
+        {
+            found.is_sequence_behind = is_behind;
+            found.has_sequence_caught_up = !is_behind;
+        }
+        if !found.has_sequence_caught_up {
+            found.setval = Some(sequence.setval(found.last_published_id));
         }
     }
     all
@@ -423,6 +431,7 @@ pub(crate) fn has_column_timestamps(config: &Config, topic: &str) -> bool {
 
 impl IdSequence {
     /// Returns a statement that advances the sequence to `id`, and leaves it there if it is already further.
+    /// It is not atomic, so it can move back a sequence that other sessions are using.
     fn setval(&self, id: Option<i64>) -> String {
         let name = quote::literal(&self.name);
         let id = id.map_or("LAST_ID_IN_KAFKA".to_owned(), |id| id.to_string());
@@ -430,10 +439,15 @@ impl IdSequence {
         format!("SELECT setval({name}, {further}({id}, nextval({name})));")
     }
 
-    async fn is_behind(&self, client: &Client, id: i64) -> Result<bool> {
-        let sql = "SELECT pg_sequence_last_value($1::oid::regclass)";
-        let last: Option<i64> = client.one("read the sequence", sql, &[&self.oid]).await?;
-        Ok(last.is_none_or(|last| if self.ascends { last < id } else { last > id }))
+    /// Returns whether the sequence has yet to reach `id`, or `None` if this role may not read it.
+    async fn is_behind(&self, client: &Client, id: i64) -> Result<Option<bool>> {
+        // A missing privilege must not be mistaken for an unused sequence, whose value is NULL.
+        let sql = "SELECT pg_sequence_last_value($1::oid::regclass) WHERE has_sequence_privilege($1::oid, 'SELECT, USAGE')";
+        let row: Option<Option<i64>> = client
+            .optional("read the sequence", sql, &[&self.oid])
+            .await?;
+        let precedes = |last: i64| if self.ascends { last < id } else { last > id };
+        Ok(row.map(|last| last.is_none_or(precedes)))
     }
 }
 
@@ -483,10 +497,16 @@ impl ReusedIds {
         if let Some(last) = self.last_published_id {
             text += &format!(" Ids up to {last} are in Kafka.");
         }
+        if self.has_sequence_caught_up {
+            return text + " The sequence has caught up with them, so leave it as it is.";
+        }
+        text += " To stop further reuse, pause the application first.";
         match &self.setval {
-            Some(setval) => text + " To stop further reuse, run: " + setval,
+            Some(setval) => {
+                text + " If the sequence is still behind the ids in Kafka, run: " + setval
+            }
             None => {
-                text + " To stop further reuse, advance the id generator past the ids in Kafka (with setval if it is a sequence)."
+                text + " Then advance the id generator past the ids in Kafka (with setval if it is a sequence)."
             }
         }
     }
@@ -534,7 +554,22 @@ mod tests {
     }
 
     #[test]
-    fn setval_never_moves_a_sequence_back() {
+    fn the_application_is_paused_only_for_a_sequence_that_has_not_caught_up() {
+        let behind = ReusedIds {
+            setval: Some("SELECT setval".to_owned()),
+            ..ReusedIds::default()
+        };
+        assert!(behind.warning().contains("pause the application first"));
+        let caught_up = ReusedIds {
+            has_sequence_caught_up: true,
+            ..ReusedIds::default()
+        };
+        let warning = caught_up.warning();
+        assert!(!warning.contains("pause") && !warning.contains("setval"));
+    }
+
+    #[test]
+    fn setval_never_moves_an_idle_sequence_back() {
         let sequence = |ascends| IdSequence {
             oid: 1,
             name: "public.\"it's\"".to_owned(),

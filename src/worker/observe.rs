@@ -12,6 +12,7 @@
 
 mod http;
 mod latency;
+mod lost_commits;
 mod metrics;
 mod sampler;
 pub(crate) mod slot;

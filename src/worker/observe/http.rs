@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::{RawQuery, State};
@@ -234,6 +234,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         ambiguous_objects: Some(counts.ambiguous_objects),
         non_transactional_messages: Some(counts.non_transactional),
         hazards: Hazard::ALL.into_iter().filter_map(hazard).collect(),
+        lost_commits: status.lost_commits.describe(Instant::now()),
         pool_failure: status.pool_failure.clone(),
         verification: sampled.verification.clone(),
         recoveries: status.recovers_automatically.then_some(status.recoveries),

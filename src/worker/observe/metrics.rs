@@ -67,6 +67,8 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "Attempts to recover a lost slot automatically, by result."),
         ("events_recovered", Counter(recoveries.published),
             "Events that completed automatic recoveries have published from the outbox tables."),
+        ("lost_commit_incidents", Counter(status.lost_commits.count),
+            "Failovers or restores after which the database might lack commits that are in Kafka."),
 
         ("slot_unconfirmed_bytes", known(slot.unconfirmed_bytes),
             "Bytes of WAL after the slot's confirmed_flush_lsn."),

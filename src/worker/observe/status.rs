@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use super::latency::LatencyHistogram;
+use super::lost_commits::LostCommits;
 use crate::check::Finding;
 use crate::check::worker::RecoveryCounts;
 pub(crate) use crate::check::worker::WorkerState;
@@ -57,6 +58,7 @@ pub(crate) struct Status {
     pub refusals: BTreeMap<&'static str, u64>,
     pub recovers_automatically: bool,
     pub recoveries: RecoveryCounts,
+    pub lost_commits: LostCommits,
     pub fallbacks: BTreeMap<FallbackReason, u64>,
     pub topics: BTreeMap<String, PartitionCounts>,
     /// The topics that have lost acknowledged events.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::migration::handover::restored;
+use crate::monitoring::metrics::scrape;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
@@ -263,8 +264,15 @@ fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lo
     let mut env = environment(IDENTITY, "", "at_least_once");
     let before = fail_over(&mut env, Failure::PromotionWithSlot, LOST);
     let first = reissue(&mut env, 20);
+    env.configure(set().observe(format!("listen = '127.0.0.1:{}'", servers::free_port())));
     let mut worker = env.start_streaming();
     let logged = worker.wait_for_log(WARNING);
+    assert_eq!(scrape(&mut worker)["lost_commit_incidents_total"], 1.0);
+    eventually("status shows the loss, and succeeds", || {
+        let output = env.run(&["status"]);
+        (output.code == Some(0) && output.stdout.contains("lost commits that are in Kafka"))
+            .then_some(())
+    });
     publish(&mut env, 1);
     worker.stop();
     assert_eq!(env.topic.count(), i64::try_from(before + 21).unwrap());
@@ -328,6 +336,7 @@ fn a_promotion_that_loses_nothing_causes_neither_duplicates_nor_a_warning() {
     assert_eq!(report["published"], 5, "{ended:#?}");
     assert_eq!(env.topic.read().len(), before + 5);
     worker.wait_until_streaming();
+    assert_eq!(scrape(&mut worker)["lost_commit_incidents_total"], 0.0);
     worker.stop();
     assert!(
         !ended.stderr.contains(WARNING) && worker.logged(WARNING).is_empty(),
@@ -460,6 +469,11 @@ fn a_topic_that_only_the_lost_history_used_is_searched() {
     worker.kill();
     let (ended, _) = recover(&env, &["--dry-run"]);
     check_warning(&mut env, &ended.stderr, first, 20);
+    let (ended, _) = recover(&env, &["--dry-run"]);
+    assert!(
+        ended.stderr.contains("has caught up") && !ended.stderr.contains("setval"),
+        "{ended:#?}"
+    );
 }
 
 /// Stops the primary in this mode, and continues with the standby, which is started if it is stopped.

@@ -77,6 +77,20 @@ groups:
           summary: The replication slot was lost, and a worker has recovered automatically
           runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerrecovered'
 
+      # A worker often finds the loss as it starts, before its first scrape.
+      - alert: OutboxTailerLostCommits
+        expr: |
+          sum by (job) (
+              increase(outbox_tailer_lost_commit_incidents_total[1h]) > 0
+            or
+              outbox_tailer_lost_commit_incidents_total > 0
+              unless outbox_tailer_lost_commit_incidents_total offset 1h
+          )
+        labels: { severity: warning }
+        annotations:
+          summary: A failover or restore might have lost commits that are in Kafka; consumers can drop new events as duplicates
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerlostcommits'
+
       - alert: OutboxTailerSlotUnreserved
         expr: max by (job) (outbox_tailer_slot_wal_status{wal_status="unreserved"}) == 1
         labels: { severity: page }
