@@ -3,6 +3,7 @@
 //! It queries PostgreSQL, Kafka and the worker concurrently and changes nothing. Each has a short
 //! timeout, after which it is reported as unreachable.
 
+mod advice;
 mod alarms;
 mod json;
 mod query;
@@ -12,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::{io::IsTerminal as _, time::Duration};
 
 use StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Unreachable, Waiting};
+use advice::Advice;
 use query::{PostgresStatus, SlotProgress, duration};
 
 use crate::check::pass_cost;
@@ -20,7 +22,7 @@ use crate::check::worker::{SlotMetrics, WorkerState, WorkerStatus, fetch_status}
 use crate::cli::args::StatusArgs;
 use crate::cli::terminal::problem::Problem;
 use crate::config::Config;
-use crate::core::{Diagnostic, quote};
+use crate::core::{Diagnostic, Step, quote};
 use crate::error::{Error, ErrorKind, OUTAGE_RUNBOOK, Refusal, Result};
 use crate::kafka::ClusterMetadata;
 use crate::output::{Report, bytes, print_verbatim, seconds, visible};
@@ -91,6 +93,32 @@ enum StatusLevel {
     ConfigError,
 }
 
+/// The first line of the output, and what to do about it.
+struct Headline {
+    level: StatusLevel,
+    line: String,
+    /// `None` only for `Fine`.
+    advice: Option<Advice>,
+}
+
+impl Headline {
+    fn new(level: StatusLevel, line: String, advice: Advice) -> Self {
+        Headline {
+            level,
+            line,
+            advice: Some(advice),
+        }
+    }
+
+    fn fine(line: String) -> Self {
+        Headline {
+            level: Fine,
+            line,
+            advice: None,
+        }
+    }
+}
+
 /// Why no events are being published.
 struct Failure {
     level: StatusLevel,
@@ -111,6 +139,24 @@ impl Failure {
                 runbook: Some(OUTAGE_RUNBOOK),
             },
         })
+    }
+
+    /// Returns a general step if the diagnostic has none.
+    fn fallback_step(&self) -> Option<Step> {
+        let lead = match self.level {
+            Unreachable => {
+                "restore what is unavailable, and the worker resumes by itself; to test the setup, run"
+            }
+            _ => "correct the cause, and then run",
+        };
+        let has_none = self.problem.diagnostic.steps().is_empty();
+        has_none.then(|| Step::with(lead, quote::Command::tailer("check")))
+    }
+
+    fn advice(&self) -> Advice {
+        let mut steps = self.problem.diagnostic.steps();
+        steps.extend(self.fallback_step());
+        Advice::new(steps, self.problem.runbook.unwrap_or(advice::NOT_READY))
     }
 
     fn line(&self) -> String {
@@ -147,13 +193,15 @@ struct StatusReport<'a> {
     missing_witness: Option<&'a str>,
     /// Topics that have lost acknowledged events.
     lost_topics: BTreeSet<String>,
+    /// Whether a topic that the slot has used no longer exists.
+    has_deleted_topic: bool,
     /// What verification passes read, if that is much.
     pass_cost: Option<Diagnostic>,
 }
 
 impl Report for StatusReport<'_> {
     fn exit_code(&self) -> u8 {
-        match self.summary().0 {
+        match self.summary().level {
             Fine | Incomplete | Waiting => 0,
             ConfigError => 2,
             Refused => 3,
@@ -207,8 +255,15 @@ impl<'a> StatusReport<'a> {
             failover_risks,
             missing_witness,
             lost_topics,
+            has_deleted_topic: false,
             pass_cost,
         };
+        if let Ok(server) = &report.server
+            && (report.kafka.is_err() || report.blocked_reason(server).is_some())
+        {
+            report.has_deleted_topic =
+                query::has_deleted_topic(config, server, &report.kafka, &report.lost_topics).await;
+        }
         // Probing decodes WAL, so skip it if the worker is known to be halted, blocked or caught up.
         let lag = report
             .worker_slot_metrics()
@@ -369,25 +424,27 @@ impl<'a> StatusReport<'a> {
         })
     }
 
-    /// Returns the level, and a summary of everything on one line.
-    fn summary(&self) -> (StatusLevel, String) {
-        let (mut level, mut line) = match self.publishing() {
+    /// Summarizes everything. The advice is for whatever has determined the level.
+    fn summary(&self) -> Headline {
+        let mut summary = match self.publishing() {
             Ok(summary) => summary,
-            Err(failure) => (failure.level, failure.line()),
+            Err(failure) => Headline::new(failure.level, failure.line(), failure.advice()),
         };
         for alarm in self.alarms() {
             if let Some(remark) = alarm.remark {
-                line = format!("{line}; {remark}");
+                summary.line += &format!("; {remark}");
             }
-            if level == Fine {
-                level = alarm.level;
+            if summary.level == Fine && alarm.level != Fine {
+                let steps = alarm.diagnostic.steps();
+                summary.level = alarm.level;
+                summary.advice = alarm.runbook.map(|runbook| Advice::new(steps, runbook));
             }
         }
-        (level, line)
+        summary
     }
 
     /// Returns the level and a summary of how events are being published, or why they are not.
-    fn publishing(&self) -> Result<(StatusLevel, String), Box<Failure>> {
+    fn publishing(&self) -> Result<Headline, Box<Failure>> {
         if let Ok(server) = &self.server {
             let refusal = server.refusal.as_ref();
             if server.is_recovering {
@@ -397,11 +454,12 @@ impl<'a> StatusReport<'a> {
                 let cause = refusal
                     .map(|refusal| format!("; the cause was: {}", refusal.diagnostic().message()))
                     .unwrap_or_default();
-                return Ok((
+                return Ok(Headline::new(
                     Waiting,
                     format!(
                         "the replication slot is being recovered, and no action is needed{cause}"
                     ),
+                    Advice::recovering(),
                 ));
             }
             // The worker waits to try another recovery.
@@ -441,6 +499,7 @@ impl<'a> StatusReport<'a> {
                     lead: "",
                     problem: Problem {
                         effect: "a worker cannot start with this configuration".to_owned(),
+                        runbook: Some(advice::CONFIGURATION),
                         ..Problem::of_command(e)
                     },
                 }));
@@ -448,14 +507,18 @@ impl<'a> StatusReport<'a> {
             (Err(e), _) | (_, Err(e)) => e.diagnostic(),
             (Ok(server), _) if server.phase == Some(Returned) && server.slot().is_none() => {
                 let line = "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed";
-                return Ok((Fine, line.to_owned()));
+                return Ok(Headline::fine(line.to_owned()));
             }
             (Ok(server), _) => match self.blocked_reason(server) {
                 Some(obstacle) => obstacle,
                 None => return Ok(self.lag_summary(server, &lost)),
             },
         };
-        Err(Failure::delay(obstacle, &lost))
+        let mut failure = Failure::delay(obstacle, &lost);
+        if self.has_deleted_topic {
+            failure.problem.runbook = Some(advice::LOST_TOPIC);
+        }
+        Err(failure)
     }
 
     /// Returns why publishing is blocked although PostgreSQL and Kafka both respond.
@@ -479,7 +542,7 @@ impl<'a> StatusReport<'a> {
 
     /// Returns the level and summary based on lag and on the slot's limits. `lost` is the formatted
     /// time to invalidation.
-    fn lag_summary(&self, server: &PostgresStatus, lost: &str) -> (StatusLevel, String) {
+    fn lag_summary(&self, server: &PostgresStatus, lost: &str) -> Headline {
         let sample = &server.sample;
         let lag = self.lag_seconds();
         let stalled = self.stalled(server);
@@ -496,16 +559,29 @@ impl<'a> StatusReport<'a> {
             stalled.as_deref().unwrap_or("streaming")
         };
         let behind = lag.map_or("lag unknown".to_owned(), |lag| seconds(lag) + " behind");
+        let remedy = || match (sample.is_active(), server.phase) {
+            (false, Some(Draining)) => Advice::draining(),
+            (false, _) => Advice::no_worker(),
+            _ if stalled.is_some() && activity != DECODING_OTHER_WAL => Advice::stalled(),
+            _ => Advice::lag(),
+        };
+        let has_server_limit = server
+            .slot()
+            .is_some_and(|slot| slot.safe_wal_bytes.is_some());
         let time_left = self.time_left(LOST_SOON_SECONDS);
         let danger = match (server.phase, sample.wal_status()) {
-            (Some(Returning | Returned), _) => Some(held_back().to_string()),
-            (_, Some("unreserved")) => Some(
+            (Some(Returning | Returned), _) => Some((
+                held_back().to_string(),
+                Advice::new(held_back().steps(), advice::HANDBACK),
+            )),
+            (_, Some("unreserved")) => Some((
                 "the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs".to_owned(),
-            ),
-            _ => time_left,
+                remedy().with_unreserved_slot(),
+            )),
+            _ => time_left.map(|left| (left, remedy().with_little_headroom(has_server_limit))),
         };
-        if let Some(danger) = danger {
-            return (Lagging, format!("{danger}; {behind}, {activity}"));
+        if let Some((danger, advice)) = danger {
+            return Headline::new(Lagging, format!("{danger}; {behind}, {activity}"), advice);
         }
         // Every worker restart leaves the slot inactive briefly, so warn only after half of the timeout.
         if let Some((left, timeout)) = sample.until_idle_timeout().zip(sample.idle_timeout)
@@ -517,11 +593,12 @@ impl<'a> StatusReport<'a> {
             } else {
                 &format!("in {}", duration(left))
             };
-            return (
+            return Headline::new(
                 Lagging,
                 format!(
                     "PostgreSQL will invalidate the slot {when} because it is inactive (idle_replication_slot_timeout); start a worker"
                 ),
+                remedy(),
             );
         }
         // Without a worker, the lag stays zero until WAL is written, so the time of inactivity counts too.
@@ -533,18 +610,22 @@ impl<'a> StatusReport<'a> {
             || inactive.is_some_and(|time| time.as_secs_f64() >= self.lag_seconds_max)
         {
             let left = bytes(sample.unconfirmed_bytes().unwrap_or(0));
-            return (
+            return Headline::new(
                 Lagging,
                 format!("{behind}, {left} of WAL unconfirmed, {activity}{lost}"),
+                remedy(),
             );
         }
         match (&server.altered, &stalled, &self.progress) {
-            (Some(altered), ..) => (Waiting, altered.line()),
-            (_, None, _) => (Fine, format!("{activity}, {behind}")),
-            (.., Ok(SlotProgress::Pending(_))) => {
-                (Waiting, format!("events are pending, {activity}"))
+            (Some(altered), ..) => {
+                let advice = Advice::new(altered.diagnostic().steps(), advice::NOT_READY);
+                Headline::new(Waiting, altered.line(), advice)
             }
-            _ => (Waiting, activity.to_owned()),
+            (_, None, _) => Headline::fine(format!("{activity}, {behind}")),
+            (.., Ok(SlotProgress::Pending(_))) => {
+                Headline::new(Waiting, format!("events are pending, {activity}"), remedy())
+            }
+            _ => Headline::new(Waiting, activity.to_owned(), remedy()),
         }
     }
 
@@ -606,11 +687,29 @@ mod tests {
         probed(server, worker, Ok(SlotProgress::Advancing))
     }
 
+    /// Returns the level and the line, and checks that every level but `Fine` has a step and a link.
     fn probed(
         server: PostgresStatus,
         worker: Value,
         progress: Result<SlotProgress>,
     ) -> (StatusLevel, String) {
+        inspect(server, worker, progress, |report| {
+            let Headline { level, line, .. } = report.summary();
+            let screen = report.to_string();
+            let (head, _) = screen.split_once("\n\n").unwrap();
+            for label in ["\n  fix     1. ", "\n  runbook docs/"] {
+                assert_eq!(head.contains(label), level != Fine, "{screen}");
+            }
+            (level, line)
+        })
+    }
+
+    fn inspect<T>(
+        server: PostgresStatus,
+        worker: Value,
+        progress: Result<SlotProgress>,
+        read: impl FnOnce(StatusReport<'_>) -> T,
+    ) -> T {
         let status =
             serde_json::from_value(worker).map_err(|_| Error::transient("no worker responds"));
         let text = "postgres.url = 'postgres://u@h/d'\nkafka.brokers = 'k'";
@@ -626,7 +725,7 @@ mod tests {
             topics: BTreeMap::new(),
         };
         let server = Ok(server);
-        StatusReport {
+        read(StatusReport {
             config: &config,
             lag_seconds_max: 60.0,
             worker: own_worker(status, &server),
@@ -637,9 +736,9 @@ mod tests {
             failover_risks: Vec::new(),
             missing_witness: None,
             lost_topics: BTreeSet::new(),
+            has_deleted_topic: false,
             pass_cost: None,
-        }
-        .summary()
+        })
     }
 
     fn sampled(state: &str, age_seconds: u32, lag_seconds: u32) -> Value {
@@ -699,6 +798,49 @@ mod tests {
         assert_eq!(
             summarize(holds("outbox-tailer"), elsewhere).0,
             StatusLevel::Fine
+        );
+    }
+
+    #[test]
+    fn the_limit_is_raised_before_a_worker_is_started_if_the_slot_is_unreserved() {
+        let mut server = query::tests::server(KEEPS_UP, None);
+        server.sample.slot.as_mut().unwrap().wal_status = Some("unreserved".to_owned());
+        inspect(server, Value::Null, Ok(SlotProgress::Idle), |report| {
+            let Advice { steps, runbook } = report.summary().advice.unwrap();
+            assert!(steps[0].text().contains("raise max_slot_wal_keep_size"));
+            assert!(steps[1].text().starts_with("start a worker"));
+            assert!(runbook.ends_with("outboxslotunreserved"));
+        });
+    }
+
+    #[test]
+    fn a_lost_topic_has_its_own_link_except_in_an_outage() {
+        let server = query::tests::server(KEEPS_UP, Some(1));
+        inspect(
+            server,
+            Value::Null,
+            Ok(SlotProgress::Advancing),
+            |mut report| {
+                let link = |report: &StatusReport<'_>| report.summary().advice.unwrap().runbook;
+                report.lost_topics.insert("orders".to_owned());
+                assert_eq!(link(&report), advice::LOST_TOPIC);
+                assert_eq!(report.to_string().matches("\n  fix ").count(), 1);
+                report.kafka = Err(Error::transient("unavailable"));
+                assert_eq!(link(&report), OUTAGE_RUNBOOK);
+                report.has_deleted_topic = true;
+                assert_eq!(link(&report), advice::LOST_TOPIC);
+            },
+        );
+    }
+
+    #[test]
+    fn lost_commits_are_shown_without_changing_the_level() {
+        let mut worker = sampled("streaming", 3, 0);
+        worker["lost_commits"] = json!(Diagnostic::new("commits are lost"));
+        let (level, line) = summarize(query::tests::server(KEEPS_UP, Some(1)), worker);
+        assert!(
+            level == Fine && line.ends_with("; commits are lost"),
+            "{line}"
         );
     }
 

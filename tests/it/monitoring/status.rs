@@ -45,6 +45,12 @@ fn status(env: &TestEnv, arguments: &[&str], code: i32) -> (String, Value) {
         json["status"].as_str().unwrap(),
         "{json:#}"
     );
+    if json["status"] != "fine" {
+        assert!(
+            json["steps"][0]["text"].is_string() && json["runbook"].is_string(),
+            "{json:#}"
+        );
+    }
     (first, json)
 }
 

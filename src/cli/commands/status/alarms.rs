@@ -1,7 +1,7 @@
 //! What needs an operator's attention, whether or not events are being published.
 
 use super::StatusLevel::{self, Fine, Incomplete, Waiting};
-use super::StatusReport;
+use super::{StatusReport, advice};
 use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
 use crate::error::Destructive;
 use crate::state::ownership::{self, OwnershipPhase::Returned, OwnershipPhase::Returning};
@@ -15,6 +15,8 @@ pub(super) struct Alarm {
     /// What the summary says about it.
     pub remark: Option<String>,
     pub diagnostic: Diagnostic,
+    /// Its section in the manual, which it must have unless `level` is `Fine`.
+    pub runbook: Option<&'static str>,
 }
 
 impl StatusReport<'_> {
@@ -25,17 +27,18 @@ impl StatusReport<'_> {
             return Vec::new();
         };
         let mut alarms = Vec::new();
-        let mut add = |name, level, remark, diagnostic| {
+        let mut add = |name, level, remark, diagnostic, runbook| {
             alarms.push(Alarm {
                 name,
                 level,
                 remark,
                 diagnostic,
+                runbook,
             });
         };
         if matches!(server.phase, Some(Returning | Returned)) && server.slot().is_some() {
             // The summary begins with it.
-            add("handback", Fine, None, ownership::held_back());
+            add("handback", Fine, None, ownership::held_back(), None);
         }
         if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
             add(
@@ -43,6 +46,7 @@ impl StatusReport<'_> {
                 Waiting,
                 Some(unstreamed.to_string()),
                 unstreamed,
+                Some(advice::UNSTREAMED_TABLES),
             );
         }
         if let count @ 1.. = server.parked_events() {
@@ -51,7 +55,13 @@ impl StatusReport<'_> {
                 "{}, run `outbox-tailer parked` for details",
                 parked.message()
             );
-            add("parked", Incomplete, Some(remark), parked);
+            add(
+                "parked",
+                Incomplete,
+                Some(remark),
+                parked,
+                Some(advice::PARKED),
+            );
         }
         let entries = Vec::from_iter(self.config.entries().cloned());
         let mut remark = self.lost_topics_remark();
@@ -61,6 +71,7 @@ impl StatusReport<'_> {
                 Incomplete,
                 remark.take(),
                 lost_topics::describe(&entries, topic),
+                Some(advice::LOST_TOPIC),
             );
         }
         if let Some(problem) = server.verification.as_ref().and_then(|it| it.problem()) {
@@ -69,6 +80,17 @@ impl StatusReport<'_> {
                 Incomplete,
                 Some(problem.message().to_owned()),
                 problem,
+                Some(advice::UNVERIFIED),
+            );
+        }
+        if let Some(found) = self.worker().and_then(|it| it.lost_commits.as_ref()) {
+            let remark = found.message().to_owned();
+            add(
+                "lost_commits",
+                Fine,
+                Some(remark),
+                found.clone(),
+                Some(advice::LOST_COMMITS),
             );
         }
         if let Some(risk) = self.failover_risks.first() {
@@ -80,6 +102,7 @@ impl StatusReport<'_> {
                 Fine,
                 Some(remark),
                 Diagnostic::new(lost).with_step(check),
+                None,
             );
         }
         if let Some(owed) = server
@@ -93,19 +116,26 @@ impl StatusReport<'_> {
                 Fine,
                 None,
                 left_out.with_step(not_streamed::remedy()),
+                None,
             );
         }
         if let Some(found) = self.worker().and_then(|it| it.pool_failure.as_ref()) {
             let remark = found.message().to_owned();
-            add("one_producer", Fine, Some(remark), found.clone());
+            add("one_producer", Fine, Some(remark), found.clone(), None);
         }
         if let Some(found) = &server.retention_too_long {
             let remark = found.message().to_owned();
-            add("retention_too_long", Fine, Some(remark), found.clone());
+            add(
+                "retention_too_long",
+                Fine,
+                Some(remark),
+                found.clone(),
+                None,
+            );
         }
         if let Some(found) = &server.never_pruned {
             let remark = found.message().to_owned();
-            add("never_pruned", Fine, Some(remark), found.clone());
+            add("never_pruned", Fine, Some(remark), found.clone(), None);
         }
         alarms
     }

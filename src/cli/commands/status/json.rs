@@ -4,15 +4,19 @@ use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 use super::StatusLevel::{ConfigError, Fine, Incomplete, Refused};
-use super::StatusReport;
 use super::query::PostgresStatus;
+use super::{Headline, StatusReport};
 use crate::core::Diagnostic;
 use crate::error::{Error, ErrorKind};
 use crate::worker::observe::unix_seconds;
 
 impl Serialize for StatusReport<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let (level, summary) = self.summary();
+        let Headline {
+            level,
+            line,
+            advice,
+        } = self.summary();
         let server = self.server();
         let slot = server.map(|server @ PostgresStatus { sample, .. }| {
             json!({
@@ -52,7 +56,9 @@ impl Serialize for StatusReport<'_> {
         let not_streamed = owed.as_ref().map(|owed| owed.not_streamed);
         json!({
             "status": (if level == Incomplete { Fine } else { level }).to_string(),
-            "summary": summary,
+            "summary": line,
+            "steps": advice.as_ref().map(|advice| &advice.steps),
+            "runbook": advice.as_ref().map(|advice| advice.runbook),
             "slot": slot,
             "position": position,
             "refusal": refusal,

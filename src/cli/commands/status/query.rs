@@ -10,7 +10,7 @@ use tokio_postgres::Client;
 use crate::check::{with_real_owner, worker::WorkerStatus};
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn, pgoutput};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Cause, Error, ErrorKind, Result};
 use crate::kafka::{self, Cluster, ClusterMetadata, topics::is_other_cluster};
 use crate::output::seconds;
 use crate::postgres::{
@@ -297,6 +297,30 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
         refusal,
         altered,
     })
+}
+
+/// Returns whether Kafka says that a topic which the slot has used does not exist. `configured` and
+/// `lost` are results of [`servers`].
+pub(super) async fn has_deleted_topic(
+    config: &Config,
+    server: &PostgresStatus,
+    configured: &Result<ClusterMetadata>,
+    lost: &BTreeSet<String>,
+) -> bool {
+    if let Err(e) = configured {
+        let Some(Cause::MissingTopic(topic)) = e.typed_cause() else {
+            return false;
+        };
+        return lost.contains(topic) || server.partition_counts.contains_key(topic);
+    }
+    if lost.is_empty() {
+        return false;
+    }
+    // The topics that column values choose are not among the configured ones.
+    let cluster = Cluster::new(&config.kafka).with_timeout(CONNECT_LIMIT);
+    let existing = cluster.existing_topics(lost.iter().cloned().collect());
+    let existing = timeout(TIME_LIMIT, existing).await;
+    matches!(existing, Ok(Ok(found)) if found.topics.len() < lost.len())
 }
 
 /// Returns the witness topic if Kafka says that it does not exist.

@@ -9,11 +9,11 @@ use strum::VariantArray as _;
 
 use super::StatusLevel::{Fine, Incomplete, Lagging, Waiting};
 use super::query::{PostgresStatus, duration};
-use super::{Partitions, StatusReport};
+use super::{Headline, Partitions, StatusReport, advice::Advice, alarms::Alarm};
 use crate::check::worker::{Quantiles, WorkerStatus};
 use crate::cli::terminal::problem::{self, Fix};
-use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
+use crate::core::{Diagnostic, Step};
 use crate::output::{bytes, seconds, visible};
 use crate::state::pruning::{KeepReason, PruningStatus};
 use crate::state::{owed::Owed, tables, verification::VerificationStatus};
@@ -24,7 +24,11 @@ const RATE_LIFETIME_SECONDS: f64 = 7.0;
 
 impl Display for StatusReport<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (level, summary) = self.summary();
+        let Headline {
+            level,
+            line,
+            advice,
+        } = self.summary();
         let mut word = level.to_string().to_uppercase();
         if std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none() {
             let color = match level {
@@ -36,17 +40,33 @@ impl Display for StatusReport<'_> {
         }
         let failure = self.publishing().err();
         let screen = &mut Screen::default();
-        match &failure {
-            Some(failure) if !problem::is_one_line() => {
-                writeln!(f, "{word}: {}{}", failure.lead, failure.problem)?;
+        let has_failed = failure.is_some();
+        match failure {
+            Some(mut failure) if !problem::is_one_line() => {
                 screen.headline = failure.problem.diagnostic.to_string();
+                let fallback = failure.fallback_step();
+                failure.problem.diagnostic = failure.problem.diagnostic.with_steps(fallback);
+                writeln!(f, "{word}: {}{}", failure.lead, failure.problem)?;
             }
             _ => {
-                writeln!(f, "{word}: {}\n", visible(&summary))?;
-                screen.headline = summary;
+                writeln!(f, "{word}: {}", visible(&line))?;
+                screen.headline = line;
+                if let Some(advice) = &advice
+                    && !problem::is_one_line()
+                {
+                    let fix = Diagnostic::default().with_steps(advice.steps.clone());
+                    writeln!(f, "{}  runbook {}", Fix(&fix), advice.runbook)?;
+                    screen.headline_steps.clone_from(&advice.steps);
+                }
+                writeln!(f)?;
             }
         }
-        self.show_overview(failure.is_some(), screen);
+        self.show_overview(has_failed, screen);
+        if let Some(advice) = &advice
+            && problem::is_one_line()
+        {
+            screen.remaining_advice(advice);
+        }
         if !screen.text.is_empty() {
             screen.text.push('\n');
         }
@@ -82,7 +102,7 @@ impl StatusReport<'_> {
             show_owed(&owed, screen);
         }
         for alarm in self.alarms() {
-            screen.problem("attention", &alarm.diagnostic);
+            screen.alarm(&alarm);
         }
         for risk in &self.failover_risks {
             screen.line("failover", format!("{}: {}", risk.host, risk.found));
@@ -409,6 +429,8 @@ fn show_warnings(worker: &WorkerStatus, screen: &mut Screen) {
 #[derive(Default)]
 struct Screen {
     headline: String,
+    /// The steps that are numbered under the headline.
+    headline_steps: Vec<Step>,
     text: String,
 }
 
@@ -427,6 +449,33 @@ impl Screen {
         }
         self.line(label, problem.cause());
         self.text += &Fix(problem).to_string();
+    }
+
+    /// Adds an alarm with its steps and its link, unless those are under the headline.
+    fn alarm(&mut self, alarm: &Alarm) {
+        let found = &alarm.diagnostic;
+        if self.headline.contains(&found.to_string()) {
+            return;
+        }
+        if found.steps() == self.headline_steps {
+            return self.line("attention", found.cause());
+        }
+        self.problem("attention", found);
+        if let Some(runbook) = alarm.runbook
+            && !problem::is_one_line()
+        {
+            self.text += &format!("  runbook {runbook}\n");
+        }
+    }
+
+    /// Adds a line for each step that is not shown yet, and one for the link.
+    fn remaining_advice(&mut self, advice: &Advice) {
+        for step in &advice.steps {
+            if !self.headline.contains(step.text()) && !self.text.contains(step.text()) {
+                self.line("fix", step.text());
+            }
+        }
+        self.line("runbook", advice.runbook);
     }
 
     /// Adds a line under the previous label.

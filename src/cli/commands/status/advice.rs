@@ -1,0 +1,104 @@
+//! The steps and the section of the manual that follow the first line of `status`.
+
+use crate::core::{Step, quote::Command, step::Role};
+
+pub(super) const CONFIGURATION: &str = "docs/configuration.md";
+pub(super) const HANDBACK: &str = "docs/commands.md#handback";
+pub(super) const LOST_COMMITS: &str = "docs/operations.md#outboxtailerlostcommits";
+pub(super) const LOST_TOPIC: &str = "docs/operations.md#a-lost-topic";
+pub(super) const NOT_READY: &str = "docs/operations.md#outboxtailernotready";
+pub(super) const PARKED: &str = "docs/operations.md#outboxtailersetaside";
+pub(super) const UNSTREAMED_TABLES: &str = "docs/operations.md#outboxtailerunstreamedtables";
+pub(super) const UNVERIFIED: &str = "docs/operations.md#outboxtailerunverified";
+
+pub(super) struct Advice {
+    pub steps: Vec<Step>,
+    pub runbook: &'static str,
+}
+
+impl Advice {
+    pub(super) fn new(
+        steps: impl IntoIterator<Item = impl Into<Step>>,
+        runbook: &'static str,
+    ) -> Self {
+        Advice {
+            steps: steps.into_iter().map(Into::into).collect(),
+            runbook,
+        }
+    }
+
+    pub(super) fn no_worker() -> Self {
+        Advice::new(
+            ["start a worker; if one is running or has exited, read the end of its log"],
+            "docs/operations.md#outboxtailerabsent-outboxslotunread",
+        )
+    }
+
+    pub(super) fn draining() -> Self {
+        Advice::new(
+            [
+                "keep the pollers running until they have delivered their remaining rows, and have a worker running to take over",
+            ],
+            "docs/migration.md",
+        )
+    }
+
+    pub(super) fn recovering() -> Self {
+        Advice::new(
+            ["wait; if the recovery takes long, the worker's log says what it is waiting for"],
+            "docs/operations.md#automatic-recovery",
+        )
+    }
+
+    pub(super) fn stalled() -> Self {
+        let steps = [
+            Step::new(
+                "read the worker's log; a start, a stop or a large transaction only needs time",
+            ),
+            Step::with("if this lasts, run", Command::tailer("check")),
+            Step::new("if the worker does not respond, restart it"),
+        ];
+        Advice::new(steps, "docs/operations.md#outboxtailernoprogress")
+    }
+
+    pub(super) fn lag() -> Self {
+        let steps = [
+            "if the lag is falling, wait",
+            "if events are in flight, check the brokers' load and quotas",
+            "if none are, check PostgreSQL for a batch job, or for a lagging server in synchronized_standby_slots",
+        ];
+        Advice::new(steps, "docs/operations.md#outboxtailerlag-outboxslotlag")
+    }
+
+    /// Extends the advice for a slot that is close to its limit. Without a limit on the server,
+    /// that is the configured budget.
+    pub(super) fn with_little_headroom(mut self, has_server_limit: bool) -> Self {
+        self.steps.push(Step::new(
+            "if WAL is retained although nothing lags, find the old transaction that retains it",
+        ));
+        if has_server_limit {
+            self.steps.insert(0, raise_limit());
+        } else {
+            self.steps.push(Step::new(
+                "if the disk has space, raise observe.wal_budget_bytes",
+            ));
+        }
+        self.runbook = "docs/operations.md#outboxtailerheadroom-outboxslotheadroom";
+        self
+    }
+
+    /// Extends the advice for a slot that the next checkpoint can invalidate.
+    pub(super) fn with_unreserved_slot(mut self) -> Self {
+        let raise =
+            raise_limit().followed_by(" at once; do not run CHECKPOINT or restart PostgreSQL");
+        self.steps.insert(0, raise);
+        self.runbook = "docs/operations.md#outboxtailerslotunreserved-outboxslotunreserved";
+        self
+    }
+}
+
+/// Returns a step without a statement, because the free disk space is unknown.
+fn raise_limit() -> Step {
+    Step::new("if the disk has space, raise max_slot_wal_keep_size and reload the configuration")
+        .by(Role::Superuser)
+}
