@@ -35,6 +35,8 @@ pub(crate) enum Cause {
     TablesChanged,
     /// Only the table with this name cannot be added.
     FaultyTable(String),
+    /// The topic with this name does not exist.
+    MissingTopic(String),
     /// A scan has stopped at this number of rows.
     TooManyRows(u64),
     /// The registry has no schema for an event.

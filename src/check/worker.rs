@@ -160,6 +160,8 @@ pub(crate) struct WorkerStatus {
     pub non_transactional_messages: Option<u64>,
     /// A description of each hazard that has occurred, by its name.
     pub hazards: BTreeMap<String, String>,
+    /// Set for an hour after the worker has found that the database might have lost published commits.
+    pub lost_commits: Option<Diagnostic>,
     /// Why the worker has given up its pool of producers, if it has.
     pub pool_failure: Option<Diagnostic>,
     /// `None` if continuous verification is off.

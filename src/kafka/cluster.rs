@@ -18,7 +18,7 @@ use super::topics::{ClusterMetadata, Retention, TopicDescription};
 use crate::config::KafkaConfig;
 use crate::core::Step;
 use crate::core::quote::Command;
-use crate::error::{Error, Result, blocking};
+use crate::error::{Cause, Error, Result, blocking};
 
 /// Works like [`Cluster::preflight`], with new connections.
 pub(crate) async fn preflight(kafka: &KafkaConfig, topics: Vec<String>) -> Result<ClusterMetadata> {
@@ -168,6 +168,7 @@ impl Cluster {
     pub(crate) async fn preflight(&self, topics: Vec<String>) -> Result<ClusterMetadata> {
         self.fetch(topics, |kafka, topic| {
             let missing = Error::transient(format!("topic {topic} does not exist on Kafka at {}", kafka.brokers));
+            let missing = missing.with_cause(Cause::MissingTopic(topic.to_owned()));
             Err(match kafka.new_topics {
                 Some(_) => missing.with_step(Step::run(Command::tailer("init")).followed_by(" to create it with the settings in kafka.new_topics")),
                 None => missing.with_hint("correct its name in [[outbox]], create it, or set kafka.new_topics to have it created"),

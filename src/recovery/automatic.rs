@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use crate::config::Config;
+use crate::core::fork::HistoryLoss;
 use crate::core::recovery::{Admission, Decline, Situation, admit};
 use crate::core::{Diagnostic, plural::counted_as, start_check::Checkpoint, startup::Startup};
 use crate::error::{Error, ErrorKind, Refusal, Result};
@@ -35,6 +36,8 @@ pub(crate) struct AdmittedRecovery {
     sql: SqlSession,
     guard: SqlSession,
     plan: RecoveryPlan,
+    /// The server's timeline, if it lacks WAL that a worker has published.
+    pub timeline_after_loss: Option<u32>,
 }
 
 impl AdmittedRecovery {
@@ -124,6 +127,7 @@ impl AdmittedRecovery {
                 return Err(declined(reason, evidence));
             }
         };
+        let timeline = snapshot.server.system.timeline;
         let args = RecoverOptions {
             wait: WAIT_SECONDS,
             ..RecoverOptions::default()
@@ -142,6 +146,7 @@ impl AdmittedRecovery {
             sql: ctx.sql,
             guard,
             plan,
+            timeline_after_loss: (loss == HistoryLoss::Certain).then_some(timeline),
         }))
     }
 

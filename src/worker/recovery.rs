@@ -93,6 +93,9 @@ async fn attempt(
     let Some(recovery) = AdmittedRecovery::new(config, &carry.startup, gap).await? else {
         return Ok(None);
     };
+    if let Some(timeline) = recovery.timeline_after_loss {
+        carry.status.lock().lost_commits.record(timeline);
+    }
     let cause = gap.cause();
     tracing::warn!(ready = false, "recovering automatically: {cause}");
     carry.status.set_state(WorkerState::Recovering, cause);

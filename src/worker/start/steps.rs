@@ -169,7 +169,9 @@ impl<'a> Steps<'a> {
         if self.carry.ids_checked == state || row.system_identifier != server.system.identifier {
             return;
         }
-        match reused_ids::search(self.config, self.client, server, row, is_older_copy).await {
+        let status = self.carry.status.clone();
+        match reused_ids::search(self.config, self.client, server, row, is_older_copy, status).await
+        {
             Ok(search) => (self.carry.ids_checked, self.carry.id_search) = (state, search),
             Err(e) => tracing::warn!("could not check whether event ids are reused: {}", e.line()),
         }
@@ -347,6 +349,8 @@ impl<'a> Steps<'a> {
         }
         let start = self.carry.startup.start().clone();
         if let Some((from, to)) = start.phantom {
+            let timeline = self.server().system.timeline;
+            self.carry.status.lock().lost_commits.record(timeline);
             tracing::error!(
                 phantom_from = %from,
                 phantom_to = %to,

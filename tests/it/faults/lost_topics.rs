@@ -170,6 +170,7 @@ fn a_topic_recreated_while_no_worker_runs_is_found_by_prune_and_by_the_next_work
     let (mut env, mut worker) = delivered("");
     worker.kill();
     delete(&env.topic);
+    assert_eq!(status(&env)["runbook"], "docs/operations.md#a-lost-topic");
     assert_rows_are_kept(&mut env);
     recreate(&mut env, 6);
     assert_rows_are_kept(&mut env);

@@ -654,6 +654,10 @@ fn a_failover_is_recovered_unless_lost_ids_can_be_issued_again() {
             worker.logged("has lost events that are in Kafka").len(),
             lost.min(1)
         );
+        assert_eq!(
+            scrape(&mut worker)["lost_commit_incidents_total"],
+            lost.min(1) as f64
+        );
         env.insert(1, 5);
         let committed = stored(&mut env);
         assert_eq!(env.topic.wait_for(committed.ids()).len(), KEPT + lost + 10);
