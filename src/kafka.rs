@@ -26,13 +26,14 @@
 //!   renewed client certificate. `keystore`: recognizes one in Java's format.
 //! - [`broker_errors`]: reduces librdkafka's connection errors to one cause and a hint.
 //! - [`cluster`]: the handle for metadata and administration. [`metadata`]: its blocking requests.
-//!   `overview`: many topics in one request.
+//!   `overview`: many topics in one request. `admin_token`: the OAuth token of its admin client.
 //! - [`topics`]: what the brokers report about topics. `topic_creation`: creates them.
 //! - [`reader`]: reads topics from given offsets, and the offsets of consumer groups. [`watchdog`]:
 //!   abandons a consumer that has deadlocked.
 //! - [`registry`]: the client of the schema registry, and the parser of its Avro schemas.
 //! - [`tools`]: builds the commands for Kafka's own tools that hints suggest.
 
+mod admin_token;
 mod batcher;
 mod bootstrap;
 pub(crate) mod broker_errors;

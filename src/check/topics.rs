@@ -178,10 +178,6 @@ pub(super) async fn settings(check: &KafkaCheck, brokers: &Brokers) {
                 replication(check, name, *replicas, None);
             }
         }
-        Ok(TopicConfigs::NoLogin) => unknown(
-            &names[0],
-            "the admin client does not support OAuth tokens from a file or a command",
-        ),
         Err(e) => unknown(&names[0], &e.line()),
     }
 }
@@ -410,9 +406,7 @@ pub(super) async fn missing(
                     "the witness topic, where the worker keeps a copy of its position",
                     "run `outbox-tailer init`",
                 );
-            } else if kafka.tokens.is_none() // the admin client cannot use these tokens, which `init` reports
-                && let Ok(Some(code)) = witness::creation_error(config, topic).await
-            {
+            } else if let Ok(Some(code)) = witness::creation_error(config, topic).await {
                 findings.add(
                     Fault::WitnessTopic,
                     format!("witness {absent}, and the Kafka user cannot create it: {code}"),

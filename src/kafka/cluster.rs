@@ -4,12 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once, OnceLock};
 use std::time::Duration;
 
-use rdkafka::admin::{
-    AdminClient, AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicResult,
-};
-use rdkafka::client::DefaultClientContext;
+use rdkafka::admin::{AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicResult};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 
+use super::admin_token::{self, Admin};
 use super::client::{Detached, REQUEST_TIMEOUT, with_properties};
 use super::metadata;
 use super::overview::Overview;
@@ -96,8 +94,6 @@ pub(crate) struct Cluster {
     admin: OnceLock<Detached<Admin>>,
 }
 
-type Admin = AdminClient<DefaultClientContext>;
-
 /// The outcome of a DescribeConfigs request. Every caller must work without the settings.
 pub(crate) enum TopicConfigs {
     /// The settings by topic. They have no entries for a user without the DescribeConfigs ACL, or for
@@ -105,8 +101,6 @@ pub(crate) enum TopicConfigs {
     Described(BTreeMap<String, ConfigResource>),
     /// The brokers do not implement the request.
     Unsupported,
-    /// The request was not sent, because the admin client cannot log in: see [`Cluster::admin`].
-    NoLogin,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -118,9 +112,6 @@ pub(super) enum CreateMode {
 
 /// The broker's answer for one topic of a CreateTopics request.
 pub(super) type Answer = Result<(), RDKafkaErrorCode>;
-
-pub(super) const ADMIN_HAS_NO_TOKEN: &str =
-    "the Kafka admin client cannot use an OAuth token from a file or a command";
 
 /// The error of an admin request that the brokers' ApiVersions response does not list (librdkafka,
 /// `rd_kafka_DescribeConfigsRequest` and `rd_kafka_CreateTopicsRequest`).
@@ -154,13 +145,16 @@ impl Cluster {
         Cluster { timeout, ..self }
     }
 
-    /// Returns the admin client. The `rdkafka` crate never polls an admin client, so it cannot get
-    /// an OAuth token from a file or a command. OIDC works, because librdkafka runs it in its own
-    /// thread.
-    pub(crate) fn admin(&self) -> Result<&Detached<Admin>> {
-        get_or_create(&self.admin, || {
+    /// Returns the admin client. Call this before each request, because nothing else renews its OAuth
+    /// token from a file or a command.
+    pub(crate) async fn admin(&self) -> Result<&Detached<Admin>> {
+        let admin = get_or_create(&self.admin, || {
             Detached::new(&self.kafka, with_properties(&self.kafka)?.create())
-        })
+        })?;
+        if let Some(tokens) = &self.kafka.tokens {
+            admin_token::refresh(admin, tokens).await?;
+        }
+        Ok(admin)
     }
 
     /// Fetches the cluster id, and the metadata and settings of `topics`. Returns a transient error
@@ -252,7 +246,6 @@ impl Cluster {
         let timeout = REQUEST_TIMEOUT + Duration::from_millis(20) * topics.len() as u32;
         match self.describe_configs(topics, timeout, &failure).await? {
             TopicConfigs::Described(described) => return Ok(described),
-            TopicConfigs::NoLogin => {}
             TopicConfigs::Unsupported => WARNING.call_once(|| {
                 tracing::warn!(
                     "the brokers do not support DescribeConfigs, so the topics' size limits are unknown; an oversized event is detected only when the broker rejects it"
@@ -273,12 +266,10 @@ impl Cluster {
         if topics.is_empty() || !self.kafka.brokers_report_limits {
             return Ok(TopicConfigs::Described(BTreeMap::new()));
         }
-        if self.kafka.tokens.is_some() {
-            return Ok(TopicConfigs::NoLogin);
-        }
+        let admin = self.admin().await?;
         let resources = Vec::from_iter(topics.iter().map(|topic| ResourceSpecifier::Topic(topic)));
         let options = AdminOptions::new().request_timeout(Some(timeout));
-        match self.admin()?.describe_configs(&resources, &options).await {
+        match admin.describe_configs(&resources, &options).await {
             Ok(described) => {
                 let by_topic = topics
                     .iter()
@@ -300,15 +291,11 @@ impl Cluster {
         let Some(NewTopic { name, .. }) = topics.first() else {
             return Ok(Vec::new());
         };
-        if self.kafka.tokens.is_some() {
-            let message =
-                format!("topic {name} cannot be created automatically: {ADMIN_HAS_NO_TOKEN}");
-            return Err(Error::transient(message).with_hint("create the topic manually"));
-        }
+        let admin = self.admin().await?;
         let options = AdminOptions::new()
             .request_timeout(Some(REQUEST_TIMEOUT))
             .validate_only(mode == CreateMode::ValidateOnly);
-        match self.admin()?.create_topics(topics, &options).await {
+        match admin.create_topics(topics, &options).await {
             // librdkafka restores the order of the request (`rd_kafka_CreateTopicsResponse_parse`).
             Ok(results) if results.len() == topics.len() => {
                 let answer = |result: TopicResult| result.map(drop).map_err(|(_, code)| code);

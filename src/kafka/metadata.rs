@@ -1,5 +1,5 @@
 //! Metadata requests, which block. They go through a producer rather than an admin client, because
-//! only a polled client reports connection errors and fetches OAuth tokens.
+//! only a polled client reports connection errors.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use rdkafka::error::RDKafkaErrorCode::{self, TopicAlreadyExists};
 use super::file::check_writable;
 use crate::config::{Config, WitnessConfig};
 use crate::error::{Error, Result};
-use crate::kafka::cluster::{ADMIN_HAS_NO_TOKEN, Answer, Cluster, CreateMode, exists, preflight};
+use crate::kafka::cluster::{Answer, Cluster, CreateMode, exists, preflight};
 use crate::kafka::topic_creation::{single_partition_topic, wait_for_topic};
 
 /// Creates the witness topic if it is missing, or checks that the witness file is writable. Returns
@@ -42,15 +42,12 @@ pub(crate) async fn creation_error(
 
 /// Returns `false` if a concurrent `init` has just created the topic.
 async fn create(config: &Config, topic: &str, mode: CreateMode) -> Result<bool> {
-    let cannot = Error::usage(format!("witness topic {topic} cannot be created"));
-    let cannot = match config.kafka.tokens {
-        Some(_) => cannot.because(ADMIN_HAS_NO_TOKEN),
-        None => match request(config, topic, mode).await? {
-            Ok(()) => return Ok(true),
-            Err(TopicAlreadyExists) => return Ok(false),
-            Err(code) => cannot.because(code),
-        },
+    let code = match request(config, topic, mode).await? {
+        Ok(()) => return Ok(true),
+        Err(TopicAlreadyExists) => return Ok(false),
+        Err(code) => code,
     };
+    let cannot = Error::usage(format!("witness topic {topic} cannot be created")).because(code);
     Err(cannot.with_hint("create it manually (one partition, cleanup.policy=compact), or set witness.kind to store the copy of the position elsewhere"))
 }
 

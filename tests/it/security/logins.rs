@@ -6,7 +6,9 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
+use crate::delivery::topics;
 use crate::faults::servers_fail::wait_until_confirmed;
 use crate::security::credentials::recipe;
 use crate::setup::check::{findings, report_with_kafka};
@@ -15,7 +17,7 @@ use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, ROOT};
 use crate::support::settings::set;
-use crate::support::test_env::TestEnv;
+use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::worker::Worker;
 
 struct AuthenticatingBroker {
@@ -177,6 +179,7 @@ fn assert_all_clients_authenticate(env: &mut TestEnv) {
     }
     let report = report_with_kafka(env);
     assert!(!report.contains("\"kafka_"), "{report}");
+    assert!(!report.contains("topic_settings_denied"), "{report}");
 }
 
 #[apply(test)]
@@ -373,12 +376,6 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
     env.configure(set().kafka(format!(
         "oauth_token_command = ['sh', {script:?}, '14', {runs:?}]\nproducers = 1"
     )));
-    let output = env.run_retrying_timeouts(&["init"]);
-    assert!(
-        output.code == Some(2) && output.line().contains("create it manually"),
-        "{output:#?}"
-    );
-    let _witness = create_witness_topic(&env);
     assert_all_clients_authenticate(&mut env);
     // The broker closes the connection when a token expires, so the next token must be there before
     // that.
@@ -396,6 +393,42 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
         !format!("{:?}", worker.log()).contains("eyJ"),
         "a token was printed"
     );
+}
+
+#[apply(test)]
+fn topics_are_described_and_created_after_the_first_token_has_expired() {
+    const LIFETIME_SECONDS: u64 = 15;
+    let broker = authenticating_broker();
+    let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
+    let script = broker.folder.join("token.sh");
+    let prefix = unique();
+    env.sql(topics::TABLE);
+    env.exempt(EVENTS, "they are in topics of their own");
+    env.settings.kafka = format!(
+        "oauth_token_command = ['sh', {script:?}, '{LIFETIME_SECONDS}']\nnew_topics = {{ partitions = 1 }}\nproducers = 1"
+    );
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'outbox'\npreset = 'debezium-router'\ntopic = '{prefix}.{{aggregatetype}}'\n"
+    );
+    env.write_config();
+    env.init();
+    let mut worker = env.start_streaming();
+    // The worker keeps one admin client while it discovers topics less than 10 s apart.
+    for kind in ["a", "b", "c", "d"] {
+        if kind != "a" {
+            std::thread::sleep(Duration::from_secs(LIFETIME_SECONDS / 3));
+        }
+        let topic = Topic::create(&env.kafka.brokers(), &format!("{prefix}.{kind}"), 1, &[]);
+        topics::insert(&mut env, kind, 0..1);
+        topic.wait_for_count(1);
+    }
+    let unanswered = worker.logged("the request for the topics' size limits");
+    assert!(unanswered.is_empty(), "{unanswered:#?}");
+
+    topics::insert(&mut env, "missing", 0..1);
+    env.wait_confirmed();
+    assert_eq!(worker.logged("the first event to this topic").len(), 5);
+    worker.stop();
 }
 
 #[apply(test)]
