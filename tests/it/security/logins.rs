@@ -280,6 +280,42 @@ fn the_suggested_command_converts_a_java_keystore() {
 }
 
 #[apply(test)]
+fn the_suggested_command_exports_a_pkcs12_trust_store() {
+    let broker = authenticating_broker();
+    let [ca, store, certificate, key] =
+        ["ca.crt", "truststore", "client.crt", "client.key"].map(|name| broker.folder.join(name));
+    let import = "-importcert -noprompt -storetype PKCS12 -storepass S3cr3t -keystore";
+    servers::run(
+        servers::jdk("keytool")
+            .args(import.split(' '))
+            .arg(&store)
+            .arg("-file")
+            .arg(ca),
+    );
+    let trusting = |file: &Path| {
+        set().properties(format!(
+            "'security.protocol' = 'SSL'\n'ssl.ca.location' = {file:?}\n'ssl.certificate.location' = {certificate:?}\n'ssl.key.location' = {key:?}"
+        ))
+    };
+    let mut env = broker.env(broker.certificate, "SSL", "");
+    env.configure(trusting(&store));
+    let refused = env.run(&["init"]);
+    assert_eq!(refused.code, Some(2), "{refused:#?}");
+    let mut quoted = refused.line().split('`');
+    let print = quoted.find(|part| part.starts_with("keytool"));
+    let print = print.unwrap_or_else(|| panic!("no command is suggested: {refused:#?}"));
+
+    let exported = store.with_extension("pem");
+    servers::run(
+        Command::new("/bin/sh")
+            .args(["-c", &format!("{print} -storepass S3cr3t > {exported:?}")])
+            .env("PATH", format!("{}/bin", *servers::JAVA_HOME)),
+    );
+    env.configure(trusting(&exported));
+    env.init();
+}
+
+#[apply(test)]
 fn the_worker_reconnects_once_a_renewed_certificate_matches_its_key() {
     let broker = authenticating_broker();
     let used = |kind: &str| broker.folder.join(format!("used.{kind}"));
