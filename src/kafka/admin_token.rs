@@ -10,7 +10,7 @@ use std::sync::Arc;
 use rdkafka::admin::AdminClient;
 use rdkafka::bindings;
 use rdkafka::client::{DefaultClientContext, OAuthToken};
-use rdkafka::types::RDKafkaRespErr;
+use rdkafka::types::RDKafkaRespErr::{RD_KAFKA_RESP_ERR__STATE, RD_KAFKA_RESP_ERR_NO_ERROR};
 
 use crate::config::TokenProvider;
 use crate::error::{Error, Result, blocking};
@@ -47,7 +47,8 @@ fn set(admin: &Admin, token: OAuthToken) -> Result<(), String> {
             reason.len(),
         )
     };
-    if code == RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR {
+    // `__STATE` means that security.protocol has no SASL, so the client needs no token.
+    if matches!(code, RD_KAFKA_RESP_ERR_NO_ERROR | RD_KAFKA_RESP_ERR__STATE) {
         return Ok(());
     }
     let reason = CStr::from_bytes_until_nul(&reason).unwrap_or_default();

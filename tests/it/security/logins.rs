@@ -462,8 +462,9 @@ fn topics_are_described_and_created_after_the_first_token_has_expired() {
     assert!(unanswered.is_empty(), "{unanswered:#?}");
 
     topics::insert(&mut env, "missing", 0..1);
-    env.wait_confirmed();
-    assert_eq!(worker.logged("the first event to this topic").len(), 5);
+    eventually("the worker has created the fifth topic", || {
+        (worker.logged("the first event to this topic").len() == 5).then_some(())
+    });
     worker.stop();
 }
 
