@@ -163,7 +163,8 @@ impl<D: Send + Sync> ClientContext for ErrorContext<D> {
     fn stats(&self, statistics: Statistics) {
         self.broker_errors.statistics(&statistics);
         *self.statistics.lock() = ProducerStatistics::of(&statistics);
-        *self.connected.lock() = Connection::all(&statistics);
+        let mut connected = self.connected.lock();
+        *connected = Connection::all(&statistics, &connected);
     }
 
     fn error(&self, error: KafkaError, reason: &str) {

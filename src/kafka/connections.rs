@@ -77,7 +77,10 @@ impl Writer {
     fn probe(&self, known: &LedPartitions) -> Option<i32> {
         let connected = self.client.upgrade()?.state().connected.lock().clone();
         for (broker, connection) in &connected {
-            if let Some(partition) = known.get(broker).filter(|_| connection.is_idle) {
+            if connection.is_idle
+                && !connection.is_throttled()
+                && let Some(partition) = known.get(broker)
+            {
                 self.client.upgrade()?.ask_leader(partition);
             }
         }

@@ -1,9 +1,12 @@
 //! Enables librdkafka's statistics, and summarizes them for the metrics and the client's diagnosis.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use rdkafka::statistics::Broker;
 use rdkafka::{ClientConfig, Statistics};
+
+use super::broker_loss::STATISTICS_INTERVAL_MS;
 
 /// Enables the statistics. A configured interval is kept if it is shorter than `interval_ms`.
 pub(super) fn enable(config: &mut ClientConfig, interval_ms: u32) {
@@ -21,23 +24,52 @@ pub(super) struct Connection {
     pub is_idle: bool,
     /// Whether the broker has sent something lately. The connection to a frozen broker stays open.
     pub is_answering: bool,
+    /// Until when a quota might keep the broker from reading requests.
+    throttled_until: Option<Instant>,
 }
 
 impl Connection {
     /// Twice the interval at which [`super::connections`] uses an idle connection.
     const SILENT_AFTER_MICROS: i64 = 20_000_000;
+    /// A probe has 3 s, so it outlasts a shorter pause.
+    const LONG_PAUSE_MS: i64 = 2000;
 
-    /// Returns a client's open connections, by the broker's id.
-    pub(super) fn all(statistics: &Statistics) -> BTreeMap<i32, Self> {
+    /// Returns a client's open connections, by the broker's id. `earlier` is the previous result,
+    /// because the statistics report each pause only once.
+    pub(super) fn all(
+        statistics: &Statistics,
+        earlier: &BTreeMap<i32, Self>,
+    ) -> BTreeMap<i32, Self> {
         let brokers = statistics.brokers.values();
         let open = brokers.filter(|broker| broker.nodeid >= 0 && broker.state == "UP");
         BTreeMap::from_iter(open.map(|broker| {
+            let known_end = earlier
+                .get(&broker.nodeid)
+                .and_then(|it| it.throttled_until);
             let connection = Connection {
                 is_idle: broker.waitresp_cnt == 0,
                 is_answering: (0..Self::SILENT_AFTER_MICROS).contains(&broker.rxidle),
+                throttled_until: Self::end_of_pause(broker).max(known_end),
             };
             (broker.nodeid, connection)
         }))
+    }
+
+    /// Returns when a long pause that the broker has just announced is over, and the statistics
+    /// would have reported the next one.
+    fn end_of_pause(broker: &Broker) -> Option<Instant> {
+        let pause_ms = broker.throttle.as_ref()?.max;
+        (pause_ms >= Self::LONG_PAUSE_MS).then(|| {
+            let wait_ms = pause_ms.unsigned_abs() + u64::from(STATISTICS_INTERVAL_MS);
+            Instant::now() + Duration::from_millis(wait_ms)
+        })
+    }
+
+    /// Returns whether a probe must leave this connection alone. A broker enforces a quota by not
+    /// reading from it (KIP-219), and librdkafka closes it when a ListOffsets request times out
+    /// (`rd_kafka_broker_timeout_scan`).
+    pub(super) fn is_throttled(&self) -> bool {
+        self.throttled_until.is_some_and(|end| Instant::now() < end)
     }
 }
 
@@ -103,6 +135,43 @@ impl ProducerStatistics {
             is_disconnected: physical().all(|broker| broker.state != "UP"),
             end_txn_requests: all().filter_map(|b| b.req.get("EndTxn")).sum(),
             age: Duration::from_micros(statistics.age.try_into().unwrap_or(0)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::statistics::Window;
+
+    use super::*;
+
+    /// Returns statistics in which each broker has announced its pause.
+    fn with_pauses(pauses_ms: [i64; 3]) -> Statistics {
+        let brokers = (0_i32..).zip(pauses_ms).map(|(nodeid, max)| {
+            let broker = Broker {
+                nodeid,
+                state: "UP".to_owned(),
+                throttle: Some(Window {
+                    max,
+                    ..Window::default()
+                }),
+                ..Broker::default()
+            };
+            (nodeid.to_string(), broker)
+        });
+        Statistics {
+            brokers: brokers.collect(),
+            ..Statistics::default()
+        }
+    }
+
+    #[test]
+    fn a_long_pause_is_remembered_for_its_connection_only() {
+        let first = Connection::all(&with_pauses([0, 1000, 60_000]), &BTreeMap::new());
+        let next = Connection::all(&with_pauses([0; 3]), &first);
+        for connections in [first, next] {
+            let throttled = Vec::from_iter(connections.values().map(Connection::is_throttled));
+            assert_eq!(throttled, [false, false, true]);
         }
     }
 }

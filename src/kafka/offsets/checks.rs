@@ -162,6 +162,7 @@ fn compare<C: Deref<Target = PolledProducer>>(
     let Some((producer, timeout)) = next_request() else {
         return BTreeMap::new();
     };
+    partitions.skip_throttled(producer.context());
     // A new leader answers with an error until its high watermark has caught up (KIP-207).
     let now = partitions.offsets(producer.client(), Offset::End, timeout);
     let mut compared = BTreeMap::new();

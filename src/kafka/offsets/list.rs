@@ -12,6 +12,8 @@ use rdkafka::types::RDKafkaRespErr;
 use rdkafka::{Offset, TopicPartitionList, bindings};
 
 use super::PartitionOffsets;
+use crate::kafka::client::ClientState;
+use crate::kafka::statistics::Connection;
 
 /// Partitions, grouped by their leader. librdkafka fails a whole call if one broker does not answer.
 #[derive(Default)]
@@ -24,6 +26,13 @@ impl PartitionsByLeader {
             let led = self.0.entry(partition.leader()).or_default();
             led.push((topic.to_owned(), partition.id()));
         }
+    }
+
+    /// Removes the partitions of brokers that [throttle](Connection::is_throttled) the client.
+    pub(super) fn skip_throttled(&mut self, client: &ClientState) {
+        let connected = client.connected.lock();
+        self.0
+            .retain(|leader, _| !connected.get(leader).is_some_and(Connection::is_throttled));
     }
 
     /// Resolves `Offset::Beginning` or `Offset::End`, and omits the partitions of a broker that

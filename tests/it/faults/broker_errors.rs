@@ -2,10 +2,11 @@
 //! worker and by commands.
 
 use std::net::TcpListener;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::support::eventually;
+use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::servers::{self, Kafka, no_oldest_kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
@@ -314,4 +315,60 @@ fn quota_throttling_is_distinguished_from_an_outage() {
         assert!(throttled.contains(quota), "{throttled}");
     }
     worker.kill();
+}
+
+/// The proxy announces a pause, and holds ListOffsets requests until it is over. It passes metadata
+/// requests, which in a cluster can go to another broker.
+#[apply(test)]
+fn a_connection_that_a_quota_has_paused_stays_open() {
+    const LIST_OFFSETS: i16 = 2;
+    /// The statistics report a pause within 5 s.
+    const NOTICED_AFTER: Duration = Duration::from_secs(8);
+    /// It leaves time for a round of probes, and for their timeout.
+    const PAUSE: Duration = Duration::from_secs(23);
+    /// A Produce response ends with `throttle_time_ms` and an empty list of tagged fields.
+    fn announce_pause(response: &mut [u8]) {
+        let at = response.len() - 5;
+        response[at..at + 4].copy_from_slice(&(PAUSE.as_millis() as i32).to_be_bytes());
+    }
+
+    let mut env = TestEnv::new();
+    let proxy = KafkaProxy::start(&env.kafka.brokers());
+    env.brokers = proxy.brokers();
+    env.configure(set().kafka("producers = 1"));
+    env.init();
+    // The connection and the time of each batch of events.
+    let batches = Arc::new(Mutex::new(Vec::<(u16, Instant)>::new()));
+    let (seen, topic) = (Arc::clone(&batches), env.topic.name.clone());
+    proxy.set_rule(move |request| {
+        if request.batch_for(&topic).is_some() {
+            seen.lock()
+                .unwrap()
+                .push((request.connection, Instant::now()));
+            return Action::EditResponse(announce_pause);
+        }
+        let first = seen.lock().unwrap().first().copied();
+        if let Some((paused, since)) = first
+            && request.connection == paused
+            && request.api_key == LIST_OFFSETS
+            && since.elapsed() > NOTICED_AFTER
+        {
+            std::thread::sleep(PAUSE.saturating_sub(since.elapsed()));
+        }
+        Action::Forward
+    });
+    let mut worker = env.start_streaming();
+    env.insert(1, 1);
+    env.topic.wait_for_count(1);
+    std::thread::sleep(PAUSE);
+    env.insert(1, 1);
+    env.wait_confirmed();
+    worker.stop();
+    let batches = batches.lock().unwrap().clone();
+    assert!(
+        batches
+            .iter()
+            .all(|(connection, _)| *connection == batches[0].0),
+        "the producer has reconnected: {batches:?}"
+    );
 }
