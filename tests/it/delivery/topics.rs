@@ -14,7 +14,7 @@ use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::timeouts::fail_timed_out;
 
-const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
+pub const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
 
 /// Returns a test environment whose topics are named `PREFIX.AGGREGATETYPE`, and the unique prefix.
 pub fn routed_env(kafka: &str) -> (TestEnv, String) {

@@ -69,7 +69,8 @@ pub(super) async fn create(kafka: &KafkaConfig) -> Result<()> {
     reached.map_err(|e| Error::new(e.kind, format!("{failure}: {}", e.line())))?;
     let topic = NewTopic::new(TOPIC, PARTITIONS, TopicReplication::Fixed(-1));
     for is_retry in [false, true] {
-        let created = cluster.admin()?.create_topics([&topic], &options()).await;
+        let admin = cluster.admin().await?;
+        let created = admin.create_topics([&topic], &options()).await;
         match created
             .map_err(|e| Error::transient(failure).with_source(e))?
             .pop()
@@ -88,7 +89,7 @@ pub(super) async fn create(kafka: &KafkaConfig) -> Result<()> {
 }
 
 pub(super) async fn delete(kafka: &KafkaConfig) {
-    if let Ok(admin) = Cluster::new(kafka).admin() {
+    if let Ok(admin) = Cluster::new(kafka).admin().await {
         let _ = admin.delete_topics(&[TOPIC], &options()).await;
     }
 }
