@@ -56,6 +56,7 @@ pub(super) struct OutboxKeys {
     envelope_schema: String,
     headers: Option<Vec<HeaderKeys>>,
     header_format: FormatName,
+    null_headers: Option<NullHeaders>,
     time_precision: Precision,
     decimals: Decimals,
     missing_columns: Option<MissingColumns>,
@@ -150,6 +151,13 @@ enum ExpandedKeep {
 enum EmptyPayload {
     Keep,
     Tombstone,
+}
+
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "snake_case")]
+enum NullHeaders {
+    Keep,
+    Omit,
 }
 
 #[derive(Deserialize, PartialEq)]
@@ -396,6 +404,7 @@ impl OutboxKeys {
         outbox.prefix = self.prefix;
         outbox.envelope_schema = self.envelope_schema;
         outbox.tombstones = self.empty_payload == Some(EmptyPayload::Tombstone);
+        outbox.omits_null_headers = self.null_headers == Some(NullHeaders::Omit);
         outbox.leaves_out_missing =
             self.missing_columns == Some(MissingColumns::Ignore) || preset == Preset::Quarkus;
         outbox.delayed = within(
@@ -812,5 +821,16 @@ mod tests {
         let file =
             format!("{BASE}[[outbox]]\ntable = 'o'\nheaders = [{{ name = 'id', column = 'x' }}]\n");
         assert!(error_of(&file, &[]).contains("is already in use"));
+    }
+
+    #[test]
+    fn null_headers_are_kept_by_default() {
+        let omits = |setting: &str| {
+            let file = format!("{BASE}[[outbox]]\ntable = 'o'\n{setting}");
+            with(&file, &[]).unwrap().tables[0].omits_null_headers
+        };
+        assert!(!omits(""));
+        assert!(!omits("null_headers = 'keep'"));
+        assert!(omits("null_headers = 'omit'"));
     }
 }

@@ -64,6 +64,11 @@ pub(super) fn compose<'a>(
             .header(header, header.column().and_then(|_| indexes.next()))
             .map_err(failed(header.name()))?;
     }
+    if outbox.omits_null_headers {
+        composer
+            .headers
+            .retain(|(_, value)| !matches!(value, Part::Borrowed(None)));
+    }
     let key = composer
         .convert(outbox.key_form, &format.key, fields.key)
         .map_err(failed("key"))?;

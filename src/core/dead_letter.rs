@@ -133,7 +133,8 @@ impl DeadLetterBuilder {
         quarantined.way = Disposition::DeadLetter;
         let columns = fields.headers[plan.layout.headers.clone()]
             .iter()
-            .filter(|(name, _)| !name.is_empty());
+            .filter(|(name, _)| !name.is_empty())
+            .filter(|(_, value)| value.is_some() || !plan.outbox().omits_null_headers);
         if may_have_payload
             && let Ok(whole) = build(
                 payload,

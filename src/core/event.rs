@@ -63,6 +63,8 @@ pub struct Outbox {
     /// The headers that follow the id header, in record order.
     pub headers: Vec<Header>,
     pub header_form: Format,
+    /// Whether a header is omitted if its value is null after the conversion to `header_form`.
+    pub omits_null_headers: bool,
     /// Whether headers and envelope fields are omitted, rather than an error, if their column does
     /// not exist.
     pub leaves_out_missing: bool,
@@ -162,6 +164,7 @@ impl Outbox {
             envelope_schema: String::new(),
             headers: Vec::new(),
             header_form: Format::Text,
+            omits_null_headers: false,
             leaves_out_missing: false,
             timestamp: Time::Produce,
             on_poison: OnPoison::Stop,

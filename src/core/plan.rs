@@ -82,6 +82,7 @@ fn changes_values(outbox: &Outbox) -> bool {
         envelope,
         headers,
         header_form,
+        omits_null_headers,
         schema: _,
         table: _,
         prefix: _,
@@ -105,6 +106,7 @@ fn changes_values(outbox: &Outbox) -> bool {
         delayed: _,
     } = outbox;
     *tombstones
+        || *omits_null_headers
         || !envelope.is_empty()
         || [*key_form, *payload_form, *header_form] != [Format::Text; 3]
         || headers

@@ -176,6 +176,28 @@ fn a_null_or_invalid_topic_name_makes_the_event_unpublishable() {
 }
 
 #[test]
+fn null_headers_are_omitted_on_request_and_empty_ones_stay() {
+    let names = |header: Header, value: Option<&str>| {
+        let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("t"));
+        outbox.key = ColumnName::new("key");
+        outbox.omits_null_headers = true;
+        outbox.headers = vec![header];
+        let mut relay = relay(outbox);
+        relay.meet(topic("t", 1));
+        let row = wire::insert(7, &[Some("1"), value, Some("k"), None]);
+        let Some(Output::Publish { record, .. }) = relay.handle(Input::Wal(&row)).unwrap() else {
+            panic!()
+        };
+        Vec::from_iter(record.headers.iter().map(|(name, _)| *name)).join(" ")
+    };
+    let column = || Header::Column("kind".to_owned(), ColumnName::new("kind"));
+    assert_eq!(names(column(), None), "id");
+    assert_eq!(names(column(), Some("")), "id kind");
+    let spread = Header::Spread(ColumnName::new("kind"));
+    assert_eq!(names(spread, Some(r#"{"a":null,"b":""}"#)), "id b");
+}
+
+#[test]
 fn headers_keep_their_columns_beside_missing_and_spread_ones() {
     let column = |name: &str, column| Header::Column(name.to_owned(), ColumnName::new(column));
     let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("t"));
