@@ -1,7 +1,7 @@
 //! Reduces a record to hashes, in the same way whether it was built from a row or read from Kafka.
 //!
-//! A fingerprint leaves out the record's timestamp, the `backfill` header and Debezium's
-//! `__debezium.context` headers.
+//! A fingerprint leaves out the record's timestamp, null headers, the trace context, the `backfill`
+//! header and Debezium's `__debezium.context` headers. It is never stored.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, Hash, Hasher, RandomState};
@@ -13,7 +13,9 @@ use tokio_postgres::Client;
 use super::history::retyped::{Alterations, Spelling};
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::outbox::records::{REPUBLISHED_HEADER, RecordHeader, RecordIdentity, is_event_header};
+use crate::outbox::records::{
+    REPUBLISHED_HEADER, RecordHeader, RecordIdentity, is_event_header, is_trace_header,
+};
 use crate::postgres::catalog::columns::read_columns;
 
 /// The hashes of a record. Two different inputs of `n` bytes have equal hashes with a
@@ -121,7 +123,8 @@ impl RecordHasher {
         let mut headers_hash = BufferedHasher::new(&self.function);
         let mut headers = headers
             .inspect(|(name, _)| is_republished |= *name == REPUBLISHED_HEADER)
-            .filter(|(name, _)| is_event_header(name))
+            .filter(is_event_header)
+            .filter(|(name, _)| !is_trace_header(name, &self.id_headers))
             .inspect(|header| header.hash(&mut headers_hash));
         let identity = RecordIdentity::new(topic, key, &mut headers, &self.id_headers);
         headers.for_each(drop);
@@ -212,14 +215,41 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn every_byte_of_a_short_or_long_value_changes_the_hash() {
-        let hasher = RecordHasher {
+    fn hasher(id_header: &str) -> RecordHasher {
+        RecordHasher {
             function: random_function(),
-            id_headers: Vec::new(),
+            id_headers: vec![id_header.to_owned()],
             is_identified_by_value: false,
             ignores_spelling: false,
-        };
+        }
+    }
+
+    /// Returns whether one more header changes the fingerprint of a record.
+    fn is_compared(id_header: &str, name: &str, value: Option<&str>) -> bool {
+        let hasher = hasher(id_header);
+        let header = (name, value.map(str::as_bytes));
+        let [with, without] = [Some(header), None]
+            .map(|header| hasher.fingerprint("t", None, None, header.into_iter()));
+        with != without
+    }
+
+    #[test]
+    fn a_null_header_counts_as_absent() {
+        assert!(!is_compared("id", "tenant", None));
+        assert!(is_compared("id", "tenant", Some("")));
+    }
+
+    #[test]
+    fn the_trace_context_is_ignored_unless_it_is_the_id() {
+        for name in ["traceparent", "tracestate"] {
+            assert!(!is_compared("id", name, Some("a")));
+            assert!(is_compared(name, name, Some("a")));
+        }
+    }
+
+    #[test]
+    fn every_byte_of_a_short_or_long_value_changes_the_hash() {
+        let hasher = hasher("id");
         let mut hashes = HashSet::new();
         for len in [1, 79, 80, 159, 160, 254, 255, 500] {
             for changed in 0..2 * len {

@@ -30,9 +30,11 @@ pub(super) fn match_records(
     let mut same_rows = Vec::new();
     let mut same_records = Vec::new();
     let mut copies = Vec::new();
+    let mut present_values = Vec::new();
     while let Some(identity) = rows.peek().map(|row| row.fingerprint.identity) {
         same_rows.clear();
         same_records.clear();
+        present_values.clear();
         while let Some(row) = rows.pop_if(|row| row.fingerprint.identity == identity)? {
             same_rows.push(row);
         }
@@ -59,6 +61,7 @@ pub(super) fn match_records(
             }
             if let Match::Own(copies) | Match::Shared(copies) = found {
                 summary.duplicates += copies.len() as u64 - 1;
+                present_values.push(row.fingerprint.value);
             }
             let log = &logs[row.topic as usize];
             let without_copy = |other| OrderEntry::unordered(row, explain(row, other, log), other);
@@ -76,10 +79,24 @@ pub(super) fn match_records(
             }
             results.push(entry)
         })?;
+        summary.similar_records += count_similar(&same_records, &present_values);
     }
     drop((rows, records)); // the next step needs their memory
     decide_compaction(doubtful, keys, &mut results)?;
     check_order(results, summary)
+}
+
+/// Counts the records that a second producer might have written for a present row. `unclaimed` are
+/// the records of one identity that are a copy of no row. `present_values` is sorted.
+fn count_similar(unclaimed: &[RecordEntry], present_values: &[u64]) -> u64 {
+    let similar = unclaimed.iter().filter(|record| {
+        record.is_republished == 0
+            && record.key_match != RecordEntry::UNCERTAIN_KEY
+            && present_values
+                .binary_search(&record.fingerprint.value)
+                .is_ok()
+    });
+    similar.count() as u64
 }
 
 /// A row whose absence compaction explains only if its key has another record.
@@ -389,4 +406,26 @@ fn check_order(entries: Sorter<OrderEntry>, summary: &mut Summary) -> Result<()>
         previous = Some(entry);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_similar_record_has_a_present_rows_key_and_value_and_was_not_republished() {
+        let mut record = RecordEntry::zeroed();
+        record.fingerprint.value = 7;
+        assert_eq!(count_similar(&[record, record], &[3, 7, 7]), 2);
+        assert_eq!(count_similar(&[record], &[3]), 0);
+        let republished = RecordEntry {
+            is_republished: 1,
+            ..record
+        };
+        let uncertain = RecordEntry {
+            key_match: RecordEntry::UNCERTAIN_KEY,
+            ..record
+        };
+        assert_eq!(count_similar(&[republished, uncertain], &[7]), 0);
+    }
 }

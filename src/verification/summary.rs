@@ -109,6 +109,9 @@ pub(crate) struct Summary {
     /// The selected outboxes that were not compared, each with the reason.
     pub uncovered: Vec<(String, &'static str)>,
     pub duplicates: u64,
+    /// The number of records that have a present row's key, id and value, but are a copy of no row
+    /// and were not republished.
+    pub similar_records: u64,
     pub tables: Vec<String>,
     pub topics: ReadOffsets,
     /// Whether every record that the topics ever had was read.
@@ -256,6 +259,11 @@ impl fmt::Display for Summary {
             0 => String::new(),
             count => counted_as(count, "discrepancy", "discrepancies") + " and ",
         };
+        let similar = counted(self.similar_records, "similar record");
+        let also_found = match self.similar_records {
+            0 => String::new(),
+            _ => format!(", as well as {similar}"),
+        };
         let without_record = match self.count(|verdict| !verdict.has_record()) {
             count @ 1.. if conclusion == Conclusion::Verified => {
                 format!(
@@ -267,7 +275,7 @@ impl fmt::Display for Summary {
         };
         writeln!(
             f,
-            "{conclusion}: compared {} with {} and found {discrepancies}{}{without_record}",
+            "{conclusion}: compared {} with {} and found {discrepancies}{}{also_found}{without_record}",
             counted(self.count(|_| true), "event"),
             counted(self.topics.len(), "topic"),
             counted(self.duplicates, "duplicate record"),
@@ -283,6 +291,12 @@ impl fmt::Display for Summary {
             if (1..count).contains(&unnamed) {
                 writeln!(f, "  and {unnamed} more; raise --limit to list them")?;
             }
+        }
+        if self.similar_records > 0 {
+            writeln!(
+                f,
+                "{similar}: the key, id and value are those of a present event, but the headers or the partition differ; a second producer, such as the application or a poller, might also be sending the events"
+            )?;
         }
         f.write_str(&self.not_compared())
     }
@@ -317,6 +331,7 @@ impl Serialize for Summary {
             "not_compared": Vec::from_iter(self.uncovered.iter().map(|(name, _)| name)),
             "result": self.conclusion().to_string().to_lowercase(), "compared": self.count(|_| true),
             "verdicts": BTreeMap::from_iter(classes), "reasons": reasons, "duplicates": self.duplicates,
+            "similar_records": self.similar_records,
             "events": Vec::from_iter(events), "tables": self.tables, "topics": self.topics,
             "lsn": self.lsn, "position": self.position,
         })

@@ -15,7 +15,7 @@ use crate::core::schemas::InputKind;
 use crate::error::{ErrorKind, Result};
 use crate::outbox::reading::{READ_TABLE, text};
 use crate::outbox::record_schemas::{KeyTexts, RecordSchemas};
-use crate::outbox::records::{REPUBLISHED_HEADER, headers_of, is_event_header};
+use crate::outbox::records::{REPUBLISHED_HEADER, headers_of, is_event_header, is_trace_header};
 use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::{Selection, selection_error};
 use crate::outbox::topic::header;
@@ -258,7 +258,9 @@ impl Target {
         let is_wanted = (wanted_key.is_none() || wanted_key.as_deref() == key)
             && table.topic.may_route_to(message.topic());
         let plain = |value| lossy(table.plain_header(value));
-        let headers = headers_of(message).filter(|(name, _)| is_event_header(name));
+        let headers = headers_of(message)
+            .filter(is_event_header)
+            .filter(|(name, _)| !is_trace_header(name, std::slice::from_ref(&table.id_header)));
         Ok(is_wanted.then(|| LocatedEvent {
             table: index,
             id: id.map(plain).unwrap_or_default(),

@@ -73,7 +73,16 @@ fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
     messages.sort_by_key(|message| (message.key(), message.offset));
     let ids = Vec::from_iter(messages.iter().map(Message::id));
     messages[1].value = Some(b"{}".to_vec());
-    messages[2].headers.push(("extra".to_owned(), None));
+    let extra = ("extra".to_owned(), Some("1".into()));
+    messages[2].headers.push(extra.clone());
+    // Neither of these headers is compared.
+    messages[4].headers.push(("null".to_owned(), None));
+    messages[4]
+        .headers
+        .push(("traceparent".to_owned(), Some("00-1".into())));
+    let mut from_second_producer = messages[7].clone();
+    from_second_producer.headers.push(extra);
+    messages.push(from_second_producer);
     messages[3].partition = (messages[3].partition + 1) % 6;
     messages.swap(5, 6);
     // A hole and a duplicate must not cancel out.
@@ -100,6 +109,7 @@ fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
     };
     assert_eq!(named(&report), lines(&expected));
     assert_eq!(report["duplicates"], 1);
+    assert_eq!(report["similar_records"], 1);
     assert_eq!(verify(&env, &["--key", "2"], 3)["compared"], 5);
     assert_eq!(verify(&env, &["--id", &ids[4]], 0)["compared"], 1);
     // Values are compared in the column's type, in which these spellings are equal.
@@ -122,6 +132,10 @@ fn each_planted_discrepancy_is_named_and_repair_leaves_nothing_missing() {
     let found = format!("found {} discrepancies and 1 duplicate", expected.len());
     assert!(
         text.starts_with("DISCREPANCIES") && text.contains(&found) && text.contains(&ids[9]),
+        "{text}"
+    );
+    assert!(
+        text.contains("1 similar record") && text.contains("second producer"),
         "{text}"
     );
 
