@@ -13,4 +13,5 @@ mod rules;
 mod servers;
 mod settings;
 mod tables;
+mod trace_context;
 mod transforms;

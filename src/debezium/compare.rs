@@ -1,8 +1,9 @@
 //! Compares Debezium's newest records, byte for byte, with the records that the worker would write
 //! for the same stored rows.
 //!
-//! The records are built and their headers selected as for `verify`. Unlike there, a record is paired with its row by the decoded
-//! id alone, because a different topic, key or id format is what this comparison has to report.
+//! Unlike in `verify`, a record is paired with its row by the decoded id alone, because a different
+//! topic, key or id format is what this comparison has to report. So is a trace header that only
+//! one side has.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -10,50 +11,30 @@ use std::time::Duration;
 
 use rdkafka::message::Message as _;
 use serde_json::Value;
-use tokio::runtime::Handle;
 use tokio_postgres::{Client, Row};
 
 use super::differences::{RecordDifference, connector_table_config};
 use super::plan::AdoptionPlan;
-use crate::config::{Config, KafkaConfig, qualified};
+use crate::config::{Config, KafkaConfig};
+use crate::core::Outbox;
 use crate::core::avro::schema_id;
 use crate::core::convert::{Column, Format};
 use crate::core::event::Time;
-use crate::core::pgoutput::{self, Relation};
 use crate::core::plural::{counted, counted_as};
-use crate::core::router::{ID_HEADER, Record};
-use crate::core::row::EventOrigin;
-use crate::core::schemas::{SchemaName, SchemaVersion};
-use crate::core::{Outbox, RelayError};
+use crate::core::router::ID_HEADER;
 use crate::error::Result;
 use crate::kafka::{self, metadata::find_topic, watchdog::reading};
-use crate::outbox::reading::{self, Scan};
-use crate::outbox::records::{
-    RecordBuilder, RecordHeader, headers_of, is_event_header, unlimited_topic,
-};
+use crate::outbox::records::{headers_of, is_trace_header};
+use crate::outbox::sample::{ComparedRecord, WorkerRecords, event_headers, newest_rows};
 use crate::outbox::schemas::SchemaFetcher;
 use crate::outbox::topic::{ReadStart, read_topic};
 use crate::output::visible;
-use crate::postgres::catalog::columns::read_columns;
 
-/// The number of newest rows per table to compare.
-const ROWS: i64 = 100;
 /// The number of newest records per partition to search for those rows.
 const MESSAGES: i64 = 1000;
 /// The maximum number of differences, and of topic names, to print.
 const SHOWN: usize = 5;
 const METADATA_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A Kafka record as a consumer sees it.
-#[derive(Clone)]
-struct ComparedRecord {
-    topic: String,
-    partition: i32,
-    key: Option<Vec<u8>>,
-    value: Option<Vec<u8>>,
-    headers: Vec<(String, Option<Vec<u8>>)>,
-    timestamp_ms: Option<i64>,
-}
 
 /// An outbox table with its newest rows.
 struct TableSample {
@@ -141,7 +122,6 @@ pub(crate) async fn compare(
     })
 }
 
-/// Reads the newest rows of each table, ordered by the age of the transaction that wrote them.
 async fn read_newest_rows(
     config: &Config,
     client: &mut Client,
@@ -149,18 +129,7 @@ async fn read_newest_rows(
 ) -> Result<Vec<TableSample>> {
     let mut tables = Vec::new();
     for table in &config.tables {
-        let columns = read_columns(client, table).await?;
-        let transaction = reading::snapshot_of(client, std::slice::from_ref(table)).await?;
-        let values = reading::select_list(columns.iter().map(|column| &*column.name));
-        let sql = format!(
-            "SELECT {values} FROM {} r ORDER BY age(r.xmin), r.ctid DESC LIMIT {ROWS}",
-            qualified(table)
-        );
-        let mut scan = Scan::start(&transaction, &sql).await?;
-        let mut rows = Vec::new();
-        while let Some(row) = scan.next().await? {
-            rows.push(row);
-        }
+        let (columns, rows) = newest_rows(client, table, "true").await?;
         let mut theirs = table.outbox.clone();
         (theirs.key_schema, theirs.payload_schema) = (None, None);
         if let Some(connector) = connector_table_config(plan, table) {
@@ -182,15 +151,11 @@ fn compare_with_topics(
     fetcher: SchemaFetcher,
 ) -> Result<RecordComparison> {
     let reader = kafka::consumer(kafka, &[])?;
-    let mut worker = WorkerRecords {
-        count: &|name| {
-            let metadata = reader.fetch_metadata(Some(name), METADATA_TIMEOUT).ok()?;
-            Some(find_topic(&metadata, name).ok()?.partitions().len() as i32)
-        },
-        fetcher,
-        partitions: HashMap::new(),
-        schemas: Vec::new(),
+    let count = |name: &str| {
+        let metadata = reader.fetch_metadata(Some(name), METADATA_TIMEOUT).ok()?;
+        Some(find_topic(&metadata, name).ok()?.partitions().len() as i32)
     };
+    let mut worker = WorkerRecords::new(&count, fetcher);
     let mut compared = RecordComparison::default();
     let mut expected = Vec::new();
     for TableSample {
@@ -243,7 +208,10 @@ fn compare_with_topics(
         };
         compared.records += 1;
         let what = match ours {
-            Ok(ours) => {
+            Ok(mut ours) => {
+                let id_headers = std::slice::from_ref(&outbox.id_header);
+                mask_trace_context(theirs, id_headers);
+                mask_trace_context(&mut ours, id_headers);
                 if matches!(outbox.payload_form, Format::Expanded { .. })
                     && is_reordered(theirs.value.as_deref(), ours.value.as_deref())
                 {
@@ -264,82 +232,14 @@ fn compare_with_topics(
     Ok(compared)
 }
 
-/// Builds the records that the worker would write, and requests each topic and Avro schema once.
-struct WorkerRecords<'a> {
-    /// Returns the partition count of a topic that exists.
-    count: &'a dyn Fn(&str) -> Option<i32>,
-    fetcher: SchemaFetcher,
-    /// The partition count of each topic, or 0 if it does not exist.
-    partitions: HashMap<String, i32>,
-    schemas: Vec<(SchemaName, Result<SchemaVersion, String>)>,
-}
-
-impl WorkerRecords<'_> {
-    /// Returns the record of a row, or the reason why the worker cannot write it. Blocks.
-    fn build(
-        &mut self,
-        outbox: &Outbox,
-        columns: &[Column],
-        values: &[Option<&[u8]>],
-    ) -> Result<ComparedRecord, String> {
-        let column = |column: &Column| pgoutput::Column {
-            name: column.name.clone(),
-            type_oid: column.type_oid,
-        };
-        let relation = Relation {
-            oid: 1, // the builder knows only this table
-            schema: outbox.schema.clone(),
-            name: outbox.table.clone(),
-            columns: columns.iter().map(column).collect(),
-        };
-        let mut builder = RecordBuilder::for_table(outbox.clone(), columns.to_vec(), relation)
-            .map_err(|e| e.to_string())?;
-        let topic = |name: String| match *self
-            .partitions
-            .entry(name.clone())
-            .or_insert_with(|| (self.count)(&name).unwrap_or(0))
-        {
-            0 => Err(format!("topic {name} does not exist")),
-            partitions => Ok(unlimited_topic(name, partitions)),
-        };
-        let schema = async |name| {
-            if let Some((_, known)) = self.schemas.iter().find(|(known, _)| *known == name) {
-                return known.clone();
-            }
-            let fetched = self.fetcher.fetch(&name).await;
-            let fetched = fetched.map_err(|e| {
-                format!(
-                    "outbox-tailer would wait for its schema: {}",
-                    e.into_error().line()
-                )
-            });
-            self.schemas.push((name, fetched.clone()));
-            fetched
-        };
-        let copy = |record: Record<'_>| ComparedRecord {
-            topic: record.topic.into(),
-            partition: record.partition,
-            key: record.has_key.then(|| record.key.to_vec()),
-            value: record.value.map(Vec::from),
-            headers: event_headers(record.headers.iter().copied()),
-            timestamp_ms: record
-                .timestamp_ms
-                .filter(|_| matches!(outbox.timestamp, Time::Column(..))),
-        };
-        let record = builder.with_record(values, EventOrigin::stored(1, 0), topic, schema, copy);
-        Handle::current()
-            .block_on(record)?
-            .map_err(|event| RelayError::Poison(event).to_string())
-    }
-}
-
-fn event_headers<'a>(
-    headers: impl Iterator<Item = RecordHeader<'a>>,
-) -> Vec<(String, Option<Vec<u8>>)> {
-    headers
-        .filter(|(name, _)| is_event_header(name))
-        .map(|(name, value)| (name.into(), value.map(Vec::from)))
-        .collect()
+/// Removes what differs even between two equivalent records of a traced event: the values of the
+/// trace headers, and their places among the others.
+fn mask_trace_context(record: &mut ComparedRecord, id_headers: &[String]) {
+    let traced = record
+        .headers
+        .extract_if(.., |(name, _)| is_trace_header(name, id_headers));
+    let masked = BTreeSet::from_iter(traced.map(|(name, _)| (name, None)));
+    record.headers.extend(masked);
 }
 
 /// Decodes an id header to the text that PostgreSQL prints, whichever converter wrote it.
@@ -565,5 +465,29 @@ mod tests {
             nowhere,
             "compared no records: no topic exists for the newest 3 outbox rows"
         );
+    }
+
+    #[test]
+    fn only_the_presence_of_a_trace_header_is_compared() {
+        let record = |headers: [(&str, Option<&str>); 2]| {
+            let headers = headers
+                .into_iter()
+                .map(|(name, value)| (name, value.map(str::as_bytes)));
+            let mut record = message("k", "v");
+            record.headers = event_headers(headers);
+            mask_trace_context(&mut record, &["id".to_owned()]);
+            record
+        };
+        let id = ("id", Some("1"));
+        let theirs = record([("traceparent", Some("rewritten")), id]);
+        let traced = record([id, ("traceparent", Some("stored"))]);
+        let untraced = record([id, ("traceparent", None)]);
+        assert_eq!(difference(&theirs, &traced), None);
+        assert_eq!(difference(&message("k", "v"), &untraced), None);
+        assert_eq!(
+            difference(&theirs, &untraced).unwrap(),
+            "Debezium wrote the headers id, traceparent, but outbox-tailer would write id"
+        );
+        assert!(difference(&untraced, &traced).is_some());
     }
 }

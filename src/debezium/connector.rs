@@ -8,7 +8,7 @@ use super::file::{self, ConnectorFile};
 use super::plan::{AdoptionPlan, OutboxSection, RouterPlan};
 use super::settings::{ConnectSettings, SettingTracker};
 use super::tables::{self, CapturableTable, ConnectorTables, INCLUDE_LIST, UNRESOLVED_TABLES};
-use super::{converters, logical_messages, rules, servers, transforms};
+use super::{converters, logical_messages, rules, servers, trace_context, transforms};
 use crate::config::{FormatName, PostgresConfig};
 use crate::error::Result;
 
@@ -102,7 +102,13 @@ fn plan(
     let (assignments, unrouted) = transforms::assign_tables(settings, tables, messages.is_some())?;
     let mut plans = Vec::new();
     for (own, tables) in assignments {
-        plans.push(translate_router(connector, own, tables, None)?);
+        plans.push(translate_router(
+            connector,
+            own,
+            tables,
+            existing.unwrap_or_default(),
+            None,
+        )?);
     }
     if let Some((decoder, router)) = messages {
         let mut own = transforms::settings_for_router(settings, router);
@@ -115,6 +121,7 @@ fn plan(
             connector,
             own,
             ConnectorTables::default(),
+            &[],
             Some(decoder),
         )?);
     }
@@ -169,6 +176,7 @@ fn translate_router(
     connector: &ConnectorFile,
     settings: ConnectSettings,
     tables: ConnectorTables,
+    existing: &[CapturableTable],
     decoder: Option<&str>,
 ) -> Result<AdoptionPlan, String> {
     let ConnectorFile {
@@ -245,6 +253,7 @@ fn translate_router(
     );
     transforms::read(&mut router, &chain, &sources);
     router.check_topic();
+    trace_context::read(&mut router, connector, &tables.names, existing);
 
     rules::column_lists(tracker, &tables.names, &mut outbox);
     outbox.keep_routing_value_for_schema();
@@ -651,5 +660,43 @@ mod tests {
             "{}",
             plan.file
         );
+    }
+
+    #[test]
+    fn the_trace_context_is_forwarded_if_its_column_exists_and_debezium_traces() {
+        const COLUMN: &str = "tracingspancontext";
+        const INTERCEPTOR: &str = "a.Other, io.debezium.tracing.DebeziumTracingProducerInterceptor";
+        let named = "transforms.outbox.tracing.span.context.field=span";
+        let operation = "transforms.outbox.tracing.operation.name=read";
+        let overridden = &*format!("producer.override.interceptor.classes={INTERCEPTOR}");
+        let excluded = "column.exclude.list=public.outbox.tracing.*";
+        for (more, interceptors, column, is_forwarded, is_noted) in [
+            (named, "", "span", true, false),
+            (operation, "", COLUMN, true, false),
+            (overridden, "", COLUMN, true, false),
+            ("", INTERCEPTOR, COLUMN, true, false),
+            ("", "a.Other", COLUMN, false, true),
+            (named, "", COLUMN, false, true),
+            (excluded, INTERCEPTOR, COLUMN, false, true),
+            ("", "", "span", false, false),
+        ] {
+            let mut connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
+            connector
+                .worker
+                .set("producer.interceptor.classes", interceptors);
+            let existing = [CapturableTable {
+                schema: "public".into(),
+                name: "public.outbox".into(),
+                root: "public.outbox".into(),
+                columns: vec![column.into()],
+            }];
+            let tables = ConnectorTables::new(vec!["public.outbox".into()]);
+            let plan = plan(&connector, tables, Some(&existing[..])).unwrap();
+            let report = plan.lines.join("\n");
+            let headers = format!("headers = [{{ column = {column:?}, span_context = true }}]");
+            assert_eq!(plan.file.contains(&headers), is_forwarded, "{report}");
+            assert_eq!(report.contains("receive traceparent"), is_noted, "{report}");
+            assert!(plan.differences.is_empty(), "{report}");
+        }
     }
 }

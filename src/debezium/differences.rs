@@ -192,6 +192,7 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         payload_record: _,
         embedded_json: _,
         envelope_schema: _,
+        omits_null_headers: _,
         leaves_out_missing: _,
         on_poison: _,
         members: _,
@@ -206,8 +207,15 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         }
         _ => ours == theirs,
     };
-    let same_headers =
-        headers.len() == theirs.headers.len() && headers.iter().zip(&theirs.headers).all(header);
+    // The connector's files need not show that Debezium traces. So the record comparison decides
+    // on a trace context that only the worker's configuration forwards.
+    let is_context = |header: &&Header| matches!(header, Header::SpanContext(_));
+    let (our_context, our_others): (Vec<_>, Vec<_>) = headers.iter().partition(is_context);
+    let (their_context, their_others): (Vec<_>, Vec<_>) =
+        theirs.headers.iter().partition(is_context);
+    let same_headers = (their_context.is_empty() || our_context == their_context)
+        && our_others.len() == their_others.len()
+        && our_others.into_iter().zip(their_others).all(header);
     // The text formats differ only for some column types, which `in_database` checks.
     let is_text =
         |format: Format| matches!(format, Format::Text | Format::Connect(_) | Format::Java(_));
@@ -560,5 +568,20 @@ impl ConnectorDatabase {
             }
         }
         Ok(noticed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_configuration_may_add_the_trace_context_but_not_drop_it() {
+        let [traced, plain] = ["{ column = 'c', span_context = true }", ""].map(|header| {
+            load(&format!("[[outbox]]\ntable = 'o'\nheaders = [{header}]")).remove(0)
+        });
+        assert!(compare_keys(&traced, &traced).contains(&("headers", true)));
+        assert!(compare_keys(&traced, &plain).contains(&("headers", true)));
+        assert!(compare_keys(&plain, &traced).contains(&("headers", false)));
     }
 }

@@ -103,6 +103,8 @@ pub(super) struct OutboxSection {
     /// The prefix that precedes the table name in the name of the envelope's schema.
     pub prefix: String,
     pub headers: Vec<Field>,
+    /// The column whose trace context is forwarded after the other headers.
+    pub span_context: Option<String>,
     pub header_format: FormatName,
     pub time_precision: Option<String>,
     pub decimals: Option<String>,
@@ -133,6 +135,14 @@ impl Field {
     }
 }
 
+/// Returns the entry of `headers` that forwards the trace context in a column.
+pub(super) fn span_context_header(column: &str) -> String {
+    format!(
+        "{{ column = {}, span_context = true }}",
+        toml_string(column)
+    )
+}
+
 impl OutboxSection {
     pub(super) fn has_envelope_schema(&self) -> bool {
         !self.envelope.is_empty() && self.payload_format.has_json_schema()
@@ -161,12 +171,10 @@ impl OutboxSection {
         let text = |text: &str| Some(toml_string(text));
         let optional = |text: &Option<String>| text.as_deref().map(toml_string);
         let format = |format| (format != FormatName::Text).then(|| format!("\"{format}\""));
-        let fields = |all: &[Field]| {
-            Some(format!(
-                "[{}]",
-                Vec::from_iter(all.iter().map(Field::to_toml)).join(", ")
-            ))
-        };
+        let list = |entries: &[String]| Some(format!("[{}]", entries.join(", ")));
+        let envelope = Vec::from_iter(self.envelope.iter().map(Field::to_toml));
+        let mut headers = Vec::from_iter(self.headers.iter().map(Field::to_toml));
+        headers.extend(self.span_context.as_deref().map(span_context_header));
         let (regex, replacement) = self.rewrite.clone().unzip();
         // All text formats print an id identically, so the format matters only for other headers.
         let converts_headers =
@@ -193,11 +201,8 @@ impl OutboxSection {
                 "empty_payload",
                 text("tombstone").filter(|_| self.tombstones),
             ),
-            (
-                "envelope",
-                fields(&self.envelope).filter(|_| !self.envelope.is_empty()),
-            ),
-            ("headers", fields(&self.headers)),
+            ("envelope", list(&envelope).filter(|_| !envelope.is_empty())),
+            ("headers", list(&headers)),
             (
                 "header_format",
                 format(self.header_format).filter(|_| converts_headers),

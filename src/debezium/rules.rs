@@ -6,7 +6,7 @@
 
 use super::plan::{OutboxSection, TypeSetting};
 use super::settings::Outcome::{self, Differs, Note};
-use super::settings::{SettingTracker, whole_name};
+use super::settings::{ConnectSettings, SettingTracker, whole_name};
 use crate::config::{FormatName, is_listed};
 use crate::output::visible;
 
@@ -212,11 +212,6 @@ pub(super) fn report_remaining(
                 Differs,
                 "outbox-tailer does not adjust field or schema names",
             )
-        } else if own.starts_with("tracing.") {
-            (
-                Note,
-                r#"Debezium writes trace headers only if OpenTelemetry is installed; if your consumers receive traceparent, add { column = "tracingspancontext", span_context = true } to outbox.headers"#,
-            )
         } else if is_listed(not_needed, own)
             || is_listed(NAMING, own)
             || (adds_types && !has_schemas)
@@ -327,6 +322,32 @@ pub(super) fn type_settings(
     found
 }
 
+/// The lists of columns, each with whether Debezium captures the columns that it matches.
+const COLUMN_LISTS: [(&str, bool); 2] = [
+    ("column.include.list", true),
+    ("column.exclude.list", false),
+];
+
+/// Returns whether the setting `name` matches a column of one of the tables. Debezium matches whole
+/// names, ignoring case (`Strings.setOfRegex`).
+fn lists_column(settings: &ConnectSettings, name: &str, tables: &[String], column: &str) -> bool {
+    settings.list(name).iter().any(|pattern| {
+        // Assume that a pattern matches if the regex crate cannot parse it.
+        whole_name(&format!("(?i){pattern}")).is_none_or(|whole| {
+            tables
+                .iter()
+                .any(|table| whole.is_match(&format!("{table}.{column}")))
+        })
+    })
+}
+
+/// Returns whether the lists of columns let a column of the tables reach the event router.
+pub(super) fn captures_column(settings: &ConnectSettings, tables: &[String], column: &str) -> bool {
+    COLUMN_LISTS.iter().all(|&(name, shows)| {
+        !settings.contains_key(name) || lists_column(settings, name, tables, column) == shows
+    })
+}
+
 /// Translates the lists of columns, and reports masking and truncation settings, such as
 /// `column.mask.with.12.chars`.
 pub(super) fn column_lists(
@@ -334,22 +355,9 @@ pub(super) fn column_lists(
     tables: &[String],
     outbox: &mut OutboxSection,
 ) {
-    // Debezium matches whole names, ignoring case (`Strings.setOfRegex`).
     let settings = tracker.clone();
-    let matches = |name: &str, column: &str| {
-        settings.list(name).iter().any(|pattern| {
-            // Assume that a pattern matches if the regex crate cannot parse it.
-            whole_name(&format!("(?i){pattern}")).is_none_or(|whole| {
-                tables
-                    .iter()
-                    .any(|table| whole.is_match(&format!("{table}.{column}")))
-            })
-        })
-    };
-    for (name, shows) in [
-        ("column.include.list", true),
-        ("column.exclude.list", false),
-    ] {
+    let matches = |name: &str, column: &str| lists_column(&settings, name, tables, column);
+    for (name, shows) in COLUMN_LISTS {
         let hides = |column: &str| settings.contains_key(name) && matches(name, column) != shows;
         if !outbox.published_columns().any(hides) {
             tracker.note_if_set(

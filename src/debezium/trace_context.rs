@@ -1,0 +1,73 @@
+//! Decides whether the generated configuration forwards the trace context.
+//!
+//! The event router traces whenever OpenTelemetry is on the class path, which no file shows. A
+//! `tracing.*` setting or Debezium's tracing interceptor is taken as evidence of that.
+
+use super::event_router::EventRouter;
+use super::file::ConnectorFile;
+use super::plan::span_context_header;
+use super::rules::captures_column;
+use super::settings::ConnectSettings;
+use super::tables::CapturableTable;
+use crate::output::visible;
+
+const DEFAULT_COLUMN: &str = "tracingspancontext";
+const INTERCEPTOR: &str = "io.debezium.tracing.DebeziumTracingProducerInterceptor";
+
+/// Translates the `tracing.*` settings of a router that receives `tables`. `existing` is empty if
+/// the database could not be queried.
+pub(super) fn read(
+    router: &mut EventRouter<'_>,
+    connector: &ConnectorFile,
+    tables: &[String],
+    existing: &[CapturableTable],
+) {
+    let (tracker, prefix) = (&mut *router.tracker, router.prefix);
+    let column_setting = format!("{prefix}tracing.span.context.field");
+    let column = tracker
+        .value(&column_setting)
+        .unwrap_or(DEFAULT_COLUMN)
+        .to_owned();
+    let mut settings = tracker.names("*");
+    settings.retain(|name| {
+        name.strip_prefix(prefix)
+            .unwrap_or(name)
+            .starts_with("tracing.")
+    });
+    let is_traced = !settings.is_empty()
+        || has_interceptor(&connector.settings)
+        || has_interceptor(&connector.worker);
+    let has_column = |name: &String| {
+        existing.iter().any(|table| {
+            [&table.name, &table.root].contains(&name) && table.columns.contains(&column)
+        })
+    };
+    let is_captured =
+        tables.iter().any(has_column) && captures_column(&connector.settings, tables, &column);
+
+    let header = span_context_header(&column);
+    let header = visible(&header);
+    if is_traced && is_captured && tables.iter().all(has_column) {
+        tracker.note(
+            &column_setting,
+            format!(
+                "becomes {header} in outbox.headers, which forwards the trace context unchanged"
+            ),
+        );
+        router.outbox.span_context = Some(column);
+    } else if is_traced || is_captured {
+        tracker.note(&column_setting, format!("Debezium writes trace headers only if OpenTelemetry is installed; if your consumers receive traceparent, add {header} to outbox.headers"));
+    }
+    for name in settings {
+        tracker.note_if_set(&name, "not needed: outbox-tailer exports its own span for each traced event if you set observe.traces");
+    }
+}
+
+fn has_interceptor(settings: &ConnectSettings) -> bool {
+    [
+        "producer.interceptor.classes",
+        "producer.override.interceptor.classes",
+    ]
+    .iter()
+    .any(|name| settings.list(name).contains(&INTERCEPTOR))
+}
