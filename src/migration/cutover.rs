@@ -14,6 +14,8 @@
 mod after_id;
 mod drain;
 mod flag_values;
+mod moved_keys;
+mod old_rows;
 mod permanent;
 mod preflight;
 mod rerun;
@@ -32,6 +34,7 @@ use crate::config::{Config, TableConfig};
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::kafka;
 use crate::output::with_notes_last;
 use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{delayed, descriptor::check_table_kinds};
@@ -175,7 +178,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             "warning: --no-flag has no effect, because the cutover trigger keeps the flag that it was created with",
         );
     }
-    let keys_move = preflight::keys_move(ctx).await?;
+    kafka::preflight(&config.kafka, config.topics()).await?;
     let to_drain = |table: &TableConfig| {
         let polled = tables
             .iter()
@@ -222,6 +225,14 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if needs_trigger {
         trial::rehearse(ctx, tables).await?;
     }
+    // Once the trigger exists, the newest rows are no longer the pollers'.
+    let delivered = Vec::from_iter(
+        tables
+            .iter()
+            .filter(|_| needs_slot)
+            .map(|table| (&table.config, format!("NOT ({})", table.is_pending()))),
+    );
+    let keys_move = Box::pin(moved_keys::warn(ctx, &delivered)).await?;
 
     // From here on, a dry run prints what a real run changes.
     if needs_slot {
@@ -232,6 +243,11 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             set_timestamps(ctx, tables).await?;
         }
         init::set_up(ctx, setup).await?;
+        note(preflight::SECOND_PRODUCER);
+        note(preflight::DELETING_POLLERS);
+        for table in tables {
+            old_rows::warn(ctx, table, args.drain).await?;
+        }
     }
     if needs_trigger && !ctx.dry_run {
         install_trigger(ctx, tables, column, keys_move).await?;

@@ -119,7 +119,7 @@ pub(crate) async fn handback(config: &Config, args: &HandbackArgs) -> Result<()>
         &CutoverTable::all(ctx.client(), &config.tables, &now, column.name(), None).await?;
     if ownership.phase == Streaming && audit::last_cutover(client, slot).await?.keys_move {
         note(
-            "warning: keys will move back to other partitions, because at the cutover the pollers used a different partitioner than the worker; start the pollers only after this command has finished and consumers have caught up, or switch them to the worker's partitioner (for murmur2 in librdkafka: partitioner=murmur2_random)",
+            "warning: keys will move back to other partitions, because at the cutover the pollers used other keys or another partitioner than the worker; start the pollers only after this command has finished and consumers have caught up, or switch them to the worker's partitioner (for murmur2 in librdkafka: partitioner=murmur2_random)",
         );
     }
     for table in tables.iter().filter(|table| table.config.delayed.is_some()) {

@@ -7,9 +7,10 @@ use std::time::SystemTime;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 
-use super::preflight;
+use super::{moved_keys, preflight};
 use crate::config::{TableConfig, qualified};
 use crate::core::member::MemberType;
+use crate::core::outbox::ColumnName;
 use crate::core::plural::counted;
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
@@ -107,6 +108,13 @@ pub(super) async fn cutover(
     if begun.is_none() {
         validate(ctx, setup).await?;
         preflight::stored_events(ctx, table, &backlog).await?;
+        // The sample cannot select rows by a member.
+        let delivered = match table.member(&ColumnName::new(column)) {
+            Some(_) => "true".to_owned(),
+            None => format!("NOT ({backlog})"),
+        };
+        Box::pin(moved_keys::warn(ctx, &[(table, delivered)])).await?;
+        note(preflight::SECOND_PRODUCER);
     }
     let left = counted(left, "event");
     if ctx.dry_run {

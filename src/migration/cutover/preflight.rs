@@ -1,33 +1,29 @@
 //! Checks for the later steps of a cutover. They run before its first change, and in a dry run too.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant, SystemTime};
+use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use super::drain::begin;
-use crate::check::brokers::KeySample;
-use crate::config::{TableConfig, WitnessConfig, qualified};
+use crate::config::{TableConfig, WitnessConfig};
 use crate::core::quote;
-use crate::core::{Step, plural::counted, router::Partitioner, row::EventOrigin};
+use crate::core::{Step, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
-use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::outbox::{
     reading::READ_TABLE, records::RecordBuilder, rows::StoredTable, topics::topics_of_matching_rows,
 };
-use crate::output::note;
+use crate::postgres::catalog::descriptor::table_parameters;
 use crate::postgres::catalog::tables::{tables, topic};
-use crate::postgres::catalog::{descriptor::table_parameters, members::MemberSql};
 use crate::postgres::{
     CouldNot, Query, encoding::Utf8Converter, errors::privilege_steps, query::Params,
     time::postgres_micros,
 };
 use crate::state::context::Context;
 
-/// The number of recent messages whose keys are sampled from each partition.
-const SAMPLE: i64 = 100;
-/// The time limit for sampling, because routing by a column can produce very many topics.
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
+// The conditions of a cutover that the command cannot check.
+pub(super) const SECOND_PRODUCER: &str = "the application must not also send events itself after the commit, as some outbox libraries do, or they are published twice";
+pub(super) const DELETING_POLLERS: &str = "pollers that delete rows must read only pending ones, or they also publish and delete the worker's events";
 
 /// `$1` and `$2`: schemas and names of the outbox tables, `$3`: the publication, `$4`: whether triggers are changed.
 const MISSING_PRIVILEGES: &str = "
@@ -171,71 +167,4 @@ pub(super) async fn stored_events(
         }
     }
     transaction.rollback().await.could_not(READ_TABLE)
-}
-
-/// Warns about topics in which the worker's partitioner would send keys to another partition than
-/// the pollers did, and returns whether there are any.
-///
-/// It samples the configured topics and those that existing rows are routed to; an unreadable topic
-/// only causes a note. Fails if a configured topic is missing or Kafka is unreachable, because the
-/// worker could not publish either.
-pub(super) async fn keys_move(ctx: &Context<'_>) -> Result<bool> {
-    let (client, config) = (ctx.client(), ctx.config);
-    kafka::preflight(&config.kafka, config.topics()).await?;
-    let mut topics = BTreeSet::from_iter(config.topics());
-    for table in &config.tables {
-        let from = MemberSql::read(client, table)
-            .await?
-            .relation(&qualified(table), None);
-        topics.extend(topics_of_matching_rows(client, config, &table.topic, &from, "true").await?);
-    }
-    // Skip topics whose events specify their partition explicitly.
-    for table in &config.tables {
-        topics.retain(|topic| table.partition.is_none() || !table.topic.may_route_to(topic));
-    }
-    let partitioner = config.kafka.partitioner;
-    TopicReader::run(&config.kafka, move |reader| {
-        Ok(sample_keys(reader, partitioner, &topics))
-    })
-    .await
-}
-
-fn sample_keys(reader: &TopicReader, partitioner: Partitioner, topics: &BTreeSet<String>) -> bool {
-    let disagreement = |topic: &String| -> Result<_> {
-        let Some(partitions) = reader.partitions(topic)? else {
-            note(&format!(
-                "topic {topic} does not exist, although rows in the outbox are routed to it"
-            ));
-            return Ok(None);
-        };
-        let mut sample = KeySample::new(partitions, vec![partitioner]);
-        let starts = [(topic.clone(), ReadStart::Last(SAMPLE))].into();
-        reader.read(&starts, |record| sample.add(record), |_, e| Err(e))?;
-        Ok(sample.disagreement())
-    };
-    let began = Instant::now();
-    let mut keys_move = false;
-    for (done, topic) in topics.iter().enumerate() {
-        if began.elapsed() > SAMPLE_TIMEOUT {
-            note(&format!(
-                "checked {done} of {} for keys that would move to another partition before the time limit was reached",
-                counted(topics.len(), "topic")
-            ));
-            break;
-        }
-        match disagreement(topic) {
-            Ok(None) => {}
-            Ok(Some((found, fix))) => {
-                keys_move = true;
-                note(&format!(
-                    "warning: keys will move to other partitions: in topic {topic}, {found}, so an unconsumed event in the old partition might be consumed after a newer one (a running worker starts publishing automatically); {fix}"
-                ));
-            }
-            Err(e) => note(&format!(
-                "could not check whether keys will move to other partitions: {}",
-                e.line()
-            )),
-        }
-    }
-    keys_move
 }

@@ -1559,8 +1559,29 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         "DELETE FROM outbox_event; ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_check",
     );
     misplace_keys(&env);
+    // No record has the key of the delivered row.
+    env.sql(
+        "ALTER TABLE outbox_event ADD created_at timestamptz;
+         INSERT INTO sales_order VALUES (987654);
+         INSERT INTO outbox_event (order_id, revision, event_type, payload, created_at, published_at)
+         VALUES (987654, 1, 'x', '{}', now() - interval '3 days', now()),
+                (1, 1, 'x', '{}', now() - interval '2 days', NULL), (1, 2, 'x', '{}', now(), NULL)",
+    );
     let plan = env.run_ok(&["cutover", "--dry-run"]);
-    assert!(plan.stderr.contains("keys will move"), "{}", plan.stderr);
+    for expected in [
+        "keys will move",
+        "no recent message has a key that the worker would write",
+        "1 pending event older than",
+        "must not also send events itself",
+        "pollers that delete rows",
+    ] {
+        assert!(
+            plan.stderr.contains(expected),
+            "{expected}: {}",
+            plan.stderr
+        );
+    }
+    env.sql("DELETE FROM outbox_event");
     env.run(&["init"]);
     env.assert_usage_error(&["cutover"], &["was created by init"]);
     env.assert_usage_error(&["handback"], &["was never taken over"]);
