@@ -518,7 +518,7 @@ fn an_event_that_pollers_abandon_during_the_cutover_is_reported() {
         .lines()
         .map_while(Result::ok);
     let line = reported
-        .take(6)
+        .take(9)
         .find(|line| line.starts_with("events are stuck with NULL"))
         .unwrap();
     let rows = line.split('`').nth(1).unwrap();
