@@ -11,6 +11,7 @@ pub(crate) mod record_schemas;
 pub(crate) mod records;
 pub(crate) mod reused_ids;
 pub(crate) mod rows;
+pub(crate) mod sample;
 pub(crate) mod schemas;
 pub(crate) mod selection;
 pub(crate) mod slot_changes;

@@ -72,6 +72,7 @@ fn identity_only(full: &Outbox) -> Outbox {
         embedded_json: _,
         envelope_schema: _,
         headers: _,
+        omits_null_headers: _,
         leaves_out_missing: _,
         timestamp: _,
         on_poison: _,

@@ -161,9 +161,16 @@ impl<'a> RecordIdentity<'a> {
     }
 }
 
-/// Returns whether a header is part of the event. The others say who published the record, and are not compared.
-pub(crate) fn is_event_header(name: &str) -> bool {
-    name != REPUBLISHED_HEADER && !name.starts_with(DEBEZIUM_CONTEXT)
+/// Returns whether a header is part of the event. The others are not compared: they say who
+/// published the record, or are null, which counts as absent.
+pub(crate) fn is_event_header(&(name, value): &RecordHeader<'_>) -> bool {
+    value.is_some() && name != REPUBLISHED_HEADER && !name.starts_with(DEBEZIUM_CONTEXT)
+}
+
+/// Returns whether a header holds the W3C trace context, which a tracing Debezium rewrites in each
+/// record. A header that carries the event id does not count.
+pub(crate) fn is_trace_header(name: &str, id_headers: &[String]) -> bool {
+    matches!(name, "traceparent" | "tracestate") && !id_headers.iter().any(|id| id == name)
 }
 
 /// Returns the headers of a record that was read from Kafka.
