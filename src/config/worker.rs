@@ -155,6 +155,8 @@ pub struct ObserveConfig {
     pub listen: Option<String>,
     /// Whether to serve more than metrics and probes, which can show the ids and keys of events.
     pub status_page: bool,
+    /// Whether to export a span for each event that has a sampled `traceparent` header.
+    pub traces: bool,
     /// The amount of WAL that the slot is allowed to retain, for monitoring when the server sets no
     /// limit.
     pub wal_budget_bytes: Option<u64>,

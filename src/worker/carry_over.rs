@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use opentelemetry_sdk::trace::SdkTracer;
 use parking_lot::Mutex;
 
 use super::observe::status::SharedStatus;
@@ -49,10 +50,12 @@ pub(super) struct CarryOver {
     pub id_search: Option<AbortOnDrop<()>>,
     /// The schemas that this process has fetched.
     pub schemas: Arc<Mutex<SchemaCache>>,
+    /// `None` unless spans are exported.
+    pub tracer: Option<SdkTracer>,
 }
 
 impl CarryOver {
-    pub(super) fn new(config: &Config, status: SharedStatus) -> Self {
+    pub(super) fn new(config: &Config, status: SharedStatus, tracer: Option<SdkTracer>) -> Self {
         CarryOver {
             status,
             startup: Startup::new(&config.postgres.slot, config.witness != WitnessConfig::None)
@@ -71,6 +74,7 @@ impl CarryOver {
             ids_checked: None,
             id_search: None,
             schemas: Arc::default(),
+            tracer,
         }
     }
 

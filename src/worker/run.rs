@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use opentelemetry_sdk::trace::SdkTracer;
 use tokio::sync::watch;
 use tokio_postgres::error::SqlState;
 
@@ -24,6 +25,7 @@ use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::prune::background::keep_pruning;
 use crate::signals;
+use crate::traces::export::Traces;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const CERTIFICATE_RENEWED: &str = "reconnecting with the renewed Kafka client certificate";
@@ -38,14 +40,28 @@ pub(crate) async fn run(config: &Config, stop: watch::Receiver<bool>) -> Result<
 }
 
 /// Works like [`run`], but does not log the settings or warn of those that are unfit for production.
-pub(crate) async fn run_unannounced(
-    config: &Config,
-    mut stop: watch::Receiver<bool>,
-) -> Result<()> {
+pub(crate) async fn run_unannounced(config: &Config, stop: watch::Receiver<bool>) -> Result<()> {
     postgres::login::limit_retries();
     let status = SharedStatus::new(config);
     observe::start(config, &status)?;
     verifier::start(config, &status)?;
+    let span_stats = status.lock().spans.clone();
+    let traces = Traces::start(config, span_stats);
+    let tracer = traces.as_ref().map(Traces::tracer);
+    let result = Box::pin(run_sessions(config, status, tracer, stop)).await;
+    // The slot is free by now, so the collector cannot delay a takeover.
+    if let Some(traces) = traces {
+        traces.finish().await;
+    }
+    result
+}
+
+async fn run_sessions(
+    config: &Config,
+    status: SharedStatus,
+    tracer: Option<SdkTracer>,
+    mut stop: watch::Receiver<bool>,
+) -> Result<()> {
     let _heartbeat = spawn(heartbeat(status.clone()));
     let _pruning = config.prune.retention.map(|retention| {
         let status = status.clone();
@@ -53,7 +69,7 @@ pub(crate) async fn run_unannounced(
             latest_session(&status)
         }))
     });
-    let mut carry = CarryOver::new(config, status.clone());
+    let mut carry = CarryOver::new(config, status.clone(), tracer);
     // Once startup has succeeded, configuration errors are retried, because no operator is likely
     // to be watching.
     let mut has_started = false;

@@ -12,13 +12,14 @@
 //!
 //! `streaming` reads the stream, `publish` passes its events to the producer, and `transactions`
 //! commits them with `delivery = "exactly_once"`. `outcome` records why the session ends. `counters`,
-//! `health` and `blocked` only observe.
+//! `spans`, `health` and `blocked` only observe.
 
 mod blocked;
 pub(super) mod counters;
 pub(super) mod health;
 pub(super) mod outcome;
 pub(super) mod publish;
+mod spans;
 pub(super) mod streaming;
 pub(super) mod transactions;
 

@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use parking_lot::Mutex;
 
 use super::blocked::{Unacknowledged, id_of};
+use super::spans::Spans;
 use crate::config::Config;
 use crate::core::driver::{IgnoreReason, Report};
 use crate::core::hazards::Hazard;
@@ -47,6 +48,7 @@ pub(crate) struct Counters {
     shown: usize,
     logged_left_to_pollers: u64,
     non_transactional_log: Throttle,
+    spans: Option<Spans>,
 }
 
 impl Counters {
@@ -71,6 +73,7 @@ impl Counters {
             entries: totals.entries,
             entry_by_index,
             entry_by_name,
+            spans: carry.tracer.clone().map(Spans::new),
             ..Self::default()
         }
     }
@@ -105,8 +108,16 @@ impl Counters {
 
     /// Notes a record that is about to be sent. Returns its id and key if the status page will show it.
     #[inline]
-    pub(super) fn sending(&mut self, seq: Seq, record: &Record<'_>) -> Option<(String, Vec<u8>)> {
+    pub(super) fn sending(
+        &mut self,
+        seq: Seq,
+        record: &Record<'_>,
+        is_dead_letter: bool,
+    ) -> Option<(String, Vec<u8>)> {
         self.unacknowledged.push(seq, record);
+        if let Some(spans) = &mut self.spans {
+            spans.sending(record, is_dead_letter);
+        }
         (self.shown < LAST_EVENTS).then(|| {
             (
                 String::from_utf8_lossy(id_of(record)).into(),
@@ -126,6 +137,9 @@ impl Counters {
         let Some(event) = state.progress().in_flight(seq) else {
             return;
         };
+        if let Some(spans) = &mut self.spans {
+            spans.sent(event, || state.relay.driver.router.table_name(event.table));
+        }
         let entry = &mut self.entries[self.entry_by_index[usize::from(event.table)]];
         entry.published += 1;
         self.last_sent = Some(event.place);
@@ -161,12 +175,16 @@ impl Counters {
     }
 
     pub(super) fn acknowledged(&mut self, events: impl Iterator<Item = InFlight>) {
-        let clock = postgres_micros(SystemTime::now());
+        let now = SystemTime::now();
+        let clock = postgres_micros(now);
         for event in events {
             self.counts.acknowledged += 1;
             self.entries[self.entry_by_index[usize::from(event.table)]].acknowledged += 1;
             self.counts.latency.record(clock - event.commit_time_micros);
             self.committed = Some(event.place);
+            if let Some(spans) = &mut self.spans {
+                spans.acknowledged(event.place, now);
+            }
         }
     }
 

@@ -137,9 +137,10 @@ impl Pipeline {
             if let Outcome::Parked(event) | Outcome::DeadLetter { event, .. } = &outcome {
                 self.counters.quarantined(event);
             }
+            let is_dead_letter = matches!(outcome, Outcome::DeadLetter { .. });
             match outcome {
                 Outcome::Publish { seq, record } | Outcome::DeadLetter { seq, record, .. } => {
-                    let shown = self.counters.sending(seq, &record);
+                    let shown = self.counters.sending(seq, &record, is_dead_letter);
                     self.producer.send(seq, &record);
                     self.counters.sent(state, seq, shown);
                     let sent = self.counters.last_sent;

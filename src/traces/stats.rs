@@ -1,0 +1,82 @@
+//! Counts the spans that are queued, exported and dropped, and reports why they are dropped.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::core::Diagnostic;
+use crate::output::Throttle;
+
+/// How long the status shows a warning about dropped spans.
+const WARNING_LIFETIME: Duration = Duration::from_secs(300);
+
+/// A handle to the [`SpanStats`], whose lock is never held during a request.
+pub(crate) type SharedSpanStats = Arc<Mutex<SpanStats>>;
+
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct SpanCounts {
+    /// Spans in the queue or in the current request.
+    pub queued: u64,
+    pub exported: u64,
+    pub dropped: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct SpanStats {
+    pub counts: SpanCounts,
+    /// Why the export could not start, if it could not.
+    pub(super) start_failure: Option<Diagnostic>,
+    /// Why the latest request failed, if it did.
+    pub(super) request_failure: Option<Diagnostic>,
+    last_warning: Option<(Instant, Diagnostic)>,
+    log: Throttle,
+}
+
+impl SpanStats {
+    /// Returns why no spans are exported, or why some have recently been dropped.
+    pub(crate) fn problem(&self) -> Option<Diagnostic> {
+        match &self.last_warning {
+            Some((at, warning)) if at.elapsed() < WARNING_LIFETIME => Some(warning.clone()),
+            _ => self.start_failure.clone(),
+        }
+    }
+
+    /// Counts a span as queued, or as dropped if the queue is full. Returns whether it fits.
+    pub(super) fn admit(&mut self, capacity: u64) -> bool {
+        let fits = self.counts.queued < capacity;
+        if fits {
+            self.counts.queued += 1;
+        } else {
+            self.count_dropped(1, "the collector does not keep up, and the queue is full");
+        }
+        fits
+    }
+
+    /// Counts the spans of a batch after the last attempt to export it.
+    pub(super) fn finish_batch(&mut self, spans: u64, is_exported: bool) {
+        self.counts.queued -= spans;
+        if is_exported {
+            self.counts.exported += spans;
+        } else {
+            self.count_dropped(spans, "the export failed");
+        }
+    }
+
+    /// The warning gives `reason` only if no failed request explains the loss.
+    fn count_dropped(&mut self, spans: u64, reason: &str) {
+        self.counts.dropped += spans;
+        if !self.log.allows("") {
+            return;
+        }
+        let warning = Diagnostic::new("trace spans were dropped");
+        let warning = match &self.request_failure {
+            Some(failure) => warning
+                .with_detail(failure.cause())
+                .with_steps(failure.steps()),
+            None => warning.with_detail(reason),
+        };
+        tracing::warn!(so_far = self.counts.dropped, "{warning}");
+        self.last_warning = Some((Instant::now(), warning));
+    }
+}
