@@ -14,6 +14,7 @@ use crate::payloads::{self, Schemas};
 use crate::promotion;
 use crate::requests;
 use crate::results::{Results, emitted, final_report};
+use crate::support::collector::{Collector, start_traced};
 use crate::support::eventually;
 use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::{self, Message};
@@ -93,6 +94,8 @@ const PROGRESS: Duration = Duration::from_secs(30);
 pub struct TortureEnv<'a> {
     pub env: TestEnv,
     pub worker: Worker,
+    /// The receiver of the first worker's spans, if the load is traced.
+    pub collector: Option<Collector>,
     pub standby: Option<Postgres>,
     pub random: fastrand::Rng,
     pub figures: &'a mut Results,
@@ -198,10 +201,16 @@ impl<'a> TortureEnv<'a> {
         let standby = with_standby.then(|| promotion::first_standby(&mut env));
         let watch = Watch::start(&env.topic);
         let load = Some(Load::start(&env.primary_url, mix, &mut random));
-        let worker = env.start_streaming();
+        let collector = mix.is_traced.then(Collector::counting);
+        let mut worker = match &collector {
+            Some(collector) => start_traced(&env, &collector.endpoint(), &[]),
+            None => env.start(),
+        };
+        worker.wait_until_streaming();
         let mut ground = TortureEnv {
             env,
             worker,
+            collector,
             standby,
             random,
             figures,

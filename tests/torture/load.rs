@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use postgres::{Client, NoTls, Statement};
 
+use crate::support::collector::TRACEPARENT;
 use crate::support::test_env;
 
 const TRANSACTIONS_PER_S: u32 = 300;
@@ -70,6 +71,8 @@ pub struct Mix {
     pub has_messages: bool,
     /// Whether the worker encodes the payloads as Avro.
     pub is_avro: bool,
+    /// Whether every event has a sampled `traceparent`, and the worker exports spans.
+    pub is_traced: bool,
 }
 
 impl Mix {
@@ -77,9 +80,16 @@ impl Mix {
     pub fn outboxes(self, topic: &str) -> String {
         let format = if self.is_avro { "avro" } else { "text" };
         let on_poison = self.poison.map_or("stop", |_| "park_key");
+        let headers = if self.is_traced {
+            format!(
+                "headers = [{{ name = 'revision', column = 'revision' }}, {{ name = 'traceparent', value = '{TRACEPARENT}' }}]\n"
+            )
+        } else {
+            String::new()
+        };
         let section = |source: &str| {
             format!(
-                "[[outbox]]\n{source}\npreset = 'order'\ntopic = '{topic}'\npayload_format = '{format}'\non_poison = '{on_poison}'\n"
+                "[[outbox]]\n{source}\npreset = 'order'\ntopic = '{topic}'\npayload_format = '{format}'\non_poison = '{on_poison}'\n{headers}"
             )
         };
         let mut text = section("table = 'public.outbox_event'");

@@ -42,7 +42,8 @@
 //! - `AVRO=1` encodes the payloads as Avro. If neither variable is set, only the rounds that mix
 //!   faults use logical messages and Avro; `0` turns each off.
 //! - `SOAK=n` instead keeps one worker running for n minutes, through the faults that do not kill
-//!   it. Its memory, file descriptors and own tables must stay flat.
+//!   it. Its memory, file descriptors and own tables must stay flat. Every event is traced, and
+//!   spans must keep arriving.
 //! - `ROWS=n` and `BACKLOG=n` measure memory instead, for one large transaction and for a backlog
 //!   that built up while Kafka was down. `AS_MB=n` limits the worker's address space.
 
@@ -218,6 +219,7 @@ fn torture(plan: &Plan, figures: &mut Results) -> bool {
                 load::Mix {
                     poison: plan.poison,
                     is_streamed: plan.is_streamed,
+                    is_traced: plan.soak.is_some(),
                     has_messages: plan.has_messages.unwrap_or(mixed),
                     is_avro: plan.is_avro.unwrap_or(mixed)
                         || round.faults.contains(&FaultKind::Registry),

@@ -1,5 +1,5 @@
 //! Keeps one worker process running through many faults, and checks that its memory, its file
-//! descriptors and its own tables do not grow.
+//! descriptors and its own tables do not grow. It exports a span for every event.
 
 use std::fs;
 use std::time::{Duration, Instant};
@@ -24,11 +24,17 @@ pub fn run(torture: &mut TortureEnv<'_>, duration: Duration) {
     let mut samples = Vec::new();
     while began.elapsed() < duration || samples.len() < 3 {
         torture.run(&FAULTS);
+        let spans_before = span_count(torture);
         std::thread::sleep(CALM); // part of the load
+        assert!(
+            span_count(torture) > spans_before,
+            "no span has arrived since the faults"
+        );
         let sample = sample(torture);
         eprintln!("soak: {} s, {sample:?}", began.elapsed().as_secs());
         samples.push(sample);
     }
+    println!("soak: {} spans arrived", span_count(torture));
     let third = samples.len() / 3;
     for (at, (name, slack)) in MEASUREMENTS.into_iter().enumerate() {
         let [first, last] = [&samples[..third], &samples[samples.len() - third..]]
@@ -39,6 +45,10 @@ pub fn run(torture: &mut TortureEnv<'_>, duration: Duration) {
             torture.figures.broken.push(growth);
         }
     }
+}
+
+fn span_count(torture: &TortureEnv<'_>) -> u64 {
+    torture.collector.as_ref().unwrap().span_count()
 }
 
 fn sample(torture: &mut TortureEnv<'_>) -> [u64; MEASUREMENTS.len()] {
