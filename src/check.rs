@@ -45,6 +45,7 @@ use crate::state::position::{self, PositionRow, destinations};
 use crate::state::snapshot::{SnapshotScope, StateSnapshot};
 use crate::state::tables::{Scope, expand_connecting, expand_for_check};
 use crate::state::twins;
+use crate::traces::settings::TraceSettings;
 use brokers::KafkaCheck;
 use finding::{Findings, error_text};
 use grants::RolePrivileges;
@@ -154,6 +155,16 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
             ),
             "temporary files, to compare more than about 50,000 events with Kafka",
             "mount a writable volume there, or set TMPDIR to one",
+        ));
+    }
+    if config.observe.traces
+        && let Err(e) = TraceSettings::from_environment()
+    {
+        findings.push(Finding::new(
+            Warning::TraceSettings,
+            error_text(&e),
+            "usable OTEL_* variables, because observe.traces is true",
+            "correct the variable, and restart the worker",
         ));
     }
     if config.uses_avro() {

@@ -5,6 +5,7 @@
 //! known name.
 
 mod connection;
+mod http_url;
 mod kafka;
 mod layers;
 mod lines;
@@ -32,6 +33,7 @@ use crate::core::event::{OnPoison, Time};
 use crate::core::logical::prefix_id;
 use crate::error::Result;
 
+pub(crate) use http_url::HttpUrl;
 pub(crate) use kafka::KafkaConfig;
 pub use layers::Overrides;
 pub(crate) use layers::{SEARCH_DIRECTORIES, environment, find_config_file};
@@ -40,7 +42,7 @@ pub(crate) use memory::limit as memory_limit;
 pub(crate) use outbox::{FormatName, sample_table};
 pub(crate) use patterns::{DroppedTable, TableMatches, TablePattern};
 pub(crate) use postgres::PostgresConfig;
-pub(crate) use registry::{RegistryConfig, RegistryUrl};
+pub(crate) use registry::RegistryConfig;
 pub(crate) use secret::{TokenProvider, likely_mistake};
 pub(crate) use table::{TableConfig, qualified, split_name, stream_error};
 pub(crate) use text::{decode, read_limited};

@@ -31,6 +31,7 @@
 //! - `compat`: old paths and deprecated entry points of the library, which this crate does not use.
 //! - `error`: the error type. `output`: results, notes and progress. `signals`: Ctrl-C and SIGTERM.
 //! - `config`: settings from the file, the environment and flags.
+//! - `http`: the HTTP client. `traces`: exports trace spans over OTLP.
 //! - `kafka`: the producer, consumers, metadata requests, the witness and the schema registry.
 //! - `postgres`: SQL connections, the replication connection and system catalog queries.
 //! - `state`: the worker's own tables, such as the position row, and whether a row is delivered.
@@ -68,6 +69,8 @@ mod config;
 mod debezium;
 #[cfg(feature = "worker")]
 mod error;
+#[cfg(feature = "worker")]
+mod http;
 #[doc(hidden)]
 #[cfg(feature = "worker")]
 pub mod internal;
@@ -93,6 +96,8 @@ mod setup;
 mod signals;
 #[cfg(feature = "worker")]
 mod state;
+#[cfg(feature = "worker")]
+mod traces;
 #[cfg(feature = "worker")]
 mod verification;
 #[cfg(feature = "worker")]

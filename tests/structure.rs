@@ -116,13 +116,15 @@ fn only_the_state_module_uses_audit_action_names() {
 }
 
 /// The top-level modules in dependency order: each may only use those listed before it.
-const LAYERS: [&str; 22] = [
+const LAYERS: [&str; 24] = [
     "core",
     "compat",
     "error",
     "output",
     "signals",
     "config",
+    "http",
+    "traces",
     "kafka",
     "postgres",
     "state",

@@ -291,6 +291,8 @@ pub(crate) enum Warning {
     TopicSizeLimit,
     /// A topic rejects the timestamps that events have after a long outage.
     TopicTimeLimit,
+    /// An `OTEL_*` variable is unusable, so the worker exports no spans.
+    TraceSettings,
     /// A topic allows an out-of-sync replica to become leader.
     UncleanElection,
     /// The cutover trigger could not set the ownership column if pollers use the table.

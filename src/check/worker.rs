@@ -164,6 +164,8 @@ pub(crate) struct WorkerStatus {
     pub lost_commits: Option<Diagnostic>,
     /// Why the worker has given up its pool of producers, if it has.
     pub pool_failure: Option<Diagnostic>,
+    /// Why trace spans are not exported, or have recently been dropped.
+    pub trace_failure: Option<Diagnostic>,
     /// `None` if continuous verification is off.
     pub verification: Option<VerificationStatus>,
     /// `None` unless `recover.automatic` is set.

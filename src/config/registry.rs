@@ -1,13 +1,12 @@
 //! The `[schema_registry]` section.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hyper::Uri;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::Deserialize;
 
+use super::http_url::HttpUrl;
 use super::secret::{Secret, read_secret};
 use super::validation::{millis, reject_if, reject_with_hint, reject_zero, usage_error};
 use crate::error::{Error, Result};
@@ -41,7 +40,7 @@ pub struct RegistryConfig {
 
     /// The instances of the registry. There is at least one.
     #[serde(skip)]
-    pub(crate) urls: Vec<RegistryUrl>,
+    pub(crate) urls: Vec<HttpUrl>,
     /// The extra headers of each request. They are marked as sensitive, so `Debug` hides their values.
     #[serde(skip)]
     pub(crate) headers: HeaderMap,
@@ -70,7 +69,7 @@ impl RegistryConfig {
             "set schema_registry.user and schema_registry.password instead",
         )?;
         // The error does not quote the URL, because it might contain a password.
-        let urls: Option<_> = self.url.split(',').map(RegistryUrl::parse).collect();
+        let urls: Option<_> = self.url.split(',').map(HttpUrl::parse).collect();
         self.urls = urls.ok_or(usage_error(
             "schema_registry.url is not an HTTP or HTTPS URL without a query",
             r#"write a URL such as "https://registry.example.com:8081""#,
@@ -135,50 +134,6 @@ impl RegistryConfig {
         let pair = format!("{user}:{}", password.as_ref().map_or("", Secret::reveal));
         let encoded = openssl::base64::encode_block(pair.as_bytes());
         Ok(Some(Secret(format!("Basic {encoded}"))))
-    }
-}
-
-/// The URL of one instance of the registry.
-#[derive(Debug, Clone)]
-pub(crate) struct RegistryUrl {
-    pub uses_tls: bool,
-    /// The host and the port, as the URL has them.
-    pub authority: String,
-    /// A name or an address, without the brackets of IPv6.
-    pub host: String,
-    pub port: u16,
-    /// The path that precedes each resource, without a final slash.
-    pub base_path: String,
-}
-
-impl RegistryUrl {
-    fn parse(text: &str) -> Option<Self> {
-        let uri: Uri = text.trim().parse().ok()?;
-        let (uses_tls, default_port) = match uri.scheme_str()? {
-            "http" => (false, 80),
-            "https" => (true, 443),
-            _ => return None,
-        };
-        let (authority, host) = (uri.authority()?.as_str(), uri.host()?);
-        let port = if authority == host {
-            default_port
-        } else {
-            uri.port_u16()?
-        };
-        (port != 0 && !host.is_empty() && !text.contains(['?', '#'])).then(|| RegistryUrl {
-            uses_tls,
-            authority: authority.to_owned(),
-            host: host.trim_matches(['[', ']']).to_owned(),
-            port,
-            base_path: uri.path().trim_end_matches('/').to_owned(),
-        })
-    }
-}
-
-impl fmt::Display for RegistryUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.uses_tls { "https" } else { "http" };
-        write!(f, "{scheme}://{}{}", self.authority, self.base_path)
     }
 }
 

@@ -1,4 +1,4 @@
-//! What `status`, the metrics, the page and the alerts report.
+//! What `status`, the metrics, the page, the traces and the alerts report.
 
 pub mod alerts;
 pub mod metrics;
@@ -6,3 +6,4 @@ pub mod page;
 pub mod same_advice;
 pub mod status;
 pub mod suggestions;
+mod traces;

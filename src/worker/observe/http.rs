@@ -236,6 +236,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         hazards: Hazard::ALL.into_iter().filter_map(hazard).collect(),
         lost_commits: status.lost_commits.describe(Instant::now()),
         pool_failure: status.pool_failure.clone(),
+        trace_failure: status.spans.lock().problem(),
         verification: sampled.verification.clone(),
         recoveries: status.recovers_automatically.then_some(status.recoveries),
         published: counts.published,

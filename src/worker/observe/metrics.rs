@@ -43,6 +43,7 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
     let safe_wal_bytes = sample.and_then(|sample| Some(sample.slot.as_ref()?.safe_wal_bytes?.max(0).unsigned_abs()));
     let verified = sampled.verification.as_ref();
     let pruning = sampled.pruning.as_ref();
+    let spans = status.spans.lock().counts;
     // A missing value is NaN if there is no sample, and otherwise means that there is no limit.
     let limit = |value: Option<f64>| Gauge(value.unwrap_or(sample.map_or(f64::NAN, |_| f64::INFINITY)));
     let by_entry = |count: fn(&EntryCounts) -> u64| counters("outbox", status.entries.iter().map(|entry| (&*entry.name, count(entry))));
@@ -198,6 +199,11 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "Kafka requests that were retried."),
         ("kafka_round_trip_seconds", Gauge(kafka.round_trip_micros as f64 / 1e6),
             "Mean round-trip time to the slowest broker."),
+
+        ("spans_exported", Counter(spans.exported),
+            "Trace spans that the collector has received."),
+        ("spans_dropped", Counter(spans.dropped),
+            "Trace spans that were discarded because the queue was full or the export failed."),
     ])
 }
 

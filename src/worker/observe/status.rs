@@ -22,6 +22,7 @@ use crate::core::{Diagnostic, Ignored, quarantine};
 use crate::error::{Error, ErrorKind, Refusal};
 use crate::kafka::statistics::ProducerStatistics;
 use crate::postgres::time::system_time;
+use crate::traces::stats::SharedSpanStats;
 use crate::worker::task::Stopwatch;
 
 /// The maximum number of recent events on the status page.
@@ -68,6 +69,7 @@ pub(crate) struct Status {
     /// The warnings about each Avro schema in use.
     pub schema_findings: BTreeMap<SchemaName, Vec<Finding>>,
     pub kafka: ProducerStatistics,
+    pub spans: SharedSpanStats,
     /// Why the worker uses one producer until SIGHUP or a restart, if it does.
     pub pool_failure: Option<Diagnostic>,
     /// The most recently published events, newest first.

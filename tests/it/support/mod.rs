@@ -1,6 +1,7 @@
 //! Test support: servers, worker processes, oracles, and the test environment that combines them.
 //! This is a `mod.rs` so that `tests/bench` can include it too.
 
+pub mod collector;
 pub mod debezium;
 pub mod interceptor;
 pub mod kafka_proxy;
