@@ -11,9 +11,9 @@ if [ -z "${OUTBOX_TAILER_PROGRAM:-}" ]; then
     export OUTBOX_TAILER_PROGRAM
 fi
 # The harness shares the tests' build, which saves compiling librdkafka a third time. Only the crates that
-# generate the load and read the topics are optimized, because they compete with the contenders for CPU time.
+# generate the load and read the topics and spans are optimized, because they compete with the contenders for CPU time.
 optimized=()
-for package in outbox-tailer postgres tokio-postgres tokio bytes rdkafka; do
+for package in outbox-tailer postgres tokio-postgres tokio bytes rdkafka prost opentelemetry-proto; do
     optimized+=(--config "profile.dev.package.$package.opt-level=1")
 done
 cargo test --quiet --bench bench --features "$features,real-servers" "${optimized[@]}" "$@" -- --bench

@@ -25,6 +25,9 @@ pub const SCHEMA: &str = r#"{"type": "record", "name": "OrderPaid",
 const DATABASE: &str = "bench";
 /// The slot that each run copies. Nothing ever consumes it.
 const BASE: &str = "base";
+/// Gives each new row a sampled trace of its own.
+const ADD_TRACEPARENT: &str = "ALTER TABLE outbox_event ADD traceparent text
+    DEFAULT ('00-' || md5(random()::text) || '-' || left(md5(random()::text), 16) || '-01')";
 
 #[derive(Debug, Clone, Copy)]
 pub struct Workload {
@@ -39,6 +42,8 @@ pub struct Workload {
     pub other_rows: u64,
     /// Whether the events are logical messages instead of rows.
     pub as_messages: bool,
+    /// Whether each row has a sampled `traceparent`.
+    pub is_traced: bool,
 }
 
 /// With this many other rows per event, the outbox is about 5 % of the WAL.
@@ -60,6 +65,7 @@ impl Workload {
             types: 1,
             other_rows: 0,
             as_messages: false,
+            is_traced: false,
         }
     }
 
@@ -111,6 +117,9 @@ impl Backlog {
             .unwrap();
         let mut client = server.connect(DATABASE);
         client.batch_execute(test_env::OUTBOX).unwrap();
+        if workload.is_traced {
+            client.batch_execute(ADD_TRACEPARENT).unwrap();
+        }
         client
             .batch_execute("CREATE TABLE ledger (id bigint, note text)")
             .unwrap();

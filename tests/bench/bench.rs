@@ -8,6 +8,7 @@
 mod arrivals;
 mod backlog;
 mod bare;
+mod connect;
 mod contenders;
 mod discard;
 mod drain;
@@ -32,18 +33,21 @@ mod stored;
 #[allow(dead_code)] // the tests use the rest
 mod support;
 mod targets;
+mod warm_up;
 
+use std::cell::LazyCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
 use backlog::{Backlog, Workload};
+use connect::ConnectWorker;
 use contenders::Contender::{
     Bare, Baseline, Debezium, JavaProducer, Poller, Tailer, TailerAvro, TailerMessages, TailerOnce,
     TailerVerifying,
 };
-use contenders::Transport::{self, Tcp, Tls};
+use contenders::Transport::{self, Tls};
 use figures::Figure;
 use plan::{Entry, Plan, once, repeated};
 use site::BenchEnv;
@@ -125,7 +129,6 @@ struct Run<'a> {
 impl Run<'_> {
     fn drains(&mut self) {
         let (plan, site) = (self.plan, self.site);
-        let mut is_warm = plan.quick;
         for (workload, entries) in plan.drains() {
             let entries = self.select("drain", workload.name, &entries);
             let outage = match workload.name {
@@ -136,13 +139,7 @@ impl Run<'_> {
                 continue;
             }
             let mut backlog = Backlog::load(backlog::server(site.veth.as_ref().ok()), workload);
-            if !std::mem::replace(&mut is_warm, true) {
-                // The broker's JIT compiler would take CPU time from the first contender.
-                self.attempt("warm-up", || drain::drain(Tailer, Tcp, &mut backlog, site));
-            }
-            self.rounds("drain", workload.name, &entries, |entry| {
-                drain::drain(entry.contender, entry.transport, &mut backlog, site)
-            });
+            self.drain_rounds(&mut backlog, &entries);
             self.rounds("outage", workload.name, &outage, |_| {
                 drain::outage(&mut backlog, site, 5)
             });
@@ -152,10 +149,28 @@ impl Run<'_> {
         });
     }
 
+    /// Warms up the broker and Debezium with a backlog, and then measures the entries on it.
+    fn drain_rounds(&mut self, backlog: &mut Backlog, entries: &[Entry]) {
+        let site = self.site;
+        let workload = backlog.workload.name;
+        let connect = LazyCell::new(|| ConnectWorker::start(site));
+        if entries.iter().any(|entry| entry.contender == Debezium) {
+            self.warm_up("debezium", workload, || {
+                drain::debezium(&connect, backlog, site)
+            });
+        }
+        if entries.iter().any(|entry| entry.contender != Debezium) {
+            self.warm_up_broker("drain", backlog);
+        }
+        self.rounds("drain", workload, entries, |entry| match entry.contender {
+            Debezium => drain::debezium(&connect, backlog, site),
+            other => drain::drain(other, entry.transport, backlog, site),
+        });
+    }
+
     /// Drains the same events as rows in plain text, as logical messages and as rows in Avro.
     fn formats(&mut self) {
         let (plan, site) = (self.plan, self.site);
-        let mut is_warm = plan.quick;
         for workload in [
             Workload::single("single", plan.events / 4),
             Workload::batched("batched", plan.events / 2),
@@ -171,9 +186,7 @@ impl Run<'_> {
                 };
                 Backlog::load(backlog::server(None), workload)
             });
-            if !std::mem::replace(&mut is_warm, true) {
-                self.attempt("warm-up", || drain::drain(Tailer, Tcp, &mut rows, site));
-            }
+            self.warm_up_broker("formats", &mut rows);
             self.rounds("formats", workload.name, &entries, |entry| {
                 let backlog = match entry.contender {
                     TailerMessages => &mut messages,
@@ -386,7 +399,12 @@ fn check() -> ExitCode {
     let text = std::fs::read_to_string(plan.output.join("results.json")).unwrap();
     let [worker, reader, bare]: [serde_json::Value; 3] = serde_json::from_str(&text).unwrap();
     assert!(reader["events_per_s"].is_number(), "{text}");
-    for name in ["events_per_s", "cpu_us_per_event", "rss_peak_bytes"] {
+    for name in [
+        "events_per_s",
+        "cpu_us_per_event",
+        "rss_peak_bytes",
+        "compiler_share",
+    ] {
         assert!(worker[name].is_number(), "{name}: {text}");
     }
     for name in ["lost", "inverted", "repeats"] {

@@ -9,13 +9,20 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use crate::backlog::{Backlog, PREFIX, PUBLICATION, SCHEMA};
+use crate::connect;
 use crate::processes;
 use crate::site::BenchEnv;
 use crate::steady::KEYS;
-use crate::support::debezium::Connect;
 use crate::support::kafka_proxy::JAVA_CLIENT_ID;
 use crate::support::servers::{self, Postgres};
 use crate::support::{within, worker};
+
+/// The default headers, and the trace context.
+const TRACED_HEADERS: &str = "headers = [
+    { name = 'eventType', column = 'event_type' },
+    { name = 'revision', column = 'revision' },
+    { name = 'traceparent', column = 'traceparent' },
+]";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Contender {
@@ -47,6 +54,8 @@ pub enum Contender {
     TailerMessages,
     /// The worker with `payload_format = "avro"`.
     TailerAvro,
+    /// The worker with `observe.traces = true`.
+    TailerTracing,
     Debezium,
     /// Debezium's Kafka producer alone. The writers send it the number of each committed event.
     JavaProducer,
@@ -66,6 +75,7 @@ impl Contender {
             Contender::TailerVerifying => "outbox-tailer-verifying",
             Contender::TailerMessages => "outbox-tailer-messages",
             Contender::TailerAvro => "outbox-tailer-avro",
+            Contender::TailerTracing => "outbox-tailer-tracing",
             Contender::Baseline => "baseline",
             Contender::TailerPool => "outbox-tailer-pool",
             Contender::TailerUnpooled => "outbox-tailer-one-producer",
@@ -120,8 +130,6 @@ pub struct Job<'a> {
     pub brokers: &'a str,
     /// The topic, or the common prefix of the topics if a column completes the name.
     pub topic: &'a str,
-    /// The `linger.ms` of Debezium's producer. The worker uses its default.
-    pub linger_ms: u32,
 }
 
 impl Job<'_> {
@@ -135,7 +143,12 @@ impl Job<'_> {
             }
             Contender::Bare => self.pg_recvlogical("-", &["proto_version=2", "streaming=on"]),
             Contender::Discard => unreachable!("it runs in this process"),
-            Contender::Debezium => self.connect(folder),
+            Contender::Debezium => {
+                let file = folder.join("connector.properties");
+                std::fs::write(&file, self.connector()).unwrap();
+                let linger_ms = 0;
+                connect::command(self.site, folder, self.brokers, linger_ms, &[file])
+            }
             Contender::JavaProducer => self.java_producer(),
             Contender::Poller => crate::poll::prepare(self.backlog, self.brokers, self.topic),
             _ => {
@@ -196,6 +209,12 @@ impl Job<'_> {
             Contender::TailerMessages => format!("prefix = '{PREFIX}'\npreset = 'order'"),
             _ => "table = 'public.outbox_event'".to_owned(),
         };
+        let traces = only(Contender::TailerTracing, "traces = true");
+        let headers = if self.backlog.workload.is_traced {
+            TRACED_HEADERS
+        } else {
+            ""
+        };
         let mut avro = String::new();
         if contender == Contender::TailerAvro {
             let registry = &self.site.registry;
@@ -217,8 +236,10 @@ brokers = {brokers:?}
 {verify}
 [observe]
 listen = '127.0.0.1:0'
+{traces}
 [[outbox]]
 {source}
+{headers}
 topic = {topic:?}
 {avro}
 "
@@ -228,27 +249,11 @@ topic = {topic:?}
         config
     }
 
-    /// Returns the command for standalone Kafka Connect with Debezium's outbox event router, using
-    /// the fastest settings found that lose no safety.
-    fn connect(&self, folder: &Path) -> Command {
-        let fetched = self
-            .site
-            .connect
-            .as_ref()
-            .expect("Debezium is planned only if Kafka Connect is available");
-        let worker = format!(
-            "key.converter=org.apache.kafka.connect.storage.StringConverter
-value.converter=org.apache.kafka.connect.storage.StringConverter
-topic.creation.enable=false
-producer.acks=all
-producer.enable.idempotence=true
-producer.batch.size=262144
-producer.linger.ms={}
-",
-            self.linger_ms
-        );
-        let connector = format!(
-            "name=bench
+    /// Returns the properties of a connector with Debezium's outbox event router. It is named after
+    /// the slot, so that it finds no offsets of an earlier run.
+    pub fn connector(&self) -> String {
+        format!(
+            "name={slot}
 connector.class=io.debezium.connector.postgresql.PostgresConnector
 tasks.max=1
 database.hostname={host}
@@ -256,7 +261,7 @@ database.port={port}
 database.user=postgres
 database.sslmode={sslmode}
 database.dbname={database}
-topic.prefix=bench
+topic.prefix={slot}
 plugin.name=pgoutput
 slot.name={slot}
 publication.name={PUBLICATION}
@@ -282,18 +287,7 @@ transforms.outbox.route.topic.replacement={topic}
             sslmode = self.transport.sslmode(),
             slot = self.slot,
             topic = self.topic,
-        );
-        let file = folder.join("connector.properties");
-        std::fs::write(&file, connector).unwrap();
-        Connect {
-            fetched,
-            folder,
-            brokers: self.brokers,
-            worker: &worker,
-            connectors: &[file],
-            java: &["-Xms256m", "-Xmx1g"],
-        }
-        .command()
+        )
     }
 
     fn java_producer(&self) -> Command {

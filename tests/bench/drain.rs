@@ -4,12 +4,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::arrivals::{self, Arrivals, Counter};
 use crate::backlog::Backlog;
+use crate::connect::ConnectWorker;
 use crate::contenders::{Contender, Job, Running, Transport};
 use crate::discard;
 use crate::figures::Figure;
-use crate::processes::{self, Host};
+use crate::processes::{self, Compilers, Host};
 use crate::scrape::Scraper;
 use crate::site::BenchEnv;
+use crate::support::collector::Collector;
 use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka};
@@ -58,7 +60,6 @@ pub fn drain_to(
                 slot: &slot,
                 brokers: "",
                 topic: "",
-                linger_ms: 0,
             };
             let command = job.prepare(contender, &folder);
             floor(&mut figure, backlog, &slot, || {
@@ -66,6 +67,7 @@ pub fn drain_to(
             });
         }
         Contender::Discard => discard::drain(&mut figure, transport, backlog, &slot),
+        Contender::Debezium => unreachable!("it drains in a process that keeps running"),
         _ => {
             let plain = kafka.brokers();
             let types = backlog.workload.types;
@@ -94,28 +96,32 @@ pub fn drain_to(
                 slot: &slot,
                 brokers,
                 topic: &topic,
-                linger_ms: 5,
             };
-            let command = job.prepare(contender, &folder);
+            let mut command = job.prepare(contender, &folder);
+            let collector = (contender == Contender::TailerTracing).then(Collector::counting);
+            if let Some(collector) = &collector {
+                command.env("OTEL_EXPORTER_OTLP_ENDPOINT", collector.endpoint());
+            }
             let scraper = (contender == Contender::TailerScraped)
                 .then(|| Scraper::start(&folder.join("log")));
-            let streaming = publish(&mut figure, backlog, &slot, &topics, kafka.pid(), || {
-                Running::start(command, &folder)
-            });
+            let mut process = Running::start(command, &folder);
+            let streaming = publish(&mut figure, backlog, &slot, &topics, kafka.pid(), &process);
+            if let Err(e) = process.stop() {
+                figure.fail(&e);
+            }
+            if let Some(spans) = collector.map(|collector| collector.span_count()) {
+                figure.spans_per_event = Some(spans as f64 / figure.events as f64);
+                if spans == 0 {
+                    figure.fail("the collector received no span");
+                }
+            }
             if scraper.is_some_and(|scraper| scraper.stop() == 0) {
                 figure.fail("its metrics could not be read");
             }
             check(&mut figure, backlog, &topics, Some(streaming.since_ms));
-            // Confluent's wire format begins with a zero byte.
-            let first_byte = match contender {
-                Contender::TailerAvro => 0,
-                _ => b'{',
-            };
-            if arrivals::first_value(&topics).first() != Some(&first_byte) {
-                figure.fail("the values are not in the expected format");
-            }
+            check_format(&mut figure, contender, &topics);
             topics.iter().for_each(Topic::delete);
-            if contender != Contender::Debezium && backlog.confirmed(&slot) < backlog.end {
+            if backlog.confirmed(&slot) < backlog.end {
                 figure.fail("the slot was not confirmed to the end");
             }
         }
@@ -125,6 +131,47 @@ pub fn drain_to(
     }
     backlog.drop_slot(&slot);
     figure
+}
+
+/// Drains over TLS with a new Debezium connector. The peak memory includes the earlier drains of
+/// `connect`.
+pub fn debezium(connect: &ConnectWorker, backlog: &mut Backlog, site: &BenchEnv) -> Figure {
+    let slot = backlog.copy_slot();
+    let mut figure = Figure {
+        events: backlog.workload.events,
+        ..Figure::default()
+    };
+    let name = format!("bench_{}_{slot}", backlog.server.port);
+    let topics = [arrivals::create_topic(&site.kafka.brokers(), &name)];
+    let [topic] = &topics;
+    let job = Job {
+        site,
+        backlog,
+        transport: Transport::Tls,
+        slot: &slot,
+        brokers: &topic.brokers,
+        topic: &topic.name,
+    };
+    connect.create_connector(&job.connector());
+    let (broker, process) = (site.kafka.pid(), &connect.process);
+    let streaming = publish(&mut figure, backlog, &slot, &topics, broker, process);
+    connect.delete_connector(&slot);
+    check(&mut figure, backlog, &topics, Some(streaming.since_ms));
+    check_format(&mut figure, Contender::Debezium, &topics);
+    topic.delete();
+    backlog.drop_slot(&slot);
+    figure
+}
+
+fn check_format(figure: &mut Figure, contender: Contender, topics: &[Topic]) {
+    // Confluent's wire format begins with a zero byte.
+    let first_byte = match contender {
+        Contender::TailerAvro => 0,
+        _ => b'{',
+    };
+    if arrivals::first_value(topics).first() != Some(&first_byte) {
+        figure.fail("the values are not in the expected format");
+    }
 }
 
 /// Measures `pg_recvlogical`, which reads to the end of the backlog and exits without publishing.
@@ -151,20 +198,21 @@ fn floor(figure: &mut Figure, backlog: &mut Backlog, slot: &str, start: impl FnO
     figure.walsender_cpu_us_per_event = Some((backlog.ended_cpu_s() - ended_before) * 1e6 / events);
 }
 
-/// Measures a contender until it has published the whole backlog, and then stops it.
-pub fn publish(
+/// Measures a contender that has just been started, until it has published the whole backlog.
+fn publish(
     figure: &mut Figure,
     backlog: &mut Backlog,
     slot: &str,
     topics: &[Topic],
     broker: i32,
-    start: impl FnOnce() -> Running,
+    process: &Running,
 ) -> Streaming {
-    let ended_before = backlog.ended_cpu_s();
-    let broker_before = processes::usage(broker).map_or(0.0, |u| u.cpu_s);
     let began = Instant::now();
-    let mut process = start();
-    let streaming = Streaming::wait(backlog, slot, &process, began);
+    let cpu_s = |pid| processes::usage(pid).map_or(0.0, |u| u.cpu_s);
+    let (process_before, broker_before) = (cpu_s(process.pid()), cpu_s(broker));
+    let ended_before = backlog.ended_cpu_s();
+    let streaming = Streaming::wait(backlog, slot, process, began);
+    let compilers = Compilers::now(&[broker, process.pid()]);
     let counter = Counter::new(topics);
     let mut count = 0;
     let mut last_progress = Instant::now();
@@ -183,7 +231,8 @@ pub fn publish(
     figure.slot_after_ms = Some(streaming.after.as_secs_f64() * 1e3);
     let events = figure.events as f64;
     let per_event = |pid, before| processes::usage(pid).map(|u| (u.cpu_s - before) * 1e6 / events);
-    figure.cpu_us_per_event = per_event(process.pid(), 0.0);
+    figure.cpu_us_per_event = per_event(process.pid(), process_before);
+    figure.compiler_share = compilers.share_since();
     // A worker that reconnects to read a large transaction without streaming has had several.
     let walsender = backlog.walsender(slot).and_then(|pid| per_event(pid, 0.0));
     let ended = (backlog.ended_cpu_s() - ended_before) * 1e6 / events;
@@ -195,9 +244,6 @@ pub fn publish(
         within(STALL_TIMEOUT, "the rest is confirmed", &mut || {
             (backlog.confirmed(slot) >= backlog.end).then_some(())
         });
-    }
-    if let Err(e) = process.stop() {
-        figure.fail(&e);
     }
     streaming
 }
@@ -226,7 +272,6 @@ pub fn outage(backlog: &mut Backlog, site: &BenchEnv, seconds: u64) -> Figure {
         slot: &slot,
         brokers: &topic.brokers,
         topic: &topic.name,
-        linger_ms: 5,
     };
     let mut process = Running::start(job.prepare(contender, &folder), &folder);
     let counter = Counter::new(&topics);

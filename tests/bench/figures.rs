@@ -20,13 +20,17 @@ pub struct Figure {
     pub events_per_s_of_each_round: Vec<f64>,
     /// The time from starting the process to acquiring the slot.
     pub slot_after_ms: Option<f64>,
-    /// The user and system time of the contender's process, including its startup.
+    /// The user and system time of the contender's process. It includes the startup, except for Debezium.
     pub cpu_us_per_event: Option<f64>,
     pub walsender_cpu_us_per_event: Option<f64>,
     pub broker_cpu_us_per_event: Option<f64>,
     pub rss_peak_bytes: Option<u64>,
     /// The share of the machine's CPU time that the hypervisor gave to other guests during the run.
     pub stolen_share: Option<f64>,
+    /// The share of the machine's CPU time that the JIT compilers of the brokers and contenders took.
+    pub compiler_share: Option<f64>,
+    /// The spans that the collector has received. Less than one means that the worker dropped some.
+    pub spans_per_event: Option<f64>,
     pub lost: Option<u64>,
     pub inverted: Option<u64>,
     pub repeats: Option<u64>,
@@ -120,6 +124,8 @@ impl Figure {
         add("broker ", self.broker_cpu_us_per_event, " µs");
         add("", self.rss_peak_bytes.map(|b| b as f64 / 1e6), " MB");
         add("stolen ", self.stolen_share.map(|s| s * 100.0), " %");
+        add("compilers ", self.compiler_share.map(|s| s * 100.0), " %");
+        add("", self.spans_per_event, " spans/event");
         add("", self.rate_per_s, " commits/s");
         add("p50 ", self.p50_ms, " ms");
         add("p99 ", self.p99_ms, " ms");
@@ -176,6 +182,8 @@ impl Figure {
             broker_cpu_us_per_event: numbers(|f| f.broker_cpu_us_per_event),
             rss_peak_bytes: worst(|f| f.rss_peak_bytes),
             stolen_share: numbers(|f| f.stolen_share),
+            compiler_share: numbers(|f| f.compiler_share),
+            spans_per_event: numbers(|f| f.spans_per_event),
             lost: worst(|f| f.lost),
             inverted: worst(|f| f.inverted),
             repeats: worst(|f| f.repeats),

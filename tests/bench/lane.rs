@@ -90,6 +90,10 @@ impl Lane {
         }
     }
 
+    pub fn pid(&self) -> i32 {
+        self.process.pid()
+    }
+
     /// Writes events for `lead_in` and then for `seconds`, and waits until all have been consumed.
     pub fn round(&mut self, lead_in: Duration, seconds: u64) -> Round {
         let rate_per_s = self.rate_per_s;
@@ -198,19 +202,26 @@ fn consume(
     arrived
 }
 
-/// Loads the lanes for about `seconds`, so that the JIT compilers of the brokers and of Debezium do
-/// their work before the rounds. Debezium is loaded throughout, and the others take turns.
-pub fn warm_up(lanes: &mut [Lane], seconds: u64) {
-    let (debezium, others): (Vec<_>, Vec<_>) = lanes
+/// Loads the lanes for about `seconds`, as one step of a warm-up. Debezium is loaded throughout, and
+/// the others take turns. The result has only the first failure, if there is one.
+pub fn load(lanes: &mut [Lane], seconds: u64) -> Figure {
+    let (mut debezium, others): (Vec<&mut Lane>, Vec<&mut Lane>) = lanes
         .iter_mut()
         .partition(|lane| lane.contender == Contender::Debezium);
-    std::thread::scope(|scope| {
-        for lane in debezium {
-            scope.spawn(move || drop(lane.round(Duration::ZERO, seconds)));
-        }
+    let failed = std::thread::scope(|scope| {
+        let debezium = debezium
+            .pop()
+            .map(|lane| scope.spawn(move || lane.round(Duration::ZERO, seconds)));
         let turn = seconds.div_ceil(others.len().max(1) as u64);
+        let mut rounds = Vec::new();
         for lane in others {
-            lane.round(Duration::ZERO, turn);
+            rounds.push(lane.round(Duration::ZERO, turn));
         }
+        rounds.extend(debezium.map(|thread| thread.join().unwrap()));
+        rounds.into_iter().find_map(|round| round.figure.failed)
     });
+    Figure {
+        failed,
+        ..Figure::default()
+    }
 }

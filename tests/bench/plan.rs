@@ -3,7 +3,7 @@
 //! | variable | effect |
 //! |---|---|
 //! | `ONLY=drain/tls/single,latency` | runs the parts whose path starts like this; `*` matches any segment |
-//! | `QUICK=1` | uses a tenth of the events, and shorter runs |
+//! | `QUICK=1` | uses a tenth of the events, shorter runs, and one step of each warm-up |
 //! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional |
 //! | `ROUNDS=n` | sets the rounds of the runs whose results are close to each other |
 //! | `SPARE_RATE=n` | sets the events per second at which the cluster should leave the processors time to spare |
@@ -11,9 +11,11 @@
 //! | `ALL=1` | adds Unix sockets, a veth pair, a distant broker, 100 topics, scraped metrics and heavier loads |
 //!
 //! The progress output shows the CPU time that the host gave to other guests as `stolen`. Repeat a
-//! part in which it exceeds 3 %.
+//! part in which it exceeds 3 %. It shows the JIT compilers' share as `compilers`, and prints `NOT WARM`
+//! if a warm-up reaches its time limit.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use crate::backlog::{OLTP_ROWS, Workload};
 use crate::contenders::{Contender, Transport};
@@ -101,6 +103,11 @@ impl Plan {
         if self.quick { 1 } else { seconds }
     }
 
+    /// Returns the time after which a warm-up starts no further step.
+    pub fn warm_up_limit(&self) -> Duration {
+        Duration::from_secs(if self.quick { 0 } else { 15 * 60 })
+    }
+
     pub fn wants(&self, path: &str) -> bool {
         let matches = |only: &String| {
             std::iter::zip(only.split('/'), path.split('/'))
@@ -114,7 +121,7 @@ impl Plan {
     pub fn drains(&self) -> Vec<(Workload, Vec<Entry>)> {
         use Contender::{
             Baseline, Debezium, Discard, Floor, Tailer, TailerOnce, TailerScraped, TailerTopics,
-            TailerUnstreamed,
+            TailerTracing, TailerUnstreamed,
         };
         use Transport::{Remote, Tcp, Tls, Unix, Veth};
         let events = self.events;
@@ -172,6 +179,17 @@ impl Plan {
                 ],
             ),
         ];
+        for workload in [
+            Workload::single("traced", events / 4),
+            Workload::batched("traced_batched", events / 2),
+        ] {
+            let traced = Workload {
+                is_traced: true,
+                ..workload
+            };
+            let entries = vec![repeated(Tls, Tailer), repeated(Tls, TailerTracing)];
+            drains.push((traced, entries));
+        }
         if self.all {
             let typed = |name, types| Workload {
                 types,

@@ -1,7 +1,9 @@
 //! Reads a process's resource usage from /proc, so that every contender is measured in the same
 //! way.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::path::{Path, PathBuf};
 
 /// `USER_HZ`: the unit of times in /proc, whatever the kernel's own tick.
 const TICKS_PER_S: f64 = 100.0;
@@ -28,7 +30,12 @@ pub fn usage(pid: i32) -> Option<Usage> {
 
 /// Returns how long a single-threaded process has run, which is finer than the ticks of [`usage`].
 pub fn running_s(pid: i32) -> Option<f64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/schedstat")).ok()?;
+    thread_running_s(Path::new(&format!("/proc/{pid}")))
+}
+
+/// Returns how long the thread with this directory in /proc has run.
+fn thread_running_s(thread: &Path) -> Option<f64> {
+    let text = fs::read_to_string(thread.join("schedstat")).ok()?;
     Some(text.split(' ').next()?.parse::<f64>().ok()? / 1e9)
 }
 
@@ -74,6 +81,57 @@ impl Host {
     pub fn stolen_since(self) -> f64 {
         let now = Host::now();
         (now.stolen - self.stolen) / (now.all - self.all).max(1.0)
+    }
+}
+
+/// A reading of the CPU time that the JIT compilers of some processes have taken.
+pub struct Compilers {
+    pids: Vec<i32>,
+    /// The seconds of each compiler thread, by its directory in /proc.
+    threads: BTreeMap<PathBuf, f64>,
+    host: Host,
+}
+
+impl Compilers {
+    /// Reads the totals. Processes that are not JVMs add nothing.
+    pub fn now(pids: &[i32]) -> Self {
+        let threads = pids
+            .iter()
+            .filter_map(|pid| fs::read_dir(format!("/proc/{pid}/task")).ok())
+            .flatten()
+            .filter_map(|entry| {
+                let thread = entry.ok()?.path();
+                let seconds = compiler_s(&thread)?;
+                Some((thread, seconds))
+            });
+        Compilers {
+            pids: pids.to_vec(),
+            threads: threads.collect(),
+            host: Host::now(),
+        }
+    }
+
+    /// Returns the compilers' share of the machine's CPU time since this reading, or `None` if there
+    /// is no compiler. On a large machine, a JVM ends surplus compiler threads, which are then left out.
+    pub fn share_since(&self) -> Option<f64> {
+        let now = Compilers::now(&self.pids);
+        let seconds: f64 = now
+            .threads
+            .iter()
+            .map(|(thread, total)| total - self.threads.get(thread).copied().unwrap_or(0.0))
+            .sum();
+        let share = seconds * TICKS_PER_S / (now.host.all - self.host.all).max(1.0);
+        (!now.threads.is_empty()).then_some(share)
+    }
+}
+
+/// Returns how long a thread has run, if it is one of HotSpot's compilers.
+fn compiler_s(thread: &Path) -> Option<f64> {
+    let name = fs::read_to_string(thread.join("comm")).ok()?;
+    // Linux truncates the name to 15 bytes.
+    match name.trim_end() {
+        "C1 CompilerThre" | "C2 CompilerThre" => thread_running_s(thread),
+        _ => None,
     }
 }
 

@@ -89,7 +89,10 @@ fn debezium(figures: &[Figure]) -> Vec<Row> {
         }),
     ];
     let mut loads = Vec::from_iter(figures.iter().filter_map(cluster_load));
-    loads.sort_unstable_by_key(|&(partitions, rate)| (rate, partitions));
+    // The most partitions are the worker's worst case.
+    let most = loads.iter().map(|&(partitions, _)| partitions).max();
+    loads.retain(|&(partitions, _)| Some(partitions) == most);
+    loads.sort_unstable();
     loads.dedup();
     rows.extend(loads.into_iter().map(|(partitions, rate)| {
         let shown = cell(Some(rate as f64), 0);

@@ -14,14 +14,17 @@ use crate::lane::{self, Lane};
 use crate::latency::{HEAVY, LIGHT, Load, OLTP};
 use crate::model::{self, ProxiedLane};
 use crate::plan::{Entry, once, repeated};
+use crate::processes::Compilers;
 use crate::requests::RequestCounter;
 use crate::steady::Route;
 use crate::support::servers::Kafka;
 
 const CLUSTER_PARTITIONS: [i32; 2] = [18, 72];
 const LARGEST_POOL_PARTITIONS: i32 = 300;
-/// Under small requests, the JIT compilers of a broker and of Debezium are busy for about this many seconds.
-const WARM_UP_S: u64 = 60;
+/// The length of one step of a warm-up. The compilers work in bursts, which a short step would miss.
+const WARM_UP_STEP_S: u64 = 60;
+/// In the model, each lane is warmed up alone.
+const MODEL_WARM_UP_STEP_S: u64 = 20;
 
 impl Run<'_> {
     /// Measures at a rate that leaves the processors no idle time, and at one that does.
@@ -31,7 +34,8 @@ impl Run<'_> {
         }
         let cluster = Kafka::cluster_for_load();
         let (brokers, seconds) = (cluster[0].brokers(), self.plan.seconds(3));
-        let mut requests = RequestCounter::attach(cluster.iter().map(|broker| broker.pid()));
+        let broker_pids = Vec::from_iter(cluster.iter().map(|broker| broker.pid()));
+        let mut requests = RequestCounter::attach(broker_pids.iter().copied());
         for partitions in CLUSTER_PARTITIONS {
             let route = Route {
                 brokers: &brokers,
@@ -46,12 +50,19 @@ impl Run<'_> {
                 .flat_map(|(_, name)| self.select("cluster", name, &entries));
             let selected = Vec::from_iter(selected);
             let mut lanes = self.start_lanes("cluster", &selected, LIGHT, route);
+            let pids = pids_of(&broker_pids, &lanes);
             for (rate, workload) in workloads {
+                if self.select("cluster", &workload, &entries).is_empty() {
+                    continue;
+                }
+                for lane in &mut lanes {
+                    lane.rate_per_s = rate;
+                }
+                self.warm_up_lanes("cluster", &workload, &mut lanes, &pids);
                 self.short_rounds("cluster", &workload, &entries, |entry| {
                     let lane = lane_of(&mut lanes, entry);
-                    lane.rate_per_s = rate;
                     let before = requests.total();
-                    let mut figure = lane.measure(seconds);
+                    let mut figure = with_compiler_share(&pids, || lane.measure(seconds));
                     let sent = requests.total() - before;
                     figure.requests_per_event = Some(sent as f64 / figure.events as f64);
                     figure
@@ -79,8 +90,11 @@ impl Run<'_> {
         for (load, contenders) in loads {
             let entries = self.select("latency", load.name, &over_tls(contenders));
             let mut lanes = self.start_lanes("latency", &entries, load, Route::direct(&brokers));
+            let pids = pids_of(&[self.site.kafka.pid()], &lanes);
+            self.warm_up_lanes("latency", load.name, &mut lanes, &pids);
             self.short_rounds("latency", load.name, &entries, |entry| {
-                lane_of(&mut lanes, entry).measure(plan.seconds(3))
+                let lane = lane_of(&mut lanes, entry);
+                with_compiler_share(&pids, || lane.measure(plan.seconds(3)))
             });
             self.end_lanes("latency", lanes);
         }
@@ -88,8 +102,7 @@ impl Run<'_> {
 
     pub(crate) fn model(&mut self) {
         let (plan, site) = (self.plan, self.site);
-        // The first lanes also warm the broker up.
-        let mut warm_up_s = 10;
+        let step_s = plan.seconds(MODEL_WARM_UP_STEP_S);
         for partitions in model::PARTITIONS {
             let workloads = model::ROUND_TRIPS_MS.map(|round_trip_ms| {
                 let mut contenders = vec![Tailer, JavaProducer];
@@ -105,17 +118,21 @@ impl Run<'_> {
                 if entries.is_empty() {
                     continue;
                 }
-                self.must(&format!("model/tls/{workload}/warm-up"), || {
+                let warm_lanes = lanes.len();
+                self.must(&format!("model/tls/{workload}/start"), || {
                     for Entry { contender, .. } in entries.iter().copied() {
                         if !lanes.iter().any(|one| one.lane.contender == contender) {
-                            let mut lane = ProxiedLane::start(contender, partitions, site);
-                            lane.measure(round_trip_ms, plan.seconds(warm_up_s));
-                            warm_up_s = 2;
-                            lanes.push(lane);
+                            lanes.push(ProxiedLane::start(contender, partitions, site));
                         }
                     }
                     Figure::default()
                 });
+                for one in &mut lanes[warm_lanes..] {
+                    let pids = [site.kafka.pid(), one.lane.pid()];
+                    self.warm_up("model", &workload, || {
+                        with_compiler_share(&pids, || one.measure(round_trip_ms, step_s))
+                    });
+                }
                 self.short_rounds("model", &workload, &entries, |entry| {
                     let mut lanes = lanes.iter_mut();
                     let lane = lanes.find(|one| one.lane.contender == entry.contender);
@@ -135,6 +152,7 @@ impl Run<'_> {
             let entries = self.select("pool", workload.name, &over_tls(&[Tailer, TailerUnpooled]));
             if !entries.is_empty() {
                 let mut backlog = Backlog::load(backlog::server(None), workload);
+                self.warm_up_broker("pool", &mut backlog);
                 self.short_rounds("pool", workload.name, &entries, |entry| {
                     drain::drain(entry.contender, Tls, &mut backlog, site)
                 });
@@ -147,7 +165,7 @@ impl Run<'_> {
         });
     }
 
-    /// Starts each contender of `entries` once, and warms them up.
+    /// Starts each contender of `entries` once.
     fn start_lanes(
         &mut self,
         experiment: &str,
@@ -155,21 +173,36 @@ impl Run<'_> {
         load: Load,
         route: Route<'_>,
     ) -> Vec<Lane> {
-        let (plan, site) = (self.plan, self.site);
+        let site = self.site;
         let mut lanes: Vec<Lane> = Vec::new();
         if entries.is_empty() {
             return lanes;
         }
-        self.must(&format!("{experiment}/tls/{}/warm-up", load.name), || {
+        self.must(&format!("{experiment}/tls/{}/start", load.name), || {
             for entry in entries {
                 if lanes.iter().all(|lane| lane.contender != entry.contender) {
                     lanes.push(Lane::start(entry.contender, load, route, site));
                 }
             }
-            lane::warm_up(&mut lanes, plan.seconds(WARM_UP_S));
             Figure::default()
         });
         lanes
+    }
+
+    fn warm_up_lanes(
+        &mut self,
+        experiment: &str,
+        workload: &str,
+        lanes: &mut [Lane],
+        pids: &[i32],
+    ) {
+        if lanes.is_empty() {
+            return;
+        }
+        let seconds = self.plan.seconds(WARM_UP_STEP_S);
+        self.warm_up(experiment, workload, || {
+            with_compiler_share(pids, || lane::load(lanes, seconds))
+        });
     }
 
     fn end_lanes(&mut self, experiment: &str, lanes: Vec<Lane>) {
@@ -201,6 +234,19 @@ impl Run<'_> {
             self.add(&[figure]);
         }
     }
+}
+
+fn pids_of(brokers: &[i32], lanes: &[Lane]) -> Vec<i32> {
+    let contenders = lanes.iter().map(Lane::pid);
+    brokers.iter().copied().chain(contenders).collect()
+}
+
+/// Runs `measure`, and adds the share that the JIT compilers of these processes took meanwhile.
+fn with_compiler_share(pids: &[i32], measure: impl FnOnce() -> Figure) -> Figure {
+    let compilers = Compilers::now(pids);
+    let mut figure = measure();
+    figure.compiler_share = compilers.share_since();
+    figure
 }
 
 fn lane_of(lanes: &mut [Lane], entry: Entry) -> &mut Lane {

@@ -185,7 +185,6 @@ impl Bench {
             slot: &self.slot,
             brokers: &self.brokers,
             topic: &self.topic.name,
-            linger_ms: 0,
         }
     }
 

@@ -27,6 +27,7 @@ pub fn lines(figures: &[Figure]) -> Vec<String> {
     targets.model();
     targets.one_broker();
     targets.formats();
+    targets.traces();
     targets.lines
 }
 
@@ -101,6 +102,20 @@ impl Targets<'_> {
             let ratio = format_ratio(figures, figure);
             let what = "rate, × that of rows as text";
             self.add(&figure.key(), what, ratio, AtLeast(limit));
+        }
+    }
+
+    fn traces(&mut self) {
+        let figures = self.results.0.iter();
+        for figure in figures.filter(|f| f.failed.is_none()) {
+            let Some(spans) = figure.spans_per_event else {
+                continue;
+            };
+            let path = format!("drain/tls/{}", figure.workload);
+            let without = self.results.get(&format!("{path}/outbox-tailer"));
+            let ratio = without.and_then(|without| figure.ratio_to(without));
+            let what = format!("rate with {spans:.2} exported spans/event, × that without traces");
+            self.add(&path, &what, ratio, AtLeast(0.8));
         }
     }
 
