@@ -524,7 +524,8 @@ impl Kafka {
             "replica.lag.time.max.ms=30000",
             "controller.quorum.fetch.timeout.ms=10000",
         ];
-        Self::cluster_in(&[CLUSTER_ID], &timeouts)
+        let heap = ("KAFKA_HEAP_OPTS", "-Xms1g -Xmx1g -XX:+UseSerialGC");
+        Self::cluster_in(&[CLUSTER_ID, heap], &timeouts)
     }
 
     fn cluster_in(
