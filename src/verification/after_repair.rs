@@ -1,5 +1,6 @@
 //! Lets `repair` take the events that have a record off the list in `outbox_tailer.unverified`.
 
+use super::verdict::Verdict;
 use super::{Scope, compare};
 use crate::config::Config;
 use crate::error::Result;
@@ -43,7 +44,7 @@ pub(crate) async fn unlist_present(config: &Config, table: Option<String>) -> Re
     let summary = compare(config, scope).await?;
     let client = &postgres::connect(&config.postgres).await?.client;
     let row = position::require(client, slot).await?;
-    let entries = summary.into_found()?.map(|event| {
+    let entries = summary.into_cleared(Verdict::is_found)?.map(|event| {
         let event = event?;
         let oid = row.table_oid(&event.table)?;
         Ok(event.into_entry(oid))

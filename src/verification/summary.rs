@@ -1,6 +1,6 @@
 //! Counts the verdicts, and presents them as text or JSON.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::ops::Range;
@@ -174,24 +174,36 @@ impl Summary {
         )
     }
 
-    /// Returns the events whose records were found. All verdicts must have been kept. An entry in
-    /// `outbox_tailer.unverified` stands for all rows with its id and key, so each of them needs a record.
-    pub(crate) fn into_found(self) -> Result<impl Iterator<Item = Result<ComparedEvent>>> {
+    /// Returns the events whose entries in `outbox_tailer.unverified` can be deleted. An entry stands for
+    /// all rows with its id and key, so each of them must be cleared. All verdicts must have been kept.
+    pub(crate) fn into_cleared(
+        self,
+        is_cleared: fn(Verdict) -> bool,
+    ) -> Result<impl Iterator<Item = Result<ComparedEvent>>> {
         let (names, hasher) = (self.names, RandomState::new());
         let mut kept = self.kept.into_sorted()?;
-        let (mut found, mut absent) = (Vec::new(), HashSet::new());
+        // Within an entry, the rows that are not cleared sort first.
+        let mut by_entry = SmallSorter::default();
         while let Some([name, verdict, ..]) = kept.pop()? {
             let (table, [id, key, ..]) = names.get(name)?;
-            let entry = hasher.hash_one((table, id, key));
-            match Verdict::from_stored(verdict as u8) {
-                verdict if verdict.is_found() => found.push((entry, name, verdict)),
-                _ => _ = absent.insert(entry),
-            }
+            let entry = hasher.hash_one((table, id.unwrap_or_default(), key.unwrap_or_default()));
+            let cleared = u64::from(is_cleared(Verdict::from_stored(verdict as u8)));
+            by_entry.push([entry, cleared, name, verdict])?;
         }
-        found.retain(|(entry, ..)| !absent.contains(entry));
-        let read =
-            move |(_, name, verdict)| ComparedEvent::read(&names, name, verdict, None, false);
-        Ok(found.into_iter().map(read))
+        let mut by_entry = by_entry.into_sorted()?;
+        let mut staying = None;
+        let mut next = move || {
+            while let Some([entry, cleared, name, verdict]) = by_entry.pop()? {
+                if cleared == 0 {
+                    staying = Some(entry);
+                } else if staying != Some(entry) {
+                    let verdict = Verdict::from_stored(verdict as u8);
+                    return ComparedEvent::read(&names, name, verdict, None, false).map(Some);
+                }
+            }
+            Ok(None)
+        };
+        Ok(std::iter::from_fn(move || next().transpose()))
     }
 
     pub(crate) fn count(&self, is_counted: impl Fn(Verdict) -> bool) -> u64 {

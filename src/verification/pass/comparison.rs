@@ -92,8 +92,8 @@ impl Pass<'_> {
             spans.extend(searches_old_records.then(|| old_records(oldest)));
             for span in spans {
                 let rows = listed(Recheck::Repairable);
-                let found = self.compare(&rows, span, false, Verdict::is_found).await?;
-                self.unlist(found.into_kept()?).await?;
+                let summary = self.compare(&rows, span, false, |_| true).await?;
+                self.unlist(summary, Verdict::is_found).await?;
             }
             self.recheck_rerouted().await?;
         }
@@ -138,14 +138,15 @@ impl Pass<'_> {
             let is_rerouted =
                 |verdict| matches!(verdict, Verdict::EarlierTopic | Verdict::EarlierFormat);
             let span = self.new_records.clone();
-            let rerouted = self.compare(&rows, span, false, is_rerouted).await?;
-            self.unlist(rerouted.into_kept()?).await?;
+            let summary = self.compare(&rows, span, false, |_| true).await?;
+            self.unlist(summary, is_rerouted).await?;
         }
         Ok(())
     }
 
-    /// Deletes the entries of the events, and returns the number of events.
-    async fn unlist(&self, events: impl Iterator<Item = Result<ComparedEvent>>) -> Result<u64> {
+    /// Deletes the entries whose rows are all cleared, and returns the number of those rows.
+    async fn unlist(&self, summary: Summary, is_cleared: fn(Verdict) -> bool) -> Result<u64> {
+        let events = summary.into_cleared(is_cleared)?;
         let entries = events.map(|event| Ok(self.entry(event?)));
         unverified::delete_all(self.client, self.name, entries).await
     }
@@ -216,7 +217,7 @@ impl Pass<'_> {
                 return Ok(());
             }
         };
-        let found = self.unlist(summary.into_found()?).await?;
+        let found = self.unlist(summary, Verdict::is_found).await?;
         let report = &mut self.report;
         report.unverified_events = report.unverified_events.saturating_sub(found);
         let (_, mut first) = UnverifiedFilter::default()

@@ -2,8 +2,10 @@
 
 use serde_json::Value;
 
+use crate::outbox::continuous_verification::{next_pass, unverified_ids};
 use crate::outbox::prune::{EAGER, prune, watermark_passed};
-use crate::outbox::recover::drop_slot;
+use crate::outbox::recover::{delete_records, drop_slot};
+use crate::outbox::verify::produce;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers;
@@ -229,4 +231,31 @@ fn parked_and_deleted_events_are_told_from_others_with_their_id() {
         "ALTER PUBLICATION {publication} SET (publish = 'insert')"
     ));
     env.assert_usage_error(&["recover"], &["1 event is in replication slot"]);
+}
+
+#[apply(test)]
+fn a_missing_row_stays_listed_although_another_with_its_id_and_key_is_found() {
+    let mut env = environment(REVISIONS);
+    env.sql("ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_pkey");
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    write(&mut env, 1, "found");
+    write(&mut env, 1, "lost");
+    let records = env.topic.wait_for_count(2);
+    delete_records(&env, 0);
+    watermark_passed(&mut env);
+    worker.stop();
+    env.wait_slot_released();
+
+    env.settings.worker += "\n[verify]\ninterval = '1s'";
+    env.write_config();
+    env.run_ok(&["init"]);
+    let mut worker = env.start_streaming();
+    next_pass(&mut env);
+    assert_eq!(unverified_ids(&env), ["1"]);
+    produce(&env.topic, &records[..1]);
+    next_pass(&mut env);
+    next_pass(&mut env);
+    assert_eq!(kept(&mut env), ["found", "lost"]);
+    worker.stop();
 }
