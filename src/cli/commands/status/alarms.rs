@@ -125,7 +125,7 @@ impl StatusReport<'_> {
         }
         if let Some(found) = self.worker().and_then(|it| it.trace_failure.as_ref()) {
             let remark = found.message().to_owned();
-            add("traces", Fine, Some(remark), found.clone());
+            add("traces", Fine, Some(remark), found.clone(), None);
         }
         if let Some(found) = &server.retention_too_long {
             let remark = found.message().to_owned();
