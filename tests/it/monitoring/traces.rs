@@ -28,7 +28,7 @@ fn traced_outbox() -> TestEnv {
         "ALTER TABLE outbox_event ADD traceparent text DEFAULT '{TRACEPARENT}'"
     ));
     let outbox = format!(
-        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'\norder = 'revision'
          headers = [{{ name = 'traceparent', column = 'traceparent' }}, {{ name = 'tracestate', value = 'shop=1' }}]\n",
         env.topic.name
     );

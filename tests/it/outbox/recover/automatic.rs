@@ -21,7 +21,7 @@ use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
 
-const RECOVERED: &str = "recovered automatically";
+pub(super) const RECOVERED: &str = "recovered automatically";
 const RANDOM: &str = "uuid DEFAULT gen_random_uuid()";
 
 /// Turns automatic recovery on. `more` follows in the `[recover]` section.

@@ -1,13 +1,14 @@
 //! An automatic recovery stays within the worker's memory limit, or declines.
 
 use std::process::Command;
+use std::time::Duration;
 
-use super::automatic::{all_arrive, audited, environment, recovers};
+use super::automatic::{RECOVERED, all_arrive, audited, environment, recovers};
 use super::drop_slot;
 use crate::outbox::prune::watermark_passed;
-use crate::support::eventually;
 use crate::support::test_env::TestEnv;
 use crate::support::worker::{Worker, with_program};
+use crate::support::{eventually, within};
 
 const WRAPPER: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
@@ -77,6 +78,10 @@ fn half_a_million_events_are_recovered_within_the_shipped_limit() {
     );
     for published in [500_000, 0] {
         let mut worker = start_with_limit(&env, 256);
+        // A debug build on a busy machine needs longer than the usual limit.
+        within(Duration::from_secs(900), "the recovery ends", &mut || {
+            worker.logged(RECOVERED).pop().or(worker.halts().pop())
+        });
         assert_eq!(recovers(&mut worker), published);
         let peak_mib = worker.peak_rss_bytes() >> 20;
         eprintln!("published={published} peak_mib={peak_mib}");
