@@ -105,13 +105,13 @@ pub(super) async fn prune(
         limits,
         size: limits.batch_rows as usize,
         kept: BTreeMap::new(),
-        left: Vec::new(),
+        is_changed: false,
     };
     let floors = floors.of(heap.oid, heap.filenode);
     let mut pages = page_ranges(heap);
     let is_backward = pruner.references.has_self_reference();
     while report.rows < limits.rows_max
-        && !pruner.left.contains(&CHANGED)
+        && !pruner.is_changed
         && let Some(range) = if is_backward {
             pages.next_back()
         } else {
@@ -145,7 +145,9 @@ pub(super) async fn prune(
         report.count_kept(reason, rows);
         let (noun, is_logged) = match reason {
             _ if !rules.blocks.is_empty() => continue,
-            KeepReason::Referenced | KeepReason::Rejected => ("delivered event", true),
+            KeepReason::Referenced | KeepReason::Rejected | KeepReason::Locked => {
+                ("delivered event", true)
+            }
             KeepReason::Delayed | KeepReason::Partition | KeepReason::RowFilter => ("event", true),
             _ => ("event", false),
         };
@@ -154,7 +156,9 @@ pub(super) async fn prune(
             report.warnings.insert(format!("{name}: {why}"));
         }
     }
-    pruner.left.iter().for_each(|why| report.leave(name, why));
+    if pruner.is_changed {
+        report.leave(name, CHANGED);
+    }
     Ok(())
 }
 
@@ -240,7 +244,9 @@ enum DeleteOutcome {
     /// At least one row could not be deleted, so none was.
     Rejected(String),
     /// The rest of the page range is left for the next pass.
-    Stopped(&'static str),
+    Stopped(KeepReason, &'static str),
+    /// See [`CHANGED`].
+    Changed,
 }
 
 /// The result of scanning one page range.
@@ -299,8 +305,8 @@ struct RowPruner<'a> {
     size: usize,
     /// The number of rows kept, by reason and its description.
     kept: BTreeMap<(KeepReason, String), u64>,
-    /// The reasons why some rows were not attempted.
-    left: Vec<&'static str>,
+    /// See [`CHANGED`].
+    is_changed: bool,
 }
 
 impl RowPruner<'_> {
@@ -390,7 +396,8 @@ impl RowPruner<'_> {
             let (batch, next) = rest.split_at(size);
             let outcome = if rejections == REJECTIONS_MAX {
                 DeleteOutcome::Stopped(
-                    "some rows were not tried, because the server rejected too many consecutive deletes",
+                    KeepReason::Rejected,
+                    "not tried, because the server rejected too many consecutive deletes",
                 )
             } else {
                 self.delete(&from, batch)
@@ -420,10 +427,12 @@ impl RowPruner<'_> {
                     self.keep(KeepReason::Rejected, why, 1);
                     (rest, rejections) = (next, rejections + 1);
                 }
-                DeleteOutcome::Stopped(why) => {
-                    if !self.left.contains(&why) {
-                        self.left.push(why);
-                    }
+                DeleteOutcome::Stopped(reason, why) => {
+                    self.keep(reason, why.into(), rest.len() as u64);
+                    break;
+                }
+                DeleteOutcome::Changed => {
+                    self.is_changed = true;
                     break;
                 }
             }
@@ -441,7 +450,7 @@ impl RowPruner<'_> {
         )
         .await?
         {
-            return Ok(DeleteOutcome::Stopped(CHANGED));
+            return Ok(DeleteOutcome::Changed);
         }
         let before = self.references.changes(&transaction).await?;
         let deleted = transaction
@@ -473,6 +482,7 @@ fn outcome_of(e: tokio_postgres::Error) -> SqlResult<DeleteOutcome> {
     let code = error.code().code();
     if has_sqlstate(&e, LOCKED) {
         return Ok(DeleteOutcome::Stopped(
+            KeepReason::Locked,
             "some rows were locked by other sessions",
         ));
     }

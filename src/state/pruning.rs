@@ -39,6 +39,7 @@ pub(crate) enum KeepReason {
     Delayed,
     Referenced,
     Rejected,
+    Locked,
 }
 
 /// The numbers of kept rows, by the name of their [`KeepReason`].
@@ -76,6 +77,7 @@ impl KeepReason {
             Self::Delayed => "marked as delayed, and possibly not sent",
             Self::Referenced => "referenced by a foreign key",
             Self::Rejected => "the server rejects the DELETE",
+            Self::Locked => "another session has locked a row in their range of pages",
         }
     }
 

@@ -554,7 +554,7 @@ fn locked_rows_are_left_for_the_next_pass() {
     assert!(
         output
             .stdout
-            .contains("some rows were locked by other sessions"),
+            .contains("5 delivered events: some rows were locked by other sessions"),
         "{}",
         output.stdout
     );

@@ -231,17 +231,15 @@ fn expired_rows_are_pruned_after_their_release_and_after_a_cluster() {
         .batch_execute("BEGIN; SELECT FROM outbox_event WHERE order_id = 4 FOR UPDATE")
         .unwrap();
     outbox.expire_batch(2 + RANGE_PAGES as i64);
-    eventually("the DELETE has timed out", || {
+    let kept = eventually("the DELETE has timed out", || {
         move_position(&mut outbox.env);
-        outbox
-            .env
-            .postgres
-            .log()
-            .contains("due to lock timeout")
-            .then_some(())
+        let kept = outbox.env.status()["pruning"]["kept"].take();
+        kept.get("locked").is_some().then_some(kept)
     });
-    let kept = &outbox.env.status()["pruning"]["kept"];
-    assert_eq!(*kept, json!({ "referenced": 1, "rejected": 1 }));
+    assert_eq!(
+        kept,
+        json!({ "referenced": 1, "rejected": 1, "locked": RANGE_PAGES })
+    );
 
     reader.batch_execute("ROLLBACK").unwrap();
     outbox
