@@ -199,7 +199,7 @@ pub(crate) async fn find_reused_ids(
                 .add_new_rows(&mut sql.client, &forks, at, &mut rows)
                 .await
                 .err()
-                .map(|e| e.line()),
+                .map(|e| e.cause()),
             Err(e) => Some(e.line()),
         };
         let is_truncated = rows.len() >= ROWS_MAX;
@@ -495,7 +495,9 @@ impl ReusedIds {
             text += &format!(" Not all reused ids can be listed: {why}.");
         }
         if let Some(last) = self.last_published_id {
-            text += &format!(" Ids up to {last} are in Kafka.");
+            text += &format!(
+                " Ids up to {last} are in Kafka. Any of them that is issued after this search is reused too."
+            );
         }
         if self.has_sequence_caught_up {
             return text + " The sequence has caught up with them, so leave it as it is.";

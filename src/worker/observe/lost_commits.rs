@@ -53,7 +53,7 @@ impl LostCommits {
         let found = if self.shown(now)?.has_reused_ids {
             Diagnostic::new("the database has lost commits that are in Kafka, and has reused their event ids")
                 .with_detail("consumers that deduplicate by id drop the new events")
-                .with_hint("follow the warning in the worker's log, and have consumers process the events whose ids it lists as reused")
+                .with_hint("follow the warning in the worker's log, and have consumers process the events whose ids were reused")
         } else {
             Diagnostic::new("the database might have lost commits that are in Kafka")
                 .with_detail("after a failover or restore, new events can reuse their revisions and numeric ids")

@@ -372,13 +372,11 @@ fn a_worker_that_may_not_read_the_outbox_still_prints_the_setval() {
     env.configure(set().url(url.replace(&port, &env.postgres.port.to_string())));
     let mut worker = env.start();
     let logged = worker.wait_for_log(WARNING);
-    assert!(
-        logged["message"]
-            .as_str()
-            .unwrap()
-            .contains("permission denied"),
-        "{logged}"
-    );
+    let message = logged["message"].as_str().unwrap();
+    assert!(message.contains("permission denied"), "{logged}");
+    assert!(message.contains("issued after this search"), "{logged}");
+    // `check` would name no privilege, because streaming needs none on the table.
+    assert!(!message.contains("check --for"), "{logged}");
     assert!(
         logged["setval"]
             .as_str()
