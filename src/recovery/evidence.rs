@@ -6,7 +6,7 @@ use tokio_postgres::{Client, Transaction};
 use crate::core::quote::{self, Command};
 use crate::core::recovery::{Decline, Evidence, approve};
 use crate::core::{Diagnostic, Step, fork::HistoryLoss, plural::counted_as, step::Role};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::registry::RegistryErrorKind;
 use crate::outbox::gaps::numbers_consecutively;
 use crate::outbox::reading::{READ_TABLE, yield_to_migrations};
@@ -365,16 +365,29 @@ impl Examination<'_, '_> {
 
     async fn counted_deletes(&self) -> Result<Option<Diagnostic>> {
         let facts = RecoveryFacts::read(self.transaction, self.rows.config).await?;
-        if facts.may_be_pruned {
-            return Ok(None);
-        }
-        let found = unexplained_deletes(self.transaction, &self.rows.oids()).await?;
+        let mut found = unexplained_deletes(self.transaction, &self.rows.oids()).await?;
+        found.retain(|deletes| !facts.may_be_pruned || self.is_replacement(deletes.oid));
         Ok(found.first().map(|deletes| {
             let reset = format!("SELECT pg_stat_reset_single_table_counters({})", deletes.oid);
             let lead = "once nothing but prune deletes rows, a superuser can allow later automatic recoveries with";
             let step = Step::with(lead, Command::sql(&reset)).by(Role::Superuser);
             Diagnostic::new(deletes.to_string()).with_step(step.giving_up("discards this evidence"))
         }))
+    }
+
+    /// Returns whether a table has replaced a recorded one. `prune` has then not touched it yet.
+    fn is_replacement(&self, oid: u32) -> bool {
+        let (Some(row), Some(table)) = (
+            &self.rows.plan.row,
+            self.rows.tables.iter().find(|table| table.oid == oid),
+        ) else {
+            return false;
+        };
+        self.rows.plan.is_caused_by(Refusal::Publication)
+            && row
+                .descriptor
+                .table(&table.name)
+                .is_some_and(|recorded| recorded.oid != oid)
     }
 
     /// Doubts the setup if rows have bypassed the cutover trigger. The stream would have halted at them.

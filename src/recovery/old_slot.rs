@@ -117,6 +117,12 @@ pub(super) async fn check<'a>(
     let mut diagnostic = found.with_detail(
         "recover publishes only from the table, so replacing the slot would lose the only copy",
     );
+    if plan.is_caused_by(Refusal::Publication) {
+        diagnostic = diagnostic.with_detail_after(
+            "; ",
+            "that number omits any events that the publication has excluded",
+        );
+    }
     if let Some(name) = replaced {
         diagnostic = diagnostic.with_hint(format!(
                 "table {name} was replaced: if the old one still exists, rename it back or copy its rows to the new one, and run this command again"

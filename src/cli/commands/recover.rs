@@ -4,7 +4,7 @@
 use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::Config;
 use crate::core::{Diagnostic, Step, quote::Command};
-use crate::error::Result;
+use crate::error::{Refusal, Result};
 use crate::output::{note, print};
 use crate::postgres::catalog::{columns::check_columns, descriptor::Descriptor};
 use crate::recovery::{RecoverOptions, RecoveryPlan, run_recovery};
@@ -14,6 +14,8 @@ use crate::state::ownership::{Ownership, OwnershipPhase};
 
 /// `--whole-topic` sounds like a full comparison, but rows that a watermark covers are never searched for.
 const DELETED_RECORDS: &str = "--whole-topic does not find records that were deleted from a topic after Kafka acknowledged them; run `outbox-tailer verify` to find those";
+
+const NEW_TABLE: &str = "if an outbox table is new, the worker's role might lack privileges on it; after the recovery, run `outbox-tailer init` to grant them";
 
 /// Publishes the missing events from the outbox tables, and lets streaming resume after them.
 ///
@@ -48,7 +50,11 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     }
     plan.includes_bypassed =
         ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Streaming);
-    run_recovery(&mut ctx, &plan).await
+    run_recovery(&mut ctx, &plan).await?;
+    if plan.is_caused_by(Refusal::Publication) && config.postgres.worker_role.is_some() {
+        note(NEW_TABLE);
+    }
+    Ok(())
 }
 
 /// Keeps the cutover in force for a table that was replaced by a copy. The copy lacks the cutover

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use postgres::SimpleQueryMessage;
 
-use super::{drop_slot, recovers};
+use super::drop_slot;
 use crate::setup::check::{findings, names};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres, ROOT};
@@ -129,6 +129,8 @@ fn the_slot_is_kept_for_the_deleted_events_of_a_recreated_table() {
     env.exempt(EVENTS, "the test counts the events");
     env.exempt(POSITIONS, "the slot is replaced");
     env.run_ok(&["init", "--wait", "100"]);
+    // Pruning would explain deletes in the old table, but not in the new one.
+    env.configure(set().worker("[prune]\nretention = '0s'\nverify = false"));
     env.sql(&format!("DROP TABLE outbox_event; {OUTBOX}"));
     env.insert(1, 1);
     env.insert(2, 1);
@@ -160,6 +162,8 @@ fn the_slot_is_kept_for_the_deleted_events_of_a_recreated_table() {
         assert!(inserts[0].contains(column), "{inserts:#?}");
     }
     drop_slot(&mut env);
-    recovers(&env, &[]);
+    env.configure(set().postgres("worker_role = 'postgres'"));
+    let recovered = env.run_ok(&["recover", "--wait", "100"]);
+    assert!(recovered.stderr.contains("to grant them"), "{recovered:#?}");
     assert_eq!(env.topic.count(), 1);
 }

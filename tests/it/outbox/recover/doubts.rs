@@ -218,7 +218,7 @@ fn recover_asks_if_it_is_unknown_which_event_of_a_compacted_key_is_later() {
 const RECREATED_KEY_ADVICE: &[&str] = &[
     "the deletion would come last",
     "created again, or if in doubt, add --omit-unproven",
-    "emit the current state",
+    "emit the current state of their keys again, above their highest revisions",
     "overlapped or used a savepoint",
     "roll its key back",
 ];
