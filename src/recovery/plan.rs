@@ -203,7 +203,7 @@ impl RecoveryPlan {
         }
     }
 
-    pub(crate) fn is_caused_by(&self, refusal: Refusal) -> bool {
+    pub(super) fn is_caused_by(&self, refusal: Refusal) -> bool {
         self.cause
             .as_ref()
             .is_some_and(|cause| cause.kind == ErrorKind::Refusal(refusal))

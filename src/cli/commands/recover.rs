@@ -3,8 +3,11 @@
 
 use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::Config;
-use crate::core::{Diagnostic, Step, quote::Command};
-use crate::error::{Refusal, Result};
+use crate::core::{
+    Diagnostic, Step,
+    quote::{self, Command},
+};
+use crate::error::Result;
 use crate::output::{note, print};
 use crate::postgres::catalog::{columns::check_columns, descriptor::Descriptor};
 use crate::recovery::{RecoverOptions, RecoveryPlan, run_recovery};
@@ -14,8 +17,6 @@ use crate::state::ownership::{Ownership, OwnershipPhase};
 
 /// `--whole-topic` sounds like a full comparison, but rows that a watermark covers are never searched for.
 const DELETED_RECORDS: &str = "--whole-topic does not find records that were deleted from a topic after Kafka acknowledged them; run `outbox-tailer verify` to find those";
-
-const NEW_TABLE: &str = "if an outbox table is new, the worker's role might lack privileges on it; after the recovery, run `outbox-tailer init` to grant them";
 
 /// Publishes the missing events from the outbox tables, and lets streaming resume after them.
 ///
@@ -50,11 +51,30 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     }
     plan.includes_bypassed =
         ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Streaming);
-    run_recovery(&mut ctx, &plan).await?;
-    if plan.is_caused_by(Refusal::Publication) && config.postgres.worker_role.is_some() {
-        note(NEW_TABLE);
+    if let Some(row) = &plan.row
+        && config.postgres.worker_role.is_some()
+    {
+        warn_of_new_tables(&row.descriptor, &ctx.describe().await?);
     }
-    Ok(())
+    run_recovery(&mut ctx, &plan).await
+}
+
+/// A table that has replaced another does not inherit its grants.
+fn warn_of_new_tables(recorded: &Descriptor, now: &Descriptor) {
+    for name in recorded.tables.keys() {
+        if now
+            .table(name)
+            .is_some_and(|table| recorded.by_oid(table.oid).is_none())
+        {
+            let name = quote::text(name);
+            let init = Step::with("after the recovery, run", Command::tailer("init"));
+            let warning = Diagnostic::new(format!(
+                "table {name} was replaced, so the worker's role might lack privileges on it"
+            ))
+            .with_step(init.followed_by(" to grant them"));
+            note(&format!("warning: {warning}"));
+        }
+    }
 }
 
 /// Keeps the cutover in force for a table that was replaced by a copy. The copy lacks the cutover
