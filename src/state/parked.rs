@@ -239,7 +239,7 @@ impl ParkedStore<'_> {
         let sql = "DELETE FROM outbox_tailer.set_aside WHERE way = 'parked' AND id = ANY (ARRAY(
                      WITH m AS MATERIALIZED (
                        SELECT m.id, m.table_oid, m.key FROM jsonb_array_elements($3) mark JOIN outbox_tailer.set_aside m ON m.id = (mark->>0)::bigint
-                       WHERE m.slot = $1 AND m.committed_at = timestamptz '2000-01-01 Z' + ((mark->>1) || ' microseconds')::interval
+                       WHERE m.slot = $1 AND m.committed_at = timestamptz '2000-01-01 Z' + (mark->>1)::bigint * interval '1 microsecond'
                          AND m.ordinal = coalesce((mark->>2)::bigint, m.ordinal))
                      SELECT a.id FROM m JOIN outbox_tailer.set_aside a
                        ON a.id = m.id OR a.id < m.id AND a.table_oid = m.table_oid AND a.key = m.key))";

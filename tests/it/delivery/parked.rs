@@ -10,9 +10,9 @@ use crate::faults::refusals::{insert_large, small_limit};
 use crate::security::quoting::{insert, insert_too_large, text_outbox};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, POLICY_VIOLATION};
-use crate::support::servers::free_port;
+use crate::support::servers::{Postgres, free_port, shared_kafka};
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, TestEnv};
+use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::worker::Worker;
 
 const MIB: u64 = 1 << 20;
@@ -240,17 +240,28 @@ fn an_event_that_is_given_up_while_its_retry_fails_does_not_stay_parked() {
     worker.stop();
 }
 
-fn exactly_once() -> (TestEnv, Worker) {
-    let mut env = small_limit("");
+fn exactly_once(mut env: TestEnv) -> (TestEnv, Worker) {
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     let worker = start(&mut env);
     (env, worker)
 }
 
-/// The worker is killed after Kafka has committed event 25, and before the database has deleted it.
 #[apply(test)]
 fn a_kill_during_an_exactly_once_retry_duplicates_nothing() {
-    let (mut env, mut worker) = exactly_once();
+    kill_during_a_retry(small_limit(""));
+}
+
+#[apply(test)]
+#[before_release]
+fn an_interrupted_exactly_once_retry_resumes_on_postgresql_14() {
+    let postgres = Arc::new(Postgres::start_version("14", &[]));
+    let limit = [("max.message.bytes", "100000")];
+    kill_during_a_retry(TestEnv::with(postgres, shared_kafka(), OUTBOX, &limit));
+}
+
+/// The worker is killed after Kafka has committed event 25, and before the database has deleted it.
+fn kill_during_a_retry(env: TestEnv) {
+    let (mut env, mut worker) = exactly_once(env);
     let first = insert_large(&mut env);
     env.insert(2, 40);
     let last: String = env.value(
@@ -287,7 +298,7 @@ fn a_kill_during_an_exactly_once_retry_duplicates_nothing() {
 #[apply(test)]
 #[before_release]
 fn an_exactly_once_retry_that_the_database_has_lost_is_not_repeated() {
-    let (mut env, mut worker) = exactly_once();
+    let (mut env, mut worker) = exactly_once(small_limit(""));
     env.sql(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          SELECT key, n, 'Paid', to_jsonb(repeat('x', CASE n WHEN 1 THEN 200000 ELSE 1 END))
