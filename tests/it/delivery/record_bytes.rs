@@ -723,13 +723,13 @@ fn the_same_table_in_two_schemas_is_distinguished() {
     env.sql(&format!(
         "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish_via_partition_root = true)"
     ));
-    env.run_ok(&["init", "--wait", "100"]);
     env.observer_publication = format!("{publication}_tenant2");
     let observe = format!(
         "CREATE PUBLICATION {} FOR TABLE tenant2.outbox_event",
         env.observer_publication
     );
     env.sql(&observe);
+    env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     env.sql(
         "INSERT INTO outbox_event (order_id) SELECT 'public' FROM generate_series(1, 1000);

@@ -406,6 +406,8 @@ fn rows_deleted_in_the_same_transaction_are_published_and_check_reports_the_risk
         env.sql("BEGIN; INSERT INTO outbox (aggregatetype, aggregateid, payload) VALUES ('Order', 1, 'x'); DELETE FROM outbox; COMMIT");
     }
     assert_eq!(orders.wait_for_count(3).len(), 3);
+    // A session reports its statistics at the latest when it ends.
+    env.client = env.connect();
     eventually("check sees the statistics", || {
         let found = env.run(&["check"]).stdout;
         found
