@@ -265,6 +265,7 @@ async fn try_postgres(
     tables::patterns(server).await?;
     tables::prefixes(server).await?;
     tables::columns(server, now).await?;
+    tables::partitions(server, now);
     publication::replica_identity(server).await?;
     if let Some(name) = publication::subscription(client, now).await? {
         findings.add(

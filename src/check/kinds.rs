@@ -325,6 +325,8 @@ pub(crate) enum Warning {
 #[derive(Clone, Copy, IntoStaticStr, VariantArray)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum Note {
+    /// PostgreSQL 14 can omit the events of a partition that was filled before its attachment.
+    AttachedPartitions,
     /// The worker will recover a lost slot by itself.
     AutomaticRecovery,
     /// CloudNativePG does not synchronize the replication slot, but `recover.automatic` is set.

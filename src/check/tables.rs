@@ -106,6 +106,19 @@ pub(super) async fn prefixes(server: &Server) -> Result<()> {
     Ok(())
 }
 
+/// Reports a limit of PostgreSQL 14. Its `pgoutput` remembers that a table is unpublished until a
+/// publication changes, even if the table becomes a partition of a published one.
+pub(super) fn partitions(server: &Server, now: &Descriptor) {
+    if server.number("server_version_num") < Some(150_000) && !now.leaves.is_empty() {
+        server.report(
+            Note::AttachedPartitions,
+            "if a table is written to and then attached as a partition of the outbox, PostgreSQL 14 does not stream its later events either".to_owned(),
+            "partitions that are attached before their first row, or PostgreSQL 15",
+            "docs/changes.md#attaching-a-partition-on-postgresql-14",
+        );
+    }
+}
+
 /// Reports columns that are missing, have an unpublishable type, or may contain a NULL that halts
 /// the worker.
 pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::outbox::continuous_verification::finding;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, TestEnv};
@@ -166,13 +167,8 @@ const PARTITIONED: &str = "CREATE TABLE outbox_event (
     CREATE TABLE outbox_1 PARTITION OF outbox_event FOR VALUES FROM (1) TO (2);
     CREATE TABLE outbox_2 PARTITION OF outbox_event FOR VALUES FROM (2) TO (3)";
 
-fn partitioned() -> TestEnv {
-    let mut env = TestEnv::with(
-        servers::shared_postgres(),
-        servers::shared_kafka(),
-        PARTITIONED,
-        &[],
-    );
+fn partitioned(postgres: Arc<Postgres>) -> TestEnv {
+    let mut env = TestEnv::with(postgres, servers::shared_kafka(), PARTITIONED, &[]);
     env.init();
     env
 }
@@ -187,7 +183,19 @@ fn insert_day(env: &mut TestEnv, table: &str, day: i32, events: i64) {
 
 #[apply(test)]
 fn a_partitioned_outbox_accepts_new_partitions_while_running() {
-    let mut env = partitioned();
+    check_new_partitions(servers::shared_postgres());
+}
+
+#[apply(test)]
+#[before_release]
+fn postgresql_14_streams_a_filled_partition_that_is_attached_as_in_the_manual() {
+    check_new_partitions(Arc::new(Postgres::start_version("14", &[])));
+}
+
+fn check_new_partitions(postgres: Arc<Postgres>) {
+    let is_14 = postgres.version == "14";
+    let mut env = partitioned(postgres);
+    assert_eq!(finding(&env, "run", "attached_partitions").is_some(), is_14);
     let mut worker = env.start_streaming();
     insert_day(&mut env, "outbox_event", 1, 10);
     insert_day(&mut env, "outbox_2", 2, 10);
@@ -199,6 +207,9 @@ fn a_partitioned_outbox_accepts_new_partitions_while_running() {
     env.sql("CREATE TABLE outbox_4 (LIKE outbox_event INCLUDING ALL)");
     insert_day(&mut env, "outbox_4", 4, 5);
     env.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_4 FOR VALUES FROM (4) TO (5)");
+    if is_14 {
+        env.sql("CREATE PUBLICATION outbox_refresh; DROP PUBLICATION outbox_refresh");
+    }
     insert_day(&mut env, "outbox_event", 4, 1);
     env.sql("CREATE TABLE outbox_5 (LIKE outbox_event INCLUDING ALL)");
     env.sql("ALTER TABLE outbox_event ATTACH PARTITION outbox_5 FOR VALUES FROM (5) TO (6)");
@@ -220,7 +231,7 @@ fn a_partitioned_outbox_accepts_new_partitions_while_running() {
 
 #[apply(test)]
 fn a_reattached_partition_halts_the_worker() {
-    let mut env = partitioned();
+    let mut env = partitioned(servers::shared_postgres());
     let mut worker = env.start_streaming();
     insert_day(&mut env, "outbox_event", 1, 10);
     insert_day(&mut env, "outbox_event", 2, 10);
@@ -249,7 +260,7 @@ fn a_reattached_partition_halts_the_worker() {
 /// attached.
 #[apply(test)]
 fn a_concurrent_detach_does_not_halt_the_worker() {
-    let mut env = partitioned();
+    let mut env = partitioned(servers::shared_postgres());
     let mut worker = env.start_streaming();
     insert_day(&mut env, "outbox_event", 2, 10);
     let mut reader = env.connect();
@@ -280,7 +291,7 @@ fn a_concurrent_detach_does_not_halt_the_worker() {
 
 #[apply(test)]
 fn an_unlogged_partition_halts_the_worker() {
-    let mut env = partitioned();
+    let mut env = partitioned(servers::shared_postgres());
     let mut worker = env.start_streaming();
     insert_day(&mut env, "outbox_event", 1, 10);
     env.wait_delivered();
@@ -379,7 +390,9 @@ fn an_outbox_attached_to_a_published_table_halts_the_worker() {
     worker.stop();
     let mut worker = env.start();
     worker.wait_for_refusal("publication");
-    assert_eq!(env.topic.count(), 5);
+    // PostgreSQL 14 keeps streaming the table under its own name, so the last event might arrive.
+    let at_most = if env.postgres.version == "14" { 6 } else { 5 };
+    assert!((5..=at_most).contains(&env.topic.count()));
 }
 
 #[apply(test)]
