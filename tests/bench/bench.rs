@@ -35,7 +35,7 @@ mod support;
 mod targets;
 mod warm_up;
 
-use std::cell::LazyCell;
+use std::cell::OnceCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::ExitCode;
@@ -129,6 +129,7 @@ struct Run<'a> {
 impl Run<'_> {
     fn drains(&mut self) {
         let (plan, site) = (self.plan, self.site);
+        let connect = OnceCell::new();
         for (workload, entries) in plan.drains() {
             let entries = self.select("drain", workload.name, &entries);
             let outage = match workload.name {
@@ -139,7 +140,7 @@ impl Run<'_> {
                 continue;
             }
             let mut backlog = Backlog::load(backlog::server(site.veth.as_ref().ok()), workload);
-            self.drain_rounds(&mut backlog, &entries);
+            self.drain_rounds(&mut backlog, &entries, &connect);
             self.rounds("outage", workload.name, &outage, |_| {
                 drain::outage(&mut backlog, site, 5)
             });
@@ -150,20 +151,25 @@ impl Run<'_> {
     }
 
     /// Warms up the broker and Debezium with a backlog, and then measures the entries on it.
-    fn drain_rounds(&mut self, backlog: &mut Backlog, entries: &[Entry]) {
+    fn drain_rounds(
+        &mut self,
+        backlog: &mut Backlog,
+        entries: &[Entry],
+        connect: &OnceCell<ConnectWorker>,
+    ) {
         let site = self.site;
         let workload = backlog.workload.name;
-        let connect = LazyCell::new(|| ConnectWorker::start(site));
+        let connect = || connect.get_or_init(|| ConnectWorker::start(site));
         if entries.iter().any(|entry| entry.contender == Debezium) {
             self.warm_up("debezium", workload, || {
-                drain::debezium(&connect, backlog, site)
+                drain::debezium(connect(), backlog, site)
             });
         }
         if entries.iter().any(|entry| entry.contender != Debezium) {
             self.warm_up_broker("drain", backlog);
         }
         self.rounds("drain", workload, entries, |entry| match entry.contender {
-            Debezium => drain::debezium(&connect, backlog, site),
+            Debezium => drain::debezium(connect(), backlog, site),
             other => drain::drain(other, entry.transport, backlog, site),
         });
     }
