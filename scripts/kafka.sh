@@ -4,20 +4,24 @@
 #   kafka.sh fetch                             fetch the jars; the last line printed is their directory
 #   kafka.sh start DIR PORT [property=value..] run a broker, wait until it serves, print 127.0.0.1:PORT
 #   kafka.sh stop DIR [TERM|KILL]              stop the broker and wait until it has exited
-#   kafka.sh tool NAME ARGUMENT..              run the equivalent of kafka-NAME.sh: topics, acls, configs, console-consumer
+#   kafka.sh tool NAME ARGUMENT..              run the equivalent of kafka-NAME.sh: topics, acls, configs, transactions, console-consumer
 #
 # Exit codes: 1 failed, 2 usage error, 3 Kafka is unavailable on this machine (no Java 17+, Maven or registry).
 # Environment: OUTBOX_DEV_DIR; KAFKA_HEAP_OPTS (JVM options); KAFKA_CLUSTER_ID and KAFKA_FORMAT_ARGS
 # (the cluster id and further `storage format` arguments, for the first start on a DIR); KAFKA_OLD_VERSION (a version
-# before 3.0 to fetch or start instead, as a single broker with its own ZooKeeper).
+# 2.x or 4.x to fetch or start instead; 2.x runs as a single broker with its own ZooKeeper).
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-$here/../.dev}")
 old=${KAFKA_OLD_VERSION:-}
 libs=$dev/kafka/libs${old:+-$old}
-artifacts=("$here/kafka-pom.xml")
-if [[ -n $old ]]; then artifacts=("org.apache.kafka:kafka_2.12:$old" org.slf4j:slf4j-log4j12:1.7.28); fi
+has_zookeeper=false
+case $old in
+  '') artifacts=("$here/kafka-pom.xml") ;;
+  2.*) artifacts=("org.apache.kafka:kafka_2.12:$old" org.slf4j:slf4j-log4j12:1.7.28) has_zookeeper=true ;;
+  *) artifacts=("org.apache.kafka:kafka_2.13:$old" org.apache.logging.log4j:log4j-slf4j-impl:2.25.5) ;;
+esac
 
 die() { local code=$1; shift; echo "kafka.sh: $*" >&2; exit "$code"; }
 usage() { sed -n '4,7s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
@@ -116,7 +120,7 @@ start() {
   # Take the controller's port from controller.quorum.voters or from the previous start. Otherwise pick a free
   # port below the ephemeral range.
   local id=${given[node.id]:-1} roles=${given[process.roles]:-broker,controller} cport=
-  if [[ -n $old ]]; then roles=broker; fi # ZooKeeper takes the controller's port
+  if $has_zookeeper; then roles=broker; fi # ZooKeeper takes the controller's port
   if [[ ,${given[controller.quorum.voters]:-} =~ ,${id}@[^,]*:([0-9]+) ]]; then
     cport=${BASH_REMATCH[1]}
     until_true 30 port_free "$cport" || die 1 "controller port $cport is in use"
@@ -164,7 +168,7 @@ broker.heartbeat.interval.ms=400
 broker.session.timeout.ms=2000
 log.cleaner.dedupe.buffer.size=16777216
 END
-    if [[ -n $old ]]; then printf '%s\n' "zookeeper.connect=127.0.0.1:$cport" zookeeper.{connection,session}.timeout.ms=60000; fi
+    if $has_zookeeper; then printf '%s\n' "zookeeper.connect=127.0.0.1:$cport" zookeeper.{connection,session}.timeout.ms=60000; fi
     for arg in "${!given[@]}"; do printf '%s=%s\n' "$arg" "${given[$arg]}"; done
   } >"$dir/server.properties"
 
@@ -194,7 +198,7 @@ END
   # The second matching line gives the cause.
   complaint() { echo "$(added | grep -m 2 -E 'Exception|Error|ERROR|FATAL' | paste -sd ' ' | cut -c 1-400) (see $log)"; }
 
-  if [[ -n $old ]]; then
+  if $has_zookeeper; then
     run+=("-Dlog4j.configuration=file:$dir/log4j.properties")
     printf 'log4j.%s\n' rootLogger=WARN,out logger.kafka.server.KafkaServer=INFO appender.out=org.apache.log4j.ConsoleAppender \
       appender.out.layout=org.apache.log4j.SimpleLayout >"$dir/log4j.properties"
@@ -204,7 +208,7 @@ END
     launch "$dir/zookeeper" "${run[@]}" org.apache.zookeeper.server.ZooKeeperServerMain
   elif [[ ! -e ${data%%,*}/meta.properties ]]; then
     local cluster=${KAFKA_CLUSTER_ID:-$(random_id)} first=__cluster_metadata-0/00000000000000000000-0000000000.checkpoint
-    local usual=; if [[ -z ${KAFKA_FORMAT_ARGS:-}${given[log.dirs]:-}${given[metadata.log.dir]:-} && $roles == broker,controller ]]; then usual=yes; fi
+    local usual=; if [[ -z $old${KAFKA_FORMAT_ARGS:-}${given[log.dirs]:-}${given[metadata.log.dir]:-} && $roles == broker,controller ]]; then usual=yes; fi
     if [[ -n $usual && -e $libs/formatted ]]; then
       mkdir -p "$data/${first%/*}"
       cp "$libs/formatted" "$data/$first"
@@ -258,6 +262,7 @@ tool() {
     topics) class=TopicCommand ;;
     acls) class=AclCommand ;;
     configs) class=ConfigCommand ;;
+    transactions) class=TransactionsCommand ;;
     console-consumer) class=consumer.ConsoleConsumer ;;
     *) usage ;;
   esac

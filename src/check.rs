@@ -132,6 +132,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
     {
         if config.kafka.exactly_once {
             findings.extend(kafka.transactions().await);
+            findings.push(brokers::commit_markers());
         }
         // Whether a setup publishes the stored rows depends on its options, so it judges them itself.
         findings.extend(match purpose {

@@ -12,7 +12,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use tokio::time::timeout;
 
 use super::finding::{Finding, Findings};
-use super::kinds::{Fault, Warning};
+use super::kinds::{Fault, Note, Warning};
 use crate::config::{Config, KafkaConfig, TableConfig};
 use crate::core::{plural::counted, router::Partitioner};
 use crate::kafka::broker_errors::ConnectionFailure;
@@ -257,6 +257,16 @@ impl KafkaCheck {
             ),
         })
     }
+}
+
+/// Returns the note for `delivery = "exactly_once"`. Brokers do not report their version to clients.
+pub(super) fn commit_markers() -> Finding {
+    Finding::new(
+        Note::CommitMarkers,
+        "Kafka 4.3.0 to 4.4.0 can lose records if their partition has no leader when a transaction commits; the version of these brokers is unknown",
+        "brokers without the bug KAFKA-20734, or delivery = \"at_least_once\"",
+        "docs/recovery.md#kafka-omitted-a-commit-marker",
+    )
 }
 
 /// Returns PostgreSQL's system identifier, which is part of the transactional id. Other checks

@@ -331,6 +331,8 @@ pub(crate) enum Note {
     AutomaticRecovery,
     /// CloudNativePG does not synchronize the replication slot, but `recover.automatic` is set.
     CloudnativepgSlot,
+    /// Kafka 4.3.0 to 4.4.0 can lose records of `exactly_once` while a partition has no leader.
+    CommitMarkers,
     /// A password or token is configured for a connection without TLS.
     CredentialsWithoutTls,
     /// The database encoding is not UTF-8.

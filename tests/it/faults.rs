@@ -3,6 +3,7 @@
 pub mod broker_errors;
 pub mod brokers;
 pub mod clock;
+pub mod commit_markers;
 pub mod copied_slots;
 pub mod deadlocks;
 pub mod disks;

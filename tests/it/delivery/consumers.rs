@@ -230,12 +230,11 @@ fn check_effects_are_applied_once(example: &'static str, delivery: &str) {
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
     let tables = format!("{}; {OUTBOX}", Orders::TABLE);
-    let mut env = TestEnv::with(
-        servers::shared_postgres(),
-        Arc::new(Kafka::start(&[])),
-        &tables,
-        &[],
-    );
+    let kafka = match delivery {
+        "exactly_once" => Kafka::start_keeping_markers(&[]),
+        _ => Kafka::start(&[]),
+    };
+    let mut env = TestEnv::with(servers::shared_postgres(), Arc::new(kafka), &tables, &[]);
     env.configure(set().kafka(format!("delivery = '{delivery}'")));
     if delivery == "exactly_once" {
         env.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);

@@ -1,6 +1,5 @@
 //! Tests crashes, hangs, disconnections and restarts of the worker, PostgreSQL and Kafka.
 
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -385,7 +384,8 @@ fn the_worker_survives_a_fenced_broker() {
 #[apply(test)]
 #[before_release]
 fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
-    let mut env = own_kafka();
+    let kafka = Arc::new(Kafka::start_keeping_markers(&[]));
+    let mut env = TestEnv::on(servers::shared_postgres(), kafka);
     env.exempt(EVENTS, crate::delivery::exactly_once::VISIBLE_LATER);
     env.configure(
         set()
@@ -454,17 +454,10 @@ fn assert_witness_write_fails(env: &TestEnv) {
 }
 
 fn start_fenced(kafka: &Kafka) {
-    let mut script = Command::new(format!("{}/scripts/kafka.sh", servers::ROOT));
-    script.args([
-        "start",
-        kafka.folder.to_str().unwrap(),
-        &kafka.port.to_string(),
-    ]);
-    script.args([
+    kafka.start_again_with(&[
         "broker.heartbeat.interval.ms=4000",
         "broker.session.timeout.ms=3000",
     ]);
-    assert!(script.stdin(Stdio::null()).status().unwrap().success());
 }
 
 #[apply(test)]

@@ -123,6 +123,15 @@ impl Topic {
             .collect()
     }
 
+    /// Creates a topic with one partition, whose only replica is on the broker with this id.
+    pub fn create_on(brokers: &str, name: &str, broker: i32) -> Self {
+        let replicas: [&[i32]; 1] = [&[broker]];
+        let topic = NewTopic::new(name, 1, TopicReplication::Variable(&replicas));
+        let made = block_on(admin(brokers).create_topics([&topic], &AdminOptions::new()));
+        made.unwrap().remove(0).unwrap();
+        Self::create(brokers, name, 1, &[]) // waits until it is known
+    }
+
     pub fn delete(&self) {
         let _ = block_on(admin(&self.brokers).delete_topics(&[&self.name], &AdminOptions::new()));
     }

@@ -469,6 +469,10 @@ pub const LONG_SESSION: &str = "broker.session.timeout.ms=60000";
 /// replication factor (KIP-464), which `init` requests.
 const OLDEST: (&str, &str) = ("KAFKA_OLD_VERSION", "2.4.0");
 
+/// Selects the newest broker that writes a commit marker to a partition that had no leader at the
+/// commit. Later ones omit it (KAFKA-20734), as `faults::commit_markers` shows.
+const KEEPS_MARKERS: (&str, &str) = ("KAFKA_OLD_VERSION", "4.2.2");
+
 const CLUSTER_ID: (&str, &str) = ("KAFKA_CLUSTER_ID", "AAAAAAAAAAAAAAAAAAAAAA");
 
 impl Kafka {
@@ -485,6 +489,12 @@ impl Kafka {
     /// this way.
     pub fn start_in_cluster(properties: &[&str]) -> Self {
         Self::start_in(vec![SHORT_LIVED, CLUSTER_ID], properties)
+    }
+
+    /// Starts a node on which `exactly_once` survives an outage of all replicas. It has the fixed
+    /// cluster id.
+    pub fn start_keeping_markers(properties: &[&str]) -> Self {
+        Self::start_in(vec![SHORT_LIVED, CLUSTER_ID, KEEPS_MARKERS], properties)
     }
 
     /// Starts a broker with the optimizing compiler enabled, for load tests.
@@ -575,9 +585,15 @@ impl Kafka {
     }
 
     pub fn start_again(&self) {
+        self.start_again_with(&[]);
+    }
+
+    /// The `properties` apply only to this start.
+    pub fn start_again_with(&self, properties: &[&str]) {
         let port = self.port.to_string();
         let mut arguments = vec!["start", self.folder.to_str().unwrap(), &port];
         arguments.extend(self.properties.iter().map(String::as_str));
+        arguments.extend(properties);
         run_script_with_env(&self.environment, "kafka.sh", &arguments);
     }
 

@@ -1,0 +1,119 @@
+//! A Kafka transaction commits while its partitions have no leader. Kafka 4.3.0 to 4.4.0 then omit
+//! the commit markers (KAFKA-20734), which the manual states as a limit.
+
+use std::process::Command;
+use std::sync::Arc;
+
+use crate::faults::producers::{Flag, behind_proxy};
+use crate::outbox::prune::{eager, prune, stored, watermark_passed};
+use crate::support::eventually;
+use crate::support::kafka_proxy::{Action, END_TXN, KafkaProxy};
+use crate::support::oracle::{self, Topic};
+use crate::support::servers::{self, Kafka, LONG_SESSION, free_port};
+use crate::support::settings::set;
+use crate::support::test_env::{EVENTS, TestEnv};
+use crate::support::verification::verify;
+
+/// Publishes two events, and commits the second while the only replica of its topic and of the
+/// witness topic is down. Returns that broker, which runs again. The worker does not.
+fn commit_without_leaders(start: fn(&[&str]) -> Kafka) -> (TestEnv, Kafka) {
+    let voters = format!("controller.quorum.voters=1@127.0.0.1:{}", free_port());
+    let coordinator = Arc::new(start(&[&voters, LONG_SESSION]));
+    let new_env = || TestEnv::on(servers::shared_postgres(), Arc::clone(&coordinator));
+    // This creates `__transaction_state` while there is only one broker.
+    behind_proxy(new_env(), true).0.start_and_deliver(1).stop();
+    let leader = start(&[&voters, "node.id=2", "process.roles=broker"]);
+
+    let mut env = eager(new_env());
+    env.exempt(EVENTS, "each test checks the topic once it is readable");
+    env.topic = Topic::create_on(&coordinator.brokers(), "events", 2);
+    Topic::create_on(&coordinator.brokers(), "witness", 2).set("cleanup.policy", "compact");
+    let proxy = KafkaProxy::start(&[coordinator.brokers(), leader.brokers()].join(","));
+    env.brokers = proxy.brokers();
+    env.configure(
+        set()
+            .kafka("delivery = 'exactly_once'")
+            .witness("topic = 'witness'"),
+    );
+    env.init();
+    let mut worker = env.start_and_deliver(1);
+
+    let [sent, held, release] = <[Flag; 3]>::default();
+    let flags = (held.clone(), release.clone());
+    proxy.set_rule(move |request| {
+        let (held, release) = &flags;
+        if request.batch_for("events").is_some() {
+            sent.raise();
+        } else if request.api_key == END_TXN && sent.is_raised() {
+            held.raise();
+            release.wait("the leader has stopped");
+        }
+        Action::Forward
+    });
+    env.insert(1, 1);
+    held.wait("the worker commits");
+    leader.stop("TERM");
+    let has_leader = || oracle::led_by(&env.topic, leader.port).is_some();
+    eventually("the topic has no leader", || (!has_leader()).then_some(()));
+    release.raise();
+    env.wait_confirmed();
+    worker.kill();
+    leader.start_again();
+    (env, leader)
+}
+
+/// Follows the manual's steps, and returns the topics that had a hanging transaction.
+fn abort_hanging_transactions(kafka: &Kafka) -> Vec<String> {
+    let run = |arguments: &str| {
+        let mut tool = Command::new(format!("{}/scripts/kafka.sh", servers::ROOT));
+        tool.args([
+            "tool",
+            "transactions",
+            "--bootstrap-server",
+            &kafka.brokers(),
+        ]);
+        servers::run(tool.args(arguments.split(' ')))
+    };
+    let table = run("find-hanging --broker-id 2 --max-transaction-timeout 0");
+    let mut topics = Vec::new();
+    for row in table.lines().skip(1) {
+        let [topic, partition, _, _, _, offset, ..] = Vec::from_iter(row.split_whitespace())[..]
+        else {
+            panic!("{table}");
+        };
+        run(&format!(
+            "abort --topic {topic} --partition {partition} --start-offset {offset}"
+        ));
+        topics.push(topic.to_owned());
+    }
+    topics
+}
+
+#[apply(test)]
+#[before_release]
+fn kafka_4_2_completes_the_commit_when_the_leader_returns() {
+    let (mut env, _leader) = commit_without_leaders(Kafka::start_keeping_markers);
+    env.wait_delivered();
+    env.start_and_deliver(1).stop();
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+}
+
+/// This fails once the tests' broker has the fix. Then delete [`Kafka::start_keeping_markers`].
+#[apply(test)]
+#[before_release]
+fn an_event_without_its_commit_marker_is_kept_found_and_repaired() {
+    let (mut env, leader) = commit_without_leaders(Kafka::start_in_cluster);
+    let topics = abort_hanging_transactions(&leader);
+    assert!(topics.contains(&env.topic.name), "{topics:?}");
+    let lost: String = env.value("SELECT event_id::text FROM outbox_event WHERE revision = 2");
+
+    let mut worker = env.start_streaming();
+    assert!(env.run(&["check"]).stdout.contains("KAFKA-20734"));
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert!(stored(&mut env).contains(&lost));
+    assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 1);
+    env.run_ok(&["repair"]);
+    assert_eq!(env.topic.wait_for([&lost]).len(), 2);
+    worker.stop();
+}
