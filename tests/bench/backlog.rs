@@ -242,7 +242,8 @@ impl Backlog {
     /// Copies the base slot for one run. The copy starts at the beginning of the backlog.
     pub fn copy_slot(&mut self) -> String {
         self.copies += 1;
-        let slot = format!("run_{}", self.copies);
+        // Kafka Connect keeps a deleted connector's offsets, so no other backlog may reuse the name.
+        let slot = format!("run_{}_{}", self.server.port, self.copies);
         let copy = "SELECT pg_copy_logical_replication_slot($1::text::name, $2::text::name)";
         self.client.execute(copy, &[&BASE, &slot]).unwrap();
         slot

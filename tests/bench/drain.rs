@@ -50,7 +50,7 @@ pub fn drain_to(
         backlog.workload.name,
     );
     figure.events = backlog.workload.events;
-    let topic = format!("bench_{}_{slot}", backlog.server.port);
+    let topic = format!("bench_{slot}");
     match contender {
         Contender::Floor => {
             let job = Job {
@@ -141,7 +141,7 @@ pub fn debezium(connect: &ConnectWorker, backlog: &mut Backlog, site: &BenchEnv)
         events: backlog.workload.events,
         ..Figure::default()
     };
-    let name = format!("bench_{}_{slot}", backlog.server.port);
+    let name = format!("bench_{slot}");
     let topics = [arrivals::create_topic(&site.kafka.brokers(), &name)];
     let [topic] = &topics;
     let job = Job {
