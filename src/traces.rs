@@ -1,10 +1,16 @@
 //! Exports trace spans over OTLP. The session creates them, and never waits for the collector.
 //!
-//! `parent` reads a record's trace context, and `settings` the `OTEL_*` variables. `export` queues
-//! spans for a thread that sends them through `client`. `stats` counts what becomes of them.
+//! `parent` reads a record's trace context, and `settings` the `OTEL_*` variables. The thread in
+//! `export` takes spans from the `queue`, encodes them with `otlp`, and sends them through `client`.
+//! `stats` counts what becomes of them.
+//!
+//! The SDK's tracer and exporter allocate dozens of times for each span, which costs more than
+//! publishing the event. So only its sampler, ids, resource and messages are used.
 
 mod client;
 pub(crate) mod export;
+pub(crate) mod otlp;
 pub(crate) mod parent;
+pub(crate) mod queue;
 pub(crate) mod settings;
 pub(crate) mod stats;

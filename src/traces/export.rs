@@ -1,19 +1,15 @@
-//! Sets up the SDK's bounded queue and export thread, and counts the spans that enter and leave them.
+//! Starts and stops the thread that exports spans.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use opentelemetry::trace::TracerProvider as _;
-use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::{WithExportConfig as _, WithHttpConfig as _};
+use opentelemetry::KeyValue;
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector};
-use opentelemetry_sdk::trace::{
-    BatchConfigBuilder, BatchSpanProcessor, SdkTracer, SdkTracerProvider, Span, SpanData,
-    SpanExporter, SpanProcessor,
-};
+use tokio::sync::oneshot;
 
-use super::client::CollectorClient;
+use super::otlp::RequestEncoder;
+use super::queue::SpanQueue;
 use super::settings::TraceSettings;
 use super::stats::SharedSpanStats;
 use crate::config::Config;
@@ -26,7 +22,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The export of one process. End it with [`Traces::finish`].
 pub(crate) struct Traces {
-    provider: SdkTracerProvider,
+    queue: Arc<SpanQueue>,
+    thread_ended: oneshot::Receiver<()>,
     stats: SharedSpanStats,
 }
 
@@ -40,8 +37,8 @@ impl Traces {
             tracing::info!("OTEL_SDK_DISABLED or OTEL_TRACES_EXPORTER turns trace spans off");
             return None;
         };
-        match settings.and_then(|settings| build_provider(config, settings, &stats)) {
-            Ok(provider) => Some(Traces { provider, stats }),
+        match settings.and_then(|settings| Self::spawn(config, settings, stats.clone())) {
+            Ok(traces) => Some(traces),
             Err(error) => {
                 let warning = Diagnostic::new("trace spans are not exported")
                     .with_detail(error.cause())
@@ -53,65 +50,49 @@ impl Traces {
         }
     }
 
-    pub(crate) fn tracer(&self) -> SdkTracer {
-        self.provider.tracer("outbox-tailer")
+    fn spawn(config: &Config, settings: TraceSettings, stats: SharedSpanStats) -> Result<Self> {
+        let client = settings.client;
+        tracing::info!(
+            collector = client.url.authority.as_str(),
+            "exporting trace spans"
+        );
+        let mut encoder = RequestEncoder::new(&resource(config, settings.service_name));
+        let queue = Arc::new(SpanQueue::new(settings.queue, stats.clone()));
+        let (running, thread_ended) = oneshot::channel();
+        let traces = Traces {
+            queue: queue.clone(),
+            thread_ended,
+            stats: stats.clone(),
+        };
+        let export = move || {
+            while let Some(batch) = queue.next_batch() {
+                let result = client.export(&encoder.encode(&batch));
+                stats.lock().finish_batch(batch.len() as u64, result);
+            }
+            drop(running);
+        };
+        std::thread::Builder::new()
+            .name("traces".to_owned())
+            .spawn(export)
+            .map_err(|e| Error::transient("could not start the export thread").with_source(e))?;
+        Ok(traces)
+    }
+
+    pub(crate) fn queue(&self) -> Arc<SpanQueue> {
+        self.queue.clone()
     }
 
     /// Exports the queued spans, and logs how many were dropped instead.
     pub(crate) async fn finish(self) {
-        let Traces { provider, stats } = self;
-        let before = stats.lock().counts;
-        let flush = move || provider.shutdown_with_timeout(FLUSH_TIMEOUT);
-        let _ = tokio::task::spawn_blocking(flush).await; // the counts show any failure
-        let exported = stats.lock().counts.exported - before.exported;
+        let before = self.stats.lock().counts;
+        self.queue.close();
+        let _ = tokio::time::timeout(FLUSH_TIMEOUT, self.thread_ended).await; // the counts show any failure
+        let exported = self.stats.lock().counts.exported - before.exported;
         if exported < before.queued {
             let spans = counted(before.queued - exported, "trace span");
             tracing::warn!("dropped {spans} at shutdown: the collector is slow or unavailable");
         }
     }
-}
-
-fn build_provider(
-    config: &Config,
-    settings: TraceSettings,
-    stats: &SharedSpanStats,
-) -> Result<SdkTracerProvider> {
-    tracing::info!(
-        collector = settings.url.authority.as_str(),
-        "exporting trace spans"
-    );
-    let client = CollectorClient {
-        url: settings.url,
-        tls: settings.tls,
-        timeout: settings.timeout,
-        stats: stats.clone(),
-    };
-    let otlp = opentelemetry_otlp::SpanExporter::builder()
-        .with_http()
-        .with_http_client(client)
-        .with_endpoint(settings.endpoint)
-        .with_headers(settings.headers)
-        .with_timeout(settings.timeout)
-        .build()
-        .map_err(|e| Error::usage("could not create the OTLP exporter").with_source(e))?;
-    let exporter = CountingExporter {
-        inner: otlp,
-        stats: stats.clone(),
-    };
-    let batches = BatchConfigBuilder::default()
-        .with_max_queue_size(settings.queue_spans)
-        .with_max_export_batch_size(settings.batch_spans)
-        .with_scheduled_delay(settings.batch_delay)
-        .build();
-    let queue = CountingQueue {
-        inner: BatchSpanProcessor::new(exporter, batches),
-        capacity: settings.queue_spans as u64,
-        stats: stats.clone(),
-    };
-    Ok(SdkTracerProvider::builder()
-        .with_span_processor(queue)
-        .with_resource(resource(config, settings.service_name))
-        .build())
 }
 
 /// Describes this process. Later attributes override earlier ones.
@@ -126,55 +107,4 @@ fn resource(config: &Config, service_name: Option<String>) -> Resource {
         .with_detector(Box::new(EnvResourceDetector::new()))
         .with_attributes(service_name.map(|name| KeyValue::new("service.name", name)))
         .build()
-}
-
-/// Drops spans before the SDK's queue would, because the SDK does not report how many it drops.
-#[derive(Debug)]
-struct CountingQueue {
-    inner: BatchSpanProcessor,
-    capacity: u64,
-    stats: SharedSpanStats,
-}
-
-impl SpanProcessor for CountingQueue {
-    fn on_start(&self, span: &mut Span, context: &Context) {
-        self.inner.on_start(span, context);
-    }
-
-    fn on_end(&self, span: SpanData) {
-        if self.stats.lock().admit(self.capacity) {
-            self.inner.on_end(span);
-        }
-    }
-
-    fn force_flush(&self) -> OTelSdkResult {
-        self.inner.force_flush()
-    }
-
-    fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
-        self.inner.shutdown_with_timeout(timeout)
-    }
-
-    fn set_resource(&mut self, resource: &Resource) {
-        self.inner.set_resource(resource);
-    }
-}
-
-#[derive(Debug)]
-struct CountingExporter {
-    inner: opentelemetry_otlp::SpanExporter,
-    stats: SharedSpanStats,
-}
-
-impl SpanExporter for CountingExporter {
-    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let spans = batch.len() as u64;
-        let result = self.inner.export(batch).await;
-        self.stats.lock().finish_batch(spans, result.is_ok());
-        result
-    }
-
-    fn set_resource(&mut self, resource: &Resource) {
-        self.inner.set_resource(resource);
-    }
 }

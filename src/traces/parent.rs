@@ -1,14 +1,23 @@
 //! Reads the W3C trace context in a record's headers.
 
-use opentelemetry::trace::{SpanContext, SpanId, TraceFlags, TraceId, TraceState};
+use opentelemetry::trace::{SpanId, TraceFlags, TraceId};
 
 /// A longer `tracestate` is left out of the span, which limits the memory of the queue.
 const TRACESTATE_MAX_BYTES: usize = 512;
 
+/// The application's span.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Parent {
+    pub trace_id: TraceId,
+    pub span_id: SpanId,
+    /// The `tracestate`, which is not yet validated. Parsed, it takes several times the memory.
+    pub state: String,
+}
+
 /// Returns the context in the last `traceparent` and `tracestate`, if it is valid and sampled.
 ///
 /// The SDK's propagator would accept truncated ids, and allocate in proportion to the header.
-pub(crate) fn sampled_parent(headers: &[(&str, Option<&[u8]>)]) -> Option<SpanContext> {
+pub(crate) fn sampled_parent(headers: &[(&str, Option<&[u8]>)]) -> Option<Parent> {
     let header = |wanted: &str| {
         let (_, value) = *headers.iter().rfind(|(name, _)| *name == wanted)?;
         std::str::from_utf8(unquoted(value?)).ok()
@@ -25,10 +34,12 @@ pub(crate) fn sampled_parent(headers: &[(&str, Option<&[u8]>)]) -> Option<SpanCo
     }
     let state = header("tracestate")
         .filter(|text| text.len() <= TRACESTATE_MAX_BYTES)
-        .and_then(|text| text.parse::<TraceState>().ok())
         .unwrap_or_default();
-    let parent = SpanContext::new(trace_id, span_id, TraceFlags::SAMPLED, true, state);
-    parent.is_valid().then_some(parent)
+    (trace_id != TraceId::INVALID && span_id != SpanId::INVALID).then(|| Parent {
+        trace_id,
+        span_id,
+        state: state.to_owned(),
+    })
 }
 
 /// Removes the quotation marks that the JSON header formats add.
@@ -49,7 +60,7 @@ mod tests {
 
     const IDS: &str = "0123456789abcdef0123456789abcdef-00000000000000a1";
 
-    fn parent(traceparent: &str, tracestate: &str) -> Option<SpanContext> {
+    fn parent(traceparent: &str, tracestate: &str) -> Option<Parent> {
         sampled_parent(&[
             ("traceparent", Some("overridden".as_bytes())),
             ("traceparent", Some(traceparent.as_bytes())),
@@ -61,7 +72,7 @@ mod tests {
     fn only_a_valid_and_sampled_context_is_a_parent() {
         for text in ["00-IDS-01", "\"00-IDS-01\"", "00-IDS-03", "01-IDS-01-more"] {
             let found = parent(&text.replace("IDS", IDS), "").expect(text);
-            assert_eq!(format!("{}-{}", found.trace_id(), found.span_id()), IDS);
+            assert_eq!(format!("{}-{}", found.trace_id, found.span_id), IDS);
         }
         for text in [
             "",
@@ -74,6 +85,7 @@ mod tests {
             "ff-IDS-01",
             "00-1-1-01",
             "00-00000000000000000000000000000000-00000000000000a1-01",
+            "00-0123456789abcdef0123456789abcdef-0000000000000000-01",
         ] {
             assert_eq!(parent(&text.replace("IDS", IDS), ""), None, "{text}");
         }
@@ -81,11 +93,10 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_or_long_tracestate_is_left_out() {
+    fn a_long_tracestate_is_left_out() {
         let traceparent = format!("00-{IDS}-01");
-        let state = |text: &str| parent(&traceparent, text).unwrap().trace_state().header();
+        let state = |text: &str| parent(&traceparent, text).unwrap().state;
         assert_eq!(state("a=1,b=2"), "a=1,b=2");
-        assert_eq!(state("invalid"), "");
         assert_eq!(state(&format!("a={0},b={0},c={0}", "x".repeat(200))), "");
     }
 }

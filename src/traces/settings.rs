@@ -1,13 +1,16 @@
-//! Reads and validates the standard `OTEL_*` variables. The OpenTelemetry crates ignore some of
-//! them, and silently replace an invalid value with the default.
+//! Reads and validates the standard `OTEL_*` variables.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
+use hyper::{Request, Uri};
+use opentelemetry_sdk::trace::Sampler;
 use percent_encoding::percent_decode_str;
 
+use super::client::CollectorClient;
+use super::queue::QueueSettings;
 use crate::config::{HttpUrl, environment, reject_if, reject_with_hint};
 use crate::error::{Error, Result};
 use crate::http::TlsFiles;
@@ -15,22 +18,13 @@ use crate::http::TlsFiles;
 /// The default size of the queue. One Kafka commit can end the spans of a whole window, which has
 /// 10,000 events by default.
 const QUEUE_SPANS: u32 = 12_000;
-/// The limit of each number. The queue is allocated at startup.
+/// The limit of each number.
 const NUMBER_MAX: u32 = 1_000_000;
 
-/// The settings of the export. They do not implement `Debug`, because the headers are secrets.
 pub(crate) struct TraceSettings {
-    /// The whole URL, including any final slash.
-    pub(super) endpoint: String,
-    pub(super) url: HttpUrl,
-    pub(super) tls: TlsFiles,
-    /// The HTTP headers, with percent-encoded values.
-    pub(super) headers: HashMap<String, String>,
-    pub(super) timeout: Duration,
+    pub(super) client: CollectorClient,
+    pub(super) queue: QueueSettings,
     pub(super) service_name: Option<String>,
-    pub(super) queue_spans: usize,
-    pub(super) batch_spans: usize,
-    pub(super) batch_delay: Duration,
 }
 
 impl TraceSettings {
@@ -50,22 +44,10 @@ impl TraceSettings {
             .any(|name| name.trim().eq_ignore_ascii_case("otlp"));
         reject_if(!has_otlp, "OTEL_TRACES_EXPORTER must be otlp or none")?;
         variables.check_protocol()?;
-        variables.check_sampler()?;
-        let (endpoint, url) = variables.endpoint()?;
-        let tls = variables.tls_files()?;
-        tls.context_for(&url)?; // fails if a file is unusable
-        let timeout_ms = variables.number(&variables.otlp_name("TIMEOUT"), 10_000)?;
-        let delay_ms = variables.number("OTEL_BSP_SCHEDULE_DELAY", 5000)?;
         Ok(Some(TraceSettings {
-            endpoint,
-            url,
-            tls,
-            headers: variables.headers()?,
-            timeout: Duration::from_millis(timeout_ms.into()),
+            client: variables.client()?,
+            queue: variables.queue()?,
             service_name: variables.get("OTEL_SERVICE_NAME").map(str::to_owned),
-            queue_spans: variables.number("OTEL_BSP_MAX_QUEUE_SIZE", QUEUE_SPANS)? as usize,
-            batch_spans: variables.number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512)? as usize,
-            batch_delay: Duration::from_millis(delay_ms.into()),
         }))
     }
 }
@@ -112,37 +94,64 @@ impl OtelVariables {
         )
     }
 
-    /// Validates the sampler, which the SDK reads itself.
-    fn check_sampler(&self) -> Result<()> {
-        let sampler = self.get("OTEL_TRACES_SAMPLER").unwrap_or("always_on");
-        match sampler.strip_prefix("parentbased_").unwrap_or(sampler) {
-            "always_on" | "always_off" => Ok(()),
-            "traceidratio" => {
-                let ratio = self.get("OTEL_TRACES_SAMPLER_ARG").unwrap_or("1");
-                reject_if(
-                    !matches!(ratio.parse::<f64>(), Ok(0.0..=1.0)),
+    fn queue(&self) -> Result<QueueSettings> {
+        let capacity = self.number("OTEL_BSP_MAX_QUEUE_SIZE", QUEUE_SPANS)?;
+        let batch_spans = self.number("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", 512)?;
+        let delay_ms = self.number("OTEL_BSP_SCHEDULE_DELAY", 5000)?;
+        Ok(QueueSettings {
+            sampler: self.sampler()?,
+            capacity: capacity as usize,
+            batch_spans: batch_spans.min(capacity) as usize,
+            batch_delay: Duration::from_millis(delay_ms.into()),
+        })
+    }
+
+    /// Returns the sampler for events with a sampled parent.
+    fn sampler(&self) -> Result<Sampler> {
+        match self.get("OTEL_TRACES_SAMPLER").unwrap_or("always_on") {
+            "always_on"
+            | "parentbased_always_on"
+            | "parentbased_always_off"
+            | "parentbased_traceidratio" => Ok(Sampler::AlwaysOn),
+            "always_off" => Ok(Sampler::AlwaysOff),
+            "traceidratio" => match self.get("OTEL_TRACES_SAMPLER_ARG").unwrap_or("1").parse() {
+                Ok(ratio @ 0.0..=1.0) => Ok(Sampler::TraceIdRatioBased(ratio)),
+                _ => Err(Error::usage(
                     "OTEL_TRACES_SAMPLER_ARG must be a number from 0 to 1",
-                )
-            }
+                )),
+            },
             _ => Err(Error::usage(
                 "OTEL_TRACES_SAMPLER must be always_on, always_off or traceidratio, optionally after parentbased_",
             )),
         }
     }
 
-    fn endpoint(&self) -> Result<(String, HttpUrl)> {
+    fn client(&self) -> Result<CollectorClient> {
+        let (url, mut head) = self.endpoint()?;
+        head.headers_mut().extend(self.headers()?);
+        let tls = self.tls_files()?;
+        tls.context_for(&url)?; // fails if a file is unusable
+        let timeout_ms = self.number(&self.otlp_name("TIMEOUT"), 10_000)?;
+        Ok(CollectorClient {
+            url,
+            tls,
+            head,
+            timeout: Duration::from_millis(timeout_ms.into()),
+        })
+    }
+
+    fn endpoint(&self) -> Result<(HttpUrl, Request<()>)> {
         let name = self.otlp_name("ENDPOINT");
         let value = self.get(&name).unwrap_or("http://localhost:4318").trim();
-        let Some(url) = HttpUrl::parse(value).filter(|_| !value.contains('@')) else {
-            return Err(Error::usage(format!(
-                "{name} must be an HTTP or HTTPS URL without credentials or a query"
-            )));
-        };
         let endpoint = match name.as_str() {
-            "OTEL_EXPORTER_OTLP_ENDPOINT" => format!("{url}/v1/traces"),
+            "OTEL_EXPORTER_OTLP_ENDPOINT" => format!("{}/v1/traces", value.trim_end_matches('/')),
             _ => value.to_owned(),
         };
-        Ok((endpoint, url))
+        parse_endpoint(&endpoint).ok_or_else(|| {
+            Error::usage(format!(
+                "{name} must be an HTTP or HTTPS URL without credentials or a query"
+            ))
+        })
     }
 
     fn tls_files(&self) -> Result<TlsFiles> {
@@ -159,22 +168,30 @@ impl OtelVariables {
         ))
     }
 
-    fn headers(&self) -> Result<HashMap<String, String>> {
+    fn headers(&self) -> Result<HeaderMap> {
         let name = self.otlp_name("HEADERS");
         let pairs = self.get(&name).unwrap_or_default().split_terminator(',');
-        let headers: Option<HashMap<_, _>> = pairs.map(parse_header).collect();
+        let headers: Option<HeaderMap> = pairs.map(parse_header).collect();
         headers.ok_or_else(|| {
             Error::usage(format!("{name} must have the format name=value,name=value"))
         })
     }
 }
 
-fn parse_header(pair: &str) -> Option<(String, String)> {
+/// Returns the URL, and the head of a request to it. Only the latter keeps a final slash.
+fn parse_endpoint(text: &str) -> Option<(HttpUrl, Request<()>)> {
+    let url = HttpUrl::parse(text).filter(|_| !text.contains('@'))?;
+    let head = Request::post(text.parse::<Uri>().ok()?.path())
+        .header(HOST, url.authority.as_str())
+        .header(CONTENT_TYPE, "application/x-protobuf")
+        .header(USER_AGENT, "outbox-tailer");
+    Some((url, head.body(()).ok()?))
+}
+
+fn parse_header(pair: &str) -> Option<(HeaderName, HeaderValue)> {
     let (name, value) = pair.split_once('=')?;
-    let (name, value) = (name.trim(), value.trim());
-    let is_valid = HeaderName::try_from(name).is_ok()
-        && HeaderValue::from_str(&percent_decode_str(value).decode_utf8_lossy()).is_ok();
-    is_valid.then(|| (name.to_owned(), value.to_owned()))
+    let value = percent_decode_str(value.trim()).decode_utf8_lossy();
+    Some((name.trim().parse().ok()?, value.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -193,13 +210,15 @@ mod tests {
         for (general, for_traces, expected) in [
             ("", "", "http://localhost:4318/v1/traces"),
             ("http://a/otlp/", "", "http://a/otlp/v1/traces"),
+            ("http://a", "http://b", "http://b/"),
             ("http://a", "http://b/spans/", "http://b/spans/"),
         ] {
             let settings = read(&[
                 ("EXPORTER_OTLP_ENDPOINT", general),
                 ("EXPORTER_OTLP_TRACES_ENDPOINT", for_traces),
             ]);
-            assert_eq!(settings.unwrap().unwrap().endpoint, expected);
+            let CollectorClient { url, head, .. } = settings.unwrap().unwrap().client;
+            assert_eq!(format!("http://{}{}", url.authority, head.uri()), expected);
         }
     }
 
@@ -220,6 +239,7 @@ mod tests {
             ("BSP_MAX_QUEUE_SIZE", "4000000000"),
             ("EXPORTER_OTLP_PROTOCOL", "grpc"),
             ("EXPORTER_OTLP_TRACES_TIMEOUT", "10s"),
+            ("EXPORTER_OTLP_ENDPOINT", "http://"),
             ("EXPORTER_OTLP_ENDPOINT", "collector:4318"),
             ("EXPORTER_OTLP_ENDPOINT", "http://u:secret@collector:4318"),
             ("EXPORTER_OTLP_HEADERS", "authorization: secret"),

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::core::Diagnostic;
+use crate::error::Result;
 use crate::output::Throttle;
 
 /// How long the status shows a warning about dropped spans.
@@ -28,7 +29,7 @@ pub(crate) struct SpanStats {
     /// Why the export could not start, if it could not.
     pub(super) start_failure: Option<Diagnostic>,
     /// Why the latest request failed, if it did.
-    pub(super) request_failure: Option<Diagnostic>,
+    request_failure: Option<Diagnostic>,
     last_warning: Option<(Instant, Diagnostic)>,
     log: Throttle,
 }
@@ -53,13 +54,14 @@ impl SpanStats {
         fits
     }
 
-    /// Counts the spans of a batch after the last attempt to export it.
-    pub(super) fn finish_batch(&mut self, spans: u64, is_exported: bool) {
+    /// Counts the spans of a batch, given how many the collector rejected or why the request failed.
+    pub(super) fn finish_batch(&mut self, spans: u64, result: Result<u64>) {
+        self.request_failure = result.as_ref().err().map(|error| error.diagnostic());
+        let dropped = result.map_or(spans, |rejected| rejected.min(spans));
         self.counts.queued -= spans;
-        if is_exported {
-            self.counts.exported += spans;
-        } else {
-            self.count_dropped(spans, "the export failed");
+        self.counts.exported += spans - dropped;
+        if dropped > 0 {
+            self.count_dropped(dropped, "the collector rejected them");
         }
     }
 

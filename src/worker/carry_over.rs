@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use opentelemetry_sdk::trace::SdkTracer;
 use parking_lot::Mutex;
 
 use super::observe::status::SharedStatus;
@@ -16,6 +15,7 @@ use crate::core::schemas::SchemaCache;
 use crate::core::startup::Startup;
 use crate::core::{Diagnostic, EventPosition};
 use crate::error::Error;
+use crate::traces::queue::SpanQueue;
 
 /// How long a successful takeover check stays valid.
 const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
@@ -51,11 +51,15 @@ pub(super) struct CarryOver {
     /// The schemas that this process has fetched.
     pub schemas: Arc<Mutex<SchemaCache>>,
     /// `None` unless spans are exported.
-    pub tracer: Option<SdkTracer>,
+    pub span_queue: Option<Arc<SpanQueue>>,
 }
 
 impl CarryOver {
-    pub(super) fn new(config: &Config, status: SharedStatus, tracer: Option<SdkTracer>) -> Self {
+    pub(super) fn new(
+        config: &Config,
+        status: SharedStatus,
+        span_queue: Option<Arc<SpanQueue>>,
+    ) -> Self {
         CarryOver {
             status,
             startup: Startup::new(&config.postgres.slot, config.witness != WitnessConfig::None)
@@ -74,7 +78,7 @@ impl CarryOver {
             ids_checked: None,
             id_search: None,
             schemas: Arc::default(),
-            tracer,
+            span_queue,
         }
     }
 

@@ -1,9 +1,9 @@
 //! The worker's main loop: starts sessions, handles the way each one ends, and backs off between
 //! them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use opentelemetry_sdk::trace::SdkTracer;
 use tokio::sync::watch;
 use tokio_postgres::error::SqlState;
 
@@ -26,6 +26,7 @@ use crate::postgres::{self, tls};
 use crate::prune::background::keep_pruning;
 use crate::signals;
 use crate::traces::export::Traces;
+use crate::traces::queue::SpanQueue;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const CERTIFICATE_RENEWED: &str = "reconnecting with the renewed Kafka client certificate";
@@ -47,8 +48,8 @@ pub(crate) async fn run_unannounced(config: &Config, stop: watch::Receiver<bool>
     verifier::start(config, &status)?;
     let span_stats = status.lock().spans.clone();
     let traces = Traces::start(config, span_stats);
-    let tracer = traces.as_ref().map(Traces::tracer);
-    let result = Box::pin(run_sessions(config, status, tracer, stop)).await;
+    let span_queue = traces.as_ref().map(Traces::queue);
+    let result = Box::pin(run_sessions(config, status, span_queue, stop)).await;
     // The slot is free by now, so the collector cannot delay a takeover.
     if let Some(traces) = traces {
         traces.finish().await;
@@ -59,7 +60,7 @@ pub(crate) async fn run_unannounced(config: &Config, stop: watch::Receiver<bool>
 async fn run_sessions(
     config: &Config,
     status: SharedStatus,
-    tracer: Option<SdkTracer>,
+    span_queue: Option<Arc<SpanQueue>>,
     mut stop: watch::Receiver<bool>,
 ) -> Result<()> {
     let _heartbeat = spawn(heartbeat(status.clone()));
@@ -69,7 +70,7 @@ async fn run_sessions(
             latest_session(&status)
         }))
     });
-    let mut carry = CarryOver::new(config, status.clone(), tracer);
+    let mut carry = CarryOver::new(config, status.clone(), span_queue);
     // Once startup has succeeded, configuration errors are retried, because no operator is likely
     // to be watching.
     let mut has_started = false;

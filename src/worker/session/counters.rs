@@ -73,7 +73,7 @@ impl Counters {
             entries: totals.entries,
             entry_by_index,
             entry_by_name,
-            spans: carry.tracer.clone().map(Spans::new),
+            spans: carry.span_queue.clone().map(Spans::new),
             ..Self::default()
         }
     }

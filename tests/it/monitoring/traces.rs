@@ -130,10 +130,15 @@ fn a_failing_collector_delays_no_event_shutdown_or_takeover() {
         ("OTEL_BSP_MAX_QUEUE_SIZE", "100"),
     ];
     let mut worker = start_traced(&env, &collector.endpoint(), &limits);
-    for (status, dropped) in [(429, 1.0), (503, 2.0)] {
-        collector.set_answer(Answer::Reject(status));
+    for (answer, dropped, requests) in [
+        (Answer::Reject(429), 1.0, 4),
+        (Answer::Reject(503), 2.0, 8),
+        (Answer::RejectOneSpan, 3.0, 9),
+    ] {
+        collector.set_answer(answer);
         env.insert(1, 1);
         wait_for_metric(&mut worker, "spans_dropped_total", |spans| spans == dropped);
+        assert_eq!(collector.request_count(), requests);
     }
     worker.wait_for_log("the collector answered 429");
     assert!(worker.get("/status.json").1.contains("spans were dropped"));
@@ -145,7 +150,7 @@ fn a_failing_collector_delays_no_event_shutdown_or_takeover() {
     collector.set_answer(Answer::Hang);
     env.insert_many(1, 1000);
     env.wait_confirmed();
-    assert_eq!(scrape(&mut worker)["spans_dropped_total"], 902.0);
+    assert_eq!(scrape(&mut worker)["spans_dropped_total"], 903.0);
     wait_for_readyz(&mut worker, 200, "");
 
     let short_timeout = [("OTEL_EXPORTER_OTLP_TIMEOUT", "300")];

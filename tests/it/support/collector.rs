@@ -8,7 +8,9 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use bytes::Bytes;
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
 use opentelemetry_proto::tonic::trace::v1::Span;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -40,6 +42,8 @@ pub enum Answer {
     Accept,
     /// Responds with this HTTP status.
     Reject(u16),
+    /// Accepts the request, but reports one of its spans as rejected.
+    RejectOneSpan,
     Hang,
 }
 
@@ -120,7 +124,7 @@ async fn receive(
     State(state): State<Arc<Mutex<CollectorState>>>,
     headers: HeaderMap,
     body: Bytes,
-) -> StatusCode {
+) -> Result<Vec<u8>, StatusCode> {
     let answer = {
         let mut state = state.lock();
         state.request_count += 1;
@@ -130,9 +134,17 @@ async fn receive(
     match answer {
         Answer::Accept => {
             state.lock().accept(&body);
-            StatusCode::OK
+            Ok(Vec::new())
         }
-        Answer::Reject(status) => StatusCode::from_u16(status).unwrap(),
+        Answer::Reject(status) => Err(StatusCode::from_u16(status).unwrap()),
+        Answer::RejectOneSpan => {
+            let mut response = ExportTraceServiceResponse::default();
+            response
+                .partial_success
+                .get_or_insert_default()
+                .rejected_spans = 1;
+            Ok(response.encode_to_vec())
+        }
         Answer::Hang => std::future::pending().await,
     }
 }
