@@ -62,31 +62,36 @@ fn commit_without_leaders(start: fn(&[&str]) -> Kafka) -> (TestEnv, Kafka) {
     (env, leader)
 }
 
-/// Follows the manual's steps, and returns the topics that had a hanging transaction.
-fn abort_hanging_transactions(kafka: &Kafka) -> Vec<String> {
-    let run = |arguments: &str| {
+/// Follows the manual's steps, and returns the saved records of the topic `events`.
+fn abort_hanging_transactions(kafka: &Kafka) -> String {
+    let run = |name: &str, arguments: &str| {
         let mut tool = Command::new(format!("{}/scripts/kafka.sh", servers::ROOT));
-        tool.args([
-            "tool",
-            "transactions",
-            "--bootstrap-server",
-            &kafka.brokers(),
-        ]);
+        tool.args(["tool", name, "--bootstrap-server", &kafka.brokers()]);
         servers::run(tool.args(arguments.split(' ')))
     };
-    let table = run("find-hanging --broker-id 2 --max-transaction-timeout 0");
-    let mut topics = Vec::new();
+    let table = run(
+        "transactions",
+        "find-hanging --broker-id 2 --max-transaction-timeout 0",
+    );
+    let mut saved = String::new();
     for row in table.lines().skip(1) {
         let [topic, partition, _, _, _, offset, ..] = Vec::from_iter(row.split_whitespace())[..]
         else {
             panic!("{table}");
         };
-        run(&format!(
-            "abort --topic {topic} --partition {partition} --start-offset {offset}"
-        ));
-        topics.push(topic.to_owned());
+        if topic == "events" {
+            let arguments = format!(
+                "--topic {topic} --partition {partition} --offset {offset} --isolation-level read_uncommitted \
+                 --formatter-property print.key=true --formatter-property print.headers=true --max-messages 1 --timeout-ms 60000"
+            );
+            saved += &run("console-consumer", &arguments);
+        }
+        run(
+            "transactions",
+            &format!("abort --topic {topic} --partition {partition} --start-offset {offset}"),
+        );
     }
-    topics
+    saved
 }
 
 #[apply(test)]
@@ -103,9 +108,9 @@ fn kafka_4_2_completes_the_commit_when_the_leader_returns() {
 #[before_release]
 fn an_event_without_its_commit_marker_is_kept_found_and_repaired() {
     let (mut env, leader) = commit_without_leaders(Kafka::start_in_cluster);
-    let topics = abort_hanging_transactions(&leader);
-    assert!(topics.contains(&env.topic.name), "{topics:?}");
+    let saved = abort_hanging_transactions(&leader);
     let lost: String = env.value("SELECT event_id::text FROM outbox_event WHERE revision = 2");
+    assert!(saved.contains(&lost), "{saved}");
 
     let mut worker = env.start_streaming();
     assert!(env.run(&["check"]).stdout.contains("KAFKA-20734"));
