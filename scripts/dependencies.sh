@@ -17,6 +17,9 @@ doubt() { echo "$*"; holds=false; }
 
 cargo-deny --locked --log-level error check --hide-inclusion-graph licenses sources bans
 
+# The fuzz targets have a lock file of their own. To update it, run this without --locked.
+cargo update --quiet --locked --workspace --manifest-path fuzz/.package/Cargo.toml
+
 # Cargo checks locked versions against the registry only when it packages a crate.
 if packed=$(cargo package --locked --allow-dirty --no-verify 2>&1); then
     yanked=$(sed -n 's/^warning: \(package .* is yanked\) in registry.*/\1/p' <<<"$packed")
