@@ -86,7 +86,10 @@ impl fmt::Display for RecordComparison {
             "compared {records} of Debezium's newest records in {topics} with outbox-tailer's output for the "
         )?;
         match (self.differ, self.reordered) {
-            (0, 0) => write!(f, "same rows: all are equal, byte for byte"),
+            (0, 0) => write!(
+                f,
+                "same rows: all are equal, byte for byte, ignoring null headers and the values of trace headers"
+            ),
             (0, reordered) => write!(
                 f,
                 "same rows: all are equal, except for the order of JSON fields in {}, which also varies between Debezium restarts",

@@ -670,15 +670,18 @@ mod tests {
         let operation = "transforms.outbox.tracing.operation.name=read";
         let overridden = &*format!("producer.override.interceptor.classes={INTERCEPTOR}");
         let excluded = "column.exclude.list=public.outbox.tracing.*";
-        for (more, interceptors, column, is_forwarded, is_noted) in [
-            (named, "", "span", true, false),
-            (operation, "", COLUMN, true, false),
-            (overridden, "", COLUMN, true, false),
-            ("", INTERCEPTOR, COLUMN, true, false),
-            ("", "a.Other", COLUMN, false, true),
-            (named, "", COLUMN, false, true),
-            (excluded, INTERCEPTOR, COLUMN, false, true),
-            ("", "", "span", false, false),
+        let cancelled = "producer.override.interceptor.classes=";
+        let notes @ [untraced, no_column] = ["only if OpenTelemetry", "missing or excluded"];
+        for (more, interceptors, column, is_forwarded, note) in [
+            (named, "", "span", true, None),
+            (operation, "", COLUMN, true, None),
+            (overridden, "", COLUMN, true, None),
+            ("", INTERCEPTOR, COLUMN, true, None),
+            ("", "a.Other", COLUMN, false, Some(untraced)),
+            (cancelled, INTERCEPTOR, COLUMN, false, Some(untraced)),
+            (named, "", COLUMN, false, Some(no_column)),
+            (excluded, INTERCEPTOR, COLUMN, false, Some(no_column)),
+            ("", "", "span", false, None),
         ] {
             let mut connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
             connector
@@ -695,7 +698,8 @@ mod tests {
             let report = plan.lines.join("\n");
             let headers = format!("headers = [{{ column = {column:?}, span_context = true }}]");
             assert_eq!(plan.file.contains(&headers), is_forwarded, "{report}");
-            assert_eq!(report.contains("receive traceparent"), is_noted, "{report}");
+            let printed = notes.into_iter().find(|note| report.contains(note));
+            assert_eq!(printed, note, "{report}");
             assert!(plan.differences.is_empty(), "{report}");
         }
     }

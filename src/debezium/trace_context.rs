@@ -7,7 +7,6 @@ use super::event_router::EventRouter;
 use super::file::ConnectorFile;
 use super::plan::span_context_header;
 use super::rules::captures_column;
-use super::settings::ConnectSettings;
 use super::tables::CapturableTable;
 use crate::output::visible;
 
@@ -34,9 +33,7 @@ pub(super) fn read(
             .unwrap_or(name)
             .starts_with("tracing.")
     });
-    let is_traced = !settings.is_empty()
-        || has_interceptor(&connector.settings)
-        || has_interceptor(&connector.worker);
+    let is_traced = !settings.is_empty() || has_interceptor(connector);
     let has_column = |name: &String| {
         existing.iter().any(|table| {
             [&table.name, &table.root].contains(&name) && table.columns.contains(&column)
@@ -55,7 +52,14 @@ pub(super) fn read(
             ),
         );
         router.outbox.span_context = Some(column);
-    } else if is_traced || is_captured {
+    } else if is_traced {
+        let reason = if existing.is_empty() {
+            "the tables' columns are unknown"
+        } else {
+            "its column is missing or excluded in an outbox table"
+        };
+        tracker.note(&column_setting, format!("the trace context is not forwarded, because {reason}; if your consumers receive traceparent, add {header} to outbox.headers for each table with that column"));
+    } else if is_captured {
         tracker.note(&column_setting, format!("Debezium writes trace headers only if OpenTelemetry is installed; if your consumers receive traceparent, add {header} to outbox.headers"));
     }
     for name in settings {
@@ -63,11 +67,14 @@ pub(super) fn read(
     }
 }
 
-fn has_interceptor(settings: &ConnectSettings) -> bool {
+/// The connector's override replaces the interceptors of Kafka Connect, even if it is empty.
+fn has_interceptor(connector: &ConnectorFile) -> bool {
     [
-        "producer.interceptor.classes",
-        "producer.override.interceptor.classes",
+        (&connector.settings, "producer.override.interceptor.classes"),
+        (&connector.settings, "producer.interceptor.classes"),
+        (&connector.worker, "producer.interceptor.classes"),
     ]
-    .iter()
-    .any(|name| settings.list(name).contains(&INTERCEPTOR))
+    .into_iter()
+    .find(|(settings, name)| settings.contains_key(*name))
+    .is_some_and(|(settings, name)| settings.list(name).contains(&INTERCEPTOR))
 }

@@ -107,6 +107,9 @@ pub(crate) async fn adopt(path: Option<&Path>, flags: &Overrides, args: &AdoptAr
                 visible(&e.line())
             )),
         }?;
+        if args.dry_run {
+            note("warning: compared no records, because that requires --config");
+        }
         say("")?;
         return output_configuration(&plan, args.write.as_deref());
     };
