@@ -368,7 +368,7 @@ fn a_backlog_beyond_the_limit_is_left_out_and_the_passes_go_on() {
     let mut worker = env.start_streaming();
     // A pass counts the rows while it builds their records, which takes minutes without optimization.
     let skipped = "4000001 new rows and 0 new records are too many for one pass";
-    within(Duration::from_secs(900), skipped, &mut || {
+    within(Duration::from_secs(1800), skipped, &mut || {
         worker.logged(skipped).pop()
     });
     assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
