@@ -121,6 +121,29 @@ fn a_sampled_event_gets_a_span_on_request_and_its_record_is_unchanged() {
 }
 
 #[apply(test)]
+fn a_ratio_sampler_omits_spans_but_no_events() {
+    let mut env = traced_outbox();
+    // The sampler selects the traces with the lowest ids.
+    let omitted = TRACEPARENT.replace("11", "ff");
+    env.sql(&format!(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload, traceparent)
+         VALUES (1, 1, 'OrderPaid', '1', '{omitted}'), (1, 2, 'OrderPaid', '2', DEFAULT)"
+    ));
+    let collector = Collector::start();
+    let half = [
+        ("OTEL_TRACES_SAMPLER", "traceidratio"),
+        ("OTEL_TRACES_SAMPLER_ARG", "0.5"),
+    ];
+    let mut worker = start_traced(&env, &collector.endpoint(), &half);
+    env.wait_delivered();
+    wait_for_metric(&mut worker, "spans_exported_total", |spans| spans > 0.0);
+    assert_eq!(scrape(&mut worker)["spans_dropped_total"], 0.0);
+    worker.stop();
+    let traces = Vec::from_iter(collector.spans().into_iter().map(|span| span.trace_id));
+    assert_eq!(traces, [[0x11_u8; 16]]);
+}
+
+#[apply(test)]
 fn a_failing_collector_delays_no_event_shutdown_or_takeover() {
     let mut env = traced_outbox();
     let collector = Collector::counting();
