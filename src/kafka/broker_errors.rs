@@ -6,7 +6,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use rdkafka::Statistics;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::KafkaError;
@@ -36,6 +36,8 @@ pub(crate) struct BrokerErrors {
     /// What looks wrong with the SASL password, if anything does.
     password_mistake: Option<&'static str>,
     lines: Mutex<BTreeMap<String, (Instant, String)>>,
+    /// Notified when `lines` gets an error.
+    recorded: Condvar,
     /// When a broker last throttled this client because of a quota, and for how long.
     throttle: Mutex<Option<(Instant, Duration)>>,
     /// The first topic that a Kafka transaction could not add for lack of the Write ACL.
@@ -215,6 +217,16 @@ impl BrokerErrors {
         self.lines
             .lock()
             .insert(broker.to_owned(), (Instant::now(), reason.to_owned()));
+        self.recorded.notify_all();
+    }
+
+    /// Blocks until a current connection error is recorded, or until `deadline`.
+    pub(super) fn wait_for_error(&self, deadline: Instant) {
+        self.recorded.wait_while_until(
+            &mut self.lines.lock(),
+            |lines| lines.values().all(|(at, _)| at.elapsed() >= ERROR_LIFETIME),
+            deadline,
+        );
     }
 
     /// Returns librdkafka's text of the last connection error.
@@ -436,7 +448,13 @@ fn hangs_up(reason: &str, state: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use rdkafka::mocking::MockCluster;
+    use rdkafka::types::RDKafkaApiKey::Metadata;
+    use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR__TRANSPORT as CLOSE_CONNECTION;
+
     use super::*;
+    use crate::config;
+    use crate::kafka::metadata;
 
     #[test]
     fn connection_errors_are_classified_by_their_text() {
@@ -517,6 +535,43 @@ mod tests {
                 "{cause:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_closed_connection_is_reported_even_if_the_polling_thread_is_late() {
+        let mock = MockCluster::new(1).unwrap();
+        mock.request_errors(Metadata, &[CLOSE_CONNECTION; 1000]);
+        // The poll that is in progress ends before the first connection is closed.
+        mock.broker_round_trip_time(1, Duration::from_millis(200))
+            .unwrap();
+        let file = format!(
+            "postgres.url = 'host=127.0.0.1 user=u'
+             kafka.brokers = '{}'
+             kafka.properties.'metadata.recovery.strategy' = 'none'
+             kafka.properties.'reconnect.backoff.ms' = 50
+             outbox = [{{ table = 'public.outbox', topic = 'events' }}]",
+            mock.bootstrap_servers()
+        );
+        let config = config::parse(
+            Some(&file),
+            String::new(),
+            std::iter::empty(),
+            &Default::default(),
+        );
+        let client = metadata::connect(&config.unwrap().kafka).unwrap();
+        // Nobody polls until the request has failed.
+        client.set_caller_polls(true);
+        std::thread::scope(|scope| {
+            let request =
+                scope.spawn(|| metadata::fetch(&client, None, Duration::from_secs(60)).err());
+            let is_waiting = || client.context().broker_errors.recorded.notify_one();
+            while !is_waiting() && !request.is_finished() {
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            client.set_caller_polls(false);
+            let cause = request.join().unwrap().unwrap();
+            assert!(cause.description.contains("Disconnected"), "{cause:?}");
+        });
     }
 
     #[test]

@@ -42,8 +42,15 @@ pub(crate) fn fetch(
     topic: Option<&str>,
     timeout: Duration,
 ) -> Result<Metadata, ConnectionFailure> {
-    let metadata = client.client().fetch_metadata(topic, timeout);
-    metadata.map_err(|_| client.context().broker_errors.cause(false))
+    let deadline = Instant::now() + timeout;
+    let errors = &client.context().broker_errors;
+    client.client().fetch_metadata(topic, timeout).map_err(|e| {
+        // A closed connection can fail the request before the polling thread has recorded why.
+        if e.rdkafka_error_code() == Some(RDKafkaErrorCode::BrokerTransportFailure) {
+            errors.wait_for_error(deadline);
+        }
+        errors.cause(false)
+    })
 }
 
 /// Returns the transient error for brokers that do not answer.
