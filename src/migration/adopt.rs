@@ -53,7 +53,7 @@ pub struct AdoptArgs {
     /// Kafka Connect worker configuration, whose converters apply if the connector sets none
     #[arg(long, value_name = "FILE")]
     pub worker: Option<PathBuf>,
-    /// Write the translated configuration to this file, which must not exist
+    /// Write the translated configuration to this file, even with --dry-run; the file must not exist
     #[arg(long, value_name = "FILE")]
     pub write: Option<PathBuf>,
     /// Take over despite the listed differences from the connector's behaviour
@@ -62,7 +62,7 @@ pub struct AdoptArgs {
     /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
     #[arg(long, value_name = "ROLE")]
     pub worker_role: Option<String>,
-    /// Print the planned steps without changing anything
+    /// Print the planned steps without changing PostgreSQL or Kafka
     #[arg(long)]
     pub dry_run: bool,
     /// Seconds to wait for Debezium to confirm its position to the slot, and again for the
