@@ -134,6 +134,23 @@ fn scalars<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Properties, D::E
 }
 
 impl KafkaConfig {
+    /// Returns the default settings for these brokers.
+    #[cfg(test)]
+    pub(crate) fn for_test(brokers: &str) -> Self {
+        let file = format!(
+            "postgres.url = 'host=127.0.0.1 user=u'
+             kafka.brokers = '{brokers}'
+             outbox = [{{ table = 'public.outbox', topic = 'events' }}]"
+        );
+        let config = super::parse(
+            Some(&file),
+            String::new(),
+            std::iter::empty(),
+            &Default::default(),
+        );
+        config.unwrap().kafka
+    }
+
     /// The default of `transactional_id_prefix`.
     pub const DEFAULT_PREFIX: &str = "outbox-tailer";
 

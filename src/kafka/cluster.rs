@@ -208,11 +208,10 @@ impl Cluster {
             // The cluster id arrives with the topic metadata, so a retry would not yield one.
             Ok::<_, Error>((client.client().fetch_cluster_id(timeout), existing))
         });
-        let (existing, settings) = tokio::join!(existing, self.settings(&names));
-        // A metadata error is reported first, because it is more informative than a failed
-        // DescribeConfigs.
-        let (cluster, existing) = existing??;
-        let settings = settings?;
+        // The leaders must answer first. While an admin request waits for its broker, librdkafka
+        // reconnects without any backoff (`RD_KAFKA_OP_CONNECT`).
+        let (cluster, existing) = existing.await??;
+        let settings = self.settings(&names).await?;
         let mut topics = BTreeMap::new();
         for (topic, leaders) in existing {
             let found = settings.get(&topic);
@@ -332,5 +331,19 @@ fn get_or_create<T>(cell: &OnceLock<T>, create: impl FnOnce() -> Result<T>) -> R
     match cell.get() {
         Some(value) => Ok(value),
         None => create().map(|value| cell.get_or_init(|| value)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn no_admin_request_is_sent_until_the_brokers_answer() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let kafka = KafkaConfig::for_test(&silent.local_addr().unwrap().to_string());
+        let cluster = Cluster::new(&kafka).with_timeout(Duration::from_millis(100));
+        assert!(cluster.preflight(vec!["events".into()]).await.is_err());
+        assert!(cluster.admin.get().is_none());
     }
 }
