@@ -418,6 +418,8 @@ const COORDINATORS: [&str; 2] = ["TxnCoordinator", "GroupCoordinator"];
 fn expects_another_protocol(reason: &str, state: &str) -> bool {
     let other_protocol = [
         "might require SASL",
+        // A listener without SASL answers the handshake with ILLEGAL_SASL_STATE.
+        "handshake failed: Broker: Request not valid in current SASL state",
         "connecting to a SSL listener",
         "ApiVersion",
         "wrong version number",
@@ -453,7 +455,7 @@ mod tests {
     use rdkafka::types::RDKafkaRespErr::RD_KAFKA_RESP_ERR__TRANSPORT as CLOSE_CONNECTION;
 
     use super::*;
-    use crate::config;
+    use crate::kafka::client::RECOVERY_STRATEGY;
     use crate::kafka::metadata;
 
     #[test]
@@ -544,21 +546,11 @@ mod tests {
         // The poll that is in progress ends before the first connection is closed.
         mock.broker_round_trip_time(1, Duration::from_millis(200))
             .unwrap();
-        let file = format!(
-            "postgres.url = 'host=127.0.0.1 user=u'
-             kafka.brokers = '{}'
-             kafka.properties.'metadata.recovery.strategy' = 'none'
-             kafka.properties.'reconnect.backoff.ms' = 50
-             outbox = [{{ table = 'public.outbox', topic = 'events' }}]",
-            mock.bootstrap_servers()
-        );
-        let config = config::parse(
-            Some(&file),
-            String::new(),
-            std::iter::empty(),
-            &Default::default(),
-        );
-        let client = metadata::connect(&config.unwrap().kafka).unwrap();
+        let mut kafka = KafkaConfig::for_test(&mock.bootstrap_servers());
+        for (name, value) in [(RECOVERY_STRATEGY, "none"), ("reconnect.backoff.ms", "50")] {
+            kafka.properties.insert(name.into(), value.into());
+        }
+        let client = metadata::connect(&kafka).unwrap();
         // Nobody polls until the request has failed.
         client.set_caller_polls(true);
         std::thread::scope(|scope| {

@@ -17,7 +17,7 @@ use rdkafka::metadata::Metadata;
 use rdkafka::{Offset, TopicPartitionList};
 
 use super::bootstrap;
-use super::broker_errors::ConnectionFailure;
+use super::broker_errors::{ConnectionFailure, is_connection_error};
 use super::client::{ErrorContext, REQUEST_TIMEOUT, property_error, with_properties};
 use super::fenced::{self, Freshness};
 use super::watchdog::timed;
@@ -198,21 +198,22 @@ impl PartitionReader {
 
     /// Returns the most likely reason why a request to the brokers failed.
     pub(crate) fn cause(&self) -> ConnectionFailure {
-        // Polling runs the callbacks for pending errors.
-        std::iter::from_fn(|| self.poll_once(Duration::ZERO))
-            .take(100)
-            .for_each(drop);
+        // Each poll runs the callback of one pending error or log line. After a log line it returns
+        // `None`, although more might be pending.
+        for _ in 0..100 {
+            self.poll_once(Duration::ZERO);
+        }
         self.call(|consumer| consumer.context().broker_errors.cause(true))
     }
 
     /// Describes a failed request. If it reached no broker, that is explained instead of quoting
     /// librdkafka's code.
     pub(crate) fn failure(&self, message: String, e: KafkaError) -> Error {
-        match e.rdkafka_error_code() {
-            Some(AllBrokersDown | BrokerTransportFailure | OperationTimedOut | Resolve) => {
-                self.cause().into_error(message)
-            }
-            _ => Error::transient(message).with_source(e),
+        let is_deleted = e == KafkaError::MessageConsumption(RDKafkaErrorCode::UnknownPartition);
+        if is_connection_error(&e) && !is_deleted {
+            self.cause().into_error(message)
+        } else {
+            Error::transient(message).with_source(e)
         }
     }
 }

@@ -360,7 +360,6 @@ impl TopicReader {
             ))
             .because("the topic is read to find out which events were delivered")
             .with_hint("grant the Read ACL on it"),
-            Some(RDKafkaErrorCode::OperationTimedOut) => unreadable(topic, "Kafka does not answer"),
             _ => self.0.failure(format!("could not read topic {topic}"), e),
         }
     }

@@ -173,7 +173,7 @@ fn follow_advice_on_timestamps(kafka: Arc<Kafka>, setting: &str) {
 
 #[apply(test)]
 #[before_release]
-fn the_worker_init_and_check_report_the_same_connection_failure() {
+fn the_worker_and_the_commands_report_the_same_connection_failure() {
     let [lost, nowhere, login] = [(); 3].map(|()| servers::free_port());
     let jaas =
         "org.apache.kafka.common.security.plain.PlainLoginModule required user_tailer=\"S3cr3t\";";
@@ -216,6 +216,12 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
             format!("127.0.0.1:{login} expects another protocol"),
             "correct security.protocol",
         ),
+        (
+            kafka.port,
+            sasl,
+            format!("127.0.0.1:{} expects another protocol", kafka.port),
+            "correct security.protocol",
+        ),
         (silent, "", "in time".to_owned(), "firewall"),
     ];
     run_parallel(cases.map(|(port, properties, cause, remedy)| {
@@ -223,6 +229,7 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
         move || {
             let mut env = TestEnv::on(servers::shared_postgres(), kafka);
             env.init(); // uses the working listener
+            env.start_and_deliver(1).stop();
             env.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
             env.settings.properties = properties.to_owned();
             env.brokers = format!("127.0.0.1:{port}");
@@ -231,11 +238,13 @@ fn the_worker_init_and_check_report_the_same_connection_failure() {
             let waits = worker.wait_for_log("waiting: no answer from Kafka");
             let output = env.run(&["init", "--accept-kafka"]);
             let checked = env.run(&["check"]);
+            let verified = env.run(&["verify"]);
             assert_eq!(output.code, Some(4), "{output:#?}");
             for message in [
                 waits["message"].as_str().unwrap(),
                 output.line(),
                 &checked.stdout,
+                verified.line(),
             ] {
                 let words = message.split_whitespace().collect::<Vec<_>>().join(" ");
                 assert!(
