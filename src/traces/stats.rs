@@ -49,7 +49,10 @@ impl SpanStats {
         if fits {
             self.counts.queued += 1;
         } else {
-            self.count_dropped(1, "the collector does not keep up, and the queue is full");
+            self.count_dropped(
+                1,
+                "the queue is full, because the collector is slow or unavailable",
+            );
         }
         fits
     }
