@@ -82,7 +82,7 @@ fn abort_hanging_transactions(kafka: &Kafka) -> String {
         if topic == "events" {
             let arguments = format!(
                 "--topic {topic} --partition {partition} --offset {offset} --isolation-level read_uncommitted \
-                 --formatter-property print.key=true --formatter-property print.headers=true --max-messages 1 --timeout-ms 60000"
+                 --formatter-property print.offset=true --formatter-property print.key=true --formatter-property print.headers=true --max-messages 1 --timeout-ms 60000"
             );
             saved += &run("console-consumer", &arguments);
         }
