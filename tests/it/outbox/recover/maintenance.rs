@@ -274,7 +274,7 @@ fn with_exactly_once_an_update_or_an_empty_partition_is_no_doubt() {
     env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     (1..20).for_each(|key| env.insert(key, 1));
-    env.sql("UPDATE outbox_event SET payload = payload WHERE order_id = 1");
+    env.sql("UPDATE outbox_event SET payload = payload WHERE order_id = 1; SELECT pg_stat_force_next_flush()");
     watermark_passed(&mut env);
     delete_records(&env, 0);
     env.insert(1, 1);
