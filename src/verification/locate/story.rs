@@ -1,8 +1,7 @@
 //! What `locate` has found, as text or JSON.
 
 use std::collections::{BTreeSet, HashMap};
-use std::fmt::{self, Write as _};
-use std::time::{Duration, SystemTime};
+use std::fmt;
 
 use serde::{Serialize, Serializer};
 use serde_json::json;
@@ -417,8 +416,25 @@ impl Serialize for Story {
 
 /// Formats milliseconds since 1970 after a label. Returns `None` outside the years 1970 to 9999.
 fn labeled_time(label: &str, ms: Option<i64>) -> Option<String> {
-    let time = SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms?.try_into().ok()?))?;
-    let mut text = String::new();
-    write!(text, "{label} {}", humantime::format_rfc3339_millis(time)).ok()?;
-    Some(text)
+    let ms = ms.filter(|ms| *ms >= 0)?;
+    let time = time::UtcDateTime::from_unix_timestamp(ms / 1000).ok()?;
+    let (hour, minute, second) = time.as_hms();
+    Some(format!(
+        "{label} {}T{hour:02}:{minute:02}:{second:02}.{:03}Z",
+        time.date(),
+        ms % 1000
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::labeled_time;
+
+    #[test]
+    fn a_time_is_printed_in_rfc_3339_or_not_at_all() {
+        let at = |ms| labeled_time("at", Some(ms));
+        assert_eq!(at(951_786_123_004).unwrap(), "at 2000-02-29T01:02:03.004Z");
+        assert_eq!(at(-1), None);
+        assert_eq!(at(253_402_300_800_000), None);
+    }
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 use std::rc::Rc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use fastrand::Rng;
 use serde_json::{Map, Value, json};
@@ -109,10 +109,12 @@ fn time(rng: &mut Rng) -> Shape {
     let schema = json!({ "type": base, "logicalType": format!("{kind}{suffix}") });
     let sample = move |rng: &mut Rng| {
         let micros = rng.u64(..if kind == "time" { DAY } else { 2_000_000 * DAY });
-        let text = humantime::format_rfc3339_micros(UNIX_EPOCH + Duration::from_micros(micros));
+        let time = time::UtcDateTime::UNIX_EPOCH + Duration::from_micros(micros);
+        let (date, (hour, minute, second, fraction)) = (time.date(), time.as_hms_micro());
+        let text = format!("{date}T{hour:02}:{minute:02}:{second:02}.{fraction:06}Z");
         let written = match rng.u8(..4) {
             0 => json!(micros / unit),
-            _ => json!(text.to_string()[part.clone()]),
+            _ => json!(text[part.clone()]),
         };
         (written.to_string(), read(micros / unit))
     };

@@ -1,7 +1,7 @@
 //! Encodes random values of random schemas, and reads them with `apache-avro`'s decoder.
 
 use std::collections::HashMap;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use apache_avro::reader::datum::GenericDatumReader;
 use apache_avro::types::Value;
@@ -118,11 +118,10 @@ fn string(rng: &mut Rng) -> Shape {
     // Returns a time before the year 10000, in microseconds and in RFC 3339.
     let instant = |rng: &mut Rng| {
         let micros = rng.u64(..253_402_300_800_000_000);
-        let time = UNIX_EPOCH + Duration::from_micros(micros);
-        (
-            micros as i64,
-            humantime::format_rfc3339_micros(time).to_string(),
-        )
+        let time = time::UtcDateTime::UNIX_EPOCH + Duration::from_micros(micros);
+        let (date, (hour, minute, second, fraction)) = (time.date(), time.as_hms_micro());
+        let text = format!("{date}T{hour:02}:{minute:02}:{second:02}.{fraction:06}Z");
+        (micros as i64, text)
     };
     let uuid = |rng: &mut Rng| {
         let uuid = Uuid::from_u128(rng.u128(..));
