@@ -1,103 +1,55 @@
-//! The decision logic of the worker, without I/O, clocks or tasks. It builds without the `worker`
-//! feature, and the simulator (`tests/sim`) runs all of it.
+//! The logic of streaming, without I/O, clocks or tasks. It builds without the `worker` feature, and
+//! the simulator (`tests/sim`) runs it against faults of the servers.
 //!
-//! - [`startup`] orders the steps before streaming, and [`start_check`] decides whether it is safe
-//!   to start.
-//! - [`relay`] turns the WAL ([`pgoutput`]) into events (`row`). `driver` publishes events from any
-//!   source: `routing` decides how each is handled, `plan` drafts its record ([`outbox`], [`router`]),
-//!   and `window` tracks the records in flight ([`progress`]).
-//! - `compose` and [`convert`] produce the formats other than PostgreSQL's text, and `member` reads
-//!   values inside JSON columns. They and `avro` share the scanner in `json`.
-//! - `logical` turns a logical decoding message into a row.
-//! - `serializer` encodes keys and values as Avro, with the cached `schemas` that their `subject`
-//!   names.
-//! - `streaming` holds the rows of streamed transactions until they commit, and `fallback` decides
-//!   how long to do without streaming.
-//! - `avro` encodes JSON against an Avro schema.
-//! - `fork` decides whether a record in a topic proves that a stored row was published.
-//! - `recovery` decides whether a worker may replace a lost slot without an operator.
-//! - [`quarantine`] tracks parked and dead-lettered events, and [`dead_letter`] builds their
-//!   records.
-//! - [`session_state`] decides what a streaming session does next, and [`flush`] which LSN may be
-//!   confirmed to the replication slot.
+//! | folder | decides | start with |
+//! |---|---|---|
+//! | `delivery` | what is sent next, and which LSN may be confirmed | [`progress`], [`flush`], [`relay`], [`session_state`] |
+//! | `start` | whether a stream may start | [`startup`], [`start_check`] |
+//! | `wal` | what the slot's messages mean | [`pgoutput`] |
+//! | `mapping` | which record a row becomes | [`Outbox`], [`router::Record`] |
+//! | `formats` | the bytes of keys, values and headers | [`convert`] |
+//! | `text` | what an operator reads | [`Step`] |
+//!
+//! The folders are private. Their public modules are exported here, under their released names.
+
+mod delivery;
+mod formats;
+mod mapping;
+mod start;
+mod text;
+mod wal;
 
 #[doc(hidden)]
-pub mod avro;
+pub use delivery::{batches, driver, window};
+pub use delivery::{flush, progress, published, quarantine, relay, session_state};
+pub use formats::convert;
 #[doc(hidden)]
-pub mod batches;
-mod bytes;
-mod calendar;
+pub use formats::{avro, canonical_json, schemas, subject};
+pub use mapping::{
+    dead_letter, outbox_config as event, outbox_event as outbox, record as router, topics,
+};
 #[doc(hidden)]
-pub mod canonical_json;
-mod compose;
-pub mod convert;
-pub mod dead_letter;
+pub use mapping::{hazards, member, router as routing, row};
 #[doc(hidden)]
-pub mod diagnostic;
+pub use start::{fork, recovery};
+pub use start::{start_check, startup};
 #[doc(hidden)]
-pub mod driver;
-pub mod event;
-pub mod event_position;
-pub mod explanation;
+pub use text::{diagnostic, plural, quote};
+pub use text::{explanation, step};
+pub use wal::{event_position, pgoutput};
 #[doc(hidden)]
-pub mod fallback;
-pub mod flush;
-#[doc(hidden)]
-pub mod fork;
-#[doc(hidden)]
-pub mod hazards;
-mod json;
-mod limits;
-#[doc(hidden)]
-pub mod logical;
-#[doc(hidden)]
-pub mod member;
-pub mod outbox;
-pub mod pgoutput;
-mod plan;
-#[doc(hidden)]
-pub mod plural;
-pub mod progress;
-pub mod published;
-pub mod quarantine;
-#[doc(hidden)]
-pub mod quote;
-#[doc(hidden)]
-pub mod recovery;
-mod regex_router;
-pub mod relay;
-pub mod router;
-#[doc(hidden)]
-pub mod routing;
-#[doc(hidden)]
-pub mod row;
-#[doc(hidden)]
-pub mod schemas;
-mod serializer;
-pub mod session_state;
-pub mod start_check;
-pub mod startup;
-pub mod step;
-#[doc(hidden)]
-pub mod streaming;
-#[doc(hidden)]
-pub mod subject;
-mod template;
-pub mod topics;
-mod unpublishable;
-#[doc(hidden)]
-pub mod window;
+pub use wal::{fallback, logical, streaming};
 
-#[doc(hidden)]
-pub use diagnostic::Diagnostic;
-pub use event::Outbox;
-pub use event_position::{EventPosition, Lsn};
-pub use explanation::Explanation;
-pub use plan::{Source, Sources};
-pub use relay::{
+pub use delivery::relay::{
     Checks, Ignored, Input, Output, Relay, RelayError, Table, UnpublishableEvent, Wait,
 };
-pub use step::Step;
+pub use mapping::outbox_config::Outbox;
+pub use mapping::plan::{Source, Sources};
+#[doc(hidden)]
+pub use text::diagnostic::Diagnostic;
+pub use text::explanation::Explanation;
+pub use text::step::Step;
+pub use wal::event_position::{EventPosition, Lsn};
 
 #[allow(deprecated)]
 pub use crate::compat::names::{Place, Poison, Why, aside, letter, line, opening, place, why};

@@ -3,9 +3,9 @@
 pub use crate::check::tables::default_partition;
 pub use crate::cli::program::main;
 pub use crate::error::{ErrorKind, Result};
+pub use crate::kafka::producer::transactions::transactional_id;
 pub use crate::kafka::registry::avro::compile as compile_avro;
 pub use crate::kafka::registry::{RegistryClient, RegistryError, RegistryErrorKind};
-pub use crate::kafka::transactions::transactional_id;
 pub use crate::kafka::witness::{WitnessRecord, WitnessSink, WitnessWriter, newer_record};
 pub use crate::outbox::topic::{ReadStart, read_topic};
 pub use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};

@@ -27,7 +27,7 @@ use tokio_postgres::Client;
 
 use crate::core::recovery::Decline;
 use crate::error::{Error, Refusal, Result};
-use crate::kafka::previous_prefix::PreviousPrefix;
+use crate::kafka::producer::previous_prefix::PreviousPrefix;
 use crate::kafka::witness::{EPOCHS, record_move};
 use crate::outbox::reading::{
     DataFiles, READ_TABLE, Restarts, disable_timeouts, lock_tables, yield_to_migrations,
@@ -37,9 +37,13 @@ use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
-use crate::state::not_streamed;
-use crate::state::recovery::{delete_foreign_watermarks, move_not_streamed};
-use crate::state::{audit::AuditAction, context::Context, ownership, position, quarantine};
+use crate::state::audit::AuditAction;
+use crate::state::context::Context;
+use crate::state::rows::ownership;
+use crate::state::slot::position;
+use crate::state::slot::recovery::{delete_foreign_watermarks, move_not_streamed};
+use crate::state::undelivered::not_streamed;
+use crate::state::undelivered::quarantine;
 
 mod assessment;
 mod automatic;

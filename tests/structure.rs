@@ -51,7 +51,7 @@ fn only_the_state_module_writes_the_position_row() {
             .find(|verb| text.contains(&format!("{verb} outbox_tailer.position")));
         if let Some(verb) = writes {
             panic!(
-                "{}: {verb} outbox_tailer.position belongs in src/state/position.rs",
+                "{}: {verb} outbox_tailer.position belongs in src/state/slot/position.rs",
                 path.display()
             );
         }
@@ -143,7 +143,7 @@ const LAYERS: [&str; 24] = [
     "internal",
 ];
 
-/// Returns a file's module path, such as `core::relay` for `src/core/relay.rs`.
+/// Returns a file's module path, such as `core::relay` for `src/core/delivery/relay.rs`.
 fn module(path: &Path) -> String {
     let inner = path.strip_prefix("src").unwrap().with_extension("");
     inner.to_str().unwrap().replace('/', "::")
@@ -343,26 +343,26 @@ fn no_two_files_depend_on_each_other() {
 /// exhaustively.
 const RELEASED: [(&str, &str); 11] = [
     (
-        "session_state",
+        "delivery::session_state",
         "SessionLimits SessionTimeout StatusUpdate PositionWrite SessionState",
     ),
     (
-        "outbox",
+        "mapping::outbox_event",
         "Mapping SharedOwnership Owner ColumnName OutboxEvent Binding BindError",
     ),
     (
-        "pgoutput",
+        "wal::pgoutput",
         "Message Begin Commit Relation Column Value DecodeError",
     ),
-    ("event_position", "EventPosition"),
-    ("progress", "Position InFlight"),
-    ("relay::ignored", "Ignored"),
-    ("relay::error", "RelayError"),
-    ("router", "TopicMetadata Record"),
-    ("limits", "Limits"),
-    ("unpublishable", "Unpublishable UnpublishableEvent"),
+    ("wal::event_position", "EventPosition"),
+    ("delivery::progress", "Position InFlight"),
+    ("delivery::relay::ignored", "Ignored"),
+    ("delivery::relay::error", "RelayError"),
+    ("mapping::record", "TopicMetadata Record"),
+    ("mapping::limits", "Limits"),
+    ("mapping::unpublishable", "Unpublishable UnpublishableEvent"),
     (
-        "start_check",
+        "start::start_check",
         "System Checkpoint Persisted Slot Facts Start StartError",
     ),
 ];

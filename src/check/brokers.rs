@@ -15,16 +15,20 @@ use super::finding::{Finding, Findings};
 use super::kinds::{Fault, Note, Warning};
 use crate::config::{Config, KafkaConfig, TableConfig};
 use crate::core::{plural::counted, router::Partitioner};
-use crate::kafka::broker_errors::ConnectionFailure;
-use crate::kafka::broker_errors::ConnectionFailureKind::{Login, Protocol, Tls};
+use crate::kafka::admin::metadata::{self, find_topic, probe_leaders, with_client};
+use crate::kafka::admin::tools;
 use crate::kafka::client::REQUEST_TIMEOUT;
-use crate::kafka::metadata::{self, find_topic, probe_leaders, with_client};
-use crate::kafka::polled_producer::PolledProducer;
-use crate::kafka::watchdog::reading;
-use crate::kafka::{self, ClusterMetadata, TopicDescription, tools, witness};
-use crate::kafka::{previous_prefix::PreviousPrefix, transactions::transactional_id};
+use crate::kafka::client::broker_errors::ConnectionFailure;
+use crate::kafka::client::broker_errors::ConnectionFailureKind::{Login, Protocol, Tls};
+use crate::kafka::producer::polled::PolledProducer;
+use crate::kafka::producer::previous_prefix::PreviousPrefix;
+use crate::kafka::producer::transactions::transactional_id;
+use crate::kafka::workarounds::watchdog::reading;
+use crate::kafka::{self, ClusterMetadata, TopicDescription, witness};
 use crate::postgres::{self, replication::ReplicationSession};
-use crate::state::{diagnosis, position::PositionRow, snapshot::identify_by_sql};
+use crate::state::slot::diagnosis;
+use crate::state::slot::position::PositionRow;
+use crate::state::slot::snapshot::identify_by_sql;
 
 /// How long to wait for a producer id. librdkafka normally obtains one in half a second.
 const PRODUCER_ID_TIMEOUT: Duration = Duration::from_secs(3);

@@ -10,7 +10,7 @@ use super::kinds::{Fault, Note, Warning};
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Error;
 use crate::output::visible;
-use crate::state::diagnosis::StartProblem;
+use crate::state::slot::diagnosis::StartProblem;
 
 /// Returns an error as the `found` text of a finding, without any advice to run `check`.
 pub(crate) fn error_text(error: &Error) -> String {

@@ -14,7 +14,7 @@ use crate::core::quote::{self, quoted_identifier};
 use crate::error::Result;
 use crate::outbox::reused_ids::{NumberedTable, numbered_tables};
 use crate::postgres::{Query, catalog::descriptor::table_parameters, query::Params};
-use crate::state::ownership::{self, Ownership, OwnershipPhase};
+use crate::state::rows::ownership::{self, Ownership, OwnershipPhase};
 use crate::state::schema;
 use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies, VerifiesImplicitly};
 use Purpose::{Backfill, Cutover, Init, Prune, Recover, Run, Skip, Verify};

@@ -25,7 +25,9 @@ use crate::output::note;
 use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters, slot::active_pid};
 use crate::postgres::time::{now_ms, postgres_micros};
 use crate::postgres::{self, CouldNot, Query};
-use crate::state::{audit, position::PositionRow, watermark::Watermark};
+use crate::state::audit;
+use crate::state::rows::watermark::Watermark;
+use crate::state::slot::position::PositionRow;
 
 /// The number of rows that are tried in each table, and the time limit for all tables.
 const ROWS: u32 = 1000;

@@ -9,9 +9,10 @@ use tokio::time::timeout;
 use crate::config::{Config, qualified};
 use crate::core::Diagnostic;
 use crate::error::Result;
-use crate::kafka::cluster::retention;
+use crate::kafka::admin::cluster::retention;
 use crate::postgres::{self, Query};
-use crate::state::{tables, verification};
+use crate::state::rows::verification;
+use crate::state::tables;
 use crate::verification::{cost::PassCost, schedule};
 
 /// Describes the cost of passes if it is high. `limit` is the timeout for each server, whose failures

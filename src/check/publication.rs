@@ -17,11 +17,9 @@ use crate::setup::{
     existing_rows::{has_rows, is_matched},
     publication::publication_may_be_newer,
 };
-use crate::state::ownership::{Ownership, OwnershipPhase};
-use crate::state::{
-    diagnosis,
-    position::{self, PositionRow},
-};
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
+use crate::state::slot::diagnosis;
+use crate::state::slot::position::{self, PositionRow};
 
 /// Checks the publication and each outbox table in it.
 pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Option<&PositionRow>) {

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::kafka::ClusterMetadata;
 use crate::kafka::registry::RegistryError;
 use crate::kafka::registry::RegistryErrorKind::{Denied, NotFound, Unavailable, Unusable};
-use crate::kafka::watchdog::reading;
+use crate::kafka::workarounds::watchdog::reading;
 use crate::outbox::reading::{READ_TABLE, Scan};
 use crate::outbox::records::{RecordBuilder, unlimited_topic};
 use crate::outbox::rows::StoredTable;

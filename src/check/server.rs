@@ -15,7 +15,7 @@ use crate::core::quote::quoted_identifier;
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::{self, Endpoint, Query, SqlSession, login, tls};
 use crate::postgres::{catalog::descriptor::Descriptor, replication::ReplicationSession};
-use crate::state::snapshot;
+use crate::state::slot::snapshot;
 use Platform::{Azure, CloudNativePg, CloudSql, Neon, Other, Patroni, Rds, SelfManaged, Supabase};
 
 /// REPLICATION and SUPERUSER are role attributes, so GRANT cannot give them.

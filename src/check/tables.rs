@@ -22,8 +22,8 @@ use crate::postgres::catalog::{delayed, descriptor::Descriptor};
 use crate::setup::trigger::{
     check_ownership_column, has_cutover_trigger, is_outdated, overwritten_delayed_values,
 };
-use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
-use crate::state::ownership::{OwnerColumn, Ownership, POLLERS_COLUMN, held_back};
+use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
+use crate::state::rows::ownership::{OwnerColumn, Ownership, POLLERS_COLUMN, held_back};
 use crate::state::tables;
 
 /// The time limit for counting the rows that wait for a poller, in all tables together.

@@ -16,17 +16,20 @@ use crate::config::{Config, TableConfig, qualified};
 use crate::core::event::{OnPoison, Time};
 use crate::core::{plural::counted, quote};
 use crate::error::{ErrorKind, Result};
-use crate::kafka::topics::{DEFAULT_LIMIT_BYTES, TimestampLimit};
-use crate::kafka::{self, Cluster, tools, witness};
-use crate::kafka::{client::REQUEST_TIMEOUT, cluster::TopicConfigs};
+use crate::kafka::admin::cluster::TopicConfigs;
+use crate::kafka::admin::tools;
+use crate::kafka::admin::topics::{DEFAULT_LIMIT_BYTES, TimestampLimit};
+use crate::kafka::client::REQUEST_TIMEOUT;
+use crate::kafka::{self, Cluster, witness};
 use crate::outbox::topics::{
     SAMPLE_ROWS, routing_tables, too_many_topics, topic_columns, topics_of_matching_rows,
     topics_of_rows,
 };
 use crate::postgres::catalog::{columns::read_columns, members::MemberSql};
 use crate::postgres::{self, Query};
-use crate::state::lost_topics::{self, TopicNotes};
-use crate::state::{audit, position};
+use crate::state::audit;
+use crate::state::slot::position;
+use crate::state::undelivered::lost_topics::{self, TopicNotes};
 
 const WEEK_MS: i64 = 7 * 24 * 3600 * 1000;
 /// The time limit for finding the routed topics, and for comparing offsets.

@@ -10,17 +10,18 @@ use super::{grants::Purpose, server::Server};
 use crate::config::WitnessConfig;
 use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command, step::Role};
 use crate::error::{ErrorKind, Result};
-use crate::kafka::watchdog::reading;
+use crate::kafka::workarounds::watchdog::reading;
 use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
 use crate::outbox::reused_ids::numbered_tables;
 use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::prune::wraparound;
-use crate::state::deletes::unexplained_deletes;
-use crate::state::verification::{self, VerificationMode};
-use crate::state::{
-    not_streamed, position::PositionRow, quarantine, recovery::RecoveryFacts, watermark,
-};
+use crate::state::rows::deletes::unexplained_deletes;
+use crate::state::rows::verification::{self, VerificationMode};
+use crate::state::rows::watermark;
+use crate::state::slot::position::PositionRow;
+use crate::state::slot::recovery::RecoveryFacts;
+use crate::state::undelivered::{not_streamed, quarantine};
 
 const REMOVE_CAUSE: &str = "remove the cause, after which the worker continues by itself";
 const READ_TIMEOUT: Duration = Duration::from_secs(10);

@@ -13,8 +13,8 @@ use super::{finding::Finding, kinds::Fault};
 use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::error::{Error, Refusal, Result};
-use crate::kafka::tools;
-use crate::state::verification::VerificationStatus;
+use crate::kafka::admin::tools;
+use crate::state::rows::verification::VerificationStatus;
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);
 const ANSWER_LIMIT: Duration = Duration::from_secs(3);

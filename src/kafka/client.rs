@@ -1,4 +1,13 @@
 //! The configuration and callbacks that all Kafka clients share.
+//!
+//! - [`broker_errors`]: reduces librdkafka's connection errors to one cause and a hint.
+//! - `bootstrap`: keeps new clients away from a fenced broker.
+//! - [`certificate`]: detects a renewed client certificate. `keystore`: recognizes one in Java's format.
+
+pub(super) mod bootstrap;
+pub(crate) mod broker_errors;
+pub(crate) mod certificate;
+pub(super) mod keystore;
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -12,10 +21,10 @@ use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, Statistics};
 
-use super::bootstrap;
-use super::broker_errors::{BrokerErrors, is_login_rejected};
-use super::keystore::java_keystore;
-use super::statistics::{Connection, ProducerStatistics};
+use super::client::bootstrap;
+use super::client::broker_errors::{BrokerErrors, is_login_rejected};
+use super::client::keystore::java_keystore;
+use super::producer::statistics::{Connection, ProducerStatistics};
 use crate::config::KafkaConfig;
 use crate::config::TokenProvider;
 use crate::core::Diagnostic;

@@ -1,4 +1,30 @@
 //! The idempotent producer and its delivery reports.
+//!
+//! In reading order:
+//!
+//! - `batcher`: keeps at most one unacknowledged batch per partition.
+//! - `pool`: spreads the partitions over several librdkafka producers.
+//! - `polled`: librdkafka's producer, and the callback that turns its answers into reports.
+//! - `rejections`: classifies failed deliveries. `delivery_errors`: their wording.
+//! - [`transactions`]: Kafka transactions. [`previous_prefix`]: fences the producers that had another
+//!   `transactional.id`.
+//! - `setup`: the configuration and size limits.
+//! - `connections`: keeps every client's connections in use, and finds those that fail.
+//! - `health`, [`statistics`]: probe the client. `fenced`: detects a broker that is cut off from the
+//!   controller.
+
+pub(super) mod batcher;
+pub(super) mod connections;
+pub(super) mod delivery_errors;
+pub(super) mod fenced;
+pub(super) mod health;
+pub(crate) mod polled;
+pub(super) mod pool;
+pub(crate) mod previous_prefix;
+pub(super) mod rejections;
+pub(super) mod setup;
+pub(crate) mod statistics;
+pub(crate) mod transactions;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
@@ -8,10 +34,10 @@ use parking_lot::Mutex;
 use rdkafka::config::ClientConfig;
 use rdkafka::producer::{Producer as _, PurgeConfig};
 
-use super::batcher::Batcher;
-use super::connections::Connections;
-use super::polled_producer::PolledProducer;
-use super::pool::Pool;
+use super::producer::batcher::Batcher;
+use super::producer::connections::Connections;
+use super::producer::polled::PolledProducer;
+use super::producer::pool::Pool;
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 use crate::core::session_state::Report;
@@ -34,7 +60,7 @@ pub(super) const FIXED_PROPERTIES: [(&str, &str); 5] = [
 
 /// The Kafka producer of one streaming session. After a failed delivery it is dropped with all
 /// queued records, and a new one resumes from the stored position. A single record is never retried
-/// on its own. [`super::producer_setup`] creates it.
+/// on its own. [`super::producer::setup`] creates it.
 pub(crate) struct Producer {
     /// The first librdkafka producer. It also runs the transactions, metadata requests and probes.
     pub(super) client: Arc<PolledProducer>,

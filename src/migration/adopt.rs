@@ -38,7 +38,7 @@ use crate::setup::{kafka, position, preconditions, publication};
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
-use crate::state::diagnosis::StartProblem;
+use crate::state::slot::diagnosis::StartProblem;
 use crate::state::tables::{self, Scope};
 use crate::worker_role::{grant_to_worker, require_worker_role};
 

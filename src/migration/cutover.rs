@@ -4,7 +4,7 @@
 //! 1. Create the publication, slot and position row as `init` does, and record that the pollers
 //!    deliver.
 //! 2. Create the cutover trigger, which marks every new row as stream-owned (see
-//!    [`crate::state::ownership`]). The table lock waits for open writers, so no poller-owned row commits
+//!    [`crate::state::rows::ownership`]). The table lock waits for open writers, so no poller-owned row commits
 //!    after the cutover LSN.
 //! 3. Wait for the pollers to deliver their remaining rows, or deliver them with `--drain`.
 //! 4. Let streaming start. The worker skips rows from before the cutover LSN, which are delivered.
@@ -48,8 +48,10 @@ use crate::setup::{init, options::InitOptions, verification};
 use crate::signals::interruptible;
 use crate::state::audit::{AuditAction, CutoverDetail};
 use crate::state::context::{Context, Lock};
-use crate::state::ownership::{self, Ownership, OwnershipPhase};
-use crate::state::{deletes, position, snapshot::StateSnapshot};
+use crate::state::rows::deletes;
+use crate::state::rows::ownership::{self, Ownership, OwnershipPhase};
+use crate::state::slot::position;
+use crate::state::slot::snapshot::StateSnapshot;
 use crate::worker_role::{grant_to_worker, print_column_grants, require_worker_role};
 
 /// If the pollers deliver nothing for this long, the command warns that they might not be running.

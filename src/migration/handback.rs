@@ -31,17 +31,15 @@ use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, alter_tables, execute_with_ret
 use crate::setup::publication::unneeded_publication;
 use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
 use crate::signals::interruptible;
-use crate::state::acknowledged::Heap;
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
-use crate::state::lost_topics::{self, TopicNotes};
-use crate::state::owed::Owed;
-use crate::state::ownership::{
-    self, OwnerColumn, Ownership, OwnershipPhase::Draining, OwnershipPhase::Returned,
-    OwnershipPhase::Returning, OwnershipPhase::Streaming, change_phase_sql,
-};
-use crate::state::position;
-use crate::state::standing::{Standing, Standings};
+use crate::state::rows::acknowledged::Heap;
+use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
+use crate::state::rows::ownership::{self, OwnerColumn, Ownership, change_phase_sql};
+use crate::state::rows::standing::{Standing, Standings};
+use crate::state::slot::position;
+use crate::state::undelivered::lost_topics::{self, TopicNotes};
+use crate::state::undelivered::owed::Owed;
 
 /// How often to write WAL that prompts the worker to advance. An idle worker stores its position
 /// only periodically, and only after enough WAL was written.

@@ -45,14 +45,15 @@ use crate::setup::{
     open_transactions::wait_for_emitters, position::create_position_row,
 };
 use crate::signals::interruptible;
-use crate::state::acknowledged::{DeliveryProof, Heap, SlotState};
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
-use crate::state::owed::Owed;
-use crate::state::ownership::{Ownership, OwnershipPhase};
-use crate::state::position::{self, PositionRow};
-use crate::state::standing::Standings;
-use crate::state::{not_streamed, watermark};
+use crate::state::rows::acknowledged::{DeliveryProof, Heap, SlotState};
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
+use crate::state::rows::standing::Standings;
+use crate::state::rows::watermark;
+use crate::state::slot::position::{self, PositionRow};
+use crate::state::undelivered::not_streamed;
+use crate::state::undelivered::owed::Owed;
 
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("side").required(true))]

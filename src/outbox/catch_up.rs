@@ -11,7 +11,7 @@ use crate::core::quote::Command;
 use crate::error::Result;
 use crate::output::Waiter;
 use crate::postgres::Query;
-use crate::state::position;
+use crate::state::slot::position;
 
 const NUDGE_AFTER: Duration = Duration::from_secs(1);
 

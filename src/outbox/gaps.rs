@@ -15,7 +15,7 @@ use crate::outbox::reading::{READ_TABLE, text};
 use crate::outbox::rows::StoredTable;
 use crate::output::note;
 use crate::postgres::{Query, apply, from_row};
-use crate::state::standing::Standing;
+use crate::state::rows::standing::Standing;
 
 /// An inclusive range of one key's event numbers that are neither in the table nor in the topic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

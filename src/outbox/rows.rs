@@ -26,7 +26,7 @@ use crate::error::{Cause, Error, Refusal, Result};
 use crate::postgres::catalog::{delayed::delayed_sql, members::MemberSql, row_filters::RowFilters};
 use crate::postgres::encoding::{AS_STORED_SQL, Utf8Converter};
 use crate::postgres::{self, CouldNot, Query};
-use crate::state::standing::{Standing, Standings};
+use crate::state::rows::standing::{Standing, Standings};
 
 /// An outbox table whose rows are read with SQL, with the SQL fragments for doing so.
 pub(crate) struct StoredTable {

@@ -19,9 +19,11 @@ use crate::postgres::catalog::event::{EventSql, output};
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::encoding::AS_STORED_SQL;
 use crate::postgres::{CouldNot, Query};
-use crate::state::acknowledged::{DeliveryProof, Heap};
-use crate::state::standing::{Standing, Standings};
-use crate::state::{consistent_point, not_streamed, position, schema};
+use crate::state::rows::acknowledged::{DeliveryProof, Heap};
+use crate::state::rows::standing::{Standing, Standings};
+use crate::state::schema;
+use crate::state::slot::{consistent_point, position};
+use crate::state::undelivered::not_streamed;
 
 /// The number of pgoutput messages that are fetched at a time.
 const FETCH_SIZE: i32 = 10_000;

@@ -15,8 +15,8 @@ use crate::config::KafkaConfig;
 use crate::core::fork::RecordOrigin;
 use crate::error::{Error, Result};
 use crate::kafka::client::REQUEST_TIMEOUT;
-use crate::kafka::reader::{IfUnknown, PartitionReader, current_consumer};
-use crate::kafka::watchdog::reading;
+use crate::kafka::reading::reader::{IfUnknown, PartitionReader, current_consumer};
+use crate::kafka::workarounds::watchdog::reading;
 use crate::output::{ProgressMeter, Waiter};
 
 /// The number of topics in one request. With thousands of topics, a round trip and a fetch for each

@@ -2,7 +2,7 @@
 //!
 //! The position alone is no proof: a row's xmin shows when its transaction began, and that
 //! transaction may have committed after the position. A watermark that the position has passed is
-//! proof (see [`crate::state::watermark`]). An update gives a row a newer xmin, so such a row is
+//! proof (see [`crate::state::rows::watermark`]). An update gives a row a newer xmin, so such a row is
 //! searched for in the topic, like the rows after the watermark.
 
 use std::time::{Duration, SystemTime};
@@ -12,9 +12,9 @@ use tokio_postgres::Client;
 
 use crate::core::Lsn;
 use crate::error::Result;
-use crate::state::forks::CLOCK_SKEW;
-use crate::state::watermark::STATISTICS_RESET;
-use crate::state::watermark::Watermark;
+use crate::state::rows::watermark::STATISTICS_RESET;
+use crate::state::rows::watermark::Watermark;
+use crate::state::slot::forks::CLOCK_SKEW;
 
 /// The newest watermark that the position has passed, which proves that older rows were delivered.
 pub(crate) struct PassedWatermark {

@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::Throttle;
 use crate::postgres;
-use crate::state::pruning::{PruningStatus, record_deletes};
+use crate::state::rows::pruning::{PruningStatus, record_deletes};
 use crate::state::tables::{self, Scope};
 
 /// Tables whose rows must be checked again are scanned at most this part of the time.

@@ -18,9 +18,9 @@ use crate::core::plural::counted;
 use crate::error::Result;
 use crate::postgres::page_ranges::in_pages;
 use crate::postgres::{CouldNot, Query, SqlResult, apply, from_row};
-use crate::state::acknowledged::Heap;
-use crate::state::forks::full_xid;
-use crate::state::pruning::KeepReason;
+use crate::state::rows::acknowledged::Heap;
+use crate::state::rows::pruning::KeepReason;
+use crate::state::slot::forks::full_xid;
 
 /// The lock timeout for dropping a partition. It is short because writers queue behind the lock
 /// request on the parent table.

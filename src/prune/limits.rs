@@ -12,9 +12,9 @@ use crate::core::plural::{counted, counted_as};
 use crate::error::Error;
 use crate::output::{ProgressMeter, Report, note, seconds};
 use crate::postgres::page_ranges::PAGES;
-use crate::state::acknowledged::Heap;
-use crate::state::expired;
-use crate::state::pruning::{KeepReason, KeptRows};
+use crate::state::rows::acknowledged::Heap;
+use crate::state::rows::pruning::{KeepReason, KeptRows};
+use crate::state::undelivered::expired;
 
 /// The limits on which rows a prune pass deletes, how many, and how fast.
 #[derive(Debug, Clone, Copy)]

@@ -14,15 +14,17 @@ use super::{comparison, heap, wraparound};
 use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::error::{Destructive, Error, ErrorKind, Result};
-use crate::kafka::offsets::ComparedTopics;
+use crate::kafka::reading::offsets::ComparedTopics;
 use crate::output::{Waiter, note};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
 use crate::postgres::{self, Query};
-use crate::state::acknowledged::{DeliveryProof, SlotState};
-use crate::state::lost_topics::{self, TopicNotes, publishes_to};
-use crate::state::pruning::KeepReason;
-use crate::state::{diagnosis, expired, position, verification};
+use crate::state::rows::acknowledged::{DeliveryProof, SlotState};
+use crate::state::rows::pruning::KeepReason;
+use crate::state::rows::verification;
+use crate::state::slot::{diagnosis, position};
+use crate::state::undelivered::expired;
+use crate::state::undelivered::lost_topics::{self, TopicNotes, publishes_to};
 
 /// The lock timeout for deletes. Rows that another session has locked are left for the next pass.
 const ROW_LOCK_TIMEOUT: &str = "2s";

@@ -1,7 +1,7 @@
 //! Decides, as SQL, which rows of one table may be deleted, and why each other old row is kept.
 //!
 //! Two lines of defence apply for every slot that streams the table. The worker's records must show
-//! that the slot has delivered the row ([`crate::state::acknowledged`]), and verification must not
+//! that the slot has delivered the row ([`crate::state::rows::acknowledged`]), and verification must not
 //! have found it missing. A record in Kafka also settles whether the stream included the row, which
 //! partitions and row filters can put in doubt.
 
@@ -18,12 +18,12 @@ use crate::error::Result;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::event::output;
 use crate::postgres::catalog::row_filters::{RowFilters, was_updated};
-use crate::state::acknowledged::{DeliveryProof, Heap, SlotState};
-use crate::state::pruning::KeepReason;
-use crate::state::standing::{Standing, Standings};
-use crate::state::unverified::{self, Listed};
-use crate::state::verification::{VerificationMode, VerificationRow, VerifiedTable};
-use crate::state::watermark::{Watermark, is_older, statistics_since};
+use crate::state::rows::acknowledged::{DeliveryProof, Heap, SlotState};
+use crate::state::rows::pruning::KeepReason;
+use crate::state::rows::standing::{Standing, Standings};
+use crate::state::rows::verification::{VerificationMode, VerificationRow, VerifiedTable};
+use crate::state::rows::watermark::{Watermark, is_older, statistics_since};
+use crate::state::undelivered::unverified::{self, Listed};
 
 /// A slot that streams some of the tables.
 pub(super) struct Stream {

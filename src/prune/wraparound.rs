@@ -10,7 +10,7 @@ use crate::core::{Diagnostic, Step};
 use crate::error::Result;
 use crate::output::seconds;
 use crate::postgres::Query;
-use crate::state::watermark::{self, WatermarkAge};
+use crate::state::rows::watermark::{self, WatermarkAge};
 
 const ALL_XIDS: f64 = (1_u64 << 32) as f64;
 /// The ids in one retention period from which it is too long. Rows outlive that period by up to a

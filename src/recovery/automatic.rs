@@ -15,12 +15,13 @@ use crate::postgres::{self, Query, SqlSession};
 use crate::recovery::plan::{AutomaticRun, RecoverOptions, RecoveryPlan};
 use crate::recovery::{assessment::declined, replace_slot, report::RecoveryReport};
 use crate::state::audit::{self, AuditAction};
-use crate::state::recovery::{self, RecoveryFacts};
+use crate::state::context::Context;
+use crate::state::rows::ownership::OwnershipPhase;
+use crate::state::slot::diagnosis;
+use crate::state::slot::recovery::{self, RecoveryFacts};
+use crate::state::slot::refusal::LastRefusal;
+use crate::state::slot::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
-use crate::state::{
-    context::Context, diagnosis, ownership::OwnershipPhase, refusal::LastRefusal,
-    snapshot::StateSnapshot,
-};
 
 /// How long one attempt waits for older transactions, in PostgreSQL or in Kafka.
 const WAIT_SECONDS: u64 = 600;

@@ -13,7 +13,7 @@ use crate::outbox::reading::{self, Scan};
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::{order::EventOrder, rows::StoredTable};
 use crate::recovery::{deliveries::Delivery, rows::OutboxRows, topics::TopicSearch};
-use crate::state::standing::Standing;
+use crate::state::rows::standing::Standing;
 
 /// How many keys of superseded events are named.
 const NAMED_KEYS: usize = 5;

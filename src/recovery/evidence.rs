@@ -19,9 +19,11 @@ use crate::recovery::assessment::{Assessment, Doubt};
 use crate::recovery::filters::updated_out_of_filter;
 use crate::recovery::old_slot::doubt_deleted;
 use crate::recovery::{partitions::find_departed, report::RecoveryReport, rows::OutboxRows};
-use crate::state::deletes::unexplained_deletes;
-use crate::state::recovery::{RecoveryFacts, rewritten_since_position};
-use crate::state::{audit::AuditAction, ownership::Ownership, watermark};
+use crate::state::audit::AuditAction;
+use crate::state::rows::deletes::unexplained_deletes;
+use crate::state::rows::ownership::Ownership;
+use crate::state::rows::watermark;
+use crate::state::slot::recovery::{RecoveryFacts, rewritten_since_position};
 
 /// Examines the rows that one transaction sees.
 pub(super) struct Examination<'a, 'r> {

@@ -130,7 +130,7 @@ impl Limits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::refusal::refusal_record;
+    use crate::state::slot::refusal::refusal_record;
 
     fn rows(count: u64) -> UnprovenRows<'static> {
         UnprovenRows {

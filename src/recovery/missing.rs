@@ -27,9 +27,10 @@ use crate::postgres::{
 use crate::recovery::sightings::{Candidate, Sightings};
 use crate::recovery::{assessment::Assessment, omissions::SafeBound, uncertain::Decision};
 use crate::recovery::{memory, report::RecoveryReport, rows::OutboxRows, topics::Findings};
+use crate::state::audit;
 use crate::state::audit::accepted_losses;
-use crate::state::forks::{CLOCK_SKEW, full_xid};
-use crate::state::{audit, position};
+use crate::state::slot::forks::{CLOCK_SKEW, full_xid};
+use crate::state::slot::position;
 
 /// Searches the topics for the rows that no watermark proves delivered, counts the results in the
 /// report, and adds the doubts about their delivery.

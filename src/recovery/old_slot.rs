@@ -16,7 +16,7 @@ use crate::postgres::{
     catalog::slot::{drop_slot, read_slot},
 };
 use crate::recovery::{assessment::Doubt, rows::OutboxRows};
-use crate::state::consistent_point;
+use crate::state::slot::consistent_point;
 
 /// The SQLSTATEs of a slot that no retry can decode: its publication was recreated (before
 /// PostgreSQL 18), it was invalidated, or a WAL segment or a timeline history file is missing.

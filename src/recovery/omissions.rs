@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::outbox::reading::{self, READ_TABLE};
 use crate::outbox::{records::Digest, rows::StoredTable};
 use crate::postgres::Query;
-use crate::state::not_streamed;
+use crate::state::undelivered::not_streamed;
 
 // A doc comment here would become part of `--help`.
 #[derive(Debug, Clone, Default, clap::Args)]

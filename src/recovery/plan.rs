@@ -8,12 +8,12 @@ use crate::kafka::witness::WitnessRecord;
 use crate::outbox::order::TransactionOrder;
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
 use crate::recovery::omissions::UnprovenOptions;
-use crate::state::consistent_point;
 use crate::state::context::Context;
-use crate::state::diagnosis::{self, StartProblem};
-use crate::state::position::PositionRow;
-use crate::state::refusal::LastRefusal;
-use crate::state::snapshot::StateSnapshot;
+use crate::state::slot::consistent_point;
+use crate::state::slot::diagnosis::{self, StartProblem};
+use crate::state::slot::position::PositionRow;
+use crate::state::slot::refusal::LastRefusal;
+use crate::state::slot::snapshot::StateSnapshot;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct RecoverOptions {

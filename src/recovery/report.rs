@@ -13,7 +13,7 @@ use crate::error::{Destructive, Error, Refusal};
 use crate::outbox::{gaps::MissingRange, reused_ids::ReusedIds};
 use crate::output::{Report, visible};
 use crate::recovery::{assessment::Assessment, plan::RecoveryPlan};
-use crate::state::expired;
+use crate::state::undelivered::expired;
 
 /// The text report and the log list at most this many gaps; `--json` lists all.
 const SHOWN_GAPS: usize = 20;

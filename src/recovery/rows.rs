@@ -24,10 +24,11 @@ use crate::recovery::deliveries::{Deliveries, Delivery};
 use crate::recovery::withheld::{EntryMatcher, WithheldRows};
 use crate::recovery::{plan::RecoveryPlan, skips::Skips};
 use crate::state::context::Context;
-use crate::state::forks::Forks;
-use crate::state::not_streamed::{self, Entries};
-use crate::state::standing::Standing;
-use crate::state::{quarantine, snapshot, withheld};
+use crate::state::rows::standing::Standing;
+use crate::state::slot::forks::Forks;
+use crate::state::slot::snapshot;
+use crate::state::undelivered::not_streamed::{self, Entries};
+use crate::state::undelivered::{quarantine, withheld};
 
 pub(super) struct OutboxRows<'a> {
     pub config: &'a Config,

@@ -104,7 +104,7 @@ impl Findings {
         let others = Vec::from_iter(others.map(|(name, _)| name.clone()));
         let mut policies = BTreeMap::new();
         if !others.is_empty() {
-            policies = kafka::cluster::retention(kafka, &others).await?;
+            policies = kafka::admin::cluster::retention(kafka, &others).await?;
         }
         let (mut starts, mut scans) = (BTreeMap::new(), BTreeMap::new());
         for topic in topics {

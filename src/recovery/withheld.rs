@@ -26,8 +26,8 @@ use crate::outbox::reading::{self, READ_TABLE, Scan, bytes};
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::{rows::StoredTable, unproven::PassedWatermark};
 use crate::postgres::{Query, catalog::event::output};
-use crate::state::standing::Standing;
-use crate::state::withheld::{self, WithheldEntry};
+use crate::state::rows::standing::Standing;
+use crate::state::undelivered::withheld::{self, WithheldEntry};
 
 /// The key in a broker's rejection is cut after this many bytes.
 const CUT_KEY_BYTES: usize = 64;

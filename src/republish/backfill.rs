@@ -20,8 +20,8 @@ use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::selection_error;
 use crate::output::Report;
 use crate::postgres::Query;
-use crate::state::not_streamed::Entry;
-use crate::state::standing::Standing;
+use crate::state::rows::standing::Standing;
+use crate::state::undelivered::not_streamed::Entry;
 
 /// The JSON key and the description of each reason to omit a row.
 const REASONS: [(&str, &str); 7] = [

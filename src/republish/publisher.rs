@@ -21,11 +21,12 @@ use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 use crate::core::window::WindowLimits;
 use crate::core::{Sources, UnpublishableEvent, quote};
 use crate::error::{Error, Refusal, Result};
-use crate::kafka::offsets::OffsetMark;
-use crate::kafka::transactions::{
+use crate::kafka::admin::tools;
+use crate::kafka::producer::transactions::{
     CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
 };
-use crate::kafka::{self, ClusterMetadata, Producer, tools};
+use crate::kafka::reading::offsets::OffsetMark;
+use crate::kafka::{self, ClusterMetadata, Producer};
 use crate::outbox::rows::{StoredTable, unpublishable};
 use crate::outbox::schemas::{Purpose, SchemaFetcher};
 use crate::output::note;
@@ -33,9 +34,9 @@ use crate::postgres;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{tables, topic};
 use crate::postgres::time::{now_ms, postgres_micros};
-use crate::state::parked::ParkedCopy;
-use crate::state::position::{self, PositionRow};
-use crate::state::snapshot::identify_by_sql;
+use crate::state::slot::position::{self, PositionRow};
+use crate::state::slot::snapshot::identify_by_sql;
+use crate::state::undelivered::parked::ParkedCopy;
 
 mod offsets;
 mod resend;

@@ -3,7 +3,7 @@
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, Step, plural::counted};
 use crate::error::Error;
-use crate::state::owed::Owed;
+use crate::state::undelivered::owed::Owed;
 
 /// Returns the error for a command that needs an inactive slot.
 pub(crate) fn slot_in_use(slot: &str, pid: impl std::fmt::Display) -> Error {

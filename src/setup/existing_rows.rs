@@ -11,7 +11,8 @@ use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, event::EventSql, row_filters::RowFilters};
 use crate::republish::existing_rows::{self, ExistingRows};
 use crate::setup::options::{InitOptions, Policy, RowCounts};
-use crate::state::{context::Context, expired, not_streamed};
+use crate::state::context::Context;
+use crate::state::undelivered::{expired, not_streamed};
 
 /// Returns the steps for a table that has rows, if neither option was given.
 pub(super) fn choices() -> [Step; 2] {

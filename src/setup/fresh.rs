@@ -27,8 +27,10 @@ use crate::setup::options::{InitOptions, Policy, RowCounts};
 use crate::setup::{
     open_transactions::open_transactions, position::create_position_row, publication,
 };
-use crate::state::ownership::{self, POLLERS_COLUMN};
-use crate::state::{audit::AuditAction, context::Context, not_streamed};
+use crate::state::audit::AuditAction;
+use crate::state::context::Context;
+use crate::state::rows::ownership::{self, POLLERS_COLUMN};
+use crate::state::undelivered::not_streamed;
 
 pub(super) async fn create(
     ctx: &mut Context<'_>,

@@ -19,11 +19,14 @@ use crate::postgres::catalog::{descriptor::Descriptor, slot::drop_slot};
 use crate::postgres::{self, Query};
 use crate::setup::locks::lock_out_writers;
 use crate::setup::open_transactions::wait_for_emitters;
-use crate::state::acknowledged::SlotState;
-use crate::state::owed::Owed;
-use crate::state::position::{self, PositionRow};
+use crate::state::rows::acknowledged::SlotState;
+use crate::state::rows::verification;
 use crate::state::schema::SlotRows;
-use crate::state::{diagnosis, quarantine, tables, verification};
+use crate::state::slot::diagnosis;
+use crate::state::slot::position::{self, PositionRow};
+use crate::state::tables;
+use crate::state::undelivered::owed::Owed;
+use crate::state::undelivered::quarantine;
 
 /// A destructive step, which determines the events that must have been delivered.
 #[derive(Clone, Copy)]

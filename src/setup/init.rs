@@ -22,10 +22,11 @@ use crate::setup::{fresh, kafka, migrations, new_slot, new_tables, preconditions
 use crate::signals::interruptible;
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::Context;
-use crate::state::not_streamed::published_rows;
-use crate::state::position::{self, PositionRow};
+use crate::state::schema;
 use crate::state::schema::SlotRows;
-use crate::state::{schema, twins};
+use crate::state::slot::position::{self, PositionRow};
+use crate::state::slot::twins;
+use crate::state::undelivered::not_streamed::published_rows;
 
 /// The position row and the slot that exist before a setup.
 pub(crate) struct ExistingSetup {

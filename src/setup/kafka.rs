@@ -10,12 +10,15 @@ use tokio::time::sleep;
 use crate::config::Config;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Result};
-use crate::kafka::{self, topics::is_other_cluster, witness};
+use crate::kafka::admin::topics::is_other_cluster;
+use crate::kafka::{self, witness};
 use crate::outbox::topics::{too_many_topics, topics_of_rows};
 use crate::output::{note, outln};
 use crate::state::audit::{self, AuditAction};
-use crate::state::position::destinations::{Destinations, describe_route};
-use crate::state::{context::Context, lost_topics, position};
+use crate::state::context::Context;
+use crate::state::slot::position;
+use crate::state::slot::position::destinations::{Destinations, describe_route};
+use crate::state::undelivered::lost_topics;
 
 /// Returns the dead-letter topics, and the other configured topics that `kafka.new_topics` has a
 /// setup create, because the worker needs them at startup.

@@ -11,7 +11,7 @@ use crate::core::quote::{self, Command};
 use crate::error::{Error, Result};
 use crate::output::{note, outln};
 use crate::postgres::{CouldNot, Query};
-use crate::state::lost_topics::{self, TopicNotes};
+use crate::state::undelivered::lost_topics::{self, TopicNotes};
 use crate::state::{audit::AuditAction, context::Context, tables::list};
 
 const KAFKA_LIMIT: Duration = Duration::from_secs(10);

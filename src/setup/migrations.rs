@@ -10,8 +10,10 @@ use tokio_postgres::Client;
 use crate::error::{Error, Result};
 use crate::output::{outln, print_lines};
 use crate::postgres::{CouldNot, Query};
+use crate::state::context::Context;
+use crate::state::rows::verification;
 use crate::state::schema::{self, QUARANTINE_VERSION, VERIFICATION_VERSION};
-use crate::state::{context::Context, not_streamed, verification};
+use crate::state::undelivered::not_streamed;
 
 /// An ordered set of migration files that share one history table.
 struct Migrations {

@@ -29,7 +29,10 @@ use crate::setup::existing_rows::{self, is_matched, restricted};
 use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, names};
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
 use crate::setup::publication::describe_suitable;
-use crate::state::{audit::AuditAction, context::Context, not_streamed, position};
+use crate::state::audit::AuditAction;
+use crate::state::context::Context;
+use crate::state::slot::position;
+use crate::state::undelivered::not_streamed;
 
 /// How many tables that match a pattern are locked and added at a time.
 const BATCH_TABLES: usize = 50;

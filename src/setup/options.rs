@@ -47,7 +47,7 @@ pub struct InitOptions {
     /// Print the result as a JSON object, and the steps on standard error
     #[arg(long)]
     pub json: bool,
-    /// The ownership column, if the slot is being created for a cutover (see [`crate::state::ownership`]).
+    /// The ownership column, if the slot is being created for a cutover (see [`crate::state::rows::ownership`]).
     #[arg(skip)]
     pub ownership_column: Option<String>,
 }

@@ -11,7 +11,11 @@ use crate::outbox::slot_changes;
 use crate::output::outln;
 use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::{publication::describe_suitable, split};
-use crate::state::{audit::AuditAction, context::Context, owed::Owed, ownership, position};
+use crate::state::audit::AuditAction;
+use crate::state::context::Context;
+use crate::state::rows::ownership;
+use crate::state::slot::position;
+use crate::state::undelivered::owed::Owed;
 
 /// Inserts the position row, and writes the witness record before the caller commits.
 pub(crate) async fn create_position_row(

@@ -9,9 +9,10 @@ use crate::postgres::{Query, catalog::slot::database};
 use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::{existing_rows, options::InitOptions};
 use crate::state::context::Context;
-use crate::state::diagnosis::{self, StartProblem};
-use crate::state::position::PositionRow;
-use crate::state::{audit, ownership, tables};
+use crate::state::rows::ownership;
+use crate::state::slot::diagnosis::{self, StartProblem};
+use crate::state::slot::position::PositionRow;
+use crate::state::{audit, tables};
 
 /// Fails if the outbox was handed back to pollers, because streaming as well would publish every
 /// event twice. If their column was dropped, the pollers are assumed to be gone.

@@ -18,7 +18,8 @@ use crate::postgres::{
 };
 use crate::setup::locks::{lock_command, lock_out_writers, names};
 use crate::state::audit::SlotOrigin;
-use crate::state::{context::Context, position};
+use crate::state::context::Context;
+use crate::state::slot::position;
 
 const READ: &str = "read the Debezium connector's publication";
 

@@ -19,9 +19,10 @@ use crate::setup::guard::{self, Cleared};
 use crate::setup::{locks::lock_command, new_tables, options::InitOptions};
 use crate::state::audit::AuditAction;
 use crate::state::context::Context;
-use crate::state::diagnosis::{self, StartProblem};
-use crate::state::position::{self, PositionRow};
-use crate::state::{not_streamed, tables};
+use crate::state::slot::diagnosis::{self, StartProblem};
+use crate::state::slot::position::{self, PositionRow};
+use crate::state::tables;
+use crate::state::undelivered::not_streamed;
 
 /// A table or a prefix that the position row records.
 pub(super) enum Source {

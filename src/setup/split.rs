@@ -6,14 +6,16 @@ use tokio_postgres::{Client, Transaction};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::Lsn;
 use crate::error::{ErrorKind, Result};
-use crate::kafka::{Cluster, topics::is_other_cluster};
+use crate::kafka::Cluster;
+use crate::kafka::admin::topics::is_other_cluster;
 use crate::outbox::slot_changes;
 use crate::postgres::catalog::{descriptor::Descriptor, event::EventSql, row_filters::RowFilters};
-use crate::state::acknowledged::{Heap, SlotState};
 use crate::state::context::Context;
-use crate::state::split::{self, Split, TableShare};
-use crate::state::standing::{Standing, Standings};
-use crate::state::{not_streamed, position};
+use crate::state::rows::acknowledged::{Heap, SlotState};
+use crate::state::rows::standing::{Standing, Standings};
+use crate::state::slot::position;
+use crate::state::slot::split::{self, Split, TableShare};
+use crate::state::undelivered::not_streamed;
 
 /// Returns the slot that the configured one was copied from in order to split it.
 ///

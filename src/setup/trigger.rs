@@ -19,7 +19,7 @@ use crate::core::{Diagnostic, Step, step::Role};
 use crate::error::{Error, Result, after_rename};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::{CouldNot, Query, apply, from_row};
-use crate::state::ownership::{OwnerColumn, midnight};
+use crate::state::rows::ownership::{OwnerColumn, midnight};
 
 /// Selects the OIDs of table `$1` and of its partitions, as `relid`.
 const TREE: &str =

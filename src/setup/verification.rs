@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
 use crate::output::{note, outln};
-use crate::state::verification::{self, VerificationMode, VerificationRow};
+use crate::state::rows::verification::{self, VerificationMode, VerificationRow};
 use crate::state::{audit::AuditAction, context::Context, schema};
 use crate::verification::pass::start_implicit;
 

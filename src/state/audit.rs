@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::config::Config;
 use crate::core::{EventPosition, router::Partitioner};
 use crate::error::{Error, Result};
-use crate::kafka::offsets::checks::Destination;
+use crate::kafka::reading::offsets::checks::Destination;
 use crate::postgres::Query;
 
 pub(super) const READ: &str = "read outbox_tailer.audit";
@@ -33,7 +33,7 @@ pub(crate) enum AuditAction {
     AcceptKafka,
     /// The partitioner has changed, or a stream begins with another than the default.
     Partitioner,
-    /// `init` has accepted the topics, or another cluster: see [`crate::state::position::destinations`].
+    /// `init` has accepted the topics, or another cluster: see [`crate::state::slot::position::destinations`].
     Destinations,
     AcceptLostTopic,
     /// `adopt` has recorded the cutover LSN for a Debezium connector's slot, which still belongs to
@@ -49,7 +49,7 @@ pub(crate) enum AuditAction {
     Recover,
     /// A worker has begun to publish the missing events of an automatic recovery.
     RecoverStart,
-    /// `recover` has found that published events might be lost: see [`crate::state::forks`].
+    /// `recover` has found that published events might be lost: see [`crate::state::slot::forks`].
     Fork,
     Seal,
     Unseal,

@@ -14,8 +14,9 @@ use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::slot::{active_pid, read_slot};
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, Query, SqlSession};
-use crate::state::position::{self, PositionRow};
-use crate::state::{recovery, schema::SETUP_KEY};
+use crate::state::schema::SETUP_KEY;
+use crate::state::slot::position::{self, PositionRow};
+use crate::state::slot::recovery;
 
 pub(crate) struct Context<'a> {
     pub config: &'a Config,

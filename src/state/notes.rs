@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio_postgres::Client;
 
-use super::{audit, refusal::LastRefusal, schema};
+use super::slot::refusal::LastRefusal;
+use super::{audit, schema};
 use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent, quote};
 use crate::error::Result;
 use crate::postgres::{CouldNot, Query, encoding::storable_json};
@@ -18,7 +19,7 @@ use crate::postgres::{CouldNot, Query, encoding::storable_json};
 #[derive(Clone, Copy, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum NoteKind {
-    /// An offset that a partition has reached: see [`crate::state::lost_topics`].
+    /// An offset that a partition has reached: see [`crate::state::undelivered::lost_topics`].
     Offset,
     /// A topic that has lost records.
     Lost,
@@ -28,11 +29,11 @@ pub(crate) enum NoteKind {
     Blocked,
     /// The Avro schema of a subject's keys: see [`KeySchema`].
     KeySchema,
-    /// The number of streamed events with an expired timestamp: see [`crate::state::expired`].
+    /// The number of streamed events with an expired timestamp: see [`crate::state::undelivered::expired`].
     Expired,
     /// The result of the worker's last attempt to prune.
     Pruning,
-    /// The transaction that wrote a watermark: see [`crate::state::watermark`].
+    /// The transaction that wrote a watermark: see [`crate::state::rows::watermark`].
     Origin,
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::Client;
 
-use super::position;
+use super::slot::position;
 use crate::config::{Config, DroppedTable, TableConfig, TableMatches};
 use crate::core::quote::{self, Command};
 use crate::core::{Diagnostic, plural::counted_as};

@@ -8,8 +8,9 @@ use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::Selection;
 use crate::output::note;
 use crate::postgres;
-use crate::state::unverified::{self, Recheck};
-use crate::state::{position, verification};
+use crate::state::rows::verification;
+use crate::state::slot::position;
+use crate::state::undelivered::unverified::{self, Recheck};
 
 /// Searches the whole topics for the unverified events of one table or of all, and unlists those that
 /// it finds. Returns their number.

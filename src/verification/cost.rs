@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::schedule::{EVENTS_PER_PASS, pause_after};
 use crate::core::{Diagnostic, Step, quote::Command};
-use crate::kafka::topics::Retention;
+use crate::kafka::admin::topics::Retention;
 use crate::output::bytes;
 
 /// Passes that read more than this get a note.

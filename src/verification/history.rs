@@ -16,9 +16,11 @@ use crate::outbox::topic::TopicReader;
 use crate::output::note;
 use crate::postgres::Query;
 use crate::postgres::catalog::row_filters::RowFilters;
-use crate::state::position::destinations::{Destinations, EarlierDestinations};
-use crate::state::watermark::{self, Watermark};
-use crate::state::{audit, position, verification};
+use crate::state::audit;
+use crate::state::rows::verification;
+use crate::state::rows::watermark::{self, Watermark};
+use crate::state::slot::position;
+use crate::state::slot::position::destinations::{Destinations, EarlierDestinations};
 
 /// The state of the stream at the time of the snapshot in which the rows are read.
 #[derive(Default)]

@@ -16,13 +16,14 @@ use super::verdict::Verdict;
 use super::{Scope, compare};
 use crate::config::Config;
 use crate::error::{Error, Result};
-use crate::kafka::reader::committed_offsets;
-use crate::kafka::watchdog::reading;
+use crate::kafka::reading::reader::committed_offsets;
+use crate::kafka::workarounds::watchdog::reading;
 use crate::outbox::record_schemas::RecordSchemas;
 use crate::outbox::selection::Selection;
 use crate::output::Report;
 use crate::postgres::{self, sql_error};
-use crate::state::{schema, watermark};
+use crate::state::rows::watermark;
+use crate::state::schema;
 use story::Story;
 use target::Target;
 

@@ -32,13 +32,14 @@ use crate::outbox::rows::StoredTable;
 use crate::outbox::topic::{Offsets, TopicReader};
 use crate::postgres::catalog::row_filters::{RowFilters, STATISTICS_DELAY};
 use crate::postgres::{self, Query};
-use crate::state::acknowledged::Heap;
-use crate::state::position::{self, PositionRow};
-use crate::state::standing::Standing;
-use crate::state::verification::{
+use crate::state::rows::acknowledged::Heap;
+use crate::state::rows::standing::Standing;
+use crate::state::rows::verification::{
     self, FinishedPass, VerificationCursor, VerificationMode, VerifiedTable,
 };
-use crate::state::{lost_topics, pruning, unverified, watermark};
+use crate::state::rows::{pruning, watermark};
+use crate::state::slot::position::{self, PositionRow};
+use crate::state::undelivered::{lost_topics, unverified};
 pub(crate) use comparison::PassReport;
 use comparison::{Pass, PassTable};
 

@@ -34,7 +34,7 @@ use crate::postgres::catalog::columns::read_columns;
 use crate::postgres::catalog::event::has_updates;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::page_ranges::PageRanges;
-use crate::state::unverified::Recheck;
+use crate::state::undelivered::unverified::Recheck;
 use decisions::TableChanges;
 use query::RowQuery;
 

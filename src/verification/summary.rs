@@ -17,7 +17,7 @@ use crate::core::quote;
 use crate::error::Result;
 use crate::outbox::selection::{SelectedValue, Selection};
 use crate::output::Report;
-use crate::state::unverified::UnverifiedEvent;
+use crate::state::undelivered::unverified::UnverifiedEvent;
 
 /// The offsets that were read in each partition, by topic.
 pub(super) type ReadOffsets = BTreeMap<String, Vec<Range<i64>>>;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use strum::VariantArray;
 
 use crate::core::{Diagnostic, Step, quote::Command};
-use crate::state::standing::Standing;
+use crate::state::rows::standing::Standing;
 
 /// The result for one event, together with its reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]

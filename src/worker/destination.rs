@@ -11,11 +11,12 @@ use super::task::{AbortOnDrop, spawn};
 use crate::config::{Config, KafkaConfig};
 use crate::core::Sources;
 use crate::error::{Error, Result};
+use crate::kafka::admin::cluster::partition_count;
+use crate::kafka::admin::topics::MISSING_PARTITIONS;
 use crate::kafka::{ClusterMetadata, Leaders, Producer, WatchedTopics};
-use crate::kafka::{cluster::partition_count, topics::MISSING_PARTITIONS};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{add_unstored, tables};
-use crate::state::position;
+use crate::state::slot::position;
 
 /// A background task that creates a producer and fetches the cluster's metadata.
 pub(crate) type PendingProducer = AbortOnDrop<Result<(Producer, ClusterMetadata)>>;

@@ -24,7 +24,7 @@ use crate::output::{Throttle, bytes, seconds};
 use crate::postgres::catalog::slot::unconfirmed_bytes;
 use crate::postgres::catalog::tables::topic;
 use crate::postgres::{self, SqlSession};
-use crate::state::position;
+use crate::state::slot::position;
 
 /// How often Kafka is polled for a missing topic.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -275,7 +275,7 @@ impl Context {
             let used =
                 position::pin_partition_count(client, slot, self.epoch, &name, current).await?;
             if used > current {
-                return Err(kafka::topics::fewer_partitions(
+                return Err(kafka::admin::topics::fewer_partitions(
                     &config.kafka,
                     &name,
                     current,

@@ -17,15 +17,15 @@ use crate::core::hazards::Hazard;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
 use crate::error::{Cause, Error, ErrorKind, Refusal, Result};
-use crate::kafka::transactions::EncodedWitness;
+use crate::kafka::producer::transactions::EncodedWitness;
 use crate::kafka::{self, witness};
 use crate::postgres::replication::ReplicationStream;
 use crate::postgres::time::postgres_micros;
 use crate::republish::publisher::{Publisher, producer};
-use crate::state::expired;
-use crate::state::parked::{self, ParkedCopy, ParkedKey, ParkedStore, RetryMark};
-use crate::state::quarantine::{self, batch_len};
-use crate::state::snapshot::identify_by_sql;
+use crate::state::slot::snapshot::identify_by_sql;
+use crate::state::undelivered::expired;
+use crate::state::undelivered::parked::{self, ParkedCopy, ParkedKey, ParkedStore, RetryMark};
+use crate::state::undelivered::quarantine::{self, batch_len};
 
 const BATCH_EVENTS_MAX: usize = 500;
 /// The worker is not ready once no batch has finished for this long.

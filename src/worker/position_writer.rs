@@ -28,7 +28,7 @@ use crate::core::session_state::Advance;
 use crate::core::{EventPosition, Lsn};
 use crate::error::{Error, Result};
 use crate::postgres::SqlSession;
-use crate::state::parked;
+use crate::state::undelivered::parked;
 use advance::PositionStore;
 use connection::{Connection, is_busy};
 use notes::NoteWriter;

@@ -19,8 +19,9 @@ use crate::output::Waiter;
 use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
 use crate::postgres::catalog::slot::with_slot_copy;
-use crate::state::diagnosis::{self, StartProblem};
-use crate::state::{position, tables};
+use crate::state::slot::diagnosis::{self, StartProblem};
+use crate::state::slot::position;
+use crate::state::tables;
 
 /// Returns the publication definition to stream with. Fails with a refusal if a change might have
 /// excluded rows from the stream.

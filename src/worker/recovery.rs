@@ -15,7 +15,7 @@ use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
 use crate::core::recovery::retry_delay;
 use crate::error::{DECLINE_REASON, DECLINED, Error, ErrorKind, Result};
-use crate::kafka::topics::MISSING_PARTITIONS;
+use crate::kafka::admin::topics::MISSING_PARTITIONS;
 use crate::recovery::{AdmittedRecovery, RecoveryReport};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting};

@@ -10,7 +10,8 @@ use super::parked;
 use crate::config::Config;
 use crate::error::{Error, Refusal, Result};
 use crate::postgres;
-use crate::state::{audit, position, refusal};
+use crate::state::audit;
+use crate::state::slot::{position, refusal};
 
 /// How often a halted worker checks whether an operator has run a command or removed the cause.
 pub(super) const HALTED_POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -15,8 +15,8 @@ use crate::kafka::witness;
 use crate::outbox::reused_ids::{NumberedTable, find_reused_ids, numbered_tables, routed_topics};
 use crate::outbox::topic::high_watermarks;
 use crate::outbox::unproven::PassedWatermark;
-use crate::state::forks::Forks;
-use crate::state::position::PositionRow;
+use crate::state::slot::forks::Forks;
+use crate::state::slot::position::PositionRow;
 
 /// The longest that one request to Kafka may delay a start.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(5);

@@ -20,7 +20,7 @@ use super::task::{back_off, spawn};
 use super::{observe, verifier};
 use crate::config::{Config, WitnessConfig};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::kafka::certificate::ClientCertificate;
+use crate::kafka::client::certificate::ClientCertificate;
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
 use crate::prune::background::keep_pruning;

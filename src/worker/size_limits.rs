@@ -10,8 +10,8 @@ use crate::config::KafkaConfig;
 use crate::core::router::Unpublishable;
 use crate::core::{Step, UnpublishableEvent};
 use crate::error::{Error, poison_error};
-use crate::kafka::cluster::current_settings;
-use crate::kafka::tools;
+use crate::kafka::admin::cluster::current_settings;
+use crate::kafka::admin::tools;
 
 /// A key in a refusal's detail: the topic that is too small for the event, with its limit.
 const SMALL_TOPIC: &str = "small_topic";

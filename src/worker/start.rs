@@ -28,14 +28,14 @@ use crate::core::session_state::SessionLimits;
 use crate::core::startup::Step;
 use crate::core::streaming::StreamedTransactions;
 use crate::error::{Error, Result};
-use crate::kafka::transactions::TRANSACTION_MAX;
+use crate::kafka::producer::transactions::TRANSACTION_MAX;
 use crate::kafka::witness::{self, WitnessRecord, WitnessSink, WitnessWriter};
 use crate::kafka::{self, Producer};
 use crate::output::Throttle;
 use crate::postgres;
-use crate::state::lost_topics::TopicNotes;
-use crate::state::position::destinations::note_start;
+use crate::state::slot::position::destinations::note_start;
 use crate::state::tables::{self, Scope};
+use crate::state::undelivered::lost_topics::TopicNotes;
 use steps::Steps;
 
 /// The time limit for one startup step. It is generous, and only keeps a dead connection from

@@ -12,8 +12,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::reading::ScanTimer;
 use crate::output::Throttle;
 use crate::postgres;
+use crate::state::rows::verification;
+use crate::state::slot::position;
 use crate::state::tables::{self, Scope};
-use crate::state::{position, verification};
 use crate::verification::pass::{self, PassReport};
 use crate::verification::schedule::{self, EVENTS_PER_PASS, pause_after, pause_after_failure};
 

@@ -28,14 +28,14 @@ use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, is_recrea
 use crate::postgres::{CouldNot, Query, repeatable_read};
 use crate::recovery::find_departed;
 use crate::setup::locks::lock_out_writers;
-use crate::state::acknowledged::{DeliveryProof, SlotState};
 use crate::state::audit::AuditAction;
-use crate::state::consistent_point;
 use crate::state::context::{Context, Lock};
-use crate::state::diagnosis::StartProblem;
-use crate::state::ownership::{Ownership, OwnershipPhase};
-use crate::state::position::{self, PositionRow};
-use crate::state::snapshot::StateSnapshot;
+use crate::state::rows::acknowledged::{DeliveryProof, SlotState};
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
+use crate::state::slot::consistent_point;
+use crate::state::slot::diagnosis::StartProblem;
+use crate::state::slot::position::{self, PositionRow};
+use crate::state::slot::snapshot::StateSnapshot;
 
 /// Moves the position past the gap at which the worker has halted, and prints how many events were
 /// left out.

@@ -8,7 +8,8 @@ use crate::error::Result;
 use crate::output::Report;
 use crate::postgres::catalog::columns::check_columns;
 use crate::republish::backfill::{args::BackfillArgs, plan::BackfillPlan, publish::publish};
-use crate::state::{context::Context, position};
+use crate::state::context::Context;
+use crate::state::slot::position;
 
 /// Republishes the selected events, or resumes an interrupted backfill of the same selection.
 ///

@@ -21,9 +21,9 @@ use crate::setup::guard::{self, Cleared, Undelivered};
 use crate::setup::publication::{check_slot_return, unneeded_publication};
 use crate::state::audit::{self, AuditAction};
 use crate::state::context::{Context, Lock};
-use crate::state::owed::Owed;
-use crate::state::ownership::{Ownership, OwnershipPhase};
-use crate::state::position;
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
+use crate::state::slot::position;
+use crate::state::undelivered::owed::Owed;
 
 /// Removes everything that `init` created for the slot, except the schema with the audit records.
 ///

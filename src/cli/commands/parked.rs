@@ -17,8 +17,9 @@ use crate::output::{Waiter, outln, print, seconds, visible};
 use crate::postgres::encoding::{storable, storable_json};
 use crate::postgres::{self, CouldNot};
 use crate::state::audit::AuditAction;
-use crate::state::parked::{self, QuarantineEntry};
-use crate::state::{position, quarantine};
+use crate::state::slot::position;
+use crate::state::undelivered::parked::{self, QuarantineEntry};
+use crate::state::undelivered::quarantine;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 

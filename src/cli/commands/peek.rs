@@ -33,13 +33,14 @@ use crate::output::{Report, print, visible};
 use crate::postgres::catalog::tables::{add_unstored, tables};
 use crate::postgres::replication::{Protocol, ReplicationStream, StreamMessage};
 use crate::postgres::{catalog::slot::read_slot, encoding::Utf8Converter};
-use crate::state::consistent_point::{self, print_warning};
+use crate::state::audit;
 use crate::state::context::Context;
-use crate::state::diagnosis::{self, StartProblem};
-use crate::state::ownership::Ownership;
-use crate::state::position::{self, PositionRow};
-use crate::state::snapshot::StateSnapshot;
-use crate::state::{audit, quarantine};
+use crate::state::rows::ownership::Ownership;
+use crate::state::slot::consistent_point::{self, print_warning};
+use crate::state::slot::diagnosis::{self, StartProblem};
+use crate::state::slot::position::{self, PositionRow};
+use crate::state::slot::snapshot::StateSnapshot;
+use crate::state::undelivered::quarantine;
 
 /// After this long without a message, `peek` requests a keepalive from the server.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(1);
@@ -355,7 +356,8 @@ impl Preview<'_> {
                 }
                 Outcome::Unpublishable(poison) => {
                     let topic = self.relay.driver.halted_topic();
-                    let raise = kafka::tools::raise_limit(&self.config.kafka, topic, &poison.why);
+                    let raise =
+                        kafka::admin::tools::raise_limit(&self.config.kafka, topic, &poison.why);
                     return Err(poison_error(&poison, raise));
                 }
                 Outcome::Blocked { .. } => unreachable!("no record is in flight"),

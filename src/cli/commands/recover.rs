@@ -13,7 +13,7 @@ use crate::postgres::catalog::{columns::check_columns, descriptor::Descriptor};
 use crate::recovery::{RecoverOptions, RecoveryPlan, run_recovery};
 use crate::setup::preconditions::refuse_after_handback;
 use crate::state::context::{Context, Lock};
-use crate::state::ownership::{Ownership, OwnershipPhase};
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 
 /// `--whole-topic` sounds like a full comparison, but rows that a watermark covers are never searched for.
 const DELETED_RECORDS: &str = "--whole-topic does not find records that were deleted from a topic after Kafka acknowledged them; run `outbox-tailer verify` to find those";

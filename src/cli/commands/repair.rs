@@ -14,7 +14,7 @@ use crate::error::{Error, Refusal, Result};
 use crate::output::{outln, print};
 use crate::republish::backfill::rollback::{self, Destination};
 use crate::republish::backfill::{args::BackfillArgs, plan::topics};
-use crate::state::not_streamed;
+use crate::state::undelivered::not_streamed;
 use crate::verification::after_repair::unlist_present;
 use crate::verification::verdict::{Verdict, VerdictClass};
 use crate::verification::{self, summary::ComparedEvent};

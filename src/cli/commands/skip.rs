@@ -8,7 +8,9 @@ use crate::core::quote::Command;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::{note, outln};
 use crate::postgres;
-use crate::state::{audit::AuditAction, notes::BlockedEvent, position};
+use crate::state::audit::AuditAction;
+use crate::state::notes::BlockedEvent;
+use crate::state::slot::position;
 
 /// Writes an audit record that lets the worker skip the event at which it has halted or is blocked.
 /// Returns a usage error for any other event.

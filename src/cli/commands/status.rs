@@ -26,8 +26,9 @@ use crate::core::{Diagnostic, Step, quote};
 use crate::error::{Error, ErrorKind, OUTAGE_RUNBOOK, Refusal, Result};
 use crate::kafka::ClusterMetadata;
 use crate::output::{Report, bytes, print_verbatim, seconds, visible};
-use crate::state::ownership::OwnershipPhase::{Draining, Returned, Returning};
-use crate::state::{owed::Owed, ownership::held_back};
+use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning};
+use crate::state::rows::ownership::held_back;
+use crate::state::undelivered::owed::Owed;
 
 /// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;

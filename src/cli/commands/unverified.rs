@@ -13,9 +13,9 @@ use crate::outbox::selection::Selection;
 use crate::output::{outln, print};
 use crate::postgres::{self, CouldNot};
 use crate::state::audit::AuditAction;
-use crate::state::position;
-use crate::state::unverified::{UnverifiedEvent, UnverifiedFilter, recount};
-use crate::state::verification::{self, VerificationRow};
+use crate::state::rows::verification::{self, VerificationRow};
+use crate::state::slot::position;
+use crate::state::undelivered::unverified::{UnverifiedEvent, UnverifiedFilter, recount};
 
 /// The number of released events that the audit record names.
 const AUDITED_EVENTS: u32 = 1000;

@@ -6,7 +6,7 @@ use crate::cli::args::VerifyArgs;
 use crate::config::Config;
 use crate::error::Result;
 use crate::output::{Report, outln};
-use crate::state::verification::repair_step;
+use crate::state::rows::verification::repair_step;
 use crate::verification::{self, verdict::Verdict};
 
 /// Returns the exit code.

@@ -10,10 +10,11 @@ use rdkafka::producer::{FutureProducer, Producer as _};
 
 use crate::config::KafkaConfig;
 use crate::error::Error;
-use crate::kafka::broker_loss::client_lost;
 use crate::kafka::client::{ClientState, Detached, ErrorContext};
-use crate::kafka::connections::{self, Partition, Probed};
-use crate::kafka::{delivery_errors::witness_denied, fenced};
+use crate::kafka::producer::connections::{self, Partition, Probed};
+use crate::kafka::producer::delivery_errors::witness_denied;
+use crate::kafka::producer::fenced;
+use crate::kafka::workarounds::broker_loss::client_lost;
 
 /// How often a pending witness write checks whether its client has lost all brokers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -17,10 +17,11 @@ use crate::config::{Config, KafkaConfig, WitnessConfig};
 use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::error::{Error, Refusal, Result, with_wrong_server_hint};
-use crate::kafka::broker_errors::is_connection_error;
+use crate::kafka::admin::tools;
 use crate::kafka::client::REQUEST_TIMEOUT;
-use crate::kafka::reader::{IfUnknown, PartitionReader, current_consumer};
-use crate::kafka::{tools, watchdog::reading};
+use crate::kafka::client::broker_errors::is_connection_error;
+use crate::kafka::reading::reader::{IfUnknown, PartitionReader, current_consumer};
+use crate::kafka::workarounds::watchdog::reading;
 
 /// Reading the witness topic fails if nothing arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);

@@ -5,8 +5,8 @@ use rdkafka::error::RDKafkaErrorCode::{self, TopicAlreadyExists};
 use super::file::check_writable;
 use crate::config::{Config, WitnessConfig};
 use crate::error::{Error, Result};
-use crate::kafka::cluster::{Answer, Cluster, CreateMode, exists, preflight};
-use crate::kafka::topic_creation::{single_partition_topic, wait_for_topic};
+use crate::kafka::admin::cluster::{Answer, Cluster, CreateMode, exists, preflight};
+use crate::kafka::admin::topic_creation::{single_partition_topic, wait_for_topic};
 
 /// Creates the witness topic if it is missing, or checks that the witness file is writable. Returns
 /// a line to print if a topic was created.

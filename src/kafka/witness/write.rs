@@ -16,8 +16,9 @@ use crate::core::batches::is_acknowledgement;
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result, blocking};
 use crate::kafka::client::{Detached, ErrorContext, with_properties};
-use crate::kafka::delivery_errors::unacknowledged;
-use crate::kafka::{broker_loss::STATISTICS_INTERVAL_MS, producer::Producer, statistics};
+use crate::kafka::producer::delivery_errors::unacknowledged;
+use crate::kafka::producer::{Producer, statistics};
+use crate::kafka::workarounds::broker_loss::STATISTICS_INTERVAL_MS;
 
 /// The timeout of a command's witness write. A Kafka cluster can take half a minute to elect a
 /// leader.

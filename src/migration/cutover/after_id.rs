@@ -22,7 +22,9 @@ use crate::recovery::{PollerBacklog, start_after_poller};
 use crate::setup::{init::validate, options::InitOptions};
 use crate::setup::{kafka::prepare_witness, migrations::migrate};
 use crate::state::audit::{self, AuditAction};
-use crate::state::{context::Context, forks::CLOCK_SKEW, schema};
+use crate::state::context::Context;
+use crate::state::schema;
+use crate::state::slot::forks::CLOCK_SKEW;
 
 /// Publishes the rows with an id above `id`, in order per key, and creates a slot that streams the
 /// events after them.

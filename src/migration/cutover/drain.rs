@@ -22,7 +22,10 @@ use crate::postgres::{CouldNot, Query};
 use crate::republish::publisher::Publisher;
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, LockRetry};
 use crate::setup::trigger::CutoverTable;
-use crate::state::{context::Context, expired, ownership::Ownership, position};
+use crate::state::context::Context;
+use crate::state::rows::ownership::Ownership;
+use crate::state::slot::position;
+use crate::state::undelivered::expired;
 
 /// Selects and locks the events of one transaction. Their number bounds the duplicates after an
 /// interrupted run.

@@ -12,7 +12,9 @@ use crate::error::{Error, Result};
 use crate::output::note;
 use crate::postgres::Query;
 use crate::setup::trigger::{CutoverTable, FlagColumn};
-use crate::state::{audit, context::Context, ownership};
+use crate::state::audit;
+use crate::state::context::Context;
+use crate::state::rows::ownership;
 
 const READ_COLUMNS: &str = "read the columns of the outbox table";
 const QUERY_TABLE: &str = "query the outbox table";

@@ -7,9 +7,11 @@ use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::setup::locks::alter_tables;
 use crate::setup::trigger::{drop_trigger_sql, function_name, unnamed_delayed_value};
-use crate::state::ownership::{Ownership, OwnershipPhase};
+use crate::state::audit::AuditAction;
+use crate::state::context::Context;
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::schema::SlotRows;
-use crate::state::{audit::AuditAction, context::Context, position};
+use crate::state::slot::position;
 
 /// Makes the cutover permanent by removing the trigger. From then on every row is streamed
 /// regardless of its ownership column, which may already have been dropped.

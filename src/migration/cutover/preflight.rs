@@ -145,7 +145,7 @@ pub(super) async fn stored_events(
                 .with_record(&stored.values(&row), origin, new_topic, schema, |_| ())
                 .await?
             {
-                let raise = kafka::tools::raise_limit(
+                let raise = kafka::admin::tools::raise_limit(
                     &config.kafka,
                     builder.driver.halted_topic(),
                     &event.why,

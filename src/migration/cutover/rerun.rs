@@ -9,13 +9,11 @@ use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query};
 use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger, is_outdated};
 use crate::setup::{errors::handback_unfinished, locks::alter_tables};
-use crate::state::acknowledged::SlotState;
 use crate::state::context::Context;
-use crate::state::ownership::{
-    self, Ownership, OwnershipPhase::Draining, OwnershipPhase::Returning,
-    OwnershipPhase::Streaming, POLLERS_COLUMN,
-};
-use crate::state::position::{self, PositionRow};
+use crate::state::rows::acknowledged::SlotState;
+use crate::state::rows::ownership::OwnershipPhase::{Draining, Returning, Streaming};
+use crate::state::rows::ownership::{self, Ownership, POLLERS_COLUMN};
+use crate::state::slot::position::{self, PositionRow};
 
 /// Returns the ownership column of an earlier cutover, or the default column if there was none.
 pub(super) async fn recorded_column(ctx: &Context<'_>) -> Result<String> {

@@ -7,9 +7,9 @@ use crate::postgres::page_ranges::in_pages;
 use crate::prune::limits::page_ranges;
 use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, execute_with_retry};
 use crate::setup::trigger::{CutoverTable, TriggerMode};
-use crate::state::acknowledged::Heap;
 use crate::state::context::Context;
-use crate::state::position::{self, PositionRow};
+use crate::state::rows::acknowledged::Heap;
+use crate::state::slot::position::{self, PositionRow};
 
 /// The pause between two transactions that update rows.
 const PAUSE: Duration = Duration::from_millis(20);

@@ -2,7 +2,7 @@
 //!
 //! A stored event is deleted and inserted again as a pending one, first without the trigger and then with it, each time in
 //! a subtransaction that is rolled back. If only the second INSERT fails, the trigger is the cause. The server's
-//! statistics count these deletes all the same: see [`crate::state::deletes`].
+//! statistics count these deletes all the same: see [`crate::state::rows::deletes`].
 
 use std::time::Duration;
 

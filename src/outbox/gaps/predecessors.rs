@@ -3,7 +3,7 @@
 use crate::error::Result;
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable};
 use crate::postgres::Query;
-use crate::state::standing::Standing;
+use crate::state::rows::standing::Standing;
 
 /// Returns a query for the rows that match `condition`. Its columns are `key`, `number`, the
 /// predecessor's number `before`, and, if a gap follows the predecessor, whether that [`is_kept`].

@@ -19,7 +19,7 @@ use crate::postgres::catalog::{descriptor::Descriptor, row_filters::RowFilters};
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{CouldNot, Query, SqlSession};
 use crate::state::context::Context;
-use crate::state::not_streamed;
+use crate::state::undelivered::not_streamed;
 
 pub(crate) struct BackfillPlan {
     pub counts: BackfillCounts,

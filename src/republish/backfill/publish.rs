@@ -29,7 +29,8 @@ use crate::republish::publisher::Publisher;
 use crate::signals::interruptible;
 use crate::state::audit::{self, BackfillCursor, BackfillRun};
 use crate::state::context::Context;
-use crate::state::{expired, position::PositionRow};
+use crate::state::slot::position::PositionRow;
+use crate::state::undelivered::expired;
 
 /// How long one snapshot is used. The limit rises to ten times the time to sort the rows, if that
 /// is longer.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use crate::config::KafkaConfig;
 use crate::core::{Diagnostic, Step};
 use crate::error::{Error, Result};
-use crate::kafka::cluster::retention;
+use crate::kafka::admin::cluster::retention;
 use crate::outbox::records::REPUBLISHED_HEADER;
 use crate::output::note;
 use crate::state::tables::list;

@@ -1,5 +1,5 @@
 //! Compares a publisher's offsets with the stored ones and stores them, as the worker does, so that
-//! a topic that loses a command's events keeps their rows: see [`crate::state::lost_topics`].
+//! a topic that loses a command's events keeps their rows: see [`crate::state::undelivered::lost_topics`].
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use crate::error::Result;
 use crate::kafka::Producer;
 use crate::output::note;
 use crate::postgres::{self, Query as _, SqlSession};
-use crate::state::lost_topics::{self, NoteAccess, TopicNotes};
+use crate::state::undelivered::lost_topics::{self, NoteAccess, TopicNotes};
 
 /// Audit records are never deleted, so they are written less often than notes.
 const JOURNAL_INTERVAL: Duration = Duration::from_secs(60);

@@ -18,7 +18,7 @@ use crate::core::{EventPosition, UnpublishableEvent};
 use crate::error::{Error, Result};
 use crate::kafka::{self, Producer};
 use crate::postgres::{self, SqlSession};
-use crate::state::quarantine;
+use crate::state::undelivered::quarantine;
 
 pub(super) struct QueuedRow {
     pub format: Arc<RowFormat>,

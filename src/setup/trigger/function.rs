@@ -9,7 +9,7 @@ use postgres_protocol::escape::escape_literal;
 use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
 use crate::error::Result;
 use crate::postgres::{Query, catalog::delayed::DELAYED_STATUS};
-use crate::state::ownership::midnight;
+use crate::state::rows::ownership::midnight;
 
 const EQUALS: &str = "OPERATOR(pg_catalog.=)";
 const IS_INSERT: &str = "TG_OP OPERATOR(pg_catalog.=) 'INSERT'";

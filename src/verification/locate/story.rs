@@ -12,10 +12,10 @@ use crate::config::TableConfig;
 use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::Result;
-use crate::kafka::reader::CommittedOffsets;
+use crate::kafka::reading::reader::CommittedOffsets;
 use crate::outbox::gaps::range_text;
 use crate::output::Report;
-use crate::state::lost_topics::has_dead_letters;
+use crate::state::undelivered::lost_topics::has_dead_letters;
 use crate::verification::summary::{Conclusion, ReadOffsets, Summary};
 use crate::verification::verdict::Verdict;
 

@@ -21,7 +21,8 @@ use crate::outbox::selection::{Selection, selection_error};
 use crate::outbox::topic::header;
 use crate::postgres::catalog::columns::{check_columns, read_columns};
 use crate::postgres::{Query, apply, from_row};
-use crate::state::{audit, position, schema};
+use crate::state::slot::position;
+use crate::state::{audit, schema};
 use crate::verification::verdict::Verdict;
 
 /// An event's id and key, as its record has them. An Avro key is as its column has it.

@@ -18,13 +18,14 @@ use crate::error::{Error, Result};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
-use crate::state::position::{self, destinations::Destinations};
-use crate::state::unverified::{
+use crate::state::rows::verification::VerificationMode::{self, Explicit, Implicit};
+use crate::state::rows::verification::VerifiedTable;
+use crate::state::rows::watermark;
+use crate::state::slot::position;
+use crate::state::slot::position::destinations::Destinations;
+use crate::state::undelivered::unverified::{
     self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent, UnverifiedFilter,
 };
-use crate::state::verification::VerificationMode::{self, Explicit, Implicit};
-use crate::state::verification::VerifiedTable;
-use crate::state::watermark;
 use crate::verification::records::{RecordScope, RecordSpan};
 use crate::verification::rows::RowCondition;
 use crate::verification::summary::{ComparedEvent, Summary};

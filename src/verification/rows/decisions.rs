@@ -5,7 +5,7 @@ use tokio_postgres::types::Type;
 use crate::core::router::Partitioner;
 use crate::outbox::order::EventOrder;
 use crate::outbox::reading::is_integer;
-use crate::state::standing::Standing;
+use crate::state::rows::standing::Standing;
 use crate::verification::history::retyped::Alterations;
 use crate::verification::row_entry::RowFlag;
 use crate::verification::verdict::Verdict;

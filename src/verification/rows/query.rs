@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::error::{Error, Result};
 use crate::outbox::reading::{self, is_integer};
 use crate::outbox::rows::StoredTable;
-use crate::state::standing::Standing;
+use crate::state::rows::standing::Standing;
 
 /// Room for the text of a UUID or an integer.
 type TextBuffer = [u8; 36];

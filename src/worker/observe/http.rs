@@ -27,7 +27,7 @@ use crate::core::hazards::Hazard;
 use crate::core::{Lsn, quote};
 use crate::error::ErrorKind;
 use crate::error::OUTAGE_RUNBOOK;
-use crate::kafka::watchdog::stuck_threads;
+use crate::kafka::workarounds::watchdog::stuck_threads;
 
 /// With this many deadlocked Kafka consumers, the worker asks for a restart.
 const STUCK_THREADS_MAX: usize = 3;

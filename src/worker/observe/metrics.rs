@@ -17,7 +17,7 @@ use crate::core::convert::unexpanded::UnexpandedReason;
 use crate::core::fallback::FallbackReason;
 use crate::core::hazards::Hazard;
 use crate::error::Refusal;
-use crate::state::pruning::KeepReason;
+use crate::state::rows::pruning::KeepReason;
 use Value::{Counter, Gauge};
 
 /// Returns the response body for `/metrics`.

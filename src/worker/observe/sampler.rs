@@ -18,10 +18,10 @@ use crate::check::{
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::postgres::{self, Query, SqlSession};
-use crate::state::not_streamed;
-use crate::state::pruning::PruningStatus;
+use crate::state::rows::pruning::PruningStatus;
+use crate::state::rows::verification::{self, VerificationStatus};
 use crate::state::tables::{self, Scope};
-use crate::state::verification::{self, VerificationStatus};
+use crate::state::undelivered::not_streamed;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout for taking one sample, including `CONNECT_TIMEOUT`.

@@ -9,8 +9,8 @@ use crate::core::Lsn;
 use crate::core::start_check::WORKER_NAME;
 use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
-use crate::state::ownership::{Ownership, OwnershipPhase};
-use crate::state::position::{self, PositionView};
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
+use crate::state::slot::position::{self, PositionView};
 
 /// The worker does not immediately confirm less than this much WAL that contains no events.
 pub(crate) const IDLE_BYTES: u64 = 64 << 10;

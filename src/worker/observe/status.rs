@@ -20,7 +20,7 @@ use crate::core::hazards::Hazards;
 use crate::core::schemas::SchemaName;
 use crate::core::{Diagnostic, Ignored, quarantine};
 use crate::error::{Error, ErrorKind, Refusal};
-use crate::kafka::statistics::ProducerStatistics;
+use crate::kafka::producer::statistics::ProducerStatistics;
 use crate::postgres::time::system_time;
 use crate::traces::stats::SharedSpanStats;
 use crate::worker::task::Stopwatch;

@@ -19,8 +19,8 @@ use crate::error::{Error, Result};
 use crate::postgres::catalog::descriptor::DDL_IN_PROGRESS_SQL;
 use crate::postgres::time::system_time;
 use crate::postgres::{CouldNot, Query};
-use crate::state::position::MOVE_SQL;
-use crate::state::quarantine::{self, ADOPT_SQL};
+use crate::state::slot::position::MOVE_SQL;
+use crate::state::undelivered::quarantine::{self, ADOPT_SQL};
 
 pub(super) struct PositionStore {
     pub epoch: i64,

@@ -10,10 +10,10 @@ use super::connection::Connection;
 use crate::config::{Config, TableConfig};
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
-use crate::kafka::offsets::AcknowledgedOffsets;
-use crate::state::expired;
-use crate::state::lost_topics::{self, TopicNotes};
+use crate::kafka::reading::offsets::AcknowledgedOffsets;
 use crate::state::notes::BlockedEvent;
+use crate::state::undelivered::expired;
+use crate::state::undelivered::lost_topics::{self, TopicNotes};
 
 /// The pause after a failed statement, which keeps repeated failures from flooding the server's
 /// log.

@@ -9,8 +9,8 @@ use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, descriptor_with_prefixes_sql};
 use crate::postgres::{apply, from_row};
-use crate::state::diagnosis::StartProblem;
-use crate::state::position::{FROM_SQL, HAS_EPOCH_SQL};
+use crate::state::slot::diagnosis::StartProblem;
+use crate::state::slot::position::{FROM_SQL, HAS_EPOCH_SQL};
 
 const TAKEN_OVER: &str =
     "another worker or a command has taken over the position of replication slot";

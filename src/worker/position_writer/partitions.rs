@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::catalog::descriptor::describe;
-use crate::state::position::partitions;
+use crate::state::slot::position::partitions;
 
 /// How often the recorded partitions are compared with the catalogs.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);

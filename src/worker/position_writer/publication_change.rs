@@ -16,7 +16,7 @@ use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::catalog::slot::with_slot_copy;
-use crate::state::diagnosis::StartProblem;
+use crate::state::slot::diagnosis::StartProblem;
 
 /// How long a publication change may be in progress before the WAL is searched for its commit, and
 /// the interval between searches.

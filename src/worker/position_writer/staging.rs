@@ -8,7 +8,7 @@ use crate::core::pgoutput::texts;
 use crate::core::quarantine::{Disposition, QuarantinedEvent};
 use crate::core::{EventPosition, Lsn};
 use crate::error::Result;
-use crate::state::quarantine;
+use crate::state::undelivered::quarantine;
 
 pub(super) struct Staging {
     /// The value of column `slot` in the rows that this session stages.

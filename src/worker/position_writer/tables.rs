@@ -16,8 +16,10 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Cause, Error, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, table_parameters};
-use crate::state::diagnosis::StartProblem;
-use crate::state::{position, quarantine, tables};
+use crate::state::slot::diagnosis::StartProblem;
+use crate::state::slot::position;
+use crate::state::tables;
+use crate::state::undelivered::quarantine;
 
 /// Returns whether the error only asks for a session with the current tables.
 pub(crate) fn is_table_change(error: &Error) -> bool {

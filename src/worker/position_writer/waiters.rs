@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::postgres::catalog::synchronous_standby::{
     SYNC_STANDBY_WARNING, SyncCommitTracker, WAITING_SQL, WaitingCommits, matches_worker,
 };
-use crate::state::position::WAITERS_LOCK;
+use crate::state::slot::position::WAITERS_LOCK;
 use crate::worker::task::Stopwatch;
 
 /// How often the lock of waiting commands is tried at most.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use super::connection::Connection;
 use crate::core::Lsn;
-use crate::state::watermark;
+use crate::state::rows::watermark;
 
 #[derive(Default)]
 pub(super) struct Watermarks {

@@ -8,7 +8,7 @@ use crate::core::quote::Command;
 use crate::core::session_state::SessionState;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
-use crate::kafka::statistics::ProducerStatistics;
+use crate::kafka::producer::statistics::ProducerStatistics;
 use crate::output::Throttle;
 use crate::state::notes::BlockedEvent;
 use crate::worker::carry_over::CarryOver;

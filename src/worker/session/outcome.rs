@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorKind, Refusal, Result, from_relay_error};
 use crate::kafka::Producer;
 use crate::postgres::{self, encoding::is_untranslatable};
 use crate::state::notes::BlockedEvent;
-use crate::state::quarantine;
+use crate::state::undelivered::quarantine;
 use crate::worker::carry_over::CarryOver;
 use crate::worker::observe::status::{SharedStatus, WorkerState};
 use crate::worker::schemas::unfit_error;

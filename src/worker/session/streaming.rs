@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Refusal, Result, from_relay_error};
 use crate::output::Throttle;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::replication::{ReplicationStream, StreamMessage};
-use crate::state::diagnosis::StartProblem;
+use crate::state::slot::diagnosis::StartProblem;
 use crate::worker::carry_over::CarryOver;
 use crate::worker::position_writer::{PositionWriter, Request};
 

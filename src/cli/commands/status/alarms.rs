@@ -4,8 +4,10 @@ use super::StatusLevel::{self, Fine, Incomplete, Waiting};
 use super::{StatusReport, advice};
 use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
 use crate::error::Destructive;
-use crate::state::ownership::{self, OwnershipPhase::Returned, OwnershipPhase::Returning};
-use crate::state::{lost_topics, not_streamed, tables};
+use crate::state::rows::ownership;
+use crate::state::rows::ownership::OwnershipPhase::{Returned, Returning};
+use crate::state::tables;
+use crate::state::undelivered::{lost_topics, not_streamed};
 
 pub(super) struct Alarm {
     /// The name under `problems` in JSON.

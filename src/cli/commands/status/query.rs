@@ -11,23 +11,24 @@ use crate::check::{with_real_owner, worker::WorkerStatus};
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn, pgoutput};
 use crate::error::{Cause, Error, ErrorKind, Result};
-use crate::kafka::{self, Cluster, ClusterMetadata, topics::is_other_cluster};
+use crate::kafka::admin::topics::is_other_cluster;
+use crate::kafka::{self, Cluster, ClusterMetadata};
 use crate::output::seconds;
 use crate::postgres::{
     self, Query, query::Params, replication::ReplicationSession, time::system_time,
 };
 use crate::prune::wraparound;
-use crate::state::diagnosis::StartProblem;
-use crate::state::lost_topics::TopicNotes;
-use crate::state::owed::Owed;
-use crate::state::ownership::OwnershipPhase;
-use crate::state::position::destinations::unrecorded_change;
-use crate::state::pruning::PruningStatus;
-use crate::state::recovery::{self, PastRecovery};
-use crate::state::snapshot::StateSnapshot;
+use crate::state::rows::ownership::OwnershipPhase;
+use crate::state::rows::pruning::PruningStatus;
+use crate::state::rows::verification::{self, VerificationStatus};
+use crate::state::rows::watermark;
+use crate::state::slot::diagnosis::StartProblem;
+use crate::state::slot::position::destinations::unrecorded_change;
+use crate::state::slot::recovery::{self, PastRecovery};
+use crate::state::slot::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
-use crate::state::verification::{self, VerificationStatus};
-use crate::state::watermark;
+use crate::state::undelivered::lost_topics::TopicNotes;
+use crate::state::undelivered::owed::Owed;
 use crate::worker::observe::slot::{self, IDLE_BYTES, SampledSlot, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 
@@ -433,7 +434,7 @@ async fn oldest_event(client: &Client, config: &Config) -> Result<SlotProgress> 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::state::position;
+    use crate::state::slot::position;
 
     const MINUTE: Duration = Duration::from_secs(60);
 

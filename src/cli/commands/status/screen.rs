@@ -15,8 +15,10 @@ use crate::cli::terminal::problem::{self, Fix};
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Diagnostic, Step};
 use crate::output::{bytes, seconds, visible};
-use crate::state::pruning::{KeepReason, PruningStatus};
-use crate::state::{owed::Owed, tables, verification::VerificationStatus};
+use crate::state::rows::pruning::{KeepReason, PruningStatus};
+use crate::state::rows::verification::VerificationStatus;
+use crate::state::tables;
+use crate::state::undelivered::owed::Owed;
 use crate::worker::observe::unix_seconds;
 
 /// The worker measures its rate every five seconds, while PostgreSQL answers.

@@ -1,0 +1,22 @@
+//! The streaming logic: what is sent next, and which LSN may be confirmed. In reading order:
+//!
+//! - `progress` derives that LSN from the broker's acknowledgements.
+//! - `flush` enforces the order of durability before it is confirmed.
+//! - `driver` publishes events from any source, and `relay` feeds it from the WAL.
+//! - `session_state` decides what a streaming session does next.
+//! - `window` limits the records in flight, and `batches` keeps one batch unresolved in each partition.
+//! - `quarantine` tracks parked and dead-lettered events.
+//! - `published` describes the last event of a Kafka transaction.
+
+#[doc(hidden)]
+pub mod batches;
+#[doc(hidden)]
+pub mod driver;
+pub mod flush;
+pub mod progress;
+pub mod published;
+pub mod quarantine;
+pub mod relay;
+pub mod session_state;
+#[doc(hidden)]
+pub mod window;

@@ -1,0 +1,356 @@
+//! Writes one value, or several values in an envelope, in the requested format.
+
+use std::borrow::Cow;
+
+use super::column::{Column, ColumnType, ScalarType};
+use super::expand::Expanded;
+use super::format::{ConvertError, Format, Result, Written};
+use super::unexpanded::UnexpandedReason;
+use super::value::{self, Style};
+use super::{default, number, object, schema, text};
+use crate::core::formats::json::Escapes::Jackson;
+use crate::core::mapping::outbox_event::BYTEA_OID;
+
+/// The OID of `jsonb`, from `pg_type.dat`.
+const JSONB: u32 = 3802;
+
+/// The name, column and value of a field in an envelope.
+type EnvelopeField<'a> = (&'a str, &'a Column, Option<&'a [u8]>);
+
+/// Writes a column value in the given format. The output is appended to `out` only if it differs
+/// from `value`; see [`Written`].
+///
+/// Fails, and leaves `out` unchanged, if the value is invalid for the column's type or Debezium's
+/// converter would fail on it.
+pub fn write(
+    form: Format,
+    column: &Column,
+    value: Option<&[u8]>,
+    out: &mut Vec<u8>,
+) -> Result<Written> {
+    Converter::new(form, out).write(column, value)
+}
+
+/// Writes the payload and other columns as an envelope like Debezium's:
+/// `{"payload":...,"eventType":...}`.
+///
+/// `name` names the schema, in formats that have one: `<topic.prefix>.<schema>.<table>.<value of
+/// the topic column>.Value`. (Debezium keeps the name from the first event with the same payload
+/// schema.)
+///
+/// With [`Format::Text`], JSON and numbers appear as PostgreSQL prints them, and other values as
+/// strings. The non-JSON formats write Java's `Struct{payload=...,eventType=...}`.
+///
+/// Fails in the same cases as [`write()`], and if an expanded payload is an empty array.
+pub fn write_envelope(
+    form: Format,
+    name: &str,
+    payload: (&Column, Option<&[u8]>),
+    others: &[EnvelopeField<'_>],
+    out: &mut Vec<u8>,
+) -> Result<Written> {
+    let begin = out.len();
+    let written = Converter::new(form, out).write_envelope(name, payload, others, &[]);
+    written.inspect_err(|_| out.truncate(begin))
+}
+
+/// Returns whether a payload is null, or a string that Java's `trim()` would make empty, as in
+/// Debezium's `EventRouterDelegate`. Binary and numeric values are never blank.
+pub fn is_blank(format: Format, column: &Column, value: Option<&[u8]>) -> bool {
+    let shape = column.column_type();
+    value_or_default(format, column, shape, value)
+        .is_none_or(|value| shape.is_string() && value.iter().all(|byte| *byte <= b' '))
+}
+
+/// Returns the value as Debezium's struct would, with the column's DEFAULT in place of a null.
+/// [`Format::Text`] is not Debezium's, and takes the value as it is.
+fn value_or_default<'a>(
+    format: Format,
+    column: &'a Column,
+    shape: ColumnType<'_>,
+    value: Option<&'a [u8]>,
+) -> Option<Cow<'a, [u8]>> {
+    if format == Format::Text
+        || value.is_some_and(|value| !value::becomes_null(shape, format.precision(), value))
+    {
+        return value.map(Cow::Borrowed);
+    }
+    default::value(column, shape)
+}
+
+/// The input of a converter.
+enum Content<'a> {
+    Null,
+    Value(ColumnType<'a>, Cow<'a, [u8]>),
+    Expanded(Expanded<'a>),
+    /// An empty JSON array in an expanded format, which is written as a string without a schema.
+    EmptyArray(&'a [u8]),
+    /// An envelope field whose text is JSON, which is written unchanged. It has no schema.
+    Embedded(&'a [u8]),
+}
+
+/// Appends values in one format to a buffer.
+pub(in crate::core) struct Converter<'o> {
+    format: Format,
+    style: Style,
+    out: &'o mut Vec<u8>,
+    /// The reason why an expanded format has left a payload a string.
+    pub unexpanded: Option<UnexpandedReason>,
+}
+
+impl<'o> Converter<'o> {
+    pub(in crate::core) fn new(format: Format, out: &'o mut Vec<u8>) -> Self {
+        let style = match format {
+            Format::Connect(_) => Style::Header,
+            Format::Java(_) | Format::ExpandedJava { .. } => Style::Java,
+            _ => Style::Json,
+        };
+        Converter {
+            format,
+            style,
+            out,
+            unexpanded: None,
+        }
+    }
+
+    /// Works like [`write()`].
+    pub(in crate::core) fn write(
+        &mut self,
+        column: &Column,
+        value: Option<&[u8]>,
+    ) -> Result<Written> {
+        let begin = self.out.len();
+        self.convert(column, value).map_err(|error| {
+            self.out.truncate(begin);
+            error.in_column(&column.name)
+        })
+    }
+
+    fn convert(&mut self, column: &Column, value: Option<&[u8]>) -> Result<Written> {
+        match (self.format, value) {
+            (Format::Text, None) => return Ok(Written::Null),
+            (Format::Text, Some(value)) if column.type_oid == BYTEA_OID => {
+                text::bytea(value, self.out)
+            }
+            (Format::Text, _) => return Ok(Written::AsIs),
+            (Format::Integer, _) => return self.integer(column, value),
+            (Format::Json { schema: false, .. }, Some(_))
+                if self.style.keeps(column.column_type()) =>
+            {
+                return Ok(Written::AsIs);
+            }
+            (Format::Json { schema, .. } | Format::Expanded { schema, .. }, _) => {
+                let content = self.content(column, value, true);
+                if schema {
+                    self.out.extend(br#"{"schema":"#);
+                    self.schema(column, &content, None, 1)?;
+                    self.out.extend(br#","payload":"#);
+                }
+                self.value(&content, schema.into())?;
+                self.out.extend(schema.then_some(b'}'));
+            }
+            _ => return self.unquoted(column, value, true),
+        }
+        Ok(Written::Appended)
+    }
+
+    /// Writes a value without JSON quoting or a schema. A payload whose expansion fails is written
+    /// unchanged.
+    fn unquoted(
+        &mut self,
+        column: &Column,
+        value: Option<&[u8]>,
+        may_expand: bool,
+    ) -> Result<Written> {
+        let begin = self.out.len();
+        match self.content(column, value, may_expand) {
+            Content::Null => return Ok(Written::Null),
+            Content::Value(shape, _) if value.is_some() && self.style.keeps(shape) => {
+                return Ok(Written::AsIs);
+            }
+            Content::EmptyArray(_) => return self.unquoted(column, value, false),
+            Content::Expanded(expanded) => {
+                if expanded.write(false, 0, self.out).is_err() {
+                    self.unexpanded = Some(UnexpandedReason::NoSchema);
+                    self.out.truncate(begin);
+                    return self.unquoted(column, value, false);
+                }
+            }
+            content => self.value(&content, 0)?,
+        }
+        Ok(Written::Appended)
+    }
+
+    fn integer(&mut self, column: &Column, value: Option<&[u8]>) -> Result<Written> {
+        let shape @ ColumnType {
+            kind: ScalarType::Int(bits),
+            array: false,
+        } = column.column_type()
+        else {
+            return Err(ConvertError::new(
+                "is not of type smallint, integer or bigint",
+            ));
+        };
+        let Some(value) = value_or_default(self.format, column, shape, value) else {
+            return Ok(Written::Null);
+        };
+        self.out
+            .extend(&number::parse::<i64>(&value)?.to_be_bytes()[8 - bits / 8..]);
+        Ok(Written::Appended)
+    }
+
+    fn content<'a>(
+        &mut self,
+        column: &'a Column,
+        value: Option<&'a [u8]>,
+        may_expand: bool,
+    ) -> Content<'a> {
+        let shape = column.column_type();
+        let Some(value) = value_or_default(self.format, column, shape, value) else {
+            return Content::Null;
+        };
+        if let Format::Expanded {
+            nulls,
+            empty_arrays,
+            ..
+        }
+        | Format::ExpandedJava {
+            nulls,
+            empty_arrays,
+            ..
+        } = self.format
+            && let Cow::Borrowed(text @ [b'{' | b'[', ..]) = value
+            && may_expand
+            && shape.is_string()
+        {
+            match Expanded::new(text, column.type_oid == JSONB, nulls, empty_arrays) {
+                Ok(expanded) => {
+                    return expanded.map_or(Content::EmptyArray(text), Content::Expanded);
+                }
+                Err(reason) => self.unexpanded = Some(reason),
+            }
+        }
+        Content::Value(shape, value)
+    }
+
+    /// Writes a schema. `field` is its name in a struct, and `depth` is the number of enclosing JSON
+    /// objects and arrays.
+    fn schema(
+        &mut self,
+        column: &Column,
+        content: &Content<'_>,
+        field: Option<&str>,
+        depth: usize,
+    ) -> Result {
+        match content {
+            Content::Null | Content::Value(..) => {
+                schema::write(column, self.format.precision(), self.out)?
+            }
+            Content::Expanded(expanded) => expanded.write_schema(&column.name, depth, self.out)?,
+            Content::EmptyArray(_) | Content::Embedded(_) => {
+                return self.value(&Content::Null, depth);
+            }
+        }
+        if let Some(field) = field {
+            self.out.extend(br#","field":"#);
+            Jackson.quote(field, self.out);
+        }
+        self.out.push(b'}');
+        Ok(())
+    }
+
+    fn value(&mut self, content: &Content<'_>, depth: usize) -> Result {
+        match content {
+            Content::Null => self.out.extend(b"null"),
+            Content::Value(shape, value) if self.format == Format::Text => {
+                value::write_as_printed(*shape, value, self.out)?
+            }
+            Content::Value(shape, value) => {
+                value::write(*shape, self.format.precision(), self.style, value, self.out)?
+            }
+            Content::Expanded(expanded) => {
+                expanded.write(self.style == Style::Json, depth, self.out)?
+            }
+            Content::EmptyArray(text) => Jackson.quote(text, self.out),
+            Content::Embedded(text) => self.out.extend(*text),
+        }
+        Ok(())
+    }
+
+    /// Works like [`write_envelope`], but can leave a part of the envelope in the buffer. The fields
+    /// that `embedded` names must contain JSON, which the formats without a schema write unchanged.
+    pub(in crate::core) fn write_envelope(
+        &mut self,
+        name: &str,
+        (payload_column, payload): (&Column, Option<&[u8]>),
+        others: &[EnvelopeField<'_>],
+        embedded: &[String],
+    ) -> Result<Written> {
+        let (is_json, has_schema) = (
+            self.style == Style::Json,
+            self.format.json_schema() == Some(true),
+        );
+        // Only the payload is expanded.
+        let mut fields = Vec::with_capacity(others.len() + 1);
+        fields.push((
+            "payload",
+            payload_column,
+            self.content(payload_column, payload, true),
+        ));
+        for &(name, column, value) in others {
+            let mut content = self.content(column, value, false);
+            if embedded.iter().any(|field| field == name) {
+                let json = value.unwrap_or(b"null");
+                object::parse_strictly(json, true)
+                    .map_err(|error| error.in_column(&column.name))?;
+                if is_json {
+                    content = Content::Embedded(json);
+                }
+            }
+            fields.push((name, column, content));
+        }
+        let invalid = |problem| Err(ConvertError::new(problem).in_column(&payload_column.name));
+        if self.format == Format::Integer {
+            return invalid(
+                "is combined with the `envelope` fields into a structure, which the \"integer\" format cannot represent",
+            );
+        }
+        if let Content::EmptyArray(_) = fields[0].2 {
+            return invalid(
+                "contains an empty JSON array, so it cannot be expanded in an envelope (a Debezium task fails on it too)",
+            );
+        }
+        if has_schema {
+            self.out.extend(br#"{"schema":{"type":"struct","fields":["#);
+            for (index, (name, column, content)) in fields.iter().enumerate() {
+                self.out.extend((index > 0).then_some(b','));
+                self.schema(column, content, Some(name), 3)
+                    .map_err(|error| error.in_column(&column.name))?;
+            }
+            self.out.extend(br#"],"optional":false,"name":"#);
+            Jackson.quote(name, self.out);
+            self.out.extend(br#"},"payload":"#);
+        }
+        if !is_json {
+            // The other formats use Java's `Struct.toString()`, which omits null fields.
+            self.style = Style::Java;
+            self.out.extend(b"Struct");
+            fields.retain(|(.., content)| !matches!(content, Content::Null));
+        }
+        self.out.push(b'{');
+        for (index, (name, column, content)) in fields.iter().enumerate() {
+            self.out.extend((index > 0).then_some(b','));
+            if is_json {
+                Jackson.quote(name, self.out)
+            } else {
+                self.out.extend(name.as_bytes())
+            }
+            self.out.push(if is_json { b':' } else { b'=' });
+            self.value(content, 1 + usize::from(has_schema))
+                .map_err(|error| error.in_column(&column.name))?;
+        }
+        self.out
+            .extend_from_slice(if has_schema { b"}}" } else { b"}" });
+        Ok(Written::Appended)
+    }
+}

@@ -1,0 +1,28 @@
+//! Maps a row to a Kafka record.
+//!
+//! - `router` decides whether a `row` is published, parked, dead-lettered or skipped.
+//! - `plan` binds an `outbox_config` to a table's columns, extracts each `outbox_event`, and drafts
+//!   its `record`. `compose` builds the parts that are not PostgreSQL's text, and `member` reads
+//!   values inside JSON columns.
+//! - `topics`, `template` and `regex_router` choose the topic.
+//! - `limits`, `unpublishable`, `dead_letter` and `hazards` concern the events that go wrong.
+
+pub(super) mod compose;
+pub mod dead_letter;
+#[doc(hidden)]
+pub mod hazards;
+pub(super) mod limits;
+#[doc(hidden)]
+pub mod member;
+pub mod outbox_config;
+pub mod outbox_event;
+pub(super) mod plan;
+pub mod record;
+pub(super) mod regex_router;
+#[doc(hidden)]
+pub mod router;
+#[doc(hidden)]
+pub mod row;
+pub(super) mod template;
+pub mod topics;
+pub(super) mod unpublishable;

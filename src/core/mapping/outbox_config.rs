@@ -1,0 +1,376 @@
+//! The configuration that maps the rows of an outbox table to Kafka records.
+
+use std::borrow::Cow;
+use std::ops::Range;
+
+use num_bigint::BigInt;
+
+use crate::core::formats::convert::{self, Column, Format, Unit};
+use crate::core::formats::subject::{SchemaChoice, SubjectTemplate};
+use crate::core::mapping::member::{Delayed, Member};
+use crate::core::mapping::outbox_event::{BYTEA_OID, ColumnName};
+use crate::core::mapping::record::{ID_HEADER, Partitioner};
+use crate::core::mapping::topics::TopicPattern;
+
+/// Returns the [name](Outbox::name) of the outbox that has this prefix instead of a table.
+pub fn prefix_name(prefix: &str) -> String {
+    format!("prefix:{prefix}")
+}
+
+/// The configuration of one outbox table: which columns make up a record, in which format, and for
+/// which topic.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Outbox {
+    pub schema: String,
+    pub table: String,
+    /// The prefix of the logical decoding messages that take the place of a table's rows. If it is
+    /// set, `schema` and `table` are empty.
+    pub prefix: Option<String>,
+    pub topic: TopicPattern,
+    pub id: ColumnName,
+    /// The name of the header that carries the event id.
+    pub id_header: String,
+    pub key: ColumnName,
+    pub key_form: Format,
+    /// The schema with which the key is encoded as Avro.
+    #[doc(hidden)]
+    pub key_schema: Option<SchemaChoice>,
+    pub null_key: NullKey,
+    /// The algorithm that assigns the keys to partitions.
+    pub partitioner: Partitioner,
+    /// The column that holds the record's partition number, overriding the partitioner.
+    pub partition: Option<ColumnName>,
+    pub payload: ColumnName,
+    pub payload_form: Format,
+    /// The schema with which the record value is encoded as Avro.
+    #[doc(hidden)]
+    pub payload_schema: Option<SchemaChoice>,
+    /// The name of the record at the root of that schema as which the value is encoded.
+    #[doc(hidden)]
+    pub payload_record: Option<SubjectTemplate>,
+    /// Whether a NULL or blank payload becomes a tombstone (a record with a null value).
+    pub tombstones: bool,
+    /// The field name and column of each extra field that is placed next to the payload in the
+    /// record value.
+    pub envelope: Vec<(String, ColumnName)>,
+    /// The names of the envelope's fields whose text is embedded as JSON.
+    #[doc(hidden)]
+    pub embedded_json: Vec<String>,
+    /// The prefix of the envelope's schema name, for formats that have a schema. The full name is
+    /// this prefix, the value of the topic's first column, and `Value`, joined by dots.
+    pub envelope_schema: String,
+    /// The headers that follow the id header, in record order.
+    pub headers: Vec<Header>,
+    pub header_form: Format,
+    /// Whether a header is omitted if its value is null after the conversion to `header_form`.
+    pub omits_null_headers: bool,
+    /// Whether headers and envelope fields are omitted, rather than an error, if their column does
+    /// not exist.
+    pub leaves_out_missing: bool,
+    pub timestamp: Time,
+    pub on_poison: OnPoison,
+    /// The values inside JSON columns, each of which can be named like a column.
+    #[doc(hidden)]
+    pub members: Vec<Member>,
+    /// The condition for rows that are unpublishable because they are meant for later.
+    #[doc(hidden)]
+    pub delayed: Option<Delayed>,
+}
+
+/// The policy for an event that cannot be published (the `on_poison` setting).
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum OnPoison {
+    /// The worker halts at the event and publishes nothing more until an operator intervenes.
+    #[default]
+    Stop,
+    /// The event is parked in the database, together with all later events of its key.
+    ParkKey,
+    /// The event's raw bytes go to this dead-letter topic, and later events of its key are
+    /// published normally.
+    DeadLetter(String),
+}
+
+/// The policy for an event whose key is NULL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[cfg_attr(
+    feature = "worker",
+    derive(serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
+#[non_exhaustive]
+pub enum NullKey {
+    #[default]
+    Refuse,
+    /// The event is partitioned by its id, so it has no ordering guarantee.
+    Spread,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Header {
+    Column(String, ColumnName),
+    Constant(String, String),
+    /// A column that holds a JSON object, each member of which becomes a header.
+    Spread(ColumnName),
+    /// A column that holds a trace context in `java.util.Properties` format, which becomes W3C
+    /// trace headers.
+    SpanContext(ColumnName),
+    /// A column whose text is the header's value in base64.
+    Base64(String, ColumnName),
+    /// A column like that of [`Header::Spread`], whose members' values are in base64.
+    SpreadBase64(ColumnName),
+}
+
+/// The source of a record's Kafka timestamp.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub enum Time {
+    /// The record carries the time at which it is produced, as with Debezium.
+    #[default]
+    Produce,
+    /// The record carries the transaction's commit time, by the database server's clock.
+    Commit,
+    /// The record carries the time in this column, or the commit time if the value is not a valid
+    /// Kafka timestamp.
+    Column(ColumnName, Unit),
+}
+
+impl Outbox {
+    /// Creates a configuration with the default column names and text formats, whose records have
+    /// the event id as their only header.
+    pub fn new(schema: &str, table: &str, topic: TopicPattern) -> Self {
+        Outbox {
+            schema: schema.to_owned(),
+            table: table.to_owned(),
+            prefix: None,
+            topic,
+            id: ColumnName::new("id"),
+            id_header: ID_HEADER.to_owned(),
+            key: ColumnName::new("aggregateid"),
+            key_form: Format::Text,
+            key_schema: None,
+            null_key: NullKey::Refuse,
+            partitioner: Partitioner::default(),
+            partition: None,
+            payload: ColumnName::new("payload"),
+            payload_form: Format::Text,
+            payload_schema: None,
+            payload_record: None,
+            tombstones: false,
+            envelope: Vec::new(),
+            embedded_json: Vec::new(),
+            envelope_schema: String::new(),
+            headers: Vec::new(),
+            header_form: Format::Text,
+            omits_null_headers: false,
+            leaves_out_missing: false,
+            timestamp: Time::Produce,
+            on_poison: OnPoison::Stop,
+            members: Vec::new(),
+            delayed: None,
+        }
+    }
+
+    /// Decodes a record's key back to the text of its column.
+    pub fn plain_key<'a>(&self, written: &'a [u8]) -> Cow<'a, [u8]> {
+        plain(self.key_form, written)
+    }
+
+    /// Decodes a header value, such as the event id, back to the text of its column.
+    pub fn plain_header<'a>(&self, written: &'a [u8]) -> Cow<'a, [u8]> {
+        plain(self.header_form, written)
+    }
+
+    /// Returns whether a record's id header identifies its row. It does not for a `bytea` id in a
+    /// Java format, which shows only the length. `columns` are the table's columns from the
+    /// catalog.
+    pub fn has_ids(&self, columns: &[Column]) -> bool {
+        let id = self
+            .id
+            .0
+            .iter()
+            .find_map(|name| columns.iter().find(|column| column.name == *name));
+        let is_java = matches!(
+            self.header_form,
+            Format::Java(_) | Format::ExpandedJava { .. }
+        );
+        !(is_java && id.is_some_and(|id| id.type_oid == BYTEA_OID))
+    }
+
+    /// Returns `schema.table` or `prefix:PREFIX`, for messages and as a key in stored state. The
+    /// name is not quoted for SQL.
+    pub fn name(&self) -> String {
+        match &self.prefix {
+            Some(prefix) => prefix_name(prefix),
+            None => format!("{}.{}", self.schema, self.table),
+        }
+    }
+
+    /// Returns whether the key or the value is encoded as Avro.
+    pub(crate) fn uses_avro(&self) -> bool {
+        self.key_schema.is_some() || self.payload_schema.is_some()
+    }
+
+    /// Returns the member that `column` names, if it is not a column of the table.
+    pub(crate) fn member(&self, column: &ColumnName) -> Option<&Member> {
+        let name = column.0.first()?;
+        self.members.iter().find(|member| member.name == *name)
+    }
+
+    /// Returns every column that publishing reads, each with whether it is optional. In place of a
+    /// member, that is the column which contains it.
+    pub fn columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
+        // A message that is not delayed need not have the member that would say so.
+        let delayed = self
+            .delayed
+            .clone()
+            .map(|delayed| (delayed.column, self.prefix.is_some()));
+        let named = self.named_columns().chain(delayed);
+        let containers = self.members.iter().filter_map(|m| m.column.clone());
+        named
+            .filter(|(column, _)| self.member(column).is_none())
+            .chain(containers.map(|column| (column, false)))
+    }
+
+    /// Returns the columns and members that make up a record, starting with id, key and payload,
+    /// each with whether it is optional.
+    pub(crate) fn named_columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
+        let own = [&self.id, &self.key, &self.payload].map(|column| (column.clone(), false));
+        let (layout, extra) = ColumnLayout::new(self);
+        let extra = extra.into_iter().enumerate();
+        own.into_iter()
+            .chain(extra.map(move |(at, (_, column))| (column, at < layout.optional)))
+    }
+}
+
+/// The indexes of the columns other than id, key and payload, by their role.
+pub(in crate::core) struct ColumnLayout {
+    pub headers: Range<usize>,
+    pub envelope: Range<usize>,
+    /// This many of the first columns may be missing from the table.
+    pub optional: usize,
+    pub topic: Range<usize>,
+    pub partition: Option<usize>,
+    pub time: Option<usize>,
+    /// The columns that subjects and `payload_record` refer to, each under its own name.
+    pub subjects: Range<usize>,
+}
+
+impl ColumnLayout {
+    /// Returns the layout and its columns, each with its name in the record or in a template.
+    pub(in crate::core) fn new(outbox: &Outbox) -> (Self, Vec<(String, ColumnName)>) {
+        let mut all = Vec::new();
+        let mut add = |columns: Vec<(String, ColumnName)>| {
+            let start = all.len();
+            all.extend(columns);
+            start..all.len()
+        };
+        let of_header =
+            |header: &Header| Some((header.name().to_owned(), header.column()?.clone()));
+        let placeholder = |name: &str| (name.to_owned(), ColumnName::new(name));
+        let unnamed = |column: &ColumnName| vec![(String::new(), column.clone())];
+        let schemas = outbox.key_schema.iter().chain(&outbox.payload_schema);
+        let subjects = schemas
+            .map(|schema| &schema.subject)
+            .chain(&outbox.payload_record);
+        let headers = add(outbox.headers.iter().filter_map(of_header).collect());
+        let envelope = add(outbox.envelope.clone());
+        let layout = ColumnLayout {
+            optional: if outbox.leaves_out_missing {
+                envelope.end
+            } else {
+                0
+            },
+            headers,
+            envelope,
+            topic: add(outbox.topic.columns().map(placeholder).collect()),
+            partition: (outbox.partition.as_ref()).map(|column| add(unnamed(column)).start),
+            time: match &outbox.timestamp {
+                Time::Column(column, _) => Some(add(unnamed(column)).start),
+                Time::Produce | Time::Commit => None,
+            },
+            subjects: add(subjects
+                .flat_map(SubjectTemplate::columns)
+                .map(placeholder)
+                .collect()),
+        };
+        (layout, all)
+    }
+}
+
+impl Header {
+    /// Returns the header's name, or an empty string if the names come from the column's value.
+    pub fn name(&self) -> &str {
+        match self {
+            Header::Column(name, _) | Header::Constant(name, _) | Header::Base64(name, _) => name,
+            Header::Spread(_) | Header::SpanContext(_) | Header::SpreadBase64(_) => "",
+        }
+    }
+
+    pub fn column(&self) -> Option<&ColumnName> {
+        match self {
+            Header::Column(_, column)
+            | Header::Spread(column)
+            | Header::SpanContext(column)
+            | Header::Base64(_, column)
+            | Header::SpreadBase64(column) => Some(column),
+            Header::Constant(..) => None,
+        }
+    }
+}
+
+/// Decodes a value in an integer or JSON format back to its column text. Other formats are returned
+/// unchanged.
+fn plain(format: Format, written: &[u8]) -> Cow<'_, [u8]> {
+    if format == Format::Integer && matches!(written.len(), 2 | 4 | 8) {
+        return BigInt::from_signed_bytes_be(written)
+            .to_string()
+            .into_bytes()
+            .into();
+    }
+    let (object, member) = match format.json_schema() {
+        Some(true) => (written.to_vec(), "payload"),
+        Some(false) => ([b"{\"v\":", written, b"}"].concat(), "v"),
+        None => return written.into(),
+    };
+    let mut text = Cow::Borrowed(written);
+    let _ = convert::spread(&object, |name, value| {
+        if name == member {
+            text = value.unwrap_or_default().to_vec().into();
+        }
+    });
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_decoded_from_every_format() {
+        let json = |schema| Format::Json {
+            schema,
+            precision: convert::Precision::default(),
+        };
+        let text = |form, written: &str| {
+            String::from_utf8(plain(form, written.as_bytes()).into()).unwrap()
+        };
+        assert_eq!(text(Format::Text, "\"a\""), "\"a\"");
+        assert_eq!(text(json(false), r#""R-\"x\"""#), "R-\"x\"");
+        assert_eq!(text(json(false), "42"), "42");
+        assert_eq!(
+            text(
+                json(true),
+                r#"{"schema":{"type":"int64","optional":false},"payload":-1}"#
+            ),
+            "-1"
+        );
+        assert_eq!(text(json(true), "no json"), "no json");
+        let number =
+            |written: &[u8]| String::from_utf8(plain(Format::Integer, written).into()).unwrap();
+        assert_eq!(number(&(-42_i64).to_be_bytes()), "-42");
+        assert_eq!(number(&258_i32.to_be_bytes()), "258");
+    }
+}

@@ -1,0 +1,15 @@
+//! Decodes what the replication slot sends.
+//!
+//! - `pgoutput` decodes its messages, and `logical` turns a logical decoding message into a row.
+//! - `streaming` holds the rows of streamed transactions until they commit, and `fallback` decides
+//!   how long to do without streaming.
+//! - `event_position` identifies an event by its place in the WAL.
+
+pub mod event_position;
+#[doc(hidden)]
+pub mod fallback;
+#[doc(hidden)]
+pub mod logical;
+pub mod pgoutput;
+#[doc(hidden)]
+pub mod streaming;

@@ -1,0 +1,292 @@
+//! Diagnoses the producer's client: outages, deleted topics and lost brokers. The probes use that
+//! client's own connections, because another client might see a healthy cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use rdkafka::error::RDKafkaErrorCode::UnknownTopicOrPartition;
+use rdkafka::producer::Producer as _;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use super::Producer;
+use super::delivery_errors::unacknowledged;
+use super::polled::PolledProducer;
+use super::pool::Leaders;
+use super::statistics::ProducerStatistics;
+use super::{connections, fenced};
+use crate::core::Diagnostic;
+use crate::error::{Error, Result};
+use crate::kafka::admin::metadata::{self, find_topic, probe_leaders};
+use crate::kafka::client::broker_errors::ConnectionFailure;
+use crate::kafka::client::{RECOVERY_STRATEGY, REQUEST_TIMEOUT};
+use crate::kafka::workarounds::broker_loss::client_lost;
+use crate::output::Throttle;
+
+/// The interval between health probes. Together with `WATCH_TIMEOUT`, it detects a frozen broker
+/// within 8 s.
+const WATCH_INTERVAL: Duration = Duration::from_secs(5);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval between health probes after one has failed.
+const WATCH_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(1);
+const STRANDED_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The topics that the health probe checks, each with whether it must exist. A topic that was
+/// discovered from an event need not exist until the next event is routed to it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct WatchedTopics(Arc<Mutex<BTreeMap<String, bool>>>);
+
+impl WatchedTopics {
+    pub(crate) fn add(&self, topic: String, is_required: bool) {
+        self.0.lock().insert(topic, is_required);
+    }
+}
+
+/// The result of one periodic probe of the brokers and topics.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct KafkaHealth {
+    /// The reason why events cannot be delivered, if there is one.
+    pub fault: Option<Diagnostic>,
+    /// Whether `fault` is that a broker does not answer.
+    is_unreachable: bool,
+    /// The partition count of each topic whose metadata was received.
+    pub partitions: Vec<(String, i32)>,
+    pub leaders: Leaders,
+    /// Deleted topics that are not needed until the next event is routed to them.
+    pub deleted: Vec<String>,
+    /// Required topics that do not exist.
+    pub missing: Vec<String>,
+}
+
+impl KafkaHealth {
+    fn probe(client: &PolledProducer, topics: BTreeMap<String, bool>) -> Self {
+        let errors = &client.context().broker_errors;
+        let mut health = KafkaHealth::default();
+        let unreachable = |health, cause: ConnectionFailure| KafkaHealth {
+            fault: Some(metadata::no_answer(client, cause).diagnostic()),
+            is_unreachable: true,
+            ..health
+        };
+        if topics.is_empty()
+            && let Err(cause) = metadata::fetch(client, None, WATCH_TIMEOUT)
+        {
+            return unreachable(health, cause);
+        }
+        // Probe only those leaders for which librdkafka has reported a connection error.
+        let mut checked = BTreeSet::new();
+        for (topic, is_required) in topics {
+            let metadata = match metadata::fetch(client, Some(&topic), WATCH_TIMEOUT) {
+                Ok(metadata) => metadata,
+                Err(cause) => return unreachable(health, cause),
+            };
+            let brokers = metadata.brokers().iter().map(|broker| broker.id());
+            checked.extend(brokers.filter(|id| !errors.has_recent_error(*id)));
+            match find_topic(&metadata, &topic) {
+                Ok(found) => {
+                    health
+                        .leaders
+                        .insert(topic.clone(), metadata::leaders(found));
+                    health
+                        .partitions
+                        .push((topic, found.partitions().len() as i32));
+                    if let Err(cause) = probe_leaders(client, found, &mut checked, WATCH_TIMEOUT) {
+                        return unreachable(health, cause);
+                    }
+                }
+                _ if !is_required => health.deleted.push(topic),
+                Err(UnknownTopicOrPartition) => {
+                    let gone = Diagnostic::new(format!("topic {topic} no longer exists"));
+                    health.fault = Some(gone.with_hint("recreate it"));
+                    health.missing.push(topic);
+                }
+                Err(error) => {
+                    let unread = format!("could not read the metadata of topic {topic}");
+                    health.fault = Some(Diagnostic::new(unread).with_detail(error));
+                }
+            }
+        }
+        health
+    }
+
+    /// Returns whether two probes found the same fault. All outages count as the same, because
+    /// their error texts vary between probes.
+    fn has_same_fault(&self, other: &KafkaHealth) -> bool {
+        self.fault == other.fault || self.is_unreachable && other.is_unreachable
+    }
+}
+
+impl Producer {
+    /// Probes the brokers and topics periodically for as long as the producer lives. Nothing else
+    /// detects a broker that freezes while no record is in flight.
+    pub(crate) fn watch(&self, topics: &WatchedTopics) -> watch::Receiver<KafkaHealth> {
+        tokio::spawn(connections::watch(Arc::downgrade(&self.connections)));
+        let (sender, receiver) = watch::channel(KafkaHealth::default());
+        let (client, topics) = (Arc::downgrade(&self.client), topics.clone());
+        tokio::spawn(async move {
+            let mut outage: Option<(Instant, Throttle)> = None;
+            loop {
+                tokio::time::sleep(match outage {
+                    None => WATCH_INTERVAL,
+                    Some(_) => WATCH_INTERVAL_AFTER_FAILURE,
+                })
+                .await;
+                let Some(client) = client.upgrade() else {
+                    return;
+                };
+                let topics = topics.0.lock().clone();
+                let probe = spawn_blocking(move || KafkaHealth::probe(&client, topics));
+                let health = probe.await.unwrap_or_default();
+                match (&health.fault, &mut outage) {
+                    (None, _) => outage = None,
+                    // The session logs the start of the outage.
+                    (Some(_), None) => outage = Some((Instant::now(), Throttle::after(""))),
+                    (Some(fault), Some((since, log))) => {
+                        if log.allows("") {
+                            tracing::warn!(
+                                ready = false,
+                                seconds = since.elapsed().as_secs(),
+                                "events still cannot be delivered: {fault}"
+                            );
+                        }
+                    }
+                }
+                sender.send_if_modified(|latest| {
+                    !std::mem::replace(latest, health).has_same_fault(latest)
+                });
+            }
+        });
+        receiver
+    }
+
+    /// Returns a transient error if a client has permanently lost its brokers and must be
+    /// replaced.
+    pub(crate) fn check(&self) -> Result<()> {
+        let is_lost = |client: &Arc<PolledProducer>| {
+            client.statistics().has_no_brokers || client.is_lost.load(Ordering::Relaxed)
+        };
+        if self.clients().any(is_lost) {
+            return Err(client_lost());
+        }
+        Ok(())
+    }
+
+    /// Returns why the pool must be given up, if a broker has long been accepting only some clients.
+    pub(crate) fn pool_failure(&self) -> Option<Diagnostic> {
+        let connections = self.connections.lock();
+        let is_fatal = connections.is_lasting && !self.pool.others.is_empty();
+        is_fatal.then(|| connections.failure.clone())?
+    }
+
+    /// Describes a write that Kafka has not acknowledged, with the cause if it is known.
+    pub(crate) fn explain_wait(&self, message: impl Into<String>) -> Diagnostic {
+        if let Some(failure) = &self.connections.lock().failure {
+            let waiting = Diagnostic::new(message).with_detail(failure.cause());
+            return waiting.with_steps(failure.steps());
+        }
+        let mut errors = self.clients().map(|client| &client.context().broker_errors);
+        match errors.find_map(|errors| errors.throttling()) {
+            Some(quota) => quota.explain(message),
+            None => unacknowledged(message),
+        }
+    }
+
+    /// Returns a transient error if a batch waits for a topic that does not exist; the topic must
+    /// then be resolved or created again. librdkafka would keep the batch forever: pausing a
+    /// partition marks it as desired, so it outlives its topic
+    /// (`rd_kafka_topic_partition_cnt_update`).
+    pub(crate) fn check_topics(&self, health: &KafkaHealth) -> Result<()> {
+        for topic in health.deleted.iter().chain(&health.missing) {
+            if self.batcher.lock().batches.has_unresolved(topic) {
+                return Err(Error::transient(format!(
+                    "topic {topic} does not exist and might have been deleted"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Finds out in the background whether the client follows a fenced broker, which would never
+    /// acknowledge a record. [`Producer::check`] then fails.
+    pub(crate) fn suspect_fenced_broker(&self, topic: Option<String>) {
+        // Each client has its own metadata.
+        let others = self.pool.others.iter();
+        let waiting = others.filter(|client| client.inner.in_flight_count() > 0);
+        for client in waiting.chain([&self.client]).cloned() {
+            let topic = topic.clone();
+            spawn_blocking(move || {
+                if fenced::is_misled(
+                    client.client(),
+                    client.context(),
+                    &client.kafka,
+                    topic.as_deref(),
+                ) {
+                    client.is_lost.store(true, Ordering::Relaxed);
+                }
+            });
+        }
+    }
+
+    /// Watches the client for as long as it lives, and marks it as [lost](crate::kafka::workarounds::broker_loss) once only
+    /// other clients reach Kafka, although its statistics still list a broker. That happens if the
+    /// brokers move and the client may not bootstrap again.
+    ///
+    /// A transactional client also keeps a reference to the broker that was its transaction coordinator
+    /// (librdkafka, `rd_kafka_txn_coord_set`), and a decommissioned broker stays listed until its last
+    /// reference is gone (`rd_kafka_broker_terminating`). That looks like an outage, except that a new
+    /// client gets an answer.
+    pub(in crate::kafka) fn watch_for_stranding(&self, client: &Arc<PolledProducer>) {
+        if self.config.get("transactional.id").is_none()
+            && self.config.get(RECOVERY_STRATEGY) != Some("none")
+        {
+            return;
+        }
+        let client = Arc::downgrade(client);
+        let watch = move || {
+            loop {
+                std::thread::sleep(STRANDED_INTERVAL);
+                match client.upgrade() {
+                    None => return,
+                    Some(client) if is_stranded(&client) => {
+                        return client.is_lost.store(true, Ordering::Relaxed);
+                    }
+                    Some(_) => {}
+                }
+            }
+        };
+        if let Err(e) = std::thread::Builder::new()
+            .name("kafka stranded".to_owned())
+            .spawn(watch)
+        {
+            tracing::warn!(error = %e, "could not start the thread that detects a Kafka client without brokers");
+        }
+    }
+
+    /// Returns the totals of the clients' latest statistics, which are a few seconds old.
+    pub(crate) fn statistics(&self) -> ProducerStatistics {
+        let others = self.pool.others.iter().map(|client| client.statistics());
+        others.fold(self.client.statistics(), ProducerStatistics::plus)
+    }
+
+    /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
+    /// text `line`.
+    pub(crate) fn diagnose(&self, line: String) -> Diagnostic {
+        let diagnostics = self.client.queue().rejections().diagnostics.lock();
+        diagnostics
+            .get(&line)
+            .cloned()
+            .unwrap_or_else(|| line.into())
+    }
+}
+
+fn is_stranded(client: &PolledProducer) -> bool {
+    let is_answered =
+        |client: &PolledProducer| metadata::fetch(client, None, REQUEST_TIMEOUT).is_ok();
+    let is_cut_off = || client.statistics().is_disconnected && !is_answered(client);
+    // The second attempt gives the client time to reconnect after an outage that has just ended.
+    is_cut_off()
+        && metadata::connect(&client.kafka).is_ok_and(|new| is_answered(&new))
+        && is_cut_off()
+}

@@ -1,0 +1,365 @@
+//! Creates the producer, with the size limits that its topics require.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rdkafka::config::ClientConfig;
+
+use super::batcher::Batcher;
+use super::connections::Writer;
+use super::delivery_errors::RejectionContext;
+use super::polled::PolledProducer;
+use super::pool::{Leaders, Pool};
+use super::statistics;
+use super::{FIXED_PROPERTIES, Producer};
+use crate::config::{Config, KafkaConfig};
+use crate::core::Step;
+use crate::core::batches::BatchLimits;
+use crate::core::router::TopicMetadata;
+use crate::error::{Result, blocking};
+use crate::kafka::admin::cluster::Cluster;
+use crate::kafka::admin::topics::{ClusterMetadata, DEFAULT_LIMIT_BYTES, TopicDescription};
+use crate::kafka::admin::{metadata, tools};
+use crate::kafka::client::{REQUEST_TIMEOUT, with_properties};
+use crate::kafka::reading::offsets::HIGH_WATERMARK;
+use crate::kafka::workarounds::broker_loss::STATISTICS_INTERVAL_MS;
+use crate::kafka::workarounds::end_txn;
+
+/// The default `transaction.timeout.ms`: how long `read_committed` consumers are blocked if a
+/// worker is killed and none takes over.
+const TRANSACTION_TIMEOUT_MS: usize = 30_000;
+/// Bytes reserved for a Produce request's fixed fields and topic name, which librdkafka counts
+/// against `batch.size`.
+const REQUEST_OVERHEAD_BYTES: usize = 512;
+const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
+/// The most that an idempotent producer allows.
+const IN_FLIGHT_REQUESTS: usize = 5;
+/// Batches queued per connection beyond `max.in.flight`, so that a connection never waits for the next
+/// one.
+const SPARE_BATCHES: usize = 4;
+
+/// The client's size limit if a topic's limit is unknown, so that the broker decides. A broker
+/// disconnects on a request above `socket.request.max.bytes` (100 MiB), and librdkafka would retry
+/// it forever.
+const UNKNOWN_LIMIT_BYTES: usize = 100_000_000;
+/// librdkafka's default `message.max.bytes` and `batch.size`.
+const CLIENT_LIMIT_BYTES: usize = 1_000_000;
+
+/// The range of the topics' batch size limits.
+#[derive(Clone, Copy)]
+struct TopicSizeLimits {
+    /// The largest batch size that every topic accepts.
+    smallest: usize,
+    /// The largest batch size that any topic accepts.
+    largest: usize,
+    /// Whether the limit of every topic could be read.
+    are_known: bool,
+}
+
+impl TopicSizeLimits {
+    const DEFAULT: Self = TopicSizeLimits {
+        smallest: DEFAULT_LIMIT_BYTES,
+        largest: DEFAULT_LIMIT_BYTES,
+        are_known: true,
+    };
+
+    fn of(kafka: &KafkaConfig, topics: &BTreeMap<String, TopicDescription>) -> Self {
+        // librdkafka's mock broker reports no limits, so librdkafka's default applies.
+        let unknown = if kafka.brokers_report_limits {
+            UNKNOWN_LIMIT_BYTES
+        } else {
+            CLIENT_LIMIT_BYTES
+        };
+        // The limits of a topic that is discovered later are unknown.
+        let undiscovered =
+            (kafka.has_dynamic_topics || topics.is_empty()).then(TopicDescription::default);
+        let mut limits = TopicSizeLimits {
+            smallest: usize::MAX,
+            largest: 0,
+            are_known: !topics.is_empty()
+                && topics
+                    .values()
+                    .all(|topic| topic.max_message_bytes.is_some()),
+        };
+        for topic in topics.values().chain(&undiscovered) {
+            limits.smallest = limits
+                .smallest
+                .min(topic.batch_bytes().unwrap_or(CLIENT_LIMIT_BYTES));
+            limits.largest = limits
+                .largest
+                .max(topic.max_message_bytes.unwrap_or(unknown));
+        }
+        limits
+    }
+}
+
+impl Producer {
+    /// Creates the producer, and fetches the cluster id and the metadata of the configured topics.
+    ///
+    /// The client is created first, with Kafka's default size limits, because librdkafka needs half
+    /// a second to get its producer id (it asks before a broker is connected, and again 500 ms
+    /// later). It is recreated if the topics have other limits.
+    ///
+    /// With a `transactional.id`, nothing can be sent before [`Producer::fence`].
+    pub(crate) async fn connect(
+        settings: &Config,
+        transactional_id: Option<String>,
+    ) -> Result<(Self, ClusterMetadata)> {
+        let kafka = &settings.kafka;
+        let config_for = |limits| producer_config(settings, limits, transactional_id.as_deref());
+        let assumed = config_for(TopicSizeLimits::DEFAULT)?;
+        let mut client = PolledProducer::start(&assumed, kafka)?;
+        let cluster = Cluster::through(&client)
+            .preflight(settings.topics())
+            .await?;
+        // Naming a topic keeps the response small.
+        let (asked, topic) = (client.clone(), cluster.topics.keys().next().cloned());
+        let brokers = blocking("counts the brokers", move || {
+            metadata::fetch(&asked, topic.as_deref(), REQUEST_TIMEOUT)
+                .map_or(1, |found| found.brokers().len())
+        })
+        .await?;
+        let limits = TopicSizeLimits::of(kafka, &cluster.topics);
+        let config = config_for(limits)?;
+        if config.config_map() != assumed.config_map() {
+            client = PolledProducer::start(&config, kafka)?;
+        }
+        let batcher = Batcher::new(
+            batch_limits(&config, brokers, kafka),
+            transactional_id.is_some(),
+        );
+        let producer = Producer {
+            client,
+            pool: Pool::default(),
+            connections: Arc::default(),
+            batcher: batcher.into(),
+            max_message_bytes: client_limit_bytes(&config),
+            alone_over_bytes: limits.smallest,
+            knows_limits: limits.are_known,
+            topic_limits: BTreeMap::new(),
+            config,
+        };
+        producer.enable_diagnostics(cluster.topics.clone());
+        Ok((producer, cluster))
+    }
+
+    /// Spreads the partitions of these topics over the [pool](super::pool). Call it before their first
+    /// record is sent. Without it, one librdkafka producer sends everything.
+    pub(crate) fn spread(&mut self, topics: &Leaders) {
+        let before = self.pool.others.len();
+        self.pool.deal(topics, &self.client, &self.config);
+        self.assign_connections(topics.keys());
+        for client in &self.pool.others[before..] {
+            self.watch_for_stranding(client);
+        }
+        if self.pool.others.len() > before {
+            let producers = self.clients().count();
+            tracing::info!(
+                producers,
+                "spreading the partitions over several Kafka producers"
+            );
+        }
+    }
+
+    /// Makes the first librdkafka producer the only one. Call it before [`Producer::spread`].
+    pub(crate) fn disable_pool(&mut self) {
+        self.pool.is_disabled = true;
+    }
+
+    /// Takes note of the partitions' current leaders.
+    pub(crate) fn follow_leaders(&mut self, topics: &Leaders) {
+        let changed = self.pool.follow(topics);
+        if !changed.is_empty() {
+            self.assign_connections(changed);
+        }
+    }
+
+    fn assign_connections<'a>(&mut self, topics: impl IntoIterator<Item = &'a String>) {
+        let in_flight = batches_per_connection(&self.client.kafka);
+        let batches = &mut self.batcher.get_mut().batches;
+        for topic in topics {
+            for (partition, bound) in (0..).zip(self.pool.bindings(topic)) {
+                batches.assign(topic, partition, bound.producer, bound.leader, in_flight);
+            }
+        }
+        let writers = self
+            .clients()
+            .zip(self.pool.needs())
+            .map(|(client, needs)| Writer {
+                client: Arc::<PolledProducer>::downgrade(client),
+                needs,
+            });
+        self.connections.lock().producers = writers.collect();
+    }
+
+    /// Replaces the client of a producer that has no pool and nothing in flight. Call [`Producer::fence`] again
+    /// before the next transaction.
+    pub(crate) fn replace_client(&mut self) -> Result<()> {
+        let topics = self.client.queue().rejections().topics.clone();
+        self.client = PolledProducer::start(&self.config, &self.client.kafka)?;
+        self.enable_diagnostics(topics);
+        self.batcher.get_mut().batches.forget_acknowledgements();
+        Ok(())
+    }
+
+    fn enable_diagnostics(&self, topics: BTreeMap<String, TopicDescription>) {
+        self.client.context().broker_errors.enable_warnings();
+        let _ = self.client.queue().rejections.set(RejectionContext {
+            topics,
+            allow: tools::allow(&self.client.kafka, &["Write"]),
+            ..Default::default()
+        });
+        self.watch_for_stranding(&self.client);
+    }
+
+    pub(crate) fn transactional_id(&self) -> Option<String> {
+        self.config.get("transactional.id").map(str::to_owned)
+    }
+
+    /// Fetches the metadata of further topics, omitting those that do not exist.
+    pub(crate) async fn fetch_topics(
+        &self,
+        topics: Vec<String>,
+    ) -> Result<BTreeMap<String, TopicDescription>> {
+        Ok(Cluster::through(&self.client)
+            .existing_topics(topics)
+            .await?
+            .topics)
+    }
+
+    /// Limits the batches of a topic that was discovered at run time to its `max.message.bytes`.
+    pub(crate) fn add_topic(&mut self, topic: &TopicMetadata) {
+        self.limit_batches(&topic.name, topic.limits.topic.unwrap_or(usize::MAX));
+    }
+
+    /// Lowers the size limit of one topic's batches. A larger record is sent alone.
+    pub(crate) fn limit_batches(&mut self, topic: &str, bytes: usize) {
+        if bytes < self.batch_limit(topic) {
+            self.batcher.get_mut().batches.limit_topic(topic, bytes);
+            self.topic_limits.insert(topic.to_owned(), bytes);
+        }
+    }
+
+    /// Returns the topic that has rejected a batch for its size, and the limit that its batches had.
+    pub(crate) fn rejected_size(&self) -> Option<(&str, usize)> {
+        let topic = self.client.queue().rejections().too_large_for.get()?;
+        Some((topic, self.batch_limit(topic)))
+    }
+
+    /// Returns the step that lets a topic accept the timestamp that it has rejected, if one has.
+    pub(crate) fn timestamp_remedy(&self) -> Option<Step> {
+        self.client
+            .queue()
+            .rejections()
+            .timestamp_remedy
+            .get()
+            .cloned()
+    }
+}
+
+/// Returns the in-flight window, in events and bytes. It is capped at half of librdkafka's queue,
+/// so that the queue is never full for long.
+pub(crate) fn window(Config { kafka, worker, .. }: &Config) -> (usize, usize) {
+    let cap = |window: usize, name, unit| {
+        property(kafka, name).map_or(window, |queue| {
+            window.min(queue.saturating_mul(unit) / 2).max(1)
+        })
+    };
+    (
+        cap(worker.window_events, "queue.buffering.max.messages", 1),
+        cap(worker.window_bytes, "queue.buffering.max.kbytes", 1024),
+    )
+}
+
+/// Returns the `message.max.bytes` that a worker's producer would use for these topics.
+pub(crate) fn max_message_bytes(
+    settings: &Config,
+    topics: &BTreeMap<String, TopicDescription>,
+) -> Result<usize> {
+    let config = producer_config(settings, TopicSizeLimits::of(&settings.kafka, topics), None)?;
+    Ok(client_limit_bytes(&config))
+}
+
+fn property(kafka: &KafkaConfig, name: &str) -> Option<usize> {
+    kafka.properties.get(name)?.parse().ok()
+}
+
+fn client_limit_bytes(config: &ClientConfig) -> usize {
+    let limit = config.get("message.max.bytes").and_then(|n| n.parse().ok());
+    limit.unwrap_or(CLIENT_LIMIT_BYTES)
+}
+
+fn producer_config(
+    Config { kafka, worker, .. }: &Config,
+    limits: TopicSizeLimits,
+    transactional_id: Option<&str>,
+) -> Result<ClientConfig> {
+    let mut config = with_properties(kafka)?;
+    let defaults = [
+        // Leaves a margin for the key and headers, so that the broker's limit is the one that applies.
+        (
+            "message.max.bytes",
+            (limits.largest.max(CLIENT_LIMIT_BYTES) + 4096).min(1_000_000_000),
+        ),
+        ("batch.size", limits.smallest.min(CLIENT_LIMIT_BYTES)),
+        // The in-flight window bounds the queue, but delivery reports can lag behind it.
+        (
+            "queue.buffering.max.messages",
+            worker
+                .window_events
+                .saturating_mul(2)
+                .clamp(1000, 2_000_000),
+        ),
+        (
+            "queue.buffering.max.kbytes",
+            (worker.window_bytes / 1024 * 2 + 1_048_576).min(2_097_151),
+        ),
+        (IN_FLIGHT, IN_FLIGHT_REQUESTS),
+    ];
+    let transaction =
+        transactional_id.and(Some(("transaction.timeout.ms", TRANSACTION_TIMEOUT_MS)));
+    for (name, value) in defaults.into_iter().chain(transaction) {
+        if !kafka.properties.contains_key(name) {
+            config.set(name, value.to_string());
+        }
+    }
+    if property(kafka, "batch.size") > Some(limits.smallest) {
+        config.set("batch.size", limits.smallest.to_string()); // a batch over the limit fails as a whole
+    }
+    for (name, value) in FIXED_PROPERTIES.into_iter().chain([HIGH_WATERMARK]) {
+        config.set(name, value);
+    }
+    statistics::enable(&mut config, STATISTICS_INTERVAL_MS);
+    if let Some(id) = transactional_id {
+        end_txn::configure(config.set("transactional.id", id));
+    }
+    Ok(config)
+}
+
+fn batches_per_connection(kafka: &KafkaConfig) -> usize {
+    property(kafka, IN_FLIGHT).unwrap_or(IN_FLIGHT_REQUESTS) + SPARE_BATCHES
+}
+
+/// Returns the limits of batches that librdkafka, with this configuration, never has to split
+/// (`rd_kafka_msgset_writer_write_msgq`).
+fn batch_limits(config: &ClientConfig, brokers: usize, kafka: &KafkaConfig) -> BatchLimits {
+    let native = config.create_native_config().ok();
+    // librdkafka accepts other notations of a number than Rust does.
+    let number = |name| native.as_ref()?.get(name).ok()?.parse::<usize>().ok();
+    let number = |name| number(name).unwrap_or(1);
+    let length = |name| config.get(name).map_or(0, str::len);
+    let overhead = REQUEST_OVERHEAD_BYTES + length("client.id") + length("transactional.id");
+    let linger = (kafka.properties.get("linger.ms"))
+        // A transaction already batches records, and lingering would delay its commit.
+        .filter(|_| config.get("transactional.id").is_none())
+        .and_then(|ms| Duration::try_from_secs_f64(ms.trim().parse::<f64>().ok()? / 1e3).ok());
+    BatchLimits {
+        records: number("batch.num.messages"),
+        bytes: number("batch.size")
+            .min(number("message.max.bytes"))
+            .saturating_sub(overhead),
+        in_flight: batches_per_connection(kafka) * brokers.max(1),
+        linger: linger.unwrap_or_default(),
+    }
+}

@@ -1,0 +1,214 @@
+//! Kafka transactions, which make events and the witness record visible together.
+//!
+//! `init_transactions` ends any transaction that an earlier producer with the same
+//! `transactional.id` has left open, and fences that producer (Kafka, KIP-98).
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use rdkafka::error::RDKafkaErrorCode::{
+    Fenced, InvalidProducerEpoch, MessageSizeTooLarge, OperationTimedOut, ProducerFenced,
+    TopicAuthorizationFailed, TransactionalIdAuthorizationFailed,
+};
+use rdkafka::error::{KafkaError, KafkaResult};
+use rdkafka::producer::{BaseRecord, Producer as _};
+use tokio::sync::oneshot;
+
+use super::Producer;
+use super::delivery_errors::witness_denied;
+use super::polled::{NO_EVENT, PolledProducer};
+use crate::error::{Cause, Error, Refusal, Result};
+use crate::kafka::workarounds::end_txn;
+
+/// How long a Kafka transaction stays open while more events are waiting. Each commit pauses
+/// publishing for about 15 ms.
+pub(crate) const TRANSACTION_MAX: Duration = Duration::from_millis(200);
+/// The timeout of each blocking librdkafka call. Between calls, the thread checks whether the
+/// caller has cancelled.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest time for which an unreachable broker delays the end of a session.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the `transactional.id` for a replication slot, which lets a new worker fence the
+/// previous one. A physical copy of the database has the same id, but its worker fences only after
+/// the startup checks have allowed it to stream.
+pub fn transactional_id(prefix: &str, system_identifier: &str, slot: &str) -> String {
+    format!("{prefix}/{system_identifier}/{slot}")
+}
+
+/// Returns whether a transaction call failed for lack of an ACL on the `transactional.id`.
+pub(in crate::kafka) fn is_denied(e: &Error) -> bool {
+    e.typed_cause() == Some(&Cause::TransactionalIdDenied)
+}
+
+/// The state of the producer after a successful Kafka commit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use]
+pub(crate) enum CommitOutcome {
+    /// The next transaction is open.
+    Continued,
+    /// A copy of the EndTxn request may still arrive, so the client must be replaced: see `kafka::workarounds::end_txn`.
+    NeedsNewEpoch,
+}
+
+/// A Kafka commit, or another transaction call, that is running on a blocking thread. Dropping it
+/// cancels further retries.
+pub(crate) struct PendingCommit<T = CommitOutcome>(oneshot::Receiver<Result<T>>);
+
+/// Returns whether the call's [`PendingCommit`] was dropped.
+type IsCancelled<'a> = &'a dyn Fn() -> bool;
+
+impl<T> PendingCommit<T> {
+    /// Waits for the result. After an error, it is unknown whether the transaction was committed.
+    /// Cancel-safe.
+    pub(crate) async fn done(&mut self) -> Result<T> {
+        let ended = |_| Error::bug("the Kafka transaction task ended without a result");
+        (&mut self.0).await.map_err(ended)?
+    }
+}
+
+impl Producer {
+    /// Fences any other producer with this `transactional.id`, and begins the first transaction.
+    pub(crate) async fn fence(&self) -> Result<()> {
+        self.in_thread(|producer, is_cancelled| {
+            let failure = "could not fence the previous transactional Kafka producer";
+            let initialize = || producer.inner.init_transactions(CALL_TIMEOUT);
+            retry(is_cancelled, initialize).map_err(|e| failed(failure, &e))?;
+            begin(producer)
+        })
+        .done()
+        .await
+    }
+
+    /// Writes the witness record and commits the transaction. Every event in it must have been acknowledged, and nothing
+    /// may be sent meanwhile.
+    pub(crate) fn commit(&self, witness: Option<EncodedWitness>) -> PendingCommit {
+        self.batcher.lock().is_opening = true;
+        let retry_backoff = end_txn::retry_backoff(&self.config);
+        self.in_thread(move |producer, is_cancelled| {
+            if let Some(EncodedWitness { topic, key, value }) = &witness {
+                let record = BaseRecord::with_opaque_to(topic, NO_EVENT)
+                    .partition(0)
+                    .key(key.as_bytes())
+                    .payload(&value[..]);
+                let sent = producer.send(record);
+                sent.map_err(|(e, _)| {
+                    failed(&format!("could not write to witness topic {topic}"), &e)
+                })?;
+            }
+            wait_for(is_cancelled, || {
+                (producer.inner.in_flight_count() <= 0).then_some(())
+            })?;
+            if let Some(why) = producer.queue().without_offset.get() {
+                return Err(Error::transient(why.clone()));
+            }
+            let began = Instant::now();
+            let commit = || producer.inner.commit_transaction(CALL_TIMEOUT);
+            retry(is_cancelled, commit).map_err(|e| match (e.rdkafka_error_code(), &witness) {
+                // The events are acknowledged, so their topics are allowed.
+                (Some(TopicAuthorizationFailed), Some(witness)) => {
+                    Error::transient(witness_denied(&producer.kafka, &witness.topic))
+                }
+                _ => failed("could not commit the Kafka transaction", &e),
+            })?;
+            let ended = Instant::now();
+            if producer.has_sent.swap(false, Ordering::Relaxed) {
+                producer.commits.fetch_add(1, Ordering::Relaxed);
+            }
+            if ended - began >= retry_backoff
+                && wait_for(is_cancelled, || end_txn::was_repeated(producer, ended))?
+            {
+                return Ok(CommitOutcome::NeedsNewEpoch);
+            }
+            begin(producer).map(|()| CommitOutcome::Continued)
+        })
+    }
+
+    /// Aborts the open transaction, so that it does not block `read_committed` consumers. If that
+    /// fails, the next worker aborts it, or the broker does after `transaction.timeout.ms`.
+    pub(crate) async fn abort(&self) {
+        let mut abort = self.in_thread(|producer, _| {
+            let aborted = producer.inner.abort_transaction(ABORT_TIMEOUT);
+            aborted.map_err(|e| failed("could not abort the Kafka transaction", &e))
+        });
+        if let Ok(Err(e)) = tokio::time::timeout(ABORT_TIMEOUT, abort.done()).await {
+            tracing::debug!("{}", e.line());
+        }
+    }
+
+    fn in_thread<T: Send + 'static>(
+        &self,
+        act: impl FnOnce(&PolledProducer, IsCancelled) -> Result<T> + Send + 'static,
+    ) -> PendingCommit<T> {
+        let (client, (result, receiver)) = (self.client.clone(), oneshot::channel());
+        tokio::task::spawn_blocking(move || {
+            let outcome = act(&client, &|| result.is_closed());
+            let _ = result.send(outcome);
+        });
+        PendingCommit(receiver)
+    }
+}
+
+/// A serialized witness record, with its topic and key.
+pub(crate) struct EncodedWitness {
+    pub topic: String,
+    pub key: String,
+    pub value: Vec<u8>,
+}
+
+/// Polls `condition` until it holds or the commit is cancelled. The `rdkafka` crate's flush is
+/// avoided because it waits for the next event, which another thread may have taken; that costs 0.1
+/// s each time.
+fn wait_for<T>(is_cancelled: IsCancelled, condition: impl Fn() -> Option<T>) -> Result<T> {
+    let began = Instant::now();
+    while !is_cancelled() {
+        if let Some(value) = condition() {
+            return Ok(value);
+        }
+        std::thread::sleep(
+            (began.elapsed() / 8).clamp(Duration::from_micros(100), Duration::from_millis(20)),
+        );
+    }
+    Err(Error::transient(
+        "the commit of the Kafka transaction was cancelled",
+    ))
+}
+
+fn begin(producer: &PolledProducer) -> Result<()> {
+    let begun = producer.inner.begin_transaction();
+    begun.map_err(|e| failed("could not begin a Kafka transaction", &e))
+}
+
+/// Repeats a call until it succeeds, fails permanently or is cancelled. Each call resumes the same
+/// operation (librdkafka, `rd_kafka_commit_transaction`).
+fn retry(is_cancelled: IsCancelled, call: impl Fn() -> KafkaResult<()>) -> KafkaResult<()> {
+    while let Err(e) = call() {
+        let is_retriable = match &e {
+            KafkaError::Transaction(e) => {
+                e.is_retriable() && !e.is_fatal() && !e.txn_requires_abort()
+            }
+            other => matches!(other, KafkaError::Flush(OperationTimedOut)),
+        };
+        if !is_retriable || is_cancelled() {
+            return Err(e);
+        }
+    }
+    Ok(())
+}
+
+fn failed(what: &str, e: &KafkaError) -> Error {
+    match e.rdkafka_error_code() {
+        Some(TransactionalIdAuthorizationFailed) => Error::transient(what)
+            .because("this Kafka user is not authorized to use the transactional.id")
+            .with_hint("grant the Write and Describe ACLs on the TransactionalId prefix in kafka.transactional_id_prefix (by default outbox-tailer), or set that key to a prefix that is allowed")
+            .with_cause(Cause::TransactionalIdDenied),
+        // A commit begins only after all of its events are acknowledged.
+        Some(MessageSizeTooLarge) => Error::refusal(Refusal::Kafka, what)
+            .because("the witness record, which lists the events that one PostgreSQL transaction has parked or dead-lettered, is too large")
+            .with_hint("raise max.message.bytes of the witness topic and message.max.bytes in [kafka.properties], then restart the worker"),
+        Some(ProducerFenced | InvalidProducerEpoch | Fenced) => Error::transient(format!(
+            "{what}: another producer has taken over the transactional.id, or the transaction exceeded transaction.timeout.ms"
+        )),
+        _ => Error::transient(what).because(e),
+    }
+}

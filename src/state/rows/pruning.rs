@@ -1,0 +1,198 @@
+//! The result of the worker's last attempt to prune, as a [note](crate::state::notes) for `status` and the metrics.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use strum::{IntoStaticStr, VariantArray};
+use tokio_postgres::Client;
+
+use super::watermark;
+use crate::core::{Diagnostic, Step, quote::Command};
+use crate::error::Result;
+use crate::postgres::{Query, encoding::storable_json, time::now_ms};
+use crate::state::notes::NoteKind;
+
+const RESULT: &str = "result";
+const HAS_DELETED: &str = "has_deleted";
+const WITHOUT_RECORD: &str = "without_record";
+const SKIPPED_BACKLOGS: &str = "skipped_backlogs";
+/// A reason is truncated to this length, because a note must fit into an index entry.
+const REASON_CHARACTERS: usize = 300;
+
+/// Why a row is kept although it is older than the retention period.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum KeepReason {
+    LostTopic,
+    OtherSlot,
+    NotStreamed,
+    Skipped,
+    Parked,
+    Undelivered,
+    RepeatedId,
+    Unverified,
+    UnmatchedEntry,
+    AwaitingVerification,
+    Partition,
+    RowFilter,
+    Delayed,
+    Referenced,
+    Rejected,
+    Locked,
+}
+
+/// The numbers of kept rows, by the name of their [`KeepReason`].
+pub(crate) type KeptRows = BTreeMap<String, u64>;
+
+impl KeepReason {
+    pub(crate) fn name(self) -> &'static str {
+        self.into()
+    }
+
+    pub(crate) fn describe(self) -> Diagnostic {
+        Diagnostic::new(self.cause()).with_steps(self.step())
+    }
+
+    fn cause(self) -> &'static str {
+        match self {
+            Self::LostTopic => "a topic has lost events",
+            Self::OtherSlot => "another replication slot has not confirmed them yet",
+            Self::NotStreamed => "never streamed",
+            Self::Skipped => "skipped, or replaced by a dead letter without the payload",
+            Self::Parked => "parked",
+            Self::Undelivered => "left to the pollers, or without an id",
+            Self::RepeatedId => "possibly the row of a skipped, parked or never streamed event",
+            Self::Unverified => "not found in Kafka",
+            Self::UnmatchedEntry => {
+                "no row has the id and the key of an event that is missing from Kafka, so any might be its row"
+            }
+            Self::AwaitingVerification => "newer than the last verification pass",
+            Self::Partition => {
+                "cannot determine which rows were delivered, because the partition already held rows when the worker first saw it, and their records were not found"
+            }
+            Self::RowFilter => {
+                "rows might have been updated, an update into the row filter is not published, and their records were not found"
+            }
+            Self::Delayed => "marked as delayed, and possibly not sent",
+            Self::Referenced => "referenced by a foreign key",
+            Self::Rejected => "the server rejects the DELETE",
+            Self::Locked => "another session has locked a row in their range of pages",
+        }
+    }
+
+    fn step(self) -> Option<Step> {
+        let list = |subcommand| Step::with("to list them, run", Command::tailer(subcommand));
+        Some(match self {
+            Self::NotStreamed => Step::run(Command::tailer("backfill --not-streamed")),
+            Self::Parked => list("parked"),
+            Self::RepeatedId => Step::run(Command::tailer("verify")),
+            Self::Unverified => list("unverified"),
+            Self::UnmatchedEntry => {
+                let release = Command::tailer("unverified --release");
+                Step::with("once it is resolved, run", release)
+                    .giving_up("lets prune delete what might be its last copy")
+            }
+            _ => return None,
+        })
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PruningStatus {
+    pub kept: KeptRows,
+    /// Why the last attempt has failed, for at least one table or partition.
+    pub failure: Option<String>,
+    /// Why it may have deleted rows that implicit verification had not compared.
+    pub unchecked: Option<String>,
+    /// The number of events for which implicit passes have found no matching record, without being
+    /// able to call them missing.
+    pub without_record: u64,
+    /// How often an implicit pass has left its rows unchecked, because they were too many.
+    pub skipped_backlogs: u64,
+    /// The time until the oldest watermark is older than the retention period, unless it is already.
+    /// Only [`Self::read_with_beginning`] sets it.
+    pub begins_in_seconds: Option<u64>,
+}
+
+impl PruningStatus {
+    /// Returns `None` if no worker has pruned yet.
+    pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<Self>> {
+        let notes = NoteKind::Pruning.read(client, slot).await?;
+        if notes.is_empty() {
+            return Ok(None);
+        }
+        let result = notes.get(RESULT);
+        let result = result.and_then(|note| serde_json::from_str(note).ok());
+        Ok(Some(PruningStatus {
+            without_record: count(&notes, WITHOUT_RECORD),
+            skipped_backlogs: count(&notes, SKIPPED_BACKLOGS),
+            ..result.unwrap_or_default()
+        }))
+    }
+
+    /// Works like [`Self::read`], and determines when pruning can begin.
+    pub(crate) async fn read_with_beginning(
+        client: &impl Query,
+        slot: &str,
+        retention: Duration,
+    ) -> Result<Option<Self>> {
+        let times = watermark::times(client, slot).await?;
+        let age_ms = times.first().map_or(0, |(_, at_ms)| now_ms() - at_ms);
+        let left = retention.as_secs_f64() - age_ms as f64 / 1e3;
+        let status = Self::read(client, slot).await?;
+        Ok(status.map(|status| PruningStatus {
+            begins_in_seconds: (left > 0.0).then_some(left.ceil() as u64),
+            ..status
+        }))
+    }
+
+    /// Replaces the stored result, except for the counts that verification adds to.
+    pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
+        let shorten = |text: &String| String::from_iter(text.chars().take(REASON_CHARACTERS));
+        let [failure, unchecked] =
+            [&self.failure, &self.unchecked].map(|why| why.as_ref().map(shorten));
+        let result = json!({ "kept": self.kept, "failure": failure, "unchecked": unchecked });
+        let result = storable_json(client, result).await?;
+        NoteKind::Pruning
+            .write(client, slot, [(RESULT, result)])
+            .await
+    }
+}
+
+/// Records that a worker has pruned rows, which explains the deletes that PostgreSQL has counted.
+pub(crate) async fn record_deletes(client: &impl Query, slot: &str) -> Result<()> {
+    let note = [(HAS_DELETED, true)];
+    NoteKind::Pruning.write(client, slot, note).await
+}
+
+pub(in crate::state) async fn has_deleted(client: &impl Query, slot: &str) -> Result<bool> {
+    let notes = NoteKind::Pruning.read(client, slot).await?;
+    Ok(notes.contains_key(HAS_DELETED))
+}
+
+/// Adds to [`PruningStatus::without_record`].
+pub(crate) async fn add_without_record(client: &impl Query, slot: &str, events: u64) -> Result<()> {
+    add(client, slot, WITHOUT_RECORD, events).await
+}
+
+/// Adds one to [`PruningStatus::skipped_backlogs`].
+pub(crate) async fn add_skipped_backlog(client: &impl Query, slot: &str) -> Result<()> {
+    add(client, slot, SKIPPED_BACKLOGS, 1).await
+}
+
+async fn add(client: &impl Query, slot: &str, name: &str, number: u64) -> Result<()> {
+    if number == 0 {
+        return Ok(());
+    }
+    let notes = NoteKind::Pruning.read(client, slot).await?;
+    let sum = count(&notes, name) + number;
+    NoteKind::Pruning.write(client, slot, [(name, sum)]).await
+}
+
+fn count(notes: &BTreeMap<String, String>, name: &str) -> u64 {
+    let count = notes.get(name).and_then(|count| count.parse().ok());
+    count.unwrap_or(0)
+}

@@ -1,0 +1,326 @@
+//! Answers "is this row delivered?" for every command: each stored row has one [`Standing`].
+//!
+//! The worker's tables name an event by its id, and usually by its key. Ids repeat, so such an entry
+//! covers a row only if the row existed when the entry was written. An UPDATE makes a row look
+//! newer than it is, so a newer row that an entry names is in doubt. So are the older rows of a
+//! table whose ids or keys no longer are what the entries say: see [`strays`].
+
+mod strays;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use postgres_protocol::escape::escape_literal;
+use strum::VariantArray;
+use tokio_postgres::Row;
+
+use super::ownership::{OwnerColumn, Ownership, OwnershipPhase};
+use crate::config::{TableConfig, qualified};
+use crate::core::{convert::Format, fork::is_random_id};
+use crate::error::Result;
+use crate::postgres::catalog::event::{EventSql, output};
+use crate::postgres::page_ranges::PageRanges;
+use crate::postgres::{Query, apply, from_row};
+use crate::state::audit::IS_TABLE_REMOVED;
+use crate::state::undelivered::not_streamed::Entries;
+use crate::state::undelivered::quarantine;
+
+/// What is known about the delivery of a stored row. If several apply, the first one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, VariantArray)]
+pub(crate) enum Standing {
+    Parked,
+    /// An operator has skipped it or given it up.
+    Skipped,
+    /// Its dead letter lacks the payload.
+    PartialDeadLetter,
+    /// The pollers have yet to deliver it.
+    Pollers,
+    /// It was written before the slot or in an accepted gap.
+    NotStreamed,
+    DeadLetter,
+    /// It is not marked as stream-owned although the pollers have stopped, so nothing delivers it.
+    Bypassed,
+    /// A poller has delivered it.
+    Polled,
+    /// The stream owes it, and nothing proves that Kafka has it.
+    Unproven,
+    /// It is either acknowledged, or the event that an older or a stray entry names.
+    Disputed,
+    Acknowledged,
+}
+
+impl Standing {
+    /// Reads the value of [`Standings::sql`].
+    pub(crate) fn of(row: &Row, at: usize) -> Self {
+        Self::VARIANTS[row.get::<_, i32>(at) as usize]
+    }
+
+    fn sql(self) -> i32 {
+        self as i32
+    }
+}
+
+/// The facts from which the standings of one table's rows follow.
+#[derive(Default)]
+pub(crate) struct Standings {
+    pub event: EventSql,
+    /// `None` if the table has no pollers.
+    pub owner_column: Option<OwnerColumn>,
+    have_pollers_stopped: bool,
+    /// `None` if no row of the table is recorded as not streamed.
+    pub not_streamed: Option<Entries>,
+    /// The skipped and quarantined events, by id.
+    withheld: BTreeMap<String, Vec<Withheld>>,
+    /// Those of them that have no complete dead letter.
+    unpublished: Vec<strays::NamedEvent>,
+    /// The `xmin` of the newest row that a stray entry might have named.
+    newest_in_doubt: Option<String>,
+}
+
+#[derive(serde::Serialize)]
+struct Withheld {
+    /// `None` if any key matches.
+    key: Option<String>,
+    standing: i32,
+    /// The transaction that wrote the entry.
+    xid: String,
+}
+
+/// A skipped or quarantined event, as the worker's tables record it.
+#[apply(from_row)]
+struct WithheldRow {
+    id: Option<String>,
+    key: Option<Vec<u8>>,
+    standing: i32,
+    xid: String,
+    /// Whether the key can be that of the Kafka record: converted, and cut.
+    is_record_key: bool,
+}
+
+/// The key in a broker's rejection is cut after this many bytes.
+const RELIABLE_KEY_BYTES: usize = 64;
+
+impl Standings {
+    /// Returns the standings of a table that has no state, which needs only the system catalogs.
+    pub(crate) async fn without_state(
+        client: &impl Query,
+        table: &TableConfig,
+        oid: u32,
+    ) -> Result<Self> {
+        Ok(Standings {
+            event: EventSql::read(client, table, oid).await?,
+            ..Standings::default()
+        })
+    }
+
+    /// Reads all facts. If the slots have entries for the table, this scans it for stray ones.
+    pub(crate) async fn read(
+        client: &impl Query,
+        slots: &[&str],
+        table: &TableConfig,
+        oid: u32,
+    ) -> Result<Self> {
+        let mut standings = Self::without_state(client, table, oid).await?;
+        standings.read_state(client, slots, table).await?;
+        standings.newest_in_doubt = strays::newest_in_doubt(
+            client,
+            table,
+            &standings.event,
+            &standings.unpublished,
+            standings.not_streamed.as_ref(),
+        )
+        .await?;
+        Ok(standings)
+    }
+
+    /// Reads what any of the slots has recorded. Read the position first: whatever is recorded
+    /// later concerns rows after it.
+    pub(crate) async fn read_state(
+        &mut self,
+        client: &impl Query,
+        slots: &[&str],
+        table: &TableConfig,
+    ) -> Result<()> {
+        self.read_withheld(client, slots, table).await?;
+        self.not_streamed = Entries::read(client, slots, &self.event).await?;
+        self.owner_column = OwnerColumn::of(client, self.event.table).await?;
+        if self.owner_column.is_some() {
+            let phase = Ownership::read(client, slots[0]).await?.map(|o| o.phase);
+            self.have_pollers_stopped = phase == Some(OwnershipPhase::Streaming);
+        }
+        Ok(())
+    }
+
+    /// Reads the skipped and quarantined events. They become part of the SQL, because a snapshot of
+    /// the rows would not see those that the worker parks while a command waits for it.
+    pub(crate) async fn read_withheld(
+        &mut self,
+        client: &impl Query,
+        slots: &[&str],
+        table: &TableConfig,
+    ) -> Result<()> {
+        let what = "read the skipped, parked and dead-lettered events";
+        // A skip names its table, which might have been renamed since.
+        let mut sql = format!(
+            "SELECT detail->>'event_id' AS id, convert_to(detail->>'key', 'UTF8') AS key, CASE WHEN detail->>'table' = $2 THEN {} ELSE {} END AS standing,
+                    a.xmin::text AS xid, detail->>'commit_lsn' IS DISTINCT FROM '0/0' AS is_record_key
+             FROM outbox_tailer.audit a WHERE slot = ANY ($1) AND action = 'skip' AND NOT detail ? 'undone'
+               AND (detail->>'table' = $2 OR NOT {IS_TABLE_REMOVED} AND NOT EXISTS (
+                 SELECT FROM outbox_tailer.position p WHERE p.slot = a.slot
+                   AND (p.descriptor->'tables' ? (detail->>'table') OR starts_with(detail->>'table', 'prefix:'))))",
+            Standing::Skipped.sql(),
+            Standing::Disputed.sql()
+        );
+        if quarantine::table_exists(client).await? {
+            sql += &format!(
+                " UNION ALL SELECT event_id, key, CASE WHEN way = 'parked' THEN {} WHEN message IS NULL THEN {} ELSE {} END, xmin::text, false
+                  FROM outbox_tailer.set_aside WHERE slot = ANY ($1) AND table_oid = {}::oid AND way <> 'refused'",
+                Standing::Parked.sql(),
+                Standing::DeadLetter.sql(),
+                Standing::PartialDeadLetter.sql(),
+                self.event.table
+            );
+        }
+        let has_text_keys = table.key_form == Format::Text && table.key_schema.is_none();
+        // Such a key has no escapes, and no replacements for other bytes.
+        let is_plain = |key: &str| {
+            has_text_keys
+                && key.len() < RELIABLE_KEY_BYTES
+                && !key.contains(['\\', char::REPLACEMENT_CHARACTER])
+        };
+        let mut unsure = BTreeSet::new();
+        for WithheldRow {
+            id,
+            key,
+            standing,
+            xid,
+            is_record_key,
+        } in client.rows(what, &sql, &[&slots, &table.name()]).await?
+        {
+            let Some(id) = id else { continue };
+            // Each retry renews the xmin of a parked event, so only its key tells it from a row
+            // that has taken over its id.
+            let is_parked = standing == Standing::Parked.sql();
+            let can_repeat =
+                (is_parked || !self.event.is_id_unique) && !is_random_id(id.as_bytes());
+            let key = key
+                .and_then(|key| String::from_utf8(key).ok())
+                .filter(|key| !key.contains('\0'));
+            if standing <= Standing::PartialDeadLetter.sql() {
+                let key = key.clone().filter(|key| !is_record_key || is_plain(key));
+                self.unpublished.push((id.clone(), key, xid.clone()));
+            }
+            let key = key.filter(|_| can_repeat);
+            if let Some(key) = &key
+                && is_record_key
+                && !is_plain(key)
+            {
+                unsure.insert((id.clone(), key.clone()));
+            }
+            self.withheld
+                .entry(id)
+                .or_default()
+                .push(Withheld { key, standing, xid });
+        }
+        if unsure.is_empty() {
+            return Ok(());
+        }
+        let ids = Vec::from_iter(unsure.iter().map(|(id, _)| id.clone()));
+        for range in PageRanges::read(client, self.event.table).await?.conditions {
+            let sql = format!(
+                "SELECT {id}, {} FROM {} r WHERE {range} AND {id} = ANY ($1)",
+                output(&self.event.key),
+                qualified(table),
+                id = output(&self.event.id),
+            );
+            for known in client.rows::<(String, String)>(what, &sql, &[&ids]).await? {
+                unsure.remove(&known);
+            }
+        }
+        for (id, unknown) in unsure {
+            for entry in self.withheld.get_mut(&id).into_iter().flatten() {
+                entry.key.take_if(|key| *key == unknown);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the SQL expression for the standing of row `r`. `is_covered` is the condition that
+    /// the slot has streamed past the row's commit.
+    pub(crate) fn sql(&self, is_covered: &str) -> String {
+        let event = &self.event;
+        let covering = |standing: String, existed: String| {
+            format!(
+                "min(CASE WHEN {} OR {existed} THEN {standing} ELSE {} END)",
+                event.has_random_id(),
+                Standing::Disputed.sql()
+            )
+        };
+        let mut parts = vec![format!(
+            "CASE WHEN {is_covered} THEN {} ELSE {} END",
+            Standing::Acknowledged.sql(),
+            Standing::Unproven.sql()
+        )];
+        if let Some(column) = &self.owner_column {
+            let pending = match self.have_pollers_stopped {
+                true => Standing::Bypassed,
+                false => Standing::Pollers,
+            };
+            parts.push(format!(
+                "CASE WHEN {} THEN {} WHEN {} THEN {} WHEN NOT {} THEN {} END",
+                column.is_pending(),
+                pending.sql(),
+                column.is_held(),
+                Standing::Pollers.sql(),
+                column.is_stream_owned(),
+                Standing::Polled.sql()
+            ));
+        }
+        if let Some(entries) = &self.not_streamed {
+            let standing = covering(Standing::NotStreamed.sql().to_string(), entries.existed());
+            parts.push(format!("(SELECT {standing} {})", entries.of_row));
+        }
+        if !self.withheld.is_empty() {
+            let standing = covering("w.standing".into(), "age(r.xmin) >= age(w.xid)".into());
+            let withheld = escape_literal(&serde_json::json!(self.withheld).to_string());
+            parts.push(format!(
+                "(SELECT {standing} FROM jsonb_to_recordset({withheld}::jsonb -> {}) w (key text, standing integer, xid xid)
+                  WHERE w.key IS NULL OR {key} IS NULL OR w.key = {})",
+                output(&event.id),
+                output(&event.key),
+                key = event.key
+            ));
+        }
+        if self.newest_in_doubt.is_some() {
+            let (is_in_doubt, disputed) = (self.is_in_doubt(), Standing::Disputed.sql());
+            parts.push(format!("CASE WHEN {is_in_doubt} THEN {disputed} END"));
+        }
+        format!("least({})", parts.join(", "))
+    }
+
+    /// Returns the SQL condition that a stray entry might have named row `r`.
+    pub(crate) fn is_in_doubt(&self) -> String {
+        match &self.newest_in_doubt {
+            Some(xid) => format!("age(r.xmin) >= age('{xid}'::xid)"),
+            None => "false".to_owned(),
+        }
+    }
+
+    /// Returns the SQL condition, never NULL, that `is_wanted` accepts the standing of row `r`.
+    pub(crate) fn any(&self, is_covered: &str, is_wanted: impl Fn(Standing) -> bool) -> String {
+        let wanted = Standing::VARIANTS
+            .iter()
+            .filter(|standing| is_wanted(**standing));
+        let wanted = Vec::from_iter(wanted.map(|standing| standing.sql().to_string()));
+        format!("{} IN ({})", self.sql(is_covered), wanted.join(", "))
+    }
+
+    /// Returns why an event is skipped or quarantined, if its row is gone or cannot be compared in
+    /// SQL. If `key` is `None`, any key matches.
+    pub(crate) fn withheld(&self, id: &str, key: Option<&str>) -> Option<Standing> {
+        let entries = self.withheld.get(id)?.iter();
+        let entries =
+            entries.filter(|entry| key.zip(entry.key.as_deref()).is_none_or(|(a, b)| a == b));
+        let standings = entries.map(|entry| Standing::VARIANTS[entry.standing as usize]);
+        standings.filter(|found| *found != Standing::Disputed).min()
+    }
+}

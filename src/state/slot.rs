@@ -1,0 +1,11 @@
+//! A slot's position, and whether a worker may stream from it.
+
+pub(crate) mod consistent_point;
+pub(crate) mod diagnosis;
+pub(crate) mod forks;
+pub(crate) mod position;
+pub(crate) mod recovery;
+pub(crate) mod refusal;
+pub(crate) mod snapshot;
+pub(crate) mod split;
+pub(crate) mod twins;

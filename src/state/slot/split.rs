@@ -1,0 +1,247 @@
+//! Carries what a slot still owes over to a copy of it that streams a part of its rows.
+//!
+//! Quarantined events move, because only one worker may publish them. The other entries are copied,
+//! so that they keep protecting their rows for as long as either slot exists.
+
+use std::collections::BTreeMap;
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use tokio_postgres::types::Json;
+
+use crate::config::{TableConfig, qualified};
+use crate::core::pgoutput::{Message, Value, decode};
+use crate::error::Result;
+use crate::kafka::reading::offsets::UnstoredOffsets;
+use crate::postgres::Query;
+use crate::postgres::catalog::event::{EventSql, output};
+use crate::state::rows::verification;
+use crate::state::schema;
+use crate::state::undelivered::lost_topics::{self, NoteAccess, TopicNotes};
+use crate::state::undelivered::owed::is_readable;
+use crate::state::undelivered::{not_streamed, quarantine, unverified};
+
+const CARRY: &str = "carry over what the copied replication slot still owes";
+
+/// New entries have no statistics, and a nested loop would take quadratic time.
+const AVOID_NESTED_LOOPS: &str = "SET LOCAL enable_nestloop = off; SET LOCAL jit = off";
+
+/// A slot and its copy. Its methods must run in a transaction.
+pub(crate) struct Split<'a> {
+    pub origin: &'a str,
+    pub copy: &'a str,
+}
+
+/// The rows of one table that the copy streams.
+pub(crate) struct TableShare<'a> {
+    pub table: &'a TableConfig,
+    pub event: &'a EventSql,
+    pub publication: &'a str,
+    /// The publication's row filter, as an SQL condition.
+    pub filter: &'a str,
+}
+
+impl TableShare<'_> {
+    /// Returns a query for the `id` of those `entries` that might name a row of this share. `entries`
+    /// is a query for `id`, `event_id` and `key`.
+    fn select(&self, entries: &str) -> String {
+        let (id, key) = (output(&self.event.id), output(&self.event.key));
+        let names = match self.event.is_id_unique {
+            true => "event_id",
+            false => "event_id, key",
+        };
+        format!(
+            "SELECT e.id FROM ({entries}) e
+             LEFT JOIN (SELECT {id} AS event_id, {key} AS key, {} AS is_shared FROM {} r) s USING ({names})
+             GROUP BY 1 HAVING bool_or(is_shared) IS NOT FALSE",
+            self.filter,
+            qualified(self.table)
+        )
+    }
+}
+
+impl Split<'_> {
+    /// Carries over the quarantined, skipped and unverified events of a table.
+    pub(crate) async fn carry_events(
+        &self,
+        client: &impl Query,
+        share: &TableShare<'_>,
+    ) -> Result<()> {
+        let (origin, copy, oid) = (&self.origin, &self.copy, &share.event.table);
+        client.script(CARRY, AVOID_NESTED_LOOPS).await?;
+        if quarantine::table_exists(client).await? {
+            self.move_stored_copies(client, share).await?;
+            let letters = share.select(
+                "SELECT id, event_id, encode(key, 'escape') AS key FROM outbox_tailer.set_aside
+                 WHERE slot = $1 AND table_oid = $3::oid AND way = 'dead_letter' AND message IS NULL",
+            );
+            let sql =
+                format!("UPDATE outbox_tailer.set_aside SET slot = $2 WHERE id IN ({letters})");
+            client.write(CARRY, &sql, &[origin, copy, oid]).await?;
+        }
+
+        let skips = share.select(
+            "SELECT id, detail->>'event_id' AS event_id, detail->>'key' AS key FROM outbox_tailer.audit
+             WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $3 AND NOT detail ? 'undone'",
+        );
+        let sql = format!(
+            "INSERT INTO outbox_tailer.audit (at, slot, action, actor, detail)
+             SELECT at, $2, action, actor, detail FROM outbox_tailer.audit WHERE id IN ({skips}) ORDER BY id"
+        );
+        let name = share.table.name();
+        client.write(CARRY, &sql, &[origin, copy, &name]).await?;
+
+        if !is_readable(client, "unverified").await? {
+            return Ok(());
+        }
+        let listed = share.select(
+            "SELECT id, event_id, key FROM outbox_tailer.unverified WHERE split_part(slot, '/', 1) = $1 AND table_oid = $2::oid",
+        );
+        let listed: Vec<i64> = client.rows(CARRY, &listed, &[origin, oid]).await?;
+        // Without entries, the role needs no privilege to insert.
+        if listed.is_empty() {
+            return Ok(());
+        }
+        let sql = "INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict, reason, found_at)
+                   SELECT $2 || substr(slot, length($1) + 1), table_oid, event_id, key, verdict, reason, found_at
+                   FROM outbox_tailer.unverified WHERE id = ANY ($3) ORDER BY id ON CONFLICT DO NOTHING";
+        client.write(CARRY, sql, &[origin, copy, &listed]).await
+    }
+
+    /// Moves the parked events and kept dead letters that match the row filter. Their stored copies
+    /// decide, because the rows might be gone. One that lacks a column of the filter stays.
+    async fn move_stored_copies(&self, client: &impl Query, share: &TableShare<'_>) -> Result<()> {
+        let oid = &share.event.table;
+        let sql = "SELECT DISTINCT attname::text, format_type(atttypid, NULL)
+                   FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid,
+                        regexp_matches(to_jsonb(r)->>'prqual', ':varattno ([0-9]+)', 'g') used, pg_attribute
+                   WHERE p.pubname = $1 AND r.prrelid = $2 AND attrelid = $2 AND attnum = used[1]::integer";
+        let columns: Vec<(String, String)> =
+            client.rows(CARRY, sql, &[&share.publication, oid]).await?;
+        let values = columns.iter().map(|(name, kind)| {
+            let (literal, identifier) = (escape_literal(name), escape_identifier(name));
+            format!("(e.value->>{literal})::{kind} AS {identifier}")
+        });
+        let update = format!(
+            "UPDATE outbox_tailer.set_aside SET slot = $1 WHERE id = ANY (ARRAY(
+               SELECT e.key::bigint FROM jsonb_each($2) e WHERE EXISTS (SELECT FROM (SELECT {}) r WHERE {})))",
+            Vec::from_iter(values).join(", "),
+            share.filter
+        );
+        let sql = "SELECT id, bytes FROM outbox_tailer.set_aside WHERE slot = $1 AND table_oid = $2::oid AND message IS NOT NULL";
+        let all: Vec<(i64, i64)> = client.rows(CARRY, sql, &[&self.origin, oid]).await?;
+        let mut rest = &all[..];
+        while !rest.is_empty() {
+            let count = quarantine::batch_len(rest.iter().map(|(_, bytes)| bytes.unsigned_abs()));
+            let ids = Vec::from_iter(rest[..count].iter().map(|(id, _)| *id));
+            rest = &rest[count..];
+            let sql =
+                "SELECT id, relation, message FROM outbox_tailer.set_aside WHERE id = ANY ($1)";
+            let copies: Vec<(i64, Vec<u8>, Vec<u8>)> = client.rows(CARRY, sql, &[&ids]).await?;
+            let rows = BTreeMap::from_iter(copies.iter().filter_map(|(id, relation, message)| {
+                Some((id, stored_values(relation, message, &columns)?))
+            }));
+            client
+                .write(CARRY, &update, &[&self.copy, &Json(rows)])
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Carries over the lost topics, the offsets that reveal later losses, and how far verification
+    /// has come. Call it after [`Self::carry_events`].
+    pub(crate) async fn carry_progress(&self, client: &impl Query) -> Result<()> {
+        let (origin, copy) = (self.origin, self.copy);
+        let notes = TopicNotes::read_all(client, origin).await?;
+        let offsets = UnstoredOffsets {
+            ends: notes.marks,
+            lost: notes.lost.into_iter().map(|topic| (topic, 1)).collect(),
+            ..UnstoredOffsets::default()
+        };
+        match NoteAccess::of(client).await? {
+            NoteAccess::Write => lost_topics::store(client, copy, &offsets).await?,
+            _ => lost_topics::store_in_audit(client, copy, &offsets).await?,
+        }
+        if !schema::has_table(client, "verification").await? {
+            return Ok(());
+        }
+        let sql = "SELECT has_table_privilege('outbox_tailer.verification', 'INSERT')";
+        let may_insert: bool = client.one(CARRY, sql, &[]).await?;
+        let sql = "SELECT slot, unverified_events <> '{}' FROM outbox_tailer.verification WHERE split_part(slot, '/', 1) = $1";
+        for (name, has_problems) in client
+            .rows::<(String, bool)>(CARRY, sql, &[&origin])
+            .await?
+        {
+            if !has_problems && !may_insert {
+                continue;
+            }
+            let renamed = name.replacen(origin, copy, 1);
+            let sql = format!(
+                "INSERT INTO outbox_tailer.verification
+                 SELECT (jsonb_populate_record(v, jsonb_build_object('slot', $2::text, 'system_identifier', {}, 'tables', {}))).*
+                 FROM outbox_tailer.verification v WHERE slot = $1 ON CONFLICT DO NOTHING",
+                verification::origin_sql(),
+                verification::with_writer_sql("tables")
+            );
+            client.write(CARRY, &sql, &[&name, &renamed]).await?;
+            if has_problems {
+                unverified::recount(client, &renamed).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the copy's entries in `outbox_tailer.not_streamed` for a table, except those with the
+    /// id and key of one in `owed`, a query for [`not_streamed::entry`]. Returns their number.
+    pub(crate) async fn forget_delivered(
+        &self,
+        client: &impl Query,
+        event: &EventSql,
+        owed: &str,
+    ) -> Result<u64> {
+        let key = match event.is_id_unique || !not_streamed::has_keys(client).await? {
+            true => "",
+            false => "AND o.event_key = n.event_key",
+        };
+        let sql = format!(
+            "DELETE FROM outbox_tailer.not_streamed n WHERE slot = $1 AND table_oid = $2::oid
+               AND NOT EXISTS (SELECT FROM ({owed}) o WHERE o.event_id = n.event_id {key})"
+        );
+        client.script(CARRY, AVOID_NESTED_LOOPS).await?;
+        client.run(CARRY, &sql, &[&self.copy, &event.table]).await
+    }
+}
+
+/// Returns the other slots that stand at the same LSN as `slot` and are not in use, unless they
+/// were themselves split off there.
+pub(crate) async fn possible_origins(client: &impl Query, slot: &str) -> Result<Vec<String>> {
+    let sql = "SELECT p.slot FROM outbox_tailer.position p
+               JOIN pg_replication_slots s ON s.slot_name = p.slot AND NOT s.active
+               JOIN pg_replication_slots c ON c.slot_name = $1 AND c.confirmed_flush_lsn = s.confirmed_flush_lsn
+               WHERE p.slot <> $1 AND NOT EXISTS (
+                 SELECT FROM outbox_tailer.audit a WHERE a.slot = p.slot AND a.action = 'adopt-slot'
+                   AND a.detail ? 'split_from' AND a.detail->>'confirmed_lsn' = s.confirmed_flush_lsn::text)
+               ORDER BY 1";
+    client.rows("read the position rows", sql, &[&slot]).await
+}
+
+/// Returns the values of `columns` in a stored copy, or `None` if it lacks one of them.
+fn stored_values(
+    relation: &[u8],
+    message: &[u8],
+    columns: &[(String, String)],
+) -> Option<BTreeMap<String, Option<String>>> {
+    let (Ok(Message::Relation(relation)), Ok(Message::Insert { new, .. })) =
+        (decode(relation), decode(message))
+    else {
+        return None;
+    };
+    let value = |(name, _): &(String, String)| {
+        let at = relation.columns.iter().position(|has| has.name == *name)?;
+        let text = match new.values().nth(at)? {
+            Value::Text(text) => Some(str::from_utf8(text).ok()?.to_owned()),
+            _ => None,
+        };
+        Some((name.clone(), text))
+    };
+    columns.iter().map(value).collect()
+}

@@ -1,0 +1,371 @@
+//! Topics that have lost acknowledged events, and the stored offsets by which [`crate::kafka::reading::offsets`] detects that.
+//!
+//! A watermark proves that Kafka acknowledged a row, not that Kafka still has it. So `prune` deletes nothing from the tables of
+//! a lost topic until an operator accepts the loss.
+
+mod journal;
+mod marks;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use self::journal::JournalEntry;
+use crate::config::{Config, TableConfig};
+use crate::core::Step;
+use crate::core::quote::Command;
+use crate::core::{Diagnostic, event::OnPoison};
+use crate::error::{Destructive, Result};
+use crate::kafka::admin::topics::is_other_cluster;
+use crate::kafka::client::REQUEST_TIMEOUT;
+use crate::kafka::existing_topics;
+use crate::kafka::reading::offsets::checks::compare_all;
+use crate::kafka::reading::offsets::last_records::{self, LastRecords};
+use crate::kafka::reading::offsets::{ComparedTopics, PartitionOffsets, UnstoredOffsets, raise};
+use crate::postgres::Query;
+use crate::state::notes::NoteKind;
+use crate::state::slot::forks::full_xid;
+
+/// The time limit of each step of [`check_last_records`] that asks Kafka.
+const CHECK_LIMIT: Duration = Duration::from_secs(30);
+
+/// The stored offsets and recorded losses of a slot's topics.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TopicNotes {
+    /// The end offset that each partition is known to have reached.
+    pub marks: PartitionOffsets,
+    /// They count only for the topics in `marks`.
+    last_records: LastRecords,
+    /// The losses that are recorded and that no operator has accepted.
+    pub lost: BTreeSet<String>,
+}
+
+impl TopicNotes {
+    /// Reads the notes of a slot about the topics that the configured tables publish to.
+    pub(crate) async fn read(client: &impl Query, config: &Config, slot: &str) -> Result<Self> {
+        let mut notes = Self::read_all(client, slot).await?;
+        let is_used = |topic: &str| config.entries().any(|table| publishes_to(table, topic));
+        notes.marks.retain(|topic, _| is_used(topic));
+        notes.lost.retain(|topic| is_used(topic));
+        Ok(notes)
+    }
+
+    /// Reads all notes of a slot. A role without access to the watermarks gets none; it cannot prune either.
+    pub(crate) async fn read_all(client: &impl Query, slot: &str) -> Result<Self> {
+        let Some((mut marks, last_records)) = if_allowed(marks::read(client, slot).await)? else {
+            return Ok(Self::default());
+        };
+        let (journaled, mut lost) =
+            if_allowed(journal::read(client, slot).await)?.unwrap_or_default();
+        lost.extend(NoteKind::Lost.read(client, slot).await?.into_keys());
+        // Recording a loss cannot delete the journal's offsets.
+        for (topic, ends) in journaled.iter().filter(|(topic, _)| !lost.contains(*topic)) {
+            for (&partition, &end) in ends {
+                raise(&mut marks, topic, partition, end);
+            }
+        }
+        Ok(Self {
+            marks,
+            last_records,
+            lost,
+        })
+    }
+
+    /// Returns the recorded losses, and those that Kafka shows now although they are not recorded
+    /// yet. A last record that cannot be read, as without the Read ACL, does not count. If the
+    /// whole read fails or hangs, its topics are unknown.
+    pub(crate) async fn compare(self, config: &Config, limit: Duration) -> ComparedTopics {
+        let began = Instant::now();
+        let mut compared = self.compare_offsets(config, limit).await;
+        let left = limit.saturating_sub(began.elapsed());
+        let known = self.to_read(&compared);
+        let topics = Vec::from_iter(known.keys().cloned());
+        let records = last_records::compare(&config.kafka, known, left);
+        // A read that works ends by itself, with the request that it has begun.
+        match tokio::time::timeout(left + REQUEST_TIMEOUT, records).await {
+            Ok(Ok(records)) => compared.lost.extend(records.lost),
+            _ => compared.unknown.extend(topics),
+        }
+        compared
+    }
+
+    /// Works like [`TopicNotes::compare`], but reads no records, and so misses a refilled partition.
+    pub(crate) async fn compare_offsets(&self, config: &Config, limit: Duration) -> ComparedTopics {
+        let mut marks = self.marks.clone();
+        marks.retain(|topic, _| !self.lost.contains(topic));
+        let unknown = marks.keys().cloned().collect();
+        let compared = compare_all(&config.kafka, marks, limit).await;
+        let mut compared = compared.unwrap_or(ComparedTopics {
+            lost: BTreeSet::new(),
+            unknown,
+        });
+        compared.lost.extend(self.lost.iter().cloned());
+        compared
+    }
+
+    /// Returns the last records of the topics whose offsets were found intact.
+    fn to_read(&self, offsets: &ComparedTopics) -> LastRecords {
+        let mut records = self.last_records.clone();
+        records.retain(|topic, _| self.marks.contains_key(topic) && offsets.is_intact(topic));
+        records
+    }
+}
+
+/// Turns the error `insufficient_privilege` into `None`.
+fn if_allowed<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(e) if e.sqlstate() == Some("42501") => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Records a loss for each topic that is shorter than it was, or no longer has the records that the
+/// last call has stored. Then stores the last committed record of each partition of the others.
+///
+/// A topic that cannot be checked keeps its stored records for the next call.
+pub(crate) async fn check_last_records(
+    client: &impl Query,
+    config: &Config,
+    slot: &str,
+) -> Result<()> {
+    let kafka = &config.kafka;
+    let notes = TopicNotes::read(client, config, slot).await?;
+    let mut topics = Vec::from_iter(notes.marks.keys().cloned());
+    topics.retain(|topic| !notes.lost.contains(topic));
+    if topics.is_empty() {
+        return Ok(());
+    }
+    // The new records are read first, so that any loss affects either them or the comparison.
+    let known = notes.last_records.clone();
+    let mut newer = last_records::find_newer(kafka, topics, known, CHECK_LIMIT).await?;
+    let offsets = notes.compare_offsets(config, CHECK_LIMIT).await;
+    let records = last_records::compare(kafka, notes.to_read(&offsets), CHECK_LIMIT).await?;
+    newer.retain(|topic, _| offsets.is_intact(topic) && records.is_intact(topic));
+    let mut lost = &(&offsets.lost | &records.lost) - &notes.lost;
+    if lost.is_empty() && newer.is_empty() {
+        return Ok(());
+    }
+
+    // A broker may learn of a topic late, so a missing one is left to the worker, which asks twice.
+    let found = existing_topics(kafka, Vec::from_iter(lost.iter().cloned())).await?;
+    lost.retain(|topic| found.topics.contains_key(topic));
+    let sql = "SELECT kafka_cluster FROM outbox_tailer.position WHERE slot = $1 AND kafka_cluster IS NOT NULL";
+    let cluster: Option<String> = client
+        .optional("read the position row", sql, &[&slot])
+        .await?;
+    if cluster.is_some_and(|cluster| is_other_cluster(&cluster, &found.cluster)) {
+        return Ok(());
+    }
+    // Another process can have recorded or accepted a loss meanwhile.
+    let now = TopicNotes::read(client, config, slot).await?;
+    let is_unchanged = |topic: &String| {
+        now.marks.contains_key(topic)
+            && !now.lost.contains(topic)
+            && now.last_records.get(topic) == notes.last_records.get(topic)
+    };
+    lost.retain(is_unchanged);
+    newer.retain(|topic, _| is_unchanged(topic));
+    record_losses(
+        client,
+        slot,
+        &Vec::from_iter(lost.iter().map(String::as_str)),
+    )
+    .await?;
+    marks::store_last_records(client, slot, &newer).await
+}
+
+/// Returns whether events or dead letters of the table can go to the topic.
+pub(crate) fn publishes_to(table: &TableConfig, topic: &str) -> bool {
+    table.topic.may_route_to(topic) || has_dead_letters(std::slice::from_ref(table), topic)
+}
+
+/// Returns whether the topic is the dead-letter topic of one of the tables.
+pub(crate) fn has_dead_letters(tables: &[TableConfig], topic: &str) -> bool {
+    tables
+        .iter()
+        .any(|table| matches!(&table.on_poison, OnPoison::DeadLetter(letters) if letters == topic))
+}
+
+/// Describes the loss and the operator's two choices.
+pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
+    let remedy = if has_dead_letters(tables, topic) {
+        let lead = "backfill does not republish dead letters, so their outbox rows are the last copy: list them with";
+        Step::with(lead, Command::tailer("parked")).followed_by(" and save those that you need")
+    } else {
+        backfill_step(tables, topic)
+    };
+    let message = format!(
+        "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their outbox rows"
+    );
+    let mut diagnostic = Diagnostic::new(message);
+    let has_messages = |table: &TableConfig| table.prefix.is_some() && publishes_to(table, topic);
+    if tables.iter().any(has_messages) {
+        diagnostic = diagnostic
+            .with_detail("logical decoding messages have no rows, and cannot be republished");
+    }
+    Destructive::AcceptLostTopic(topic).suggest(diagnostic.with_step(remedy), "after that")
+}
+
+/// Returns the step that republishes the rows of the tables that publish to `topic`, and no others.
+fn backfill_step(tables: &[TableConfig], topic: &str) -> Step {
+    let is_affected = |table: &&TableConfig| table.prefix.is_none() && publishes_to(table, topic);
+    let (lead, table) = match Vec::from_iter(tables.iter().filter(is_affected))[..] {
+        [] => return Step::new("if you need the events, have the application emit them again"),
+        // The name of a pattern selects no table.
+        [table] if !table.name().contains('*') => {
+            ("if you need the events, republish them with", table.name())
+        }
+        _ => (
+            "if you need the events, republish each table that publishes to this topic with",
+            "TABLE".to_owned(),
+        ),
+    };
+    Step::with(lead, Command::tailer("backfill").option("--table", table)).followed_by(
+        ", which puts the table's rows behind newer events, repeats those that Kafka has, and can roll back the keys of a compacted topic",
+    )
+}
+
+/// What the current role may do with notes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum NoteAccess {
+    Denied,
+    Read,
+    Write,
+}
+
+impl NoteAccess {
+    pub(crate) async fn of(client: &impl Query) -> Result<Self> {
+        let sql = "SELECT has_table_privilege(t, 'SELECT'), has_table_privilege(t, 'INSERT') AND has_table_privilege(t, 'DELETE')
+                   FROM (VALUES ('outbox_tailer.watermark')) v (t)";
+        let what = "check the privileges on outbox_tailer.watermark";
+        Ok(match client.one(what, sql, &[]).await? {
+            (true, true) => Self::Write,
+            (true, false) => Self::Read,
+            (false, _) => Self::Denied,
+        })
+    }
+}
+
+/// Stores new losses and acknowledged offsets. Losses are written first, so that a crash cannot
+/// leave only the lower offset.
+pub(crate) async fn store(client: &impl Query, slot: &str, new: &UnstoredOffsets) -> Result<()> {
+    let lost = Vec::from_iter(new.lost.keys().map(String::as_str));
+    record_losses(client, slot, &lost).await?;
+    marks::store_ends(client, slot, new).await
+}
+
+async fn record_losses(client: &impl Query, slot: &str, topics: &[&str]) -> Result<()> {
+    NoteKind::Lost
+        .write(client, slot, topics.iter().zip(std::iter::repeat("")))
+        .await?;
+    NoteKind::Offset.delete(client, slot, topics).await
+}
+
+/// Works like [`store`] for a role without [`NoteAccess::Write`].
+pub(crate) async fn store_in_audit(
+    client: &impl Query,
+    slot: &str,
+    new: &UnstoredOffsets,
+) -> Result<()> {
+    let entry = JournalEntry {
+        lost: new.lost.keys().cloned().collect(),
+        ends: new.ends.clone(),
+        ..JournalEntry::default()
+    };
+    journal::append(client, slot, &entry).await
+}
+
+/// Returns the tables of which a backfill of all rows has finished since the topic's loss was first
+/// recorded. A role without access to the audit records gets none.
+pub(crate) async fn backfilled_tables(
+    client: &impl Query,
+    slot: &str,
+    topic: &str,
+) -> Result<Vec<String>> {
+    // Neither a note nor the end of a backfill has a time, so their transaction ids are compared.
+    let sql = format!(
+        "WITH loss (xid) AS (
+           SELECT {xid} FROM outbox_tailer.watermark r WHERE slot = $3::text || $2::text || '/'
+           UNION ALL
+           SELECT {xid} FROM outbox_tailer.audit r WHERE {is_journaled})
+         SELECT DISTINCT jsonb_array_elements_text(detail->'selection'->'tables') FROM outbox_tailer.audit r
+         WHERE slot = $1 AND action = 'backfill' AND detail->>'done' = 'true' AND {xid} > (SELECT min(xid) FROM loss)
+           AND coalesce(detail->'selection'->>'topic', $2) = $2
+           AND NOT EXISTS (SELECT FROM jsonb_each(detail->'selection') criterion
+                           WHERE criterion.key NOT IN ('tables', 'topic') AND criterion.value::text NOT IN ('null', '[]', 'false'))",
+        xid = full_xid("r.xmin"),
+        is_journaled = journal::IS_CURRENT_LOSS_SQL,
+    );
+    let what = "read the backfills from outbox_tailer.audit";
+    let notes = NoteKind::Lost.prefix(slot);
+    let tables = client.rows(what, &sql, &[&slot, &topic, &notes]).await;
+    Ok(if_allowed(tables)?.unwrap_or_default())
+}
+
+/// Deletes the recorded loss and the last records of a topic, and its stored offsets unless
+/// `keep_mark` says that they belong to the current topic. The caller must write the audit record.
+pub(crate) async fn accept(
+    client: &impl Query,
+    slot: &str,
+    topic: &str,
+    keep_mark: bool,
+) -> Result<()> {
+    if keep_mark {
+        marks::delete_last_records(client, slot, topic).await?;
+    } else {
+        NoteKind::Offset.delete(client, slot, &[topic]).await?;
+    }
+    NoteKind::Lost.delete(client, slot, &[topic]).await
+}
+
+/// Forgets the offsets and losses of topics whose events are all about to be published again.
+pub(crate) async fn forget(
+    client: &impl Query,
+    slot: &str,
+    topics: BTreeSet<String>,
+) -> Result<()> {
+    let names = Vec::from_iter(topics.iter().map(String::as_str));
+    NoteKind::Offset.delete(client, slot, &names).await?;
+    NoteKind::Lost.delete(client, slot, &names).await?;
+    let (ends, lost) = journal::read(client, slot).await?;
+    if !topics
+        .iter()
+        .any(|topic| ends.contains_key(topic) || lost.contains(topic))
+    {
+        return Ok(());
+    }
+    let entry = JournalEntry {
+        reset: topics.clone(),
+        accepted: topics,
+        ..JournalEntry::default()
+    };
+    journal::append(client, slot, &entry).await
+}
+
+/// Deletes the stored offsets and last records of all topics, because those of another Kafka
+/// cluster cannot be compared with them.
+pub(crate) async fn delete_offsets(client: &impl Query, slot: &str) -> Result<()> {
+    let marks = NoteKind::Offset.read(client, slot).await?;
+    let topics = Vec::from_iter(marks.keys().map(String::as_str));
+    NoteKind::Offset.delete(client, slot, &topics).await?;
+    let (ends, _) = journal::read(client, slot).await?;
+    if ends.is_empty() {
+        return Ok(());
+    }
+    let entry = JournalEntry {
+        reset: ends.into_keys().collect(),
+        ..JournalEntry::default()
+    };
+    journal::append(client, slot, &entry).await
+}
+
+/// Returns whether a worker might have read the stored offsets.
+///
+/// If not, none can until the caller's transaction ends: a starting worker acquires the slot and
+/// updates the position row before it reads them.
+pub(crate) async fn has_worker(transaction: &impl Query, slot: &str) -> Result<bool> {
+    let what = "determine whether a worker is running";
+    let lock = "SELECT FROM outbox_tailer.position WHERE slot = $1 FOR SHARE";
+    transaction.run(what, lock, &[&slot]).await?;
+    let active = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND active";
+    Ok(transaction.run(what, active, &[&slot]).await? > 0)
+}

@@ -1,0 +1,70 @@
+//! The offsets and losses of commands whose role may not write notes.
+//!
+//! They are appended to `outbox_tailer.audit` under the name `<slot>/offsets`, which no slot can have, so no other query sees
+//! them. Audit records are never deleted; later ones cancel them.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use tokio_postgres::types::Json;
+
+use crate::error::Result;
+use crate::kafka::reading::offsets::{PartitionOffsets, raise};
+use crate::postgres::Query;
+
+/// The SQL condition that audit record `r` has a loss of topic `$2` that still applies to slot `$1`.
+pub(super) const IS_CURRENT_LOSS_SQL: &str = "
+r.slot = $1::text || '/offsets' AND r.detail->'lost' ? $2::text AND NOT EXISTS (
+  SELECT FROM outbox_tailer.audit later WHERE later.id > r.id AND (
+    later.slot = r.slot AND later.detail->'accepted' ? $2::text
+    OR later.slot = $1 AND later.action = 'accept-lost-topic' AND later.detail->>'topic' = $2
+    OR later.slot = $1 AND later.action IN ('drop', 'handback')))";
+
+/// Changes to the stored state of topics, which apply in the order of the fields.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct JournalEntry {
+    /// The topics whose offsets no longer apply.
+    pub reset: BTreeSet<String>,
+    /// The topics whose loss no longer applies.
+    pub accepted: BTreeSet<String>,
+    pub lost: BTreeSet<String>,
+    pub ends: PartitionOffsets,
+}
+
+pub(super) async fn append(client: &impl Query, slot: &str, entry: &JournalEntry) -> Result<()> {
+    let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1::text || '/offsets', 'offsets', $2)";
+    let what = "record the offsets of the topics in outbox_tailer.audit";
+    client.write(what, sql, &[&slot, &Json(entry)]).await
+}
+
+/// Returns the offsets and the losses that still apply.
+pub(super) async fn read(
+    client: &impl Query,
+    slot: &str,
+) -> Result<(PartitionOffsets, BTreeSet<String>)> {
+    let sql = "SELECT CASE action WHEN 'offsets' THEN detail
+                      ELSE jsonb_build_object('reset', ARRAY[detail->'topic'], 'accepted', ARRAY[detail->'topic']) END
+               FROM outbox_tailer.audit
+               WHERE (slot = $1::text || '/offsets' OR slot = $1 AND action = 'accept-lost-topic')
+                 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ('drop', 'handback'))
+               ORDER BY id";
+    let what = "read the offsets of the topics from outbox_tailer.audit";
+    let entries: Vec<Json<JournalEntry>> = client.rows(what, sql, &[&slot]).await?;
+    let (mut ends, mut lost) = (PartitionOffsets::new(), BTreeSet::new());
+    for Json(entry) in entries {
+        for topic in &entry.reset {
+            ends.remove(topic);
+        }
+        for topic in &entry.accepted {
+            lost.remove(topic);
+        }
+        lost.extend(entry.lost);
+        for (topic, partitions) in entry.ends {
+            for (partition, end) in partitions {
+                raise(&mut ends, &topic, partition, end);
+            }
+        }
+    }
+    Ok((ends, lost))
+}

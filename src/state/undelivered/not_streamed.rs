@@ -1,0 +1,323 @@
+//! Table `outbox_tailer.not_streamed`, the events that the slot will never stream. They
+//! were written before the slot was created, before their table was added, or in a gap that an
+//! operator accepted. Rows that `init` has published itself are not among them.
+
+pub(crate) mod published_rows;
+
+use std::fmt;
+
+use postgres_protocol::escape::escape_literal;
+use tokio_postgres::types::Json;
+
+use crate::core::quote::{self, Command, quoted_identifier};
+use crate::core::{Step, plural::counted_as, step::Role};
+use crate::error::{Error, Refusal, Result};
+use crate::postgres::Query;
+use crate::postgres::catalog::event::{EventSql, output};
+use crate::state::audit::AuditAction;
+
+const READ: &str = "read outbox_tailer.not_streamed";
+const UPDATE: &str = "update outbox_tailer.not_streamed";
+
+/// Returns the step that accompanies any message about events that were not streamed.
+pub(crate) fn remedy() -> Step {
+    Step::run(Command::tailer("backfill --not-streamed")).followed_by(
+        " to publish those that are still in the outbox table, which puts them behind newer events and repeats any that the topic has",
+    )
+}
+
+/// Returns the step that removes a table's entries, with an audit record that [`count`] subtracts.
+pub(crate) fn release_step(slot: &str, table: u32, name: &str) -> Step {
+    let (slot, action) = (quote::literal(slot), AuditAction::ReleaseNotStreamed.name());
+    let release = Command::sql(&format!(
+        "WITH released AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = {slot} AND table_oid = {table}::oid RETURNING 1) \
+         INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT {slot}, '{action}', jsonb_build_object('rows_not_streamed', -count(*)) FROM released;"
+    ));
+    Step::with(&format!("to release all such rows of {}, run", quote::text(name)), release)
+        .by(Role::TableOwner)
+        .giving_up("lets prune delete them unpublished, except any that verification lists as missing until `outbox-tailer unverified --release`")
+}
+
+/// Counting stops here, so that `status` answers in time.
+const COUNT_MAX: i64 = 1_000_000;
+
+/// Column `event_key` has this much of a key.
+pub(in crate::state) const KEY_CHARACTERS: usize = 100;
+
+/// The number of a slot's events in `outbox_tailer.not_streamed`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct NotStreamedCount {
+    pub events: u64,
+    /// Whether the role may read the table.
+    pub is_readable: bool,
+    /// False if the number is an estimate from the audit table.
+    pub is_exact: bool,
+}
+
+impl fmt::Display for NotStreamedCount {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let events = counted_as(self.events, "event was", "events were");
+        let source = if self.is_exact {
+            ""
+        } else {
+            "; estimated from outbox_tailer.audit"
+        };
+        write!(
+            f,
+            "{events} not streamed by this replication slot (ids in outbox_tailer.not_streamed{source})"
+        )
+    }
+}
+
+/// Counts the events that a slot did not stream.
+///
+/// The worker's documented grants do not include this table. Without SELECT on it, the result is
+/// the number that the audit table reports as recorded, minus the number that `backfill
+/// --not-streamed` has published.
+pub(crate) async fn count(client: &impl Query, slot: &str) -> Result<NotStreamedCount> {
+    let readable = "SELECT has_table_privilege('outbox_tailer.not_streamed', 'SELECT')";
+    let is_readable: bool = client.one(READ, readable, &[]).await?;
+    let mut events: i64 = 0;
+    if is_readable {
+        let sql = "SELECT count(*) FROM (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 LIMIT $2) events";
+        events = client.one(READ, sql, &[&slot, &COUNT_MAX]).await?;
+    }
+    let is_exact = is_readable && events < COUNT_MAX;
+    if !is_exact {
+        // Both `drop` and `handback` delete the slot's rows.
+        let sql = "SELECT coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'rows_not_streamed')::bigint
+                                        WHEN detail->'selection'->>'not_streamed' = 'true' THEN -(detail->>'published')::bigint
+                                   END), 0)::bigint
+               FROM outbox_tailer.audit
+               WHERE slot = $1 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit
+                                         WHERE slot = $1 AND action IN ('drop', 'handback'))";
+        events = events.max(client.one(READ, sql, &[&slot]).await?);
+    }
+    Ok(NotStreamedCount {
+        events: events.unsigned_abs(),
+        is_readable,
+        is_exact,
+    })
+}
+
+/// Returns whether a slot has entries for any of these tables.
+pub(crate) async fn has_entries(client: &impl Query, slot: &str, tables: &[u32]) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = ANY ($2))";
+    Ok(!tables.is_empty() && client.one(READ, sql, &[&slot, &tables]).await?)
+}
+
+/// Fails if this role cannot change the entries, which most recoveries need not do.
+pub(crate) async fn require_writable(client: &impl Query) -> Result<()> {
+    let sql = "SELECT current_user::text, bool_and(has_table_privilege('outbox_tailer.not_streamed', privilege))
+               FROM unnest('{INSERT, UPDATE, DELETE}'::text[]) AS privilege";
+    let (role, is_writable): (String, bool) = client.one(READ, sql, &[]).await?;
+    if is_writable {
+        return Ok(());
+    }
+    let role = quoted_identifier(&role);
+    let grant = format!("GRANT INSERT, UPDATE, DELETE ON outbox_tailer.not_streamed TO {role};");
+    Err(Error::usage(format!(
+        "role {role} lacks the privileges to record the events that stay unpublished"
+    ))
+    .with_hint("name another role, such as the table's owner, in OUTBOX_TAILER_DATABASE_URL")
+    .with_step(Step::with("or run", Command::sql(&grant))))
+}
+
+/// Returns the message that `init` prints when it has recorded `rows` existing rows as not
+/// streamed.
+pub(crate) fn announcement(rows: u64) -> String {
+    let rows = counted_as(rows, "row that is", "rows that are");
+    format!(
+        "{rows} already in the outbox table will not be published (recorded in outbox_tailer.not_streamed); {}",
+        remedy().text()
+    )
+}
+
+/// The condition that the table has the columns of `R__not_streamed_keys.sql`.
+const HAS_KEYS: &str = "EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_tailer.not_streamed') AND attname = 'content')";
+
+pub(in crate::state) async fn has_keys(client: &impl Query) -> Result<bool> {
+    client.one(READ, &format!("SELECT {HAS_KEYS}"), &[]).await
+}
+
+/// Returns whether the table lacks the columns that identify an event, and this role can add them.
+pub(crate) async fn needs_keys(client: &impl Query) -> Result<bool> {
+    let sql = format!(
+        "SELECT NOT {HAS_KEYS} AND pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'outbox_tailer.not_streamed'::regclass"
+    );
+    client.one(READ, &sql, &[]).await
+}
+
+/// Returns the start of column `event_key`. It names the column, because the setting `key` can change.
+fn key_prefix(event: &EventSql) -> String {
+    escape_literal(&format!("{}=", event.key_name))
+}
+
+/// Returns the values of the columns `event_id`, `event_key` and `content` for row `r`.
+fn values(event: &EventSql) -> [String; 3] {
+    let (prefix, key) = (key_prefix(event), output(&event.key));
+    let is_random = event.has_random_id();
+    [
+        format!("({}::text COLLATE \"default\")", event.id),
+        format!("CASE WHEN {is_random} THEN '' ELSE {prefix} || left({key}, {KEY_CHARACTERS}) END"),
+        format!("hashtextextended({}, 0)", event.content()),
+    ]
+}
+
+/// Returns the select list of the entry for row `r`, as [`record`] takes it.
+pub(crate) fn entry(event: &EventSql) -> String {
+    let [id, key, content] = values(event);
+    let table = event.table;
+    format!("{table}::oid AS table_oid, {id} AS event_id, {key} AS event_key, {content} AS content")
+}
+
+/// Records events as not streamed, and returns how many entries were new. `events` is a query whose
+/// columns include those of [`entry`].
+pub(crate) async fn record(client: &impl Query, slot: &str, events: &str) -> Result<u64> {
+    let columns = match has_keys(client).await? {
+        true => "table_oid, event_id, event_key, content",
+        false => "table_oid, event_id",
+    };
+    // Inserting in index order is four times as fast.
+    let sql = format!(
+        "INSERT INTO outbox_tailer.not_streamed (slot, {columns})
+         SELECT $1::text, {columns} FROM ({events}) events ORDER BY {columns} ON CONFLICT DO NOTHING"
+    );
+    client
+        .run(
+            "record events in outbox_tailer.not_streamed",
+            &sql,
+            &[&slot],
+        )
+        .await
+}
+
+/// An entry's `event_id`, `event_key` and `content`.
+pub(crate) type Entry = (String, String, i64);
+
+/// The entries of one outbox table.
+pub(crate) struct Entries {
+    event: EventSql,
+    /// The condition for these entries, on the alias `n`.
+    of_table: String,
+    /// The FROM and WHERE clauses for the entries that can name row `r`.
+    pub of_row: String,
+    /// The expressions for `event_key` and `content`, which the table can lack.
+    key: &'static str,
+    content: &'static str,
+}
+
+impl Entries {
+    /// Returns `None` if none of the slots has an entry for the table.
+    pub(crate) async fn read(
+        client: &impl Query,
+        slots: &[&str],
+        event: &EventSql,
+    ) -> Result<Option<Self>> {
+        let slots = Vec::from_iter(slots.iter().map(|slot| escape_literal(slot))).join(", ");
+        let of_table = format!("n.slot IN ({slots}) AND n.table_oid = {}::oid", event.table);
+        let all = format!("FROM outbox_tailer.not_streamed n WHERE {of_table}");
+        let sql = format!("SELECT EXISTS (SELECT {all}), {HAS_KEYS}");
+        let (has_entries, has_keys): (bool, _) = client.one(READ, &sql, &[]).await?;
+        if !has_entries {
+            return Ok(None);
+        }
+        let [id, key, _] = values(event);
+        let mut of_row = format!("{all} AND n.event_id = {id}");
+        if has_keys && !event.is_id_unique {
+            let is_other = format!("NOT starts_with(n.event_key, {})", key_prefix(event));
+            let sql = format!("SELECT EXISTS (SELECT {all} AND n.event_key <> '' AND {is_other})");
+            of_row += &match client.one(READ, &sql, &[]).await? {
+                true => format!(" AND (n.event_key = {key} OR {is_other})"),
+                false => format!(" AND n.event_key = ANY (ARRAY['', {key}])"), // can use the index
+            };
+        }
+        Ok(Some(Entries {
+            event: event.clone(),
+            of_table,
+            of_row,
+            key: if has_keys { "n.event_key" } else { "''::text" },
+            content: if has_keys { "n.content" } else { "0" },
+        }))
+    }
+
+    /// Returns the condition that row `r` existed when entry `n` was written.
+    pub(crate) fn existed(&self) -> String {
+        let [.., content] = values(&self.event);
+        format!("age(r.xmin) >= age(n.xmin) OR {} = {content}", self.content)
+    }
+
+    /// Returns a query for each [`Entry`] that can name row `r`, as JSON.
+    pub(crate) fn select(&self) -> String {
+        let (key, content) = (self.key, self.content);
+        format!(
+            "SELECT jsonb_build_array(n.event_id, {key}, {content}) {}",
+            self.of_row
+        )
+    }
+
+    /// Returns a query for the id, the key and the age of all entries. The key begins with `=`, or is
+    /// empty if it is unknown.
+    pub(in crate::state) fn identities(&self) -> String {
+        let (key, prefix) = (self.key, key_prefix(&self.event));
+        format!(
+            "SELECT n.event_id, CASE WHEN starts_with({key}, {prefix}) THEN substr({key}, length({prefix})) ELSE '' END, age(n.xmin)
+             FROM outbox_tailer.not_streamed n WHERE {}",
+            self.of_table
+        )
+    }
+
+    pub(crate) async fn delete(&self, client: &impl Query, entries: &[Entry]) -> Result<u64> {
+        let sql = format!(
+            "DELETE FROM outbox_tailer.not_streamed n USING jsonb_array_elements($1) e
+             WHERE {} AND n.event_id = e->>0 AND {} = e->>1 AND {} = (e->>2)::bigint",
+            self.of_table, self.key, self.content
+        );
+        client.run(UPDATE, &sql, &[&Json(entries)]).await
+    }
+
+    /// Deletes the entries that name a row `r` of the FROM item `from`.
+    pub(crate) async fn delete_for_rows(&self, client: &impl Query, from: &str) -> Result<()> {
+        let sql = format!(
+            "DELETE FROM outbox_tailer.not_streamed
+             WHERE ctid IN (SELECT place FROM {from}, LATERAL (SELECT n.ctid {} AND ({})) e (place))",
+            self.of_row,
+            self.existed()
+        );
+        client.write(UPDATE, &sql, &[]).await
+    }
+
+    /// Fails if the id column's current type would print a recorded id differently.
+    ///
+    /// After a change to uuid, for example, an id recorded in upper case would no longer match its
+    /// row.
+    pub(crate) async fn check_ids(&self, client: &impl Query, table: &str) -> Result<()> {
+        let EventSql {
+            id_name, id_type, ..
+        } = &self.event;
+        let sql = format!(
+            "SELECT n.event_id FROM outbox_tailer.not_streamed n
+             WHERE {} AND n.event_id::{id_type}::text IS DISTINCT FROM n.event_id LIMIT 1",
+            self.of_table
+        );
+        let example = match client.optional::<String>(READ, &sql, &[]).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(id)) => format!(", such as {id}"),
+            // SQLSTATE class 22 (data exception): a recorded id is not a valid value of the type.
+            Err(e) if e.sqlstate().is_some_and(|code| code.starts_with("22")) => String::new(),
+            Err(e) => return Err(e),
+        };
+        Err(Error::refusal(
+            Refusal::Columns,
+            format!(
+                "column {id_name} of {table} now has type {id_type}, which does not preserve the text of the ids in outbox_tailer.not_streamed{example}: rows that were never streamed cannot be identified"
+            ),
+        ))
+    }
+}
+
+/// Deletes all events of these outbox tables from `outbox_tailer.not_streamed`.
+pub(crate) async fn delete_tables(client: &impl Query, slot: &str, tables: &[u32]) -> Result<u64> {
+    let sql = "DELETE FROM outbox_tailer.not_streamed WHERE slot = $1 AND table_oid = ANY ($2)";
+    client.run(UPDATE, sql, &[&slot, &tables]).await
+}

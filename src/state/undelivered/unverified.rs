@@ -1,0 +1,367 @@
+//! Table `outbox_tailer.unverified`: the rows that continuous verification has passed without
+//! finding their record, and that `prune` therefore keeps.
+//!
+//! An event that is parked or was not streamed is listed too, so that it is verified once it has
+//! been published. It needs no operator meanwhile.
+//!
+//! The argument `slot` is a [`VerificationMode::name`](crate::state::rows::verification::VerificationMode::name).
+
+use std::collections::HashSet;
+use std::time::SystemTime;
+
+use postgres_protocol::escape::escape_literal;
+use tokio_postgres::Row;
+
+use super::quarantine;
+use crate::config::{TableConfig, qualified};
+use crate::error::Result;
+use crate::postgres::catalog::event::EventSql;
+use crate::postgres::page_ranges::PageRanges;
+use crate::postgres::{CouldNot, FromRow, Query, SqlResult, apply, from_row};
+use crate::state::rows::verification;
+use crate::state::slot::forks::full_xid;
+
+const ACCESS: &str = "access outbox_tailer.unverified";
+
+/// The number of events that one statement should store or delete.
+pub(crate) const BATCH: usize = 5_000;
+
+/// The entries that need an operator.
+const IS_PROBLEM: &str = "u.verdict IN ('missing', 'different', 'out_of_order', 'cannot_tell')";
+
+/// The verdict of a row whose record an implicit pass has neither found nor shown to be missing.
+pub(crate) const NOT_FOUND: &str = "not_found";
+
+#[apply(from_row)]
+#[derive(Debug, Clone, serde::Serialize)]
+pub(crate) struct UnverifiedEvent {
+    #[serde(skip)]
+    pub table_oid: u32,
+    pub table: String,
+    pub id: String,
+    pub key: String,
+    pub verdict: String,
+    pub reason: Option<String>,
+}
+
+/// The entries that a pass compares again.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Recheck {
+    /// Events that were parked or not streamed, and no longer are.
+    Due,
+    /// Events for which `repair` might have published a record. Nothing repairs an order.
+    Repairable,
+    Missing,
+    /// Events that this transaction or a later one has listed as missing.
+    MissingSince(i64),
+}
+
+impl Recheck {
+    fn condition(self) -> String {
+        match self {
+            Recheck::Due => "u.verdict = 'due'".to_owned(),
+            Recheck::Repairable => {
+                "u.verdict IN ('missing', 'different', 'cannot_tell')".to_owned()
+            }
+            Recheck::Missing => "u.verdict = 'missing'".to_owned(),
+            Recheck::MissingSince(xid) => {
+                format!("u.verdict = 'missing' AND {} >= {xid}", full_xid("u.xmin"))
+            }
+        }
+    }
+
+    /// Returns when the oldest of these entries was listed, or `None` if there is none.
+    pub(crate) async fn oldest(
+        self,
+        client: &impl Query,
+        slot: &str,
+    ) -> Result<Option<SystemTime>> {
+        let sql = format!(
+            "SELECT min(found_at) FROM outbox_tailer.unverified u WHERE u.slot = $1 AND {}",
+            self.condition()
+        );
+        client.one(ACCESS, &sql, &[&slot]).await
+    }
+
+    /// Returns an SQL condition for these rows of an outbox table. `id` and `key` are SQL expressions.
+    pub(crate) fn rows(self, slot: &str, table: u32, id: &str, key: &str) -> String {
+        format!(
+            "EXISTS (SELECT FROM outbox_tailer.unverified u WHERE u.slot = {} AND u.table_oid = {table}::oid AND {}
+                       AND u.id_hash = {} AND u.key_hash = {})",
+            escape_literal(slot),
+            self.condition(),
+            hash(id),
+            hash(key)
+        )
+    }
+}
+
+/// Returns the SQL expression for the `id_hash` or `key_hash` of a column.
+fn hash(column: &str) -> String {
+    format!("hashtextextended(format('%s', {column}) COLLATE \"default\", 0)")
+}
+
+/// A kind of entries.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Listed {
+    /// Those that need an operator.
+    Problem,
+    /// Those, and the ones that a later pass will compare.
+    Unsettled,
+    Any,
+}
+
+impl Listed {
+    /// Returns an SQL condition that a row has such an entry. `id` and `key` are SQL expressions.
+    /// Without a key, any matches.
+    pub(crate) fn rows(self, slot: &str, table: u32, id: &str, key: Option<&str>) -> String {
+        let key = key.map_or("u.key_hash".to_owned(), hash);
+        let condition = match self {
+            Listed::Problem => IS_PROBLEM,
+            Listed::Unsettled => &format!("u.verdict <> '{NOT_FOUND}'"),
+            Listed::Any => "true",
+        };
+        format!(
+            "EXISTS (SELECT FROM outbox_tailer.unverified u
+                     WHERE u.slot = {} AND u.table_oid = {table}::oid AND u.id_hash = {} AND u.key_hash = {key} AND {condition})",
+            escape_literal(slot),
+            hash(id)
+        )
+    }
+}
+
+/// Returns whether an event of the table needs an operator, but no row has its id and key. Its row
+/// might still exist, under another id column or with another type.
+pub(crate) async fn has_orphan(
+    client: &impl Query,
+    slot: &str,
+    table: &TableConfig,
+    event: &EventSql,
+) -> Result<bool> {
+    let entries = format!(
+        "u.slot = $1 AND u.table_oid = {}::oid AND {IS_PROBLEM}",
+        event.table
+    );
+    let (id, key) = (hash(&event.id), hash(&event.key));
+    let is_its_row = format!("u.id_hash = {id} AND u.key_hash = {key}");
+    let orphans = without_row(client, slot, table, event.table, &entries, &is_its_row).await?;
+    // A pass can have unlisted them, and `prune` deleted their rows, during the scan.
+    let sql = format!(
+        "SELECT EXISTS (SELECT FROM outbox_tailer.unverified u WHERE {entries} AND {ENTRY} = ANY ($2))"
+    );
+    client.one(ACCESS, &sql, &[&slot, &orphans]).await
+}
+
+/// An SQL expression that distinguishes the entries of one table.
+const ENTRY: &str = "(u.id_hash # (u.key_hash >> 1))";
+
+/// Returns the [`ENTRY`] of those `entries` that have no row. `entries` is an SQL condition with the
+/// slot as `$1`, and `is_its_row` one on `u` and `r`. A row that is updated meanwhile can be overlooked.
+async fn without_row(
+    client: &impl Query,
+    slot: &str,
+    table: &TableConfig,
+    oid: u32,
+    entries: &str,
+    is_its_row: &str,
+) -> Result<Vec<i64>> {
+    let all = format!(
+        "SELECT coalesce(array_agg({ENTRY}), '{{}}') FROM outbox_tailer.unverified u WHERE {entries}"
+    );
+    let all_entries: Vec<i64> = client.one(ACCESS, &all, &[&slot]).await?;
+    let mut left = HashSet::<i64>::from_iter(all_entries);
+    let ranges = PageRanges::read(client, oid).await?;
+    for range in &ranges.conditions {
+        if left.is_empty() {
+            return Ok(Vec::new());
+        }
+        let sql = format!(
+            "{all} AND EXISTS (SELECT FROM {} r WHERE {range} AND {is_its_row})",
+            qualified(table)
+        );
+        for entry in client.one::<Vec<i64>>(ACCESS, &sql, &[&slot]).await? {
+            left.remove(&entry);
+        }
+    }
+    ranges.check_not_rewritten(client).await?;
+    Ok(Vec::from_iter(left))
+}
+
+/// Deletes the [`NOT_FOUND`] entries whose rows are gone. The next pass compares an updated row again.
+pub(crate) async fn delete_stale(
+    client: &impl Query,
+    slot: &str,
+    table: &TableConfig,
+    oid: u32,
+) -> Result<()> {
+    let entries = format!("u.slot = $1 AND u.table_oid = {oid}::oid AND u.verdict = '{NOT_FOUND}'");
+    let has_any = format!("SELECT EXISTS (SELECT FROM outbox_tailer.unverified u WHERE {entries})");
+    if !client.one::<bool>(ACCESS, &has_any, &[&slot]).await? {
+        return Ok(());
+    }
+    let event = EventSql::read(client, table, oid).await?;
+    let is_its_row = format!("u.id_hash = {}", hash(&event.id));
+    let stale = without_row(client, slot, table, oid, &entries, &is_its_row).await?;
+    let sql = format!(
+        "DELETE FROM outbox_tailer.unverified u WHERE {entries} AND {ENTRY} IN (SELECT unnest($2::bigint[]))"
+    );
+    client.write(ACCESS, &sql, &[&slot, &stale]).await
+}
+
+/// Marks the events that are no longer parked or recorded as not streamed.
+pub(crate) async fn mark_due(client: &impl Query, slot: &str) -> Result<()> {
+    let mut sources = vec![("not_streamed", "not_streamed", "true")];
+    if quarantine::table_exists(client).await? {
+        sources.push(("parked", "set_aside", "t.way = 'parked'"));
+    }
+    for (reason, table, condition) in sources {
+        let sql = format!(
+            "UPDATE outbox_tailer.unverified u SET verdict = 'due'
+             WHERE u.slot = $1 AND u.verdict = 'accounted_for' AND u.reason = '{reason}' AND NOT EXISTS (
+               SELECT FROM outbox_tailer.{table} t
+               WHERE t.slot = split_part($1, '/', 1) AND t.table_oid = u.table_oid AND t.event_id = u.event_id AND {condition})"
+        );
+        client.run(ACCESS, &sql, &[&slot]).await?;
+    }
+    Ok(())
+}
+
+/// Deletes the events that are still due after their comparison, which stores all others again.
+pub(crate) async fn delete_due(client: &impl Query, slot: &str) -> Result<()> {
+    let sql = "DELETE FROM outbox_tailer.unverified WHERE slot = $1 AND verdict = 'due'";
+    client.write(ACCESS, sql, &[&slot]).await
+}
+
+/// Returns the table, id and key of the events as three arrays.
+fn identities(events: &[UnverifiedEvent]) -> (Vec<u32>, Vec<&str>, Vec<&str>) {
+    (
+        events.iter().map(|event| event.table_oid).collect(),
+        events.iter().map(|event| &*event.id).collect(),
+        events.iter().map(|event| &*event.key).collect(),
+    )
+}
+
+/// Lists the events, or replaces their verdicts. A search that was inconclusive does not overrule `missing`.
+pub(crate) async fn store(
+    client: &impl Query,
+    slot: &str,
+    events: &[UnverifiedEvent],
+) -> Result<()> {
+    if events.is_empty() {
+        return Ok(());
+    }
+    // Several rows can have the same id and key, but one statement must not update an entry twice.
+    let sql = "INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict, reason)
+               SELECT DISTINCT ON (e.table_oid, e.id, e.key) $1::text, e.*
+               FROM unnest($2::oid[], $3::text[], $4::text[], $5::text[], $6::text[]) e (table_oid, id, key, verdict, reason)
+               ORDER BY e.table_oid, e.id, e.key, e.verdict DESC
+               ON CONFLICT (slot, table_oid, id_hash, key_hash) DO UPDATE SET verdict = excluded.verdict, reason = excluded.reason
+                 WHERE unverified.verdict <> 'missing' OR excluded.verdict <> 'not_found'";
+    let (tables, ids, keys) = identities(events);
+    let verdicts = Vec::from_iter(events.iter().map(|event| &*event.verdict));
+    let reasons = Vec::from_iter(events.iter().map(|event| event.reason.as_deref()));
+    client
+        .write(
+            ACCESS,
+            sql,
+            &[&slot, &tables, &ids, &keys, &verdicts, &reasons],
+        )
+        .await
+}
+
+/// Deletes the entries of events whose records have been found.
+pub(crate) async fn delete(
+    client: &impl Query,
+    slot: &str,
+    events: &[UnverifiedEvent],
+) -> Result<()> {
+    let sql = "DELETE FROM outbox_tailer.unverified u USING unnest($2::oid[], $3::text[], $4::text[]) e (table_oid, id, key)
+               WHERE u.slot = $1 AND u.table_oid = e.table_oid AND u.id_hash = hashtextextended(e.id, 0) AND u.key_hash = hashtextextended(e.key, 0)";
+    let (tables, ids, keys) = identities(events);
+    client
+        .write(ACCESS, sql, &[&slot, &tables, &ids, &keys])
+        .await
+}
+
+/// Works like [`delete`] for any number of events, and returns that number.
+pub(crate) async fn delete_all(
+    client: &impl Query,
+    slot: &str,
+    mut events: impl Iterator<Item = Result<UnverifiedEvent>>,
+) -> Result<u64> {
+    let mut count = 0;
+    loop {
+        let batch = events.by_ref().take(BATCH).collect::<Result<Vec<_>>>()?;
+        if batch.is_empty() {
+            return Ok(count);
+        }
+        delete(client, slot, &batch).await?;
+        count += batch.len() as u64;
+    }
+}
+
+/// Copies the numbers of events that need an operator to the slot's row in `outbox_tailer.verification`.
+pub(crate) async fn recount(client: &impl Query, slot: &str) -> Result<()> {
+    let sql = format!(
+        "UPDATE outbox_tailer.verification SET {}, unverified_events = (
+           SELECT coalesce(jsonb_object_agg(verdict, count), '{{}}') FROM (
+             SELECT u.verdict, count(*) FROM outbox_tailer.unverified u WHERE u.slot = $1 AND {IS_PROBLEM} GROUP BY 1) counts)
+         WHERE slot = $1",
+        verification::keep_origin_sql()
+    );
+    client.write(ACCESS, &sql, &[&slot]).await
+}
+
+/// Selects among the events that need an operator. An empty list selects all.
+#[derive(Default)]
+pub(crate) struct UnverifiedFilter<'a> {
+    pub tables: &'a [u32],
+    pub ids: &'a [String],
+    /// Verdicts and reasons.
+    pub verdicts: &'a [String],
+}
+
+impl UnverifiedFilter<'_> {
+    /// Returns the number of selected events, and the first `limit` of them.
+    ///
+    /// `release` deletes their entries, so that `prune` may delete their rows. Call [`recount`] in the same transaction.
+    pub(crate) async fn select(
+        &self,
+        client: &impl Query,
+        slot: &str,
+        limit: u32,
+        release: bool,
+    ) -> Result<(u64, Vec<UnverifiedEvent>)> {
+        let (verb, returning) = if release {
+            ("DELETE", "RETURNING *")
+        } else {
+            ("SELECT *", "")
+        };
+        let sql = format!(
+            r#"WITH selected AS (
+                 {verb} FROM outbox_tailer.unverified u
+                 WHERE {IS_PROBLEM} AND slot = $1 AND (cardinality($2::oid[]) = 0 OR table_oid = ANY ($2))
+                   AND (cardinality($3::text[]) = 0 OR event_id = ANY ($3))
+                   AND (cardinality($4::text[]) = 0 OR verdict = ANY ($4) OR reason = ANY ($4)) {returning})
+               SELECT (SELECT count(*) FROM selected), table_oid::oid, table_oid::text AS "table", event_id AS id, key, verdict, reason
+               FROM selected ORDER BY selected.id LIMIT {}"#,
+            limit.max(1)
+        );
+        let rows: Vec<Row> = client
+            .rows(
+                ACCESS,
+                &sql,
+                &[&slot, &self.tables, &self.ids, &self.verdicts],
+            )
+            .await?;
+        let count = rows
+            .first()
+            .map_or(0, |row| i64::unsigned_abs(row.get("count")));
+        let events: SqlResult<_> = rows
+            .into_iter()
+            .take(limit as usize)
+            .map(FromRow::from_row)
+            .collect();
+        Ok((count, events.could_not(ACCESS)?))
+    }
+}
