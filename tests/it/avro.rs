@@ -13,8 +13,8 @@ use outbox_tailer::core::router::partition;
 use outbox_tailer::core::schemas::{SchemaCache, SchemaName, SchemaVersion};
 use serde_json::{Value, json};
 
-use crate::monitoring::metrics::scrape;
 use crate::support::eventually;
+use crate::support::monitoring::scrape;
 use crate::support::oracle::{Message, Topic};
 use crate::support::registry::Registry;
 use crate::support::servers::no_apicurio;

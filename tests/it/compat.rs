@@ -13,13 +13,13 @@ mod surface;
 use std::ffi::OsStr;
 use std::process::{Command, Stdio};
 
-use crate::outbox::prune::watermark_passed;
-use crate::support::eventually;
+use surface::{expect, expect_at_least, file};
+
+use crate::support::pruning::watermark_passed;
 use crate::support::released::{self, missing as no_release};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
-use crate::support::{servers, worker};
-use surface::{expect, expect_at_least, file};
+use crate::support::{eventually, servers, worker};
 
 /// Two outbox tables of one slot, previously delivered by pollers. One of them is partitioned.
 const TABLES: &str = "

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use outbox_tailer::internal::config::{self, Overrides};
 
-use self::blocks::{PagePart, parts, parts_without};
+use self::blocks::{PagePart, parts_without};
 use self::stage::{ManualEnv, OutputTrigger, TABLE};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, ROOT};
@@ -152,16 +152,6 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
     assert_eq!(elsewhere, known.collect());
 }
 
-/// Returns the text of each `yaml` block of a page.
-pub fn yaml_blocks(page: &str) -> Vec<String> {
-    let text = std::fs::read_to_string(format!("{ROOT}/{page}")).unwrap();
-    let yaml = |part| match part {
-        PagePart::Yaml(text) => Some(text),
-        _ => None,
-    };
-    parts(&text).into_iter().filter_map(yaml).collect()
-}
-
 fn pages() -> Vec<String> {
     let docs = std::fs::read_dir(format!("{ROOT}/docs")).unwrap();
     let names = docs.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -195,7 +185,7 @@ fn prepare_section(
             stage.sql(WRITE);
         }
         (TUTORIAL, "4. Start the worker") => stage.sql(WRITE),
-        ("docs/frameworks.md", "Recipes") => stage.reset(crate::migration::frameworks::TABLES),
+        ("docs/frameworks.md", "Recipes") => stage.reset(crate::support::frameworks::TABLES),
         ("docs/frameworks.md", "MassTransit" | "Spring Modulith") => {
             stage.sql("DROP PUBLICATION outbox_tailer");
         }

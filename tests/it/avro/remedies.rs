@@ -6,12 +6,11 @@ use super::stored::{json, lose_slot_and_watermarks};
 use super::{
     BOTH, V1, V2, configure, environment_with, finding, framed, insert, publish, record, register,
 };
-use crate::monitoring::metrics::scrape;
-use crate::outbox::recover::delete_records;
-use crate::outbox::verify::produce;
 use crate::support::eventually;
+use crate::support::monitoring::scrape;
 use crate::support::registry::Registry;
 use crate::support::test_env::POSITIONS;
+use crate::support::topics::{delete_records, produce};
 use crate::support::verification::{named, verify};
 use crate::support::worker::Worker;
 

@@ -3,15 +3,16 @@
 use outbox_tailer::core::router::partition;
 use serde_json::Value;
 
-use super::{BOTH, KEY_V1, KEY_V2, V1, V2, V3};
-use super::{configure, environment, environment_with, finding, framed, insert, publish, register};
-use crate::outbox::recover::delete_records;
-use crate::outbox::verify::produce;
+use super::{
+    BOTH, KEY_V1, KEY_V2, V1, V2, V3, configure, environment, environment_with, finding, framed,
+    insert, publish, register,
+};
 use crate::support::eventually;
 use crate::support::oracle::Message;
 use crate::support::registry::Registry;
 use crate::support::servers::{self, no_apicurio};
 use crate::support::test_env::{OUTBOX, POSITIONS, TestEnv};
+use crate::support::topics::{delete_records, produce};
 use crate::support::verification::{named, sorted, verify};
 
 const KEYS: i64 = 6;

@@ -9,14 +9,13 @@ use serde_json::Value;
 
 use super::surface::{self, Observations, expect, expect_at_least};
 use super::{shop, stored};
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::watermark_passed;
 use crate::support::oracle::Topic;
+use crate::support::pruning::watermark_passed;
 use crate::support::registry::Registry;
 use crate::support::servers::{self, ROOT};
 use crate::support::settings::set;
 use crate::support::test_env::{POSITIONS, TestEnv};
-use crate::support::verification::named;
+use crate::support::verification::{named, next_pass};
 use crate::support::{Defer, eventually};
 
 struct Release {
@@ -180,7 +179,7 @@ fn record(release: &Release) {
     wait_for(&env, &["missing"]);
     watermark_passed(&mut env);
     worker.stop();
-    crate::outbox::recover::delete_records(&env, 0);
+    crate::support::topics::delete_records(&env, 0);
 
     enable_verification(&mut env);
     env.wait_slot_released();
@@ -206,7 +205,7 @@ fn record(release: &Release) {
     next_pass(&mut env);
     worker.stop();
 
-    crate::faults::lost_topics::delete(&refund_topic(&env));
+    crate::support::topics::delete(&refund_topic(&env));
     create_refund_topic(&env);
     let mut worker = env.start_streaming();
     let noted = "SELECT EXISTS (SELECT FROM outbox_tailer.watermark WHERE slot LIKE '%/lost/%')";

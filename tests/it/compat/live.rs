@@ -4,17 +4,15 @@
 
 use serde_json::json;
 
-use crate::faults::lost_topics::recreate;
-use crate::monitoring::status::assert_incomplete;
-use crate::outbox::continuous_verification::{next_pass, unverified_ids};
-use crate::outbox::prune::{EAGER, calm, stored, watermark_passed};
-use crate::outbox::verify::produce;
 use crate::support::eventually;
+use crate::support::monitoring::assert_incomplete;
 use crate::support::oracle::Message;
+use crate::support::pruning::{EAGER, calm, stored, watermark_passed};
 use crate::support::released::{self, missing as no_release};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
-use crate::support::verification::verify;
+use crate::support::topics::{produce, recreate};
+use crate::support::verification::{next_pass, unverified_ids, verify};
 use crate::support::worker::with_program;
 
 /// Lets the release prune five events, and keep one that its stream has missed.

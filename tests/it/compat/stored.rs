@@ -310,7 +310,7 @@ pub fn restore_topic(env: &TestEnv, file: Fixture) {
         ),
         timestamp_ms: None,
     };
-    crate::outbox::verify::produce(
+    crate::support::topics::produce(
         &env.topic,
         &Vec::from_iter(records.into_iter().map(message)),
     );

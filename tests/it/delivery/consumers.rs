@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use postgres::{Client, NoTls};
 
-use crate::delivery::exactly_once::VISIBLE_LATER;
-use crate::faults::servers_fail::wait_until_confirmed;
+use crate::support::oracle::VISIBLE_LATER;
+use crate::support::progress::wait_until_confirmed;
 use crate::support::servers::{self, Kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, OUTBOX, TestEnv};

@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use crate::delivery::quarantine::configure_on_poison;
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::unpublishable::configure_on_poison;
 
 const TABLE: &str =
     "CREATE TABLE outbox_event (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id text NOT NULL,

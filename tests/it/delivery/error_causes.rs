@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::delivery::quarantine::configure_on_poison;
-use crate::setup::check::{findings, names};
 use crate::support::eventually;
+use crate::support::findings::{findings, names};
 use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
+use crate::support::unpublishable::configure_on_poison;
 use crate::support::worker::Worker;
 
 /// Gives the worker an HTTP port, so that `status` can reach it.

@@ -5,17 +5,13 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::delivery::quarantine::configure_on_poison;
 use crate::support::eventually;
-use crate::support::oracle::Topic;
+use crate::support::oracle::{Topic, VISIBLE_LATER};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, POSITIONS, TestEnv};
+use crate::support::unpublishable::configure_on_poison;
 use crate::support::worker::Worker;
-
-/// The reason to exempt `Invariant::PositionBehindTopic`: Kafka confirms a commit before its records
-/// become visible.
-pub const VISIBLE_LATER: &str = "committed records become visible after a short delay";
 
 fn set_delivery(env: &mut TestEnv, delivery: &str) {
     env.configure(set().kafka(format!("delivery = '{delivery}'")));
@@ -291,7 +287,7 @@ fn a_copy_that_lacks_the_last_event_halts_the_worker_and_no_event_is_skipped() {
 /// A parked event was not published although later events were, so a restart must not skip it.
 #[apply(test)]
 fn a_parked_event_survives_a_kill_and_is_delivered_once() {
-    let mut env = crate::faults::refusals::small_limit("");
+    let mut env = crate::support::unpublishable::small_limit("");
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     configure_on_poison(&mut env, "park_key");
     env.exempt(
@@ -301,7 +297,7 @@ fn a_parked_event_survives_a_kill_and_is_delivered_once() {
     env.init();
     env.log_in_as_tailer();
     let mut worker = env.start_and_deliver(2);
-    crate::faults::refusals::insert_large(&mut env);
+    crate::support::unpublishable::insert_large(&mut env);
     env.insert(2, 3);
     env.insert(1, 3);
     eventually("the other key continues", || {
@@ -325,7 +321,7 @@ fn a_parked_event_survives_a_kill_and_is_delivered_once() {
 #[apply(test)]
 #[before_release]
 fn an_event_after_70_000_parked_ones_in_its_transaction_is_published() {
-    let mut env = crate::faults::refusals::small_limit("");
+    let mut env = crate::support::unpublishable::small_limit("");
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     env.settings.worker = "set_aside_max_events = 100000".to_owned();
     configure_on_poison(&mut env, "park_key");
@@ -348,7 +344,7 @@ fn an_event_after_70_000_parked_ones_in_its_transaction_is_published() {
 
 #[apply(test)]
 fn a_witness_record_that_is_too_large_halts_the_worker_until_the_limit_is_raised() {
-    let mut env = crate::faults::refusals::small_limit("");
+    let mut env = crate::support::unpublishable::small_limit("");
     let name = format!("witness.{}", env.database);
     let settings = [("cleanup.policy", "compact"), ("max.message.bytes", "2000")];
     let witness = Topic::create(&env.brokers, &name, 1, &settings);

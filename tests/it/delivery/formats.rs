@@ -8,9 +8,9 @@ use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
-use crate::outbox::prune::{prune, watermark_passed};
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
+use crate::support::pruning::{prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv, unique};
 use crate::support::timeouts::run_parallel;

@@ -3,49 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use crate::faults::servers_fail::{wait_until_confirmed, wait_until_sent};
 use crate::support::eventually;
+use crate::support::outboxes::insert_with_payload;
+use crate::support::progress::{wait_until_confirmed, wait_until_sent};
+use crate::support::proxied::{STREAM, kafka_through_a_proxy, postgres_through_a_proxy};
 use crate::support::proxy::Direction::{ToClient, ToServer};
 use crate::support::proxy::Fault::{Cut, Hold};
 use crate::support::proxy::Proxy;
-use crate::support::servers;
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::timeouts::assert_within;
 use crate::support::worker::Worker;
-
-/// Bytes that identify the startup message of an SQL session and of a walsender session,
-/// respectively.
-pub const SQL: &str = "lock_timeout";
-pub const STREAM: &str = "replication\0database";
-
-/// Routes the worker's PostgreSQL connections, but not the test's, through a proxy.
-pub fn postgres_through_a_proxy(env: &mut TestEnv) -> Proxy {
-    let proxy = Proxy::start(env.postgres.port);
-    let from = format!(":{}/", env.postgres.port);
-    let to = format!(":{}/", proxy.port);
-    env.settings.url = env.settings.url.replace(&from, &to);
-    // Turn off the metrics sampler. Its session also names the slot, which some tests use to find
-    // the worker's session.
-    env.configure(set().observe("listen = 'off'"));
-    proxy
-}
-
-/// Routes the worker's Kafka connections, but not the test's, through a proxy.
-pub fn kafka_through_a_proxy() -> (TestEnv, Proxy) {
-    let (kafka, proxy) = servers::shared_kafka_through_a_proxy();
-    let mut env = TestEnv::on(servers::shared_postgres(), kafka);
-    env.init();
-    env.brokers = format!("127.0.0.1:{}", proxy.port);
-    env.write_config();
-    (env, proxy)
-}
-
-pub fn insert_with_payload(env: &mut TestEnv, key: i64, text: &str) {
-    let sql = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
-               VALUES ($1, (SELECT coalesce(max(revision), 0) + 1 FROM outbox_event WHERE order_id = $1), 'OrderPaid', to_jsonb($2::text))";
-    env.client.execute(sql, &[&key, &text]).unwrap();
-}
 
 /// Starts a worker, and waits until it has published and confirmed ten events.
 fn delivering(env: &mut TestEnv) -> Worker {

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use postgres::Client;
 use postgres::types::PgLsn;
 
-use crate::delivery::exactly_once::VISIBLE_LATER;
 use crate::support::eventually;
+use crate::support::oracle::VISIBLE_LATER;
 use crate::support::servers::{self, Postgres, no_postgres_19};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, OUTBOX, TestEnv};

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use crate::monitoring::metrics::scrape;
-use crate::setup::check::{apply_fixes, findings, names};
 use crate::support::eventually;
+use crate::support::findings::{apply_fixes, findings, names};
+use crate::support::monitoring::scrape;
 use crate::support::oracle::{Message, Topic};
 use crate::support::servers::{self, Postgres, free_port, no_postgres_19};
 use crate::support::settings::set;

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use crate::security::quoting::{insert, text_outbox};
 use crate::support::eventually;
 use crate::support::test_env::TestEnv;
+use crate::support::unpublishable::{insert, text_outbox};
 use crate::support::worker::Worker;
 
 fn json(env: &TestEnv, command: &str) -> Value {

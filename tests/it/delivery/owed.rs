@@ -2,35 +2,17 @@
 
 use serde_json::{Value, json};
 
-use super::quarantine::configure_on_poison;
-use crate::faults::lost_topics::recreate;
-use crate::faults::refusals::insert_large;
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{EAGER, calm, eager, prune, watermark_passed};
-use crate::outbox::repeated_ids::by_revision;
+use crate::support::monitoring::wait_until_owed;
 use crate::support::oracle::Topic;
+use crate::support::outboxes::by_revision;
+use crate::support::pruning::{EAGER, calm, eager, prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::topics::recreate;
+use crate::support::unpublishable::{configure_on_poison, insert_large};
+use crate::support::verification::{next_pass, record_missing};
 use crate::support::worker::Worker;
-use crate::support::{eventually, poller, servers};
-
-pub fn wait_until_owed(env: &TestEnv, part: &str, count: u64) {
-    eventually(&format!("status lists {count} {part}"), || {
-        (env.run(&["status", "--json"]).json()["owed"][part] == count).then_some(())
-    });
-}
-
-/// Stores the verdict `missing` for a row of the key as a pass would, and returns the row's id.
-pub fn record_missing(env: &mut TestEnv, key: i64) -> String {
-    let id = env.value(&format!(
-        "INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict)
-         SELECT '{}', tableoid, event_id, order_id, 'missing' FROM outbox_event WHERE order_id = {key} LIMIT 1
-         RETURNING event_id",
-        env.slot
-    ));
-    env.sql(r#"UPDATE outbox_tailer.verification SET unverified_events = '{"missing": 1}'"#);
-    id
-}
+use crate::support::{poller, servers};
 
 fn with_tables(tables: &str) -> TestEnv {
     let postgres = servers::shared_postgres();

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use outbox_tailer::core::router::partition;
 
-use crate::delivery::quarantine::configure_on_poison;
-use crate::faults::refusals::{insert_large, small_limit};
-use crate::security::quoting::{insert, insert_too_large, text_outbox};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, POLICY_VIOLATION};
 use crate::support::servers::{Postgres, free_port, shared_kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
+use crate::support::unpublishable::{
+    configure_on_poison, insert, insert_large, insert_too_large, small_limit, text_outbox,
+};
 use crate::support::worker::Worker;
 
 const MIB: u64 = 1 << 20;

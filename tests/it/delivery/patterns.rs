@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use crate::monitoring::metrics::{scrape, wait_for_metric};
-use crate::outbox::prune::{EAGER, prune, watermark_passed};
 use crate::support::eventually;
+use crate::support::monitoring::{scrape, wait_for_metric};
+use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};

@@ -1,14 +1,15 @@
 //! Many partitions and topics: the pool of producers, and the requests that a start needs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 
-use crate::delivery::topics::{insert, routed_env};
-use crate::faults::producers::{Flag, WITNESS, behind_proxy};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION, PRODUCE};
 use crate::support::oracle::{Topic, replicas_in_sync};
+use crate::support::proxied::{Flag, WITNESS, behind_proxy};
+use crate::support::routed::{insert, routed_env};
 use crate::support::servers::{self, Kafka, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;

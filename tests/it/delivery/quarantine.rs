@@ -3,11 +3,11 @@
 
 use serde_json::Value;
 
-use crate::faults::refusals::{insert_large, small_limit};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, TestEnv};
+use crate::support::unpublishable::{configure_on_poison, insert_large, small_limit};
 use crate::support::worker::Worker;
 
 /// Starts a worker whose topic accepts 100,000 bytes. If `properties` enables compression, only the
@@ -19,22 +19,6 @@ fn start_worker(on_poison: &str, properties: &str) -> (TestEnv, Worker) {
     env.log_in_as_tailer();
     let worker = env.start_and_deliver(2);
     (env, worker)
-}
-
-/// Configures `on_poison`, without running `init`.
-pub fn configure_on_poison(env: &mut TestEnv, on_poison: &str) {
-    let topic = &env.topic.name;
-    env.settings.outbox = format!(
-        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = '{on_poison}'\n"
-    );
-    if on_poison == "dead_letter" {
-        env.settings.outbox += &format!("dead_letter_topic = '{topic}.dead'\n");
-    }
-    env.write_config();
-    env.exempt(
-        &[Invariant::PositionBehindTopic],
-        "the position passes quarantined events",
-    );
 }
 
 /// Returns the output of `parked --json`.

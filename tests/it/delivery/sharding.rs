@@ -3,16 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::owed::{record_missing, wait_until_owed};
-use super::quarantine::configure_on_poison;
-use crate::faults::refusals::insert_large;
-use crate::faults::servers_fail::wait_for_more_events;
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{EAGER, calm, stored, watermark_passed};
 use crate::support::eventually;
+use crate::support::monitoring::wait_until_owed;
+use crate::support::progress::wait_for_more_events;
+use crate::support::pruning::{EAGER, calm, stored, watermark_passed};
 use crate::support::servers::{ROOT, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
+use crate::support::unpublishable::{configure_on_poison, insert_large};
+use crate::support::verification::{next_pass, record_missing};
 use crate::support::worker::{self, CommandOutput, Worker};
 
 /// The slot and configuration file of one of the two workers.

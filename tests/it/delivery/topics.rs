@@ -5,39 +5,15 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::setup::check::{findings, names};
 use crate::support::eventually;
+use crate::support::findings::{findings, names};
 use crate::support::oracle::Topic;
 use crate::support::proxy::Proxy;
+use crate::support::routed::{TABLE, insert, routed_env};
 use crate::support::servers::{self, Kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::timeouts::fail_timed_out;
-
-pub const TABLE: &str = "CREATE TABLE outbox (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, aggregatetype text, aggregateid text, payload text)";
-
-/// Returns a test environment whose topics are named `PREFIX.AGGREGATETYPE`, and the unique prefix.
-pub fn routed_env(kafka: &str) -> (TestEnv, String) {
-    let mut env = TestEnv::new();
-    let prefix = unique();
-    env.sql(TABLE);
-    kafka.clone_into(&mut env.settings.kafka);
-    env.settings.outbox = format!(
-        "[[outbox]]\ntable = 'outbox'\npreset = 'debezium-router'\ntopic = '{prefix}.{{aggregatetype}}'\n"
-    );
-    env.exempt(EVENTS, "they are in topics of their own");
-    env.write_config();
-    env.init();
-    (env, prefix)
-}
-
-pub fn insert(env: &mut TestEnv, kind: &str, keys: std::ops::Range<u32>) {
-    env.sql(&format!(
-        "INSERT INTO outbox (aggregatetype, aggregateid, payload) SELECT '{kind}', k, k FROM generate_series({}, {}) k",
-        keys.start,
-        keys.end - 1
-    ));
-}
 
 fn topic(env: &TestEnv, name: &str, partitions: i32) -> Topic {
     Topic::create(&env.topic.brokers, name, partitions, &[])

@@ -1,18 +1,19 @@
 //! Tests transactions of every shape, and the effect of other tables and DDL on the stream.
 
 use std::collections::HashMap;
+use std::io::Write as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::outbox::continuous_verification::finding;
+use postgres::types::PgLsn;
+
+use crate::support::findings::finding;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, TestEnv};
 use crate::support::worker::Worker;
 use crate::support::{Defer, eventually, within};
-use postgres::types::PgLsn;
-use std::io::Write as _;
 
 const RSS_LIMIT: u64 = 64 << 20;
 

@@ -9,18 +9,16 @@ use outbox_tailer::internal::transactional_id;
 use rdkafka::producer::Producer as _;
 use serde_json::Value;
 
-use crate::delivery::exactly_once::VISIBLE_LATER;
-use crate::faults::servers_fail::wait_until_confirmed;
-use crate::outbox::open_transactions::open_transaction;
-use crate::setup::check::{findings, names};
 use crate::support::eventually;
-use crate::support::kafka_proxy::{
-    API_VERSIONS, Action, CREATE_TOPICS, DESCRIBE_CONFIGS, KafkaProxy,
-};
-use crate::support::oracle::Topic;
+use crate::support::findings::{findings, names};
+use crate::support::kafka_proxy::{API_VERSIONS, Action, CREATE_TOPICS, DESCRIBE_CONFIGS};
+use crate::support::oracle::{Topic, VISIBLE_LATER};
+use crate::support::progress::wait_until_confirmed;
+use crate::support::proxied::{hide_api, hide_describe_configs, use_kafka_proxy};
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, POSITIONS, TestEnv};
+use crate::support::topics::open_transaction;
 use crate::support::users::{ALL, SecuredKafka};
 
 /// Overwrites each occurrence of `from` with `to`, which has the same length.
@@ -255,37 +253,6 @@ fn the_timeline_is_known_without_pg_walfile_name_and_its_history_is_remembered()
     });
     assert_eq!(after["history"], before["history"]);
     worker.stop();
-}
-
-/// Connects through a proxy that applies `action` to the requests with this API key.
-fn use_kafka_proxy(env: &mut TestEnv, api_key: i16, action: fn() -> Action) {
-    let proxy = KafkaProxy::start(&env.kafka.brokers());
-    proxy.set_rule(move |request| {
-        if request.api_key == api_key {
-            action()
-        } else {
-            Action::Forward
-        }
-    });
-    env.brokers = proxy.brokers();
-    env.write_config();
-}
-
-pub fn hide_describe_configs(env: &mut TestEnv) {
-    use_kafka_proxy(env, API_VERSIONS, || {
-        Action::EditResponse(hide_api::<DESCRIBE_CONFIGS>)
-    });
-}
-
-/// Replaces an API key in an ApiVersions response of version 3 with one that does not exist.
-fn hide_api<const KEY: i16>(response: &mut [u8]) {
-    // The length, the correlation id, the error code and the number of entries plus one precede the entries.
-    let entries = usize::from(response[10]) - 1;
-    for entry in response[11..].chunks_exact_mut(7).take(entries) {
-        if entry[..2] == KEY.to_be_bytes() {
-            entry[0] = 0x10;
-        }
-    }
 }
 
 fn use_dead_letters(env: &mut TestEnv) -> String {

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::delivery::exactly_once::VISIBLE_LATER;
-use crate::faults::servers_fail::{wait_for_more_events, wait_until_confirmed};
+use crate::support::oracle::{self, VISIBLE_LATER};
+use crate::support::progress::{wait_for_more_events, wait_until_confirmed};
 use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Kafka, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, TestEnv};
 use crate::support::timeouts::fail_timed_out;
-use crate::support::{env_number, eventually, oracle};
+use crate::support::{env_number, eventually};
 
 fn cluster() -> (Vec<Arc<Kafka>>, TestEnv) {
     let brokers = Kafka::cluster(&[]);

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::faults::servers_fail::{wait_for_more_events, wait_until_confirmed};
+use crate::support::progress::{wait_for_more_events, wait_until_confirmed};
 use crate::support::servers::debian_package;
 use crate::support::test_env::{Load, TestEnv};
 use crate::support::worker::Worker;

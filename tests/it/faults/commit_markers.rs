@@ -4,11 +4,11 @@
 use std::process::Command;
 use std::sync::Arc;
 
-use crate::faults::producers::{Flag, behind_proxy};
-use crate::outbox::prune::{eager, prune, stored, watermark_passed};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, END_TXN, KafkaProxy};
 use crate::support::oracle::{self, Topic};
+use crate::support::proxied::{Flag, behind_proxy};
+use crate::support::pruning::{eager, prune, stored, watermark_passed};
 use crate::support::servers::{self, Kafka, LONG_SESSION, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};

@@ -4,157 +4,19 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use postgres::Client;
 use postgres::types::PgLsn;
 
-use crate::faults::refusals::has_streamed;
-use crate::outbox::prune::{self, eager, stored, watermark_passed};
+use crate::support::copied_slots::{
+    after_a_lossy_failover, all_arrive, cluster, drain, fail_over, open_transaction,
+    overlap_transactions,
+};
 use crate::support::eventually;
-use crate::support::oracle::{self, Committed, Event};
+use crate::support::progress::has_streamed;
+use crate::support::pruning::{stored, watermark_passed};
 use crate::support::servers::{self, Postgres, no_postgres_19};
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::worker::Worker;
-
-const SETTINGS: &[&str] = &[
-    "max_prepared_transactions=2",
-    "autovacuum=off",
-    "wal_keep_size=256MB",
-];
-
-/// Starts a primary with an outbox, and a standby that lacks the snapshots that decoding saves from
-/// now on.
-fn cluster(version: &str, kafka: &str) -> (TestEnv, Postgres) {
-    let mut env = TestEnv::on(
-        Arc::new(Postgres::start_version(version, SETTINGS)),
-        servers::shared_kafka(),
-    );
-    env.settings.kafka = kafka.to_owned();
-    let mut env = eager(env);
-    env.exempt(EVENTS, "the test's own slot is not on the standby");
-    env.exempt(POSITIONS, "there are two slots and two rows");
-    env.sql("CREATE TABLE other (n integer)");
-    env.init();
-    let standby = Postgres::standby_of(&env.postgres, SETTINGS);
-    env.client = env.connect();
-    (env, standby)
-}
-
-fn open_transaction(env: &TestEnv) -> Client {
-    let mut client = env.connect();
-    client
-        .batch_execute("BEGIN; INSERT INTO other VALUES (1)")
-        .unwrap();
-    client
-}
-
-/// Logs which transactions are running, and moves the slot's `restart_lsn` to that record or a later one.
-fn restart_from_here(env: &mut TestEnv) {
-    let here: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
-    let moved = format!(
-        "SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'",
-        env.slot
-    );
-    eventually("the restart LSN moves", || {
-        env.sql("CHECKPOINT");
-        env.insert(1, 1);
-        env.value::<bool>(&moved).then_some(())
-    });
-}
-
-/// Leaves the slot's `restart_lsn` at a record that lists a running transaction, and returns a transaction that began
-/// after that record and is still open. No snapshot can be built from there until it has ended.
-fn overlap_transactions(env: &mut TestEnv) -> Client {
-    restart_from_here(env);
-    let mut short = open_transaction(env);
-    let here: PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
-    env.sql("CHECKPOINT");
-    let long = open_transaction(env);
-    short.batch_execute("COMMIT").unwrap();
-    let moved = format!(
-        "SELECT restart_lsn >= '{here}' FROM pg_replication_slots WHERE slot_name = '{}'",
-        env.slot
-    );
-    eventually("the restart LSN reaches the overlap", || {
-        env.sql("CHECKPOINT");
-        env.insert(1, 1);
-        env.value::<bool>(&moved).then_some(())
-    });
-    long
-}
-
-/// Stops the worker once it has published everything.
-fn drain(env: &mut TestEnv, mut worker: Worker) {
-    all_arrive(env);
-    worker.stop();
-    env.wait_slot_released();
-}
-
-/// Copies the slots to the standby, and promotes it once it has all WAL.
-fn fail_over(env: &mut TestEnv, standby: Postgres, slots: &[&str]) {
-    standby.stop("fast");
-    for slot in slots {
-        standby.copy_slot_from(&env.postgres, slot);
-    }
-    standby.start_again();
-    let end: PgLsn = env.value("SELECT pg_current_wal_flush_lsn()");
-    let mut there = standby.connect("postgres");
-    eventually("the standby has all WAL", || {
-        there
-            .query_one("SELECT pg_last_wal_replay_lsn() >= $1", &[&end])
-            .unwrap()
-            .get::<_, bool>(0)
-            .then_some(())
-    });
-    env.postgres.stop("immediate");
-    there.batch_execute("SELECT pg_promote()").unwrap();
-    env.move_to(Arc::new(standby));
-}
-
-/// Fails over so that PostgreSQL skips the events of keys 2 and 3, and decodes those of key 4. `prepare` keeps the long
-/// transaction open on the new primary, where the search for a consistent point then never ends.
-pub fn after_a_lossy_failover(version: &str, kafka: &str, prepare: bool) -> TestEnv {
-    let (mut env, standby) = cluster(version, kafka);
-    let worker = env.start_streaming();
-    env.insert(1, 5);
-    watermark_passed(&mut env);
-    let mut long = overlap_transactions(&mut env);
-    drain(&mut env, worker);
-    if prepare {
-        long.batch_execute("PREPARE TRANSACTION 'long'").unwrap();
-    }
-    env.insert(2, 10);
-    let slot = env.slot.clone();
-    fail_over(&mut env, standby, &[&slot]);
-    env.insert(3, 10);
-    env.sql("CHECKPOINT");
-    env.insert(4, 10);
-    env
-}
-
-fn in_table(env: &mut TestEnv) -> Committed {
-    let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
-    let event = |row: postgres::Row| Event {
-        key: row.get(0),
-        id: row.get(1),
-        end_lsn: 0,
-    };
-    Committed {
-        events: env
-            .client
-            .query(sql, &[])
-            .unwrap()
-            .into_iter()
-            .map(event)
-            .collect(),
-    }
-}
-
-/// Waits until the topic has every stored event in order, and returns the number of duplicates.
-fn all_arrive(env: &mut TestEnv) -> usize {
-    let committed = in_table(env);
-    oracle::check(&committed, &env.topic.wait_for(committed.ids())).duplicates
-}
 
 fn ids(env: &mut TestEnv, query: &str) -> BTreeSet<String> {
     env.texts(query)
@@ -183,7 +45,7 @@ fn halts_and_recovers(version: &str, kafka: &str) {
     let mut env = after_a_lossy_failover(version, kafka, false);
     halts(&mut env).kill();
     let rows = stored(&mut env);
-    prune::refused(&env, "consistent point");
+    crate::support::pruning::refused(&env, "consistent point");
     assert_eq!(stored(&mut env), rows);
     let status = eventually("the servers answer `status` in time", || {
         Some(env.run(&["status"])).filter(|status| status.code != Some(4))
@@ -278,7 +140,7 @@ fn a_search_that_waits_for_a_transaction_is_a_gap_that_can_be_accepted() {
     assert!(recorded.is_superset(&skipped) && recorded.is_disjoint(&decoded));
     env.topic.wait_for(&decoded);
     watermark_passed(&mut env);
-    prune::prune(&env, &[]);
+    crate::support::pruning::prune(&env, &[]);
     assert_eq!(stored(&mut env), recorded);
     worker.stop();
 }

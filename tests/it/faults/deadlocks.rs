@@ -5,14 +5,14 @@ use std::ffi::{c_int, c_long, c_void};
 use std::sync::{Arc, Mutex, mpsc};
 use std::{fs, ptr, thread};
 
-use super::producers::{Flag, behind_proxy};
-use crate::outbox::continuous_verification::{next_pass, unverified_ids};
-use crate::outbox::prune::EAGER;
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, FETCH, KafkaProxy};
+use crate::support::proxied::{Flag, behind_proxy};
+use crate::support::pruning::EAGER;
 use crate::support::servers::{self, shared_kafka, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::verification::{next_pass, unverified_ids};
 use crate::support::worker::Worker;
 
 const ABANDONED: &str = "abandoned the Kafka consumer";

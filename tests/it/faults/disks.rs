@@ -8,13 +8,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::faults::servers_fail::{wait_for_more_events, wait_until_confirmed};
-use crate::support::eventually;
-use crate::support::oracle;
+use crate::support::progress::{wait_for_more_events, wait_until_confirmed};
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv};
-use crate::support::worker;
+use crate::support::{eventually, oracle, worker};
 
 /// Returns the reason why these tests cannot run on this machine, if any.
 fn missing() -> Option<String> {

@@ -3,39 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::delivery::kills::postgres_through_a_proxy;
-use crate::faults::servers_fail::wait_for_more_events;
 use crate::support::eventually;
+use crate::support::failovers::{primary_and_standby, promote, with_standby};
 use crate::support::oracle::{self, Committed, Event};
+use crate::support::progress::wait_for_more_events;
+use crate::support::proxied::postgres_through_a_proxy;
 use crate::support::servers::{self, Postgres, no_postgres_19};
-use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
-
-/// Starts a primary and a streaming standby.
-pub fn primary_and_standby(settings: &[&str]) -> (TestEnv, Postgres) {
-    with_standby(Postgres::start(&[]), settings)
-}
-
-fn with_standby(primary: Postgres, settings: &[&str]) -> (TestEnv, Postgres) {
-    let mut env = TestEnv::on(Arc::new(primary), servers::shared_kafka());
-    env.exempt(EVENTS, "the test's own slot is not on the standby");
-    env.exempt(POSITIONS, "there are two slots and two rows");
-    env.init();
-    env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
-    let standby = Postgres::standby_of(&env.postgres, settings);
-    env.client = env.connect();
-    (env, standby)
-}
-
-/// Stops the primary and promotes the standby, without waiting for it to catch up.
-pub fn promote(env: &mut TestEnv, standby: Postgres) {
-    env.postgres.stop("immediate");
-    standby
-        .connect("postgres")
-        .batch_execute("SELECT pg_promote()")
-        .unwrap();
-    env.postgres = Arc::new(standby);
-    env.client = env.connect();
-}
+use crate::support::test_env::{Load, TestEnv};
 
 /// Returns the stored events in commit order for each key, which is the order of their revisions.
 fn in_the_table(env: &mut TestEnv) -> Committed {

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use super::producers::{Flag, behind_proxy};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{
     Action, KafkaProxy, METADATA, NOT_LEADER_OR_FOLLOWER, rewrite_metadata,
 };
 use crate::support::oracle::Topic;
+use crate::support::proxied::{Flag, behind_proxy};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 

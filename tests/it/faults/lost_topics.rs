@@ -8,15 +8,16 @@ use std::io::{BufRead as _, BufReader};
 
 use serde_json::{Value, json};
 
-use crate::delivery::quarantine::configure_on_poison;
-use crate::monitoring::status::assert_incomplete;
-use crate::outbox::prune::{calm, prune, stored, watermark_passed};
-use crate::setup::check::{findings, names};
 use crate::support::eventually;
+use crate::support::findings::{findings, names};
 use crate::support::kafka_proxy::{Action, KafkaProxy};
+use crate::support::monitoring::assert_incomplete;
 use crate::support::oracle::Topic;
+use crate::support::pruning::{calm, prune, stored, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
+use crate::support::topics::{delete, recreate};
+use crate::support::unpublishable::configure_on_poison;
 use crate::support::worker::{self, Worker};
 
 const LOST: &str = "has lost events that Kafka had acknowledged";
@@ -38,18 +39,6 @@ fn delivered(kafka: &str) -> (TestEnv, Worker) {
             .contains("would delete 5 delivered events")
     );
     (env, worker)
-}
-
-pub fn delete(topic: &Topic) {
-    topic.delete();
-    eventually("the topic is deleted", || (!topic.exists()).then_some(()));
-}
-
-pub fn recreate(env: &mut TestEnv, partitions: i32) {
-    delete(&env.topic);
-    env.topic = Topic::create(&env.topic.brokers, &env.topic.name, partitions, &[]);
-    // The broker lists the partitions before it leads them, and until then reports no offsets.
-    env.topic.end_offsets();
 }
 
 fn status(env: &TestEnv) -> Value {

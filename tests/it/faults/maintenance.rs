@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::faults::servers_fail::{wait_for_more_events, wait_until_confirmed};
 use crate::support::eventually;
+use crate::support::progress::{wait_for_more_events, wait_until_confirmed};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, TestEnv};

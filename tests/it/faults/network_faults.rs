@@ -1,17 +1,16 @@
 //! Tests network connections that are slow, silent, cut or corrupted.
 
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::delivery::kills::{
-    SQL, STREAM, insert_with_payload, kafka_through_a_proxy, postgres_through_a_proxy,
-};
-use crate::faults::servers_fail::{RSS_LIMIT, wait_for_more_events, wait_until_confirmed};
+use crate::support::cost::RSS_LIMIT;
 use crate::support::env_number;
+use crate::support::outboxes::insert_with_payload;
+use crate::support::progress::{wait_for_more_events, wait_until_confirmed};
+use crate::support::proxied::{SQL, STREAM, kafka_through_a_proxy, postgres_through_a_proxy};
 use crate::support::proxy::Direction::{ToClient, ToServer};
 use crate::support::proxy::Fault::{Corrupt, Cut, Hold};
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, signal_all};
 use crate::support::settings::set;
 use crate::support::test_env::{Load, TestEnv};
 
@@ -254,23 +253,6 @@ fn a_worker_waits_for_a_slot_held_by_a_dead_connection() {
     env.insert(1, 10);
     wait_until_confirmed(&mut env);
     next.stop();
-}
-
-/// Sends a signal to every process of the server.
-pub fn signal_all(postgres: &Postgres, signal: &str) {
-    let postmaster = std::fs::read_to_string(postgres.data.join("postmaster.pid")).unwrap();
-    let postmaster = postmaster.lines().next().unwrap();
-    let children = Command::new("ps")
-        .args(["-o", "pid=", "--ppid", postmaster])
-        .output()
-        .unwrap()
-        .stdout;
-    let children = String::from_utf8(children).unwrap();
-    // Ignore errors for processes that have exited in the meantime.
-    let _ = Command::new("kill")
-        .args(["-s", signal, postmaster])
-        .args(children.split_whitespace())
-        .output();
 }
 
 #[apply(test)]

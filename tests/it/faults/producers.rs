@@ -1,55 +1,23 @@
 //! Tests the producer against expired producer state, delivery reports without an offset, and
 //! delayed requests.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use outbox_tailer::core::router::partition;
 
-use crate::delivery::exactly_once::VISIBLE_LATER;
 use crate::support::eventually;
 use crate::support::kafka_proxy::{
     Action, DUPLICATE_SEQUENCE_NUMBER, END_TXN, KafkaProxy, NOT_LEADER_OR_FOLLOWER,
     UNKNOWN_PRODUCER_ID,
 };
 use crate::support::oracle::{self, Committed, Topic};
+use crate::support::proxied::{Flag, WITNESS, behind_proxy};
 use crate::support::servers::{self, Kafka};
-use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv, unique};
+use crate::support::test_env::{EVENTS, Load, TestEnv, unique};
 use crate::support::worker::Worker;
-
-pub const WITNESS: &str = "outbox-tailer.witness";
-
-/// A one-time signal that a test and its proxy share.
-#[derive(Clone, Default)]
-pub struct Flag(Arc<AtomicBool>);
-
-impl Flag {
-    /// Returns `true` the first time.
-    pub fn raise(&self) -> bool {
-        !self.0.swap(true, SeqCst)
-    }
-
-    pub fn is_raised(&self) -> bool {
-        self.0.load(SeqCst)
-    }
-
-    pub fn wait(&self, what: &str) {
-        eventually(what, || self.is_raised().then_some(()));
-    }
-}
-
-pub fn behind_proxy(mut env: TestEnv, exactly_once: bool) -> (TestEnv, KafkaProxy) {
-    let proxy = KafkaProxy::start(&env.kafka.brokers());
-    env.brokers = proxy.brokers();
-    if exactly_once {
-        env.settings.kafka = "delivery = 'exactly_once'".to_owned();
-        env.exempt(&[Invariant::PositionBehindTopic], VISIBLE_LATER);
-    }
-    env.write_config();
-    env.init();
-    (env, proxy)
-}
 
 fn wait_for_in_flight(worker: &mut Worker, events: u32) {
     let line = format!("outbox_tailer_in_flight_events {events}.0\n");

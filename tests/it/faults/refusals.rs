@@ -6,14 +6,16 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::monitoring::metrics::{scrape, wait_for_metric};
-use crate::setup::check::findings;
 use crate::support::eventually;
+use crate::support::findings::findings;
+use crate::support::monitoring::{scrape, wait_for_metric};
 use crate::support::oracle::{self, Committed, Topic};
+use crate::support::progress::streams_on;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, OUTBOX, POSITIONS, TestEnv};
 use crate::support::timeouts::run_parallel;
+use crate::support::unpublishable::{insert_large, small_limit};
 use crate::support::worker::Worker;
 
 /// Starts a worker and waits until it has published ten events of two keys.
@@ -130,23 +132,6 @@ fn is_session_start(line: &serde_json::Value) -> bool {
     line["message"]
         .as_str()
         .is_some_and(|text| text == "streaming" || text.starts_with("streaming: "))
-}
-
-pub fn has_streamed(worker: &Worker) -> bool {
-    worker.log().iter().any(is_session_start)
-}
-
-/// Waits until the worker has started a session after its last refusal.
-pub fn streams_on(worker: &mut Worker) {
-    let is_refusal = |line: &serde_json::Value| line["refusal"].is_string();
-    let what = format!(
-        "the worker (pid {}) streams after the refusal",
-        worker.pid()
-    );
-    eventually(&what, || {
-        let log = worker.log();
-        (log.iter().rposition(is_session_start) > log.iter().rposition(is_refusal)).then_some(())
-    });
 }
 
 fn assert_new_events_arrive(env: &mut TestEnv, worker: &mut Worker, before: &HashSet<String>) {
@@ -367,7 +352,7 @@ fn a_lost_slot_halts_the_worker() {
     let worker = env.start();
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "gap");
     assert!(said.contains("is lost (wal_removed)"), "{said}");
-    crate::outbox::prune::refused(&env, "is lost (wal_removed)");
+    crate::support::pruning::refused(&env, "is lost (wal_removed)");
     let all = wait_for_metric(
         &mut worker,
         "slot_wal_status{wal_status=\"lost\"}",
@@ -815,27 +800,6 @@ fn skips(env: &mut TestEnv, mut worker: Worker, id: &str, another: &str) {
     worker.stop();
 }
 
-/// Inserts a row with an incompressible payload of about 200 kB, and returns its id.
-pub fn insert_large(env: &mut TestEnv) -> String {
-    env.value(
-        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
-         SELECT 2, 100, 'OrderPaid', jsonb_build_object('large', string_agg(md5(random()::text), ''))
-         FROM generate_series(1, 6250) RETURNING event_id::text",
-    )
-}
-
-pub fn small_limit(properties: &str) -> TestEnv {
-    let limit = [("max.message.bytes", "100000")];
-    let mut env = TestEnv::with(
-        servers::shared_postgres(),
-        servers::shared_kafka(),
-        OUTBOX,
-        &limit,
-    );
-    env.configure(set().properties(properties.to_owned()));
-    env
-}
-
 #[apply(test)]
 fn an_oversized_payload_halts_the_worker_until_it_is_skipped() {
     let mut env = small_limit("");
@@ -946,7 +910,7 @@ fn commands_suggest_raising_a_limit_before_giving_up_an_event() {
     let peeked = env.run(&["peek"]).stderr;
     let (before, _) = peeked.split_once(" skip ").expect(&peeked);
     assert!(before.contains("max.message.bytes=262144"), "{peeked}");
-    crate::outbox::recover::drop_slot(&mut env);
+    crate::support::recovery::drop_slot(&mut env);
     let refusal = env.run(&["recover", "--wait", "100"]).stderr;
     let raise = format!(
         "--topic {} --add-config max.message.bytes=262144",

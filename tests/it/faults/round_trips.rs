@@ -3,10 +3,10 @@
 
 use std::sync::{Arc, Mutex};
 
-use super::producers::{Flag, WITNESS, behind_proxy};
-use crate::security::tls::certify;
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, END_TXN};
+use crate::support::proxied::{Flag, WITNESS, behind_proxy};
+use crate::support::security::certify;
 use crate::support::servers::{Postgres, shared_kafka};
 use crate::support::test_env::TestEnv;
 use crate::support::timeouts::fail_timed_out;

@@ -5,11 +5,12 @@ use std::time::{Duration, Instant};
 
 use outbox_tailer::core::Lsn;
 use outbox_tailer::core::start_check::Checkpoint;
-use outbox_tailer::internal::config;
-use outbox_tailer::internal::{WitnessSink, WitnessWriter};
+use outbox_tailer::internal::{WitnessSink, WitnessWriter, config};
 
-use crate::monitoring::metrics::wait_for_metric;
+use crate::support::cost::RSS_LIMIT;
+use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::{self, Committed, Topic};
+use crate::support::progress::{wait_for_more_events, wait_until_confirmed, wait_until_sent};
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, TestEnv};
@@ -18,7 +19,6 @@ use crate::support::{env_number, eventually};
 
 /// The time after which a shutdown counts as hung. A normal shutdown takes far less.
 const HANG: Duration = Duration::from_secs(30);
-pub const RSS_LIMIT: u64 = 64 << 20;
 
 fn own_postgres(settings: &[&str]) -> TestEnv {
     TestEnv::on(Arc::new(Postgres::start(settings)), servers::shared_kafka())
@@ -26,20 +26,6 @@ fn own_postgres(settings: &[&str]) -> TestEnv {
 
 fn own_kafka() -> TestEnv {
     TestEnv::on(servers::shared_postgres(), Arc::new(Kafka::start(&[])))
-}
-
-/// Waits until all events are published and confirmed, and returns the number of duplicates.
-pub fn wait_until_confirmed(env: &mut TestEnv) -> usize {
-    let (_, verdict) = env.wait_delivered();
-    env.wait_confirmed();
-    verdict.duplicates
-}
-
-pub fn wait_for_more_events(env: &TestEnv, events: i64) {
-    let before = env.topic.count();
-    eventually("events flow", || {
-        (env.topic.count() >= before + events).then_some(())
-    });
 }
 
 #[apply(test)]
@@ -107,19 +93,6 @@ fn sigterm_under_load_loses_nothing() {
     let mut worker = env.start_streaming();
     wait_until_confirmed(&mut env);
     worker.stop();
-}
-
-/// Waits until the server has sent everything that is committed to the worker.
-pub fn wait_until_sent(env: &mut TestEnv) {
-    let end = env.committed().events.last().unwrap().end_lsn;
-    let sql = format!(
-        "SELECT coalesce((SELECT sent_lsn >= '0/0'::pg_lsn + {end} FROM pg_stat_replication JOIN pg_replication_slots
-           ON active_pid = pid WHERE slot_name = '{}'), false)",
-        env.slot
-    );
-    eventually("the server has sent it", || {
-        env.value::<bool>(&sql).then_some(())
-    });
 }
 
 #[apply(test)]
@@ -386,7 +359,7 @@ fn the_worker_survives_a_fenced_broker() {
 fn a_transactional_client_that_has_lost_its_brokers_is_replaced() {
     let kafka = Arc::new(Kafka::start_keeping_markers(&[]));
     let mut env = TestEnv::on(servers::shared_postgres(), kafka);
-    env.exempt(EVENTS, crate::delivery::exactly_once::VISIBLE_LATER);
+    env.exempt(EVENTS, crate::support::oracle::VISIBLE_LATER);
     env.configure(
         set()
             .kafka("delivery = 'exactly_once'")

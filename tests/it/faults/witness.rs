@@ -5,29 +5,11 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use crate::support::eventually;
+use crate::support::failovers::{deliver, new_env, restore_a_copy};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
-
-fn new_env(server: Postgres, witness: &str) -> TestEnv {
-    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
-    env.exempt(EVENTS, "two histories share one topic");
-    env.exempt(POSITIONS, "there are two slots and two rows");
-    env.configure(set().witness(witness.to_owned()));
-    env
-}
-
-/// Starts a worker, delivers `events` events, and stops it.
-fn deliver(env: &mut TestEnv, events: i64) {
-    let mut worker = env.start_streaming();
-    let before = env.topic.count();
-    env.insert(1, events);
-    eventually("the events arrive", || {
-        (env.topic.count() >= before + events).then_some(())
-    });
-    worker.stop();
-}
 
 /// Inserts five events and waits until they are in the topic.
 fn new_events_arrive(env: &mut TestEnv) {
@@ -132,22 +114,6 @@ fn without_a_witness_a_lagging_promotion_goes_undetected() {
     worker.wait_for_log("witness.kind is none");
     new_events_arrive(&mut env);
     worker.stop();
-}
-
-/// Delivers ten events, copies the data directory, delivers ten more, and switches to the copy.
-pub fn restore_a_copy(witness: &str) -> TestEnv {
-    let mut env = new_env(Postgres::start(&[]), witness);
-    env.init();
-    deliver(&mut env, 10);
-    env.postgres.stop("fast");
-    let copy = Postgres::copy_of(&env.postgres);
-    env.postgres.start_again();
-    env.client = env.connect();
-    deliver(&mut env, 10);
-    env.postgres.stop("fast");
-    copy.start_again();
-    env.move_to(Arc::new(copy));
-    env
 }
 
 fn assert_halts_until_start_over(env: &mut TestEnv, expected: &str) {

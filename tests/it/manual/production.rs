@@ -12,10 +12,11 @@ use serde_json::{Value, json};
 
 use super::blocks::{PagePart, parts_without};
 use super::stage::ManualEnv;
-use super::{NEW_SERVICE, POLLER, TUTORIAL, WRITE, prepare_section, psql, yaml_blocks};
-use crate::deployment::helm::{Pod, example, object, render};
+use super::{NEW_SERVICE, POLLER, TUTORIAL, WRITE, prepare_section, psql};
 use crate::support::eventually;
+use crate::support::helm::{Pod, example, object, render};
 use crate::support::oracle::Topic;
+use crate::support::pages::yaml_blocks;
 use crate::support::servers::{self, ROOT};
 use crate::support::worker::{self, Worker};
 

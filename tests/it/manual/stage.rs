@@ -11,10 +11,10 @@ use postgres::Client;
 
 use super::blocks::Step;
 use super::compare::output_matches;
-use crate::faults::lost_topics::delete;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
 use crate::support::timeouts::fail_timed_out;
+use crate::support::topics::delete;
 use crate::support::users::SecuredKafka;
 use crate::support::{eventually, poll};
 

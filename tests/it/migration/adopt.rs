@@ -15,8 +15,8 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::json;
 
-use crate::outbox::prune::{calm, eager};
 use crate::support::oracle::Message;
+use crate::support::pruning::{calm, eager};
 use crate::support::registry::Registry;
 use crate::support::servers::{self, Postgres, free_port};
 use crate::support::test_env::{EVENTS, Load, TestEnv};
@@ -1151,7 +1151,7 @@ fn a_takeover_grants_the_worker_its_privileges_and_creates_its_topics() {
     env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION"));
     env.settings.postgres = format!("worker_role = '{role}'");
     // The worker cannot start without the dead-letter topic.
-    crate::delivery::quarantine::configure_on_poison(&mut env, "dead_letter");
+    crate::support::unpublishable::configure_on_poison(&mut env, "dead_letter");
     take_over(&mut env, &connector);
     env.log_in_as(&role);
     let mut worker = env.start_streaming();

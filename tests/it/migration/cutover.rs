@@ -16,22 +16,22 @@ use postgres::{Client, GenericClient};
 use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
-use crate::delivery::quarantine::configure_on_poison;
-use crate::faults::lost_topics::recreate;
-use crate::faults::refusals::insert_large;
-use crate::migration::handover::restored;
-use crate::monitoring::metrics::{wait_for_metric, wait_for_readyz};
-use crate::outbox::prune::{eager, watermark_passed};
-use crate::outbox::recover::stored;
-use crate::setup::check::findings;
-use crate::setup::init::configure;
+use crate::support::eventually;
+use crate::support::failovers::restored;
+use crate::support::findings::findings;
+use crate::support::monitoring::{wait_for_metric, wait_for_readyz};
 use crate::support::oracle::{self, Topic};
+use crate::support::outboxes::configure;
 use crate::support::poller::{self, Poller};
-use crate::support::servers::Postgres;
+use crate::support::progress::sessions_started;
+use crate::support::pruning::{eager, watermark_passed};
+use crate::support::recovery::stored;
+use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, POSITIONS, TestEnv};
+use crate::support::topics::recreate;
+use crate::support::unpublishable::{configure_on_poison, insert_large};
 use crate::support::worker::{self, Worker};
-use crate::support::{eventually, servers};
 
 const ORDERS: i64 = 100;
 
@@ -170,14 +170,6 @@ fn killed_after_each_step(env: &TestEnv, arguments: &[&str], mut between: impl F
     }
 }
 
-/// Counts the streaming sessions that the worker has started so far.
-pub fn sessions_started(worker: &Worker) -> usize {
-    worker
-        .log()
-        .iter()
-        .filter(|line| line["message"] == "streaming")
-        .count()
-}
 /// Waits for 100 more events in the topic, from the pollers or the worker.
 fn more_arrive(env: &TestEnv) {
     let before = env.topic.count();

@@ -1,22 +1,21 @@
 //! `handover`: streaming stops on one server and resumes on another without losing events.
 
 use std::io::{BufRead as _, BufReader};
-use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::delivery::quarantine::configure_on_poison;
-use crate::faults::refusals::insert_large;
-use crate::migration::cutover::sessions_started;
-use crate::outbox::prune::{partitioned, watermark_passed};
-use crate::outbox::recover::{PARTITIONED, delete_records, stored};
-use crate::setup::init::configure;
-use crate::support::eventually;
-use crate::support::oracle;
+use crate::support::failovers::restored;
+use crate::support::outboxes::configure;
+use crate::support::progress::sessions_started;
+use crate::support::pruning::{partitioned, watermark_passed};
+use crate::support::recovery::{PARTITIONED, stored};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, POSITIONS, TestEnv};
+use crate::support::topics::delete_records;
+use crate::support::unpublishable::{configure_on_poison, insert_large};
 use crate::support::worker::{self, CommandOutput, Worker};
+use crate::support::{eventually, oracle};
 
 /// Starts a worker and streams under load. The server will be replaced, so the test cannot keep an
 /// observer slot on it.
@@ -87,25 +86,6 @@ fn accept_and_resume(env: &mut TestEnv, worker: &mut Worker, expected: &str) {
                   FROM outbox_tailer.position, jsonb_each(descriptor->'leaves') AS leaves(name, leaf)";
     assert!(env.value::<bool>(traced));
     worker.stop();
-}
-
-/// Starts a new server and restores a `pg_dump` of the database into it.
-pub fn restored(env: &TestEnv, options: &str) -> Postgres {
-    let new = Postgres::start(&[]);
-    let script = format!(
-        "\"$0/pg_dump\" {options} -d \"$1\" | \"$0/psql\" -X -q -v ON_ERROR_STOP=1 -d \"$2\""
-    );
-    let copied = Command::new("sh")
-        .args(["-c", &script])
-        .arg(Postgres::programs())
-        .args([env.postgres.url(&env.database), new.url("postgres")])
-        .output()
-        .unwrap();
-    assert!(
-        copied.status.success() && copied.stderr.is_empty(),
-        "{copied:?}"
-    );
-    new
 }
 
 #[apply(test)]

@@ -1,65 +1,18 @@
 //! Compares the worker's metrics and health endpoints with the state of PostgreSQL and Kafka.
 
-use std::collections::HashMap;
 use std::net::TcpStream;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::delivery::kills::kafka_through_a_proxy;
-use crate::faults::network_faults::signal_all;
-use crate::faults::servers_fail::wait_until_confirmed;
 use crate::support::eventually;
-use crate::support::servers::{self, Postgres};
+use crate::support::monitoring::{scrape, wait_for_metric, wait_for_readyz};
+use crate::support::progress::wait_until_confirmed;
+use crate::support::proxied::kafka_through_a_proxy;
+use crate::support::servers::{self, Postgres, signal_all};
 use crate::support::settings::set;
 use crate::support::test_env::{Load, TestEnv};
 use crate::support::worker::Worker;
-
-/// Scrapes the metrics, keyed by name and labels without the `outbox_tailer_` prefix.
-pub fn scrape(worker: &mut Worker) -> HashMap<String, f64> {
-    let (status, text) = worker.get("/metrics");
-    assert_eq!(status, 200);
-    let lines = text
-        .lines()
-        .filter(|line| !line.starts_with('#') && !line.is_empty());
-    let figure = |line: &str| {
-        let (name, value) = line.rsplit_once(' ').unwrap();
-        (
-            name.trim_start_matches("outbox_tailer_").to_owned(),
-            value.parse().unwrap(),
-        )
-    };
-    let figures: HashMap<String, f64> = lines.map(figure).collect();
-    assert!(
-        figures
-            .values()
-            .all(|value| value.is_nan() || *value >= 0.0),
-        "never negative: {text}"
-    );
-    figures
-}
-
-/// Waits until a metric satisfies the predicate, and returns that scrape.
-pub fn wait_for_metric(
-    worker: &mut Worker,
-    name: &str,
-    right: impl Fn(f64) -> bool,
-) -> HashMap<String, f64> {
-    let mut last = None;
-    eventually(name, || {
-        let all = scrape(worker);
-        last = all.get(name).copied();
-        last.is_some_and(&right).then_some(all)
-    })
-}
-
-/// Waits until `/readyz` returns this status and a body that starts with `says`.
-pub fn wait_for_readyz(worker: &mut Worker, status: u16, expected: &str) {
-    eventually(expected, || {
-        let (found, text) = worker.get("/readyz");
-        (found == status && text.starts_with(expected)).then_some(())
-    });
-}
 
 fn slot_value(env: &mut TestEnv, what: &str) -> f64 {
     let slot = env.slot.clone();

@@ -10,11 +10,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde_json::{Value, json};
 
-use crate::delivery::kills::kafka_through_a_proxy;
-use crate::security::quoting::{ODD_KEY, insert, insert_too_large, text_outbox};
 use crate::support::eventually;
+use crate::support::proxied::kafka_through_a_proxy;
 use crate::support::servers::{self, ROOT};
 use crate::support::test_env::TestEnv;
+use crate::support::unpublishable::{ODD_KEY, insert, insert_too_large, text_outbox};
 
 /// The environment variable with the browser's path, for when it is not on `PATH`.
 const BROWSER: &str = "OUTBOX_CHROMIUM";

@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::setup::check::findings;
 use crate::support::eventually;
+use crate::support::findings::findings;
 use crate::support::servers::{free_port, shared_kafka, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};

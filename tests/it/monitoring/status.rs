@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::security::quoting::{insert_too_large, text_outbox};
 use crate::support::eventually;
+use crate::support::monitoring::assert_incomplete;
 use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Postgres, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, OUTBOX, TestEnv};
+use crate::support::unpublishable::{insert_too_large, text_outbox};
 use crate::support::worker::{self, CommandOutput};
 
 /// Runs `status` as text and as JSON, asserts the exit code and that both agree, and returns the
@@ -537,25 +538,6 @@ fn watch_repeats_until_its_output_is_closed() {
     );
     // The pipe has been closed by now.
     assert_eq!(watching.wait().unwrap().code(), Some(0));
-}
-
-/// Waits until the first line says that the worker streams and mentions `remark`, and checks that only its first word is not fine.
-#[track_caller]
-pub fn assert_incomplete(env: &TestEnv, remark: &str) {
-    let is_streaming = |line: &str| line.contains("streaming, ") && line.contains(remark);
-    let output = eventually(remark, || {
-        let output = env.run(&["status"]);
-        is_streaming(output.stdout.lines().next()?).then_some(output)
-    });
-    assert!(
-        output.code == Some(0) && output.stdout.starts_with("INCOMPLETE: streaming, "),
-        "{output:#?}"
-    );
-    let document = eventually(remark, || {
-        let document: Value = serde_json::from_str(&env.run(&["status", "--json"]).stdout).ok()?;
-        is_streaming(document["summary"].as_str()?).then_some(document)
-    });
-    assert_eq!(document["status"], "fine");
 }
 
 #[apply(test)]

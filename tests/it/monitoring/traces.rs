@@ -12,9 +12,9 @@ use opentelemetry_proto::tonic::trace::v1::Span;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use serde_json::{Value, json};
 
-use super::metrics::{scrape, wait_for_metric, wait_for_readyz};
 use crate::support::collector::{Answer, Collector, TRACEPARENT, start_traced};
 use crate::support::kafka_proxy::{Action, KafkaProxy};
+use crate::support::monitoring::{scrape, wait_for_metric, wait_for_readyz};
 use crate::support::servers::{self, ROOT};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, TestEnv};

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::faults::failovers::{primary_and_standby, promote};
-use crate::monitoring::metrics::wait_for_metric;
-use crate::monitoring::status::assert_incomplete;
-use crate::outbox::prune::{EAGER, calm, prune, stored, watermark_passed};
-use crate::outbox::recover::delete_records;
-use crate::outbox::verify::produce;
 use crate::support::eventually;
+use crate::support::failovers::{primary_and_standby, promote};
+use crate::support::findings::finding;
+use crate::support::monitoring::{assert_incomplete, wait_for_metric};
 use crate::support::oracle::{Message, Topic};
+use crate::support::pruning::{EAGER, calm, prune, stored, watermark_passed};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
+use crate::support::topics::{delete_records, produce};
+use crate::support::verification::{next_pass, unverified_ids};
 
 const EVERY_SECOND: &str = "interval = '1s'";
 
@@ -26,35 +26,6 @@ fn configure(env: &mut TestEnv, verify: &str) {
 fn verifying(mut env: TestEnv) -> TestEnv {
     configure(&mut env, EVERY_SECOND);
     env
-}
-
-/// Waits for a pass that covers every transaction so far, and returns the result that `status` shows.
-pub fn next_pass(env: &mut TestEnv) -> Value {
-    let xid: i64 = env.value("SELECT pg_current_xact_id()::text::bigint");
-    let passed = format!(
-        "SELECT EXISTS (SELECT FROM outbox_tailer.verification WHERE verified_before > {xid})"
-    );
-    eventually("a pass is complete", || {
-        env.value::<bool>(&passed).then_some(())
-    });
-    env.status()["verification"].take()
-}
-
-pub fn finding(env: &TestEnv, purpose: &str, name: &str) -> Option<Value> {
-    let output = env.run_retrying_timeouts(&["check", "--json", "--for", purpose]);
-    let report = output.json();
-    let mut findings = ["findings", "notes"]
-        .into_iter()
-        .flat_map(|list| report[list].as_array().unwrap());
-    findings.find(|finding| finding["name"] == name).cloned()
-}
-
-pub fn unverified_ids(env: &TestEnv) -> Vec<String> {
-    let list = env.run_ok(&["unverified", "--json"]).json();
-    let events = list["events"].as_array().unwrap().iter();
-    let mut ids = Vec::from_iter(events.map(|event| event["id"].as_str().unwrap().to_owned()));
-    ids.sort();
-    ids
 }
 
 #[apply(test)]

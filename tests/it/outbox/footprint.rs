@@ -10,7 +10,8 @@ mod passes;
 mod statements;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicI32, AtomicU64};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rdkafka::ClientConfig;
@@ -18,18 +19,17 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::json;
 
 use self::statements::Statement;
-use crate::monitoring::metrics::scrape;
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{prune, watermark_passed};
-use crate::support::eventually;
 use crate::support::kafka_proxy::{
     Action, FETCH, KafkaProxy, METADATA, NOT_LEADER_OR_FOLLOWER, rewrite_metadata,
 };
-use crate::support::servers;
+use crate::support::monitoring::scrape;
+use crate::support::pruning::{prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::timeouts::run_parallel;
+use crate::support::verification::next_pass;
 use crate::support::worker::Worker;
+use crate::support::{eventually, servers};
 
 /// The pages of one range, and an allowance for the other tables in a statement's conditions.
 const RANGE_PAGES_MAX: u64 = 1024 + 64;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::outbox::prune::{calm, prune, stored, watermark_passed};
+use crate::support::pruning::{calm, prune, stored, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput, Worker};
@@ -50,7 +50,7 @@ fn accept(env: &mut TestEnv, arguments: &[&str]) -> CommandOutput {
 /// are published and pruned.
 fn assert_resumes_without(env: &mut TestEnv, worker: &mut Worker, left_out: &BTreeSet<String>) {
     assert_eq!(&not_streamed(env), left_out);
-    crate::faults::refusals::streams_on(worker);
+    crate::support::progress::streams_on(worker);
     env.insert(9, 5);
     let mut committed = env.committed();
     committed

@@ -5,20 +5,19 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::deployment::hosted::hide_describe_configs;
-use crate::monitoring::metrics::wait_for_metric;
-use crate::monitoring::status::assert_incomplete;
-use crate::outbox::continuous_verification::{finding, next_pass, unverified_ids};
-use crate::outbox::prune::{EAGER, calm, partitioned, prune, stored, watermark_passed};
-use crate::outbox::recover::delete_records;
-use crate::support::eventually;
+use crate::support::findings::finding;
+use crate::support::monitoring::{assert_incomplete, wait_for_metric};
 use crate::support::oracle::Topic;
+use crate::support::proxied::hide_describe_configs;
+use crate::support::pruning::{EAGER, calm, partitioned, prune, stored, watermark_passed};
 use crate::support::released::{self, missing as no_release};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
-use crate::support::within;
+use crate::support::topics::delete_records;
+use crate::support::verification::{miss_event, next_pass, unverified_ids};
 use crate::support::worker::{Worker, with_program};
+use crate::support::{eventually, within};
 
 /// More records than a pass looks back.
 const LONG_PARTITION: i64 = 1_200;
@@ -39,21 +38,6 @@ fn init_worker_role(env: &mut TestEnv) -> String {
     env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION"));
     env.init_with(&["--worker-role", &role]);
     role
-}
-
-/// Writes an event that the stream misses without any sign of a gap, and returns its id.
-pub fn miss_event(env: &mut TestEnv) -> String {
-    env.wait_slot_released();
-    let id = env.value(
-        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
-         VALUES (-1, 1, 'Missed', '1') RETURNING event_id::text",
-    );
-    env.sql(&format!(
-        "UPDATE outbox_tailer.position
-         SET confirmed_lsn = (pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())).end_lsn",
-        env.slot
-    ));
-    id
 }
 
 /// Waits until the worker has pruned all but `rows` rows of those that exist now.

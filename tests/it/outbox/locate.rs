@@ -6,15 +6,14 @@ use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde_json::{Value, json};
 
-use crate::faults::refusals::small_limit;
-use crate::outbox::recover::delete_records;
-use crate::outbox::verify::produce;
-use crate::security::quoting::{insert, insert_too_large, text_outbox};
 use crate::support::eventually;
 use crate::support::oracle::Message;
+use crate::support::outboxes::{edited, two_tenants};
 use crate::support::servers::{self, Postgres, free_port};
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::test_env::{EVENTS, TestEnv};
+use crate::support::topics::{delete_records, produce};
+use crate::support::unpublishable::{insert, insert_too_large, small_limit, text_outbox};
 
 #[track_caller]
 fn locate(env: &TestEnv, arguments: &[&str], code: i32) -> Value {
@@ -47,13 +46,6 @@ fn searched(env: &TestEnv, story: &Value) -> Vec<i64> {
     let lengths =
         ranges.map(|range| range["end"].as_i64().unwrap() - range["start"].as_i64().unwrap());
     lengths.filter(|length| *length > 0).collect()
-}
-
-fn edited(mut env: TestEnv) -> TestEnv {
-    env.exempt(EVENTS, "the test edits the topic");
-    env.exempt(POSITIONS, "the test edits the topic");
-    env.configure(set().worker("idle_interval_ms = 100\nwindow_events = 5"));
-    env
 }
 
 #[apply(test)]
@@ -219,22 +211,6 @@ fn a_parked_event_is_explained_even_if_its_row_is_gone() {
         "parked"
     );
     worker.stop();
-}
-
-/// Returns an environment with the tables `a.events` and `b.events`, each with its own sequence, on one topic.
-pub fn two_tenants() -> TestEnv {
-    let mut env = edited(TestEnv::new());
-    for tenant in ["a", "b"] {
-        env.sql(&format!(
-            "CREATE SCHEMA {tenant};
-             CREATE TABLE {tenant}.events (id serial PRIMARY KEY, aggregateid text NOT NULL, type text, payload text)"
-        ));
-    }
-    let topic = &env.topic.name;
-    env.configure(set().outbox(format!(
-        "[[outbox]]\ntable = '*.events'\npreset = 'debezium'\ntopic = '{topic}'\n"
-    )));
-    env
 }
 
 #[apply(test)]

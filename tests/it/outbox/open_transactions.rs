@@ -1,20 +1,13 @@
 //! Tests reading a topic while a Kafka transaction is open, and while retention deletes records.
 
-use std::time::Duration;
-
-use outbox_tailer::internal::config;
-use outbox_tailer::internal::transactional_id;
-use outbox_tailer::internal::{ReadStart, read_topic};
+use outbox_tailer::internal::{ReadStart, config, read_topic, transactional_id};
 use rdkafka::config::ClientConfig;
-use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
-use crate::outbox::recover::delete_records;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::topics::{TIMEOUT, delete_records, open_transaction};
 use crate::support::{eventually, worker};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn environment(delivery: &str) -> TestEnv {
     let mut env = TestEnv::new();
@@ -23,34 +16,6 @@ fn environment(delivery: &str) -> TestEnv {
     env.configure(set().kafka(format!("delivery = '{delivery}'")));
     env.init();
     env
-}
-
-/// Writes a record with the key 1 and this id to every partition, and leaves the transaction open.
-pub fn open_transaction(env: &TestEnv, transactional_id: &str, event_id: &str) -> BaseProducer {
-    let mut config = ClientConfig::new();
-    config
-        .set("bootstrap.servers", &env.topic.brokers)
-        .set("transactional.id", transactional_id);
-    let producer: BaseProducer = config
-        .set("transaction.timeout.ms", "900000")
-        .create()
-        .unwrap();
-    producer.init_transactions(TIMEOUT).unwrap();
-    producer.begin_transaction().unwrap();
-    for partition in 0..6 {
-        let headers = OwnedHeaders::new().insert(Header {
-            key: "id",
-            value: Some(event_id),
-        });
-        let record = BaseRecord::to(&env.topic.name)
-            .partition(partition)
-            .key("1")
-            .payload("")
-            .headers(headers);
-        producer.send(record).map_err(|(e, _)| e).unwrap();
-    }
-    producer.flush(TIMEOUT).unwrap();
-    producer
 }
 
 /// Publishes 10 events, inserts 5 more and drops the slot.

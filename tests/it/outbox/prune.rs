@@ -4,88 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::outbox::backfill::{beside_a_writer, measured};
+use crate::support::cost::{beside_a_writer, measured};
+use crate::support::pruning::{
+    EAGER, calm, eager, partitioned, prune, refused, stored, watermark_after, watermark_passed,
+};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, POSITIONS, TestEnv};
-use crate::support::worker::{CommandOutput, Worker};
+use crate::support::worker::Worker;
 use crate::support::{eventually, within};
-
-/// Worker settings that record a watermark with every position update, and follow unrelated WAL
-/// immediately.
-pub const EAGER: &str = "watermark_interval_ms = 0\nidle_interval_ms = 20";
-
-pub fn eager(mut env: TestEnv) -> TestEnv {
-    env.configure(set().worker(EAGER));
-    env
-}
-
-/// Returns an environment with [`EAGER`] settings.
-pub fn calm() -> TestEnv {
-    eager(TestEnv::on(
-        servers::shared_postgres(),
-        servers::shared_kafka(),
-    ))
-}
-
-/// Waits until the slot has confirmed a watermark that is newer than now. No transaction may be open.
-pub fn watermark_passed(env: &mut TestEnv) {
-    let next: i64 = env.value("SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint");
-    watermark_after(
-        env,
-        &format!("pg_snapshot_xmin(w.snapshot)::text::bigint >= {next}"),
-    );
-}
-
-/// Waits until the slot has confirmed a watermark `w` that matches an SQL condition.
-fn watermark_after(env: &mut TestEnv, condition: &str) {
-    let passed = format!(
-        "SELECT EXISTS (SELECT FROM outbox_tailer.watermark w JOIN pg_replication_slots s ON s.slot_name = w.slot
-         WHERE w.slot = '{}' AND w.lsn <= s.confirmed_flush_lsn AND {condition})",
-        env.slot
-    );
-    eventually("a watermark is passed", || {
-        // Write unrelated WAL, so that the position advances.
-        env.sql("SELECT pg_logical_emit_message(true, 'noise', repeat('x', 100000))");
-        env.value::<bool>(&passed).then_some(())
-    });
-}
-
-pub fn prune(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
-    let output = env.run_retrying_timeouts(
-        &[
-            &["prune", "--retention", "0s", "--pause-ms", "0"],
-            arguments,
-        ]
-        .concat(),
-    );
-    assert_eq!(
-        output.code,
-        Some(0),
-        "{arguments:?}: {}{}",
-        output.stdout,
-        output.stderr
-    );
-    output
-}
-
-pub fn refused(env: &TestEnv, expected: &str) {
-    let output = env.run(&["prune", "--retention", "0s"]);
-    assert_eq!(output.code, Some(3), "{output:#?}");
-    assert!(
-        output.stderr.contains(expected),
-        "{expected:?} is not in {}",
-        output.stderr
-    );
-}
-
-pub fn stored(env: &mut TestEnv) -> BTreeSet<String> {
-    let rows = env
-        .client
-        .query("SELECT event_id::text FROM outbox_event", &[])
-        .unwrap();
-    rows.iter().map(|row| row.get(0)).collect()
-}
 
 /// Returns the ids of a key's rows.
 fn of_key(env: &mut TestEnv, key: i64) -> BTreeSet<String> {
@@ -378,28 +305,12 @@ fn prune_refuses_when_delivery_is_uncertain() {
     assert_eq!(stored(&mut env).len(), 10);
 }
 
-const PARTITIONED: &str = "CREATE TABLE outbox_event (
-    event_id uuid NOT NULL DEFAULT gen_random_uuid(), order_id bigint NOT NULL, revision bigint NOT NULL,
-    event_type text NOT NULL, payload jsonb NOT NULL, at timestamptz NOT NULL DEFAULT now(), PRIMARY KEY (event_id, at))
-  PARTITION BY RANGE (at);
-  CREATE TABLE past PARTITION OF outbox_event FOR VALUES FROM ('2020-01-01') TO ('2021-01-01');
-  CREATE TABLE present PARTITION OF outbox_event FOR VALUES FROM ('2021-01-01') TO (MAXVALUE)";
-
 fn insert_past(env: &mut TestEnv, from: i64, at: &str) {
     let sql = format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload, at)
          SELECT 9, {from} + n, 'OrderPaid', '{{}}', '{at}' FROM generate_series(1, 5) n"
     );
     env.sql(&sql);
-}
-
-pub fn partitioned() -> TestEnv {
-    eager(TestEnv::with(
-        servers::shared_postgres(),
-        servers::shared_kafka(),
-        PARTITIONED,
-        &[],
-    ))
 }
 
 #[apply(test)]

@@ -11,12 +11,11 @@ use std::time::Duration;
 use fastrand::Rng;
 use postgres::Client;
 
-use crate::outbox::prune::{EAGER, watermark_passed};
-use crate::support::env_number;
+use crate::support::pruning::{EAGER, watermark_passed};
 use crate::support::servers::{self, Postgres};
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::{self, Worker};
-use crate::support::{Defer, eventually};
+use crate::support::{Defer, env_number, eventually};
 
 const STEPS: usize = 80;
 const COLUMNS: &str =

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use outbox_tailer::internal::default_partition;
 
-use crate::outbox::prune::{calm, partitioned, prune, stored, watermark_passed};
 use crate::support::eventually;
 use crate::support::oracle::Message;
+use crate::support::outboxes::with_uuids;
 use crate::support::poller::{self, Poller};
+use crate::support::pruning::{calm, partitioned, prune, stored, watermark_passed};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, TestEnv};
@@ -200,25 +201,6 @@ fn a_partition_that_other_tables_refer_to_is_pruned() {
         "{}",
         output.stdout
     );
-}
-
-/// Creates Debezium's outbox table with an extra column. Its random id gives no order.
-pub fn with_uuids(server: Arc<Postgres>, column: &str) -> TestEnv {
-    let table = format!(
-        "CREATE TABLE outbox_event (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text NOT NULL DEFAULT 'order',
-         aggregateid text NOT NULL, type text NOT NULL, payload jsonb{column})"
-    );
-    let mut env = TestEnv::with(server, servers::shared_kafka(), &table, &[]);
-    env.exempt(
-        &[Invariant::SlotBehindPosition],
-        "the new slot exists before the new position does",
-    );
-    env.configure(set().outbox(format!(
-        "[[outbox]]\ntable = 'outbox_event'\npreset = 'debezium'\ntopic = '{}'\n",
-        env.topic.name
-    )));
-    env.run_ok(&["init", "--wait", "100"]);
-    env
 }
 
 #[apply(test)]

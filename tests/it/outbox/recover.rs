@@ -6,22 +6,21 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rdkafka::admin::{AdminClient, AdminOptions};
-use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
-use rdkafka::{Offset, TopicPartitionList};
 use serde_json::Value;
 
-use crate::faults::refusals::has_streamed;
-use crate::faults::witness::restore_a_copy;
-use crate::outbox::prune::{eager, partitioned, watermark_passed};
-use crate::setup::check::findings;
-use crate::support::oracle::{self, Committed, Event, Message, Topic};
+use crate::support::failovers::restore_a_copy;
+use crate::support::findings::findings;
+use crate::support::oracle::{self, Message, Topic};
+use crate::support::progress::has_streamed;
+use crate::support::pruning::{eager, partitioned, watermark_passed};
+use crate::support::recovery::{PARTITIONED, drop_slot, stored};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, OUTBOX, POSITIONS, TestEnv};
+use crate::support::topics::delete_records;
 use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{env_number, eventually};
 
@@ -54,13 +53,6 @@ fn half_delivered(env: &mut TestEnv) {
     (1..8).for_each(|key| env.insert(key, 10));
 }
 
-pub fn drop_slot(env: &mut TestEnv) {
-    let drop = format!("SELECT pg_drop_replication_slot('{}')", env.slot);
-    eventually("the slot is dropped", || {
-        env.client.batch_execute(&drop).ok()
-    });
-}
-
 fn recovers(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
     env.run_ok(&[&["recover", "--wait", "100"], arguments].concat())
 }
@@ -74,21 +66,6 @@ fn assert_resumes(env: &mut TestEnv, worker: &mut Worker) -> usize {
     env.wait_confirmed();
     worker.stop();
     verdict.duplicates
-}
-
-/// Returns the stored events in the order of key and revision, as if that were their commit order.
-pub fn stored(env: &mut TestEnv) -> Committed {
-    let sql = "SELECT order_id::text, event_id::text FROM outbox_event ORDER BY order_id, revision";
-    let rows = env.client.query(sql, &[]).unwrap();
-    let events = rows
-        .iter()
-        .map(|row| Event {
-            key: row.get(0),
-            id: row.get(1),
-            end_lsn: 0,
-        })
-        .collect();
-    Committed { events }
 }
 
 #[apply(test)]
@@ -460,27 +437,6 @@ fn an_unpublishable_event_is_reported_and_skipped_on_request() {
     );
 }
 
-/// Deletes the topic's records as retention would, except for the last `left` of each partition.
-pub fn delete_records(env: &TestEnv, left: i64) {
-    let mut offsets = TopicPartitionList::new();
-    for (partition, end) in (0..).zip(env.topic.end_offsets()) {
-        offsets
-            .add_partition_offset(&env.topic.name, partition, Offset::Offset(end - left))
-            .unwrap();
-    }
-    let admin: AdminClient<DefaultClientContext> = ClientConfig::new()
-        .set("bootstrap.servers", env.kafka.brokers())
-        .create()
-        .unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
-    runtime
-        .block_on(admin.delete_records(&offsets, &AdminOptions::new()))
-        .unwrap();
-}
-
 #[apply(test)]
 fn events_before_a_watermark_are_not_republished_after_retention_deleted_them() {
     let mut env = TestEnv::new();
@@ -695,13 +651,6 @@ fn recover_killed_at_any_moment_can_be_run_again() {
         verdict.duplicates
     );
 }
-
-pub const PARTITIONED: &str =
-    "CREATE TABLE outbox_event (event_id uuid DEFAULT gen_random_uuid(), order_id bigint, revision bigint,
-       event_type text NOT NULL, payload jsonb NOT NULL, PRIMARY KEY (order_id, revision)) PARTITION BY HASH (order_id);
-     CREATE TABLE part_0 PARTITION OF outbox_event FOR VALUES WITH (MODULUS 3, REMAINDER 0);
-     CREATE TABLE part_1 PARTITION OF outbox_event FOR VALUES WITH (MODULUS 3, REMAINDER 1);
-     CREATE TABLE part_2 PARTITION OF outbox_event FOR VALUES WITH (MODULUS 3, REMAINDER 2)";
 
 #[apply(test)]
 fn a_partitioned_outbox_is_recovered() {

@@ -2,27 +2,16 @@
 
 use serde_json::Value;
 
-use crate::outbox::continuous_verification::{next_pass, unverified_ids};
-use crate::outbox::prune::{EAGER, prune, watermark_passed};
-use crate::outbox::recover::{delete_records, drop_slot};
-use crate::outbox::verify::produce;
-use crate::support::eventually;
 use crate::support::oracle::Topic;
-use crate::support::servers;
+use crate::support::outboxes::{REVISIONS, by_revision};
+use crate::support::pruning::{EAGER, prune, watermark_passed};
+use crate::support::recovery::drop_slot;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::topics::{delete_records, produce};
+use crate::support::verification::{next_pass, unverified_ids};
 use crate::support::worker::Worker;
-
-pub const REVISIONS: &str =
-    "CREATE TABLE outbox_event (order_id bigint, revision bigint, event_type text DEFAULT 'E',
-    payload text, PRIMARY KEY (order_id, revision))";
-
-/// Returns an `[[outbox]]` section in which the revision is the event id.
-pub fn by_revision(table: &str, topic: &str) -> String {
-    format!(
-        "[[outbox]]\ntable = 'public.{table}'\ntopic = '{topic}'\nid = 'revision'\norder = 'revision'\n"
-    )
-}
+use crate::support::{eventually, servers};
 
 fn environment(tables: &str) -> TestEnv {
     let postgres = servers::shared_postgres();

@@ -7,20 +7,16 @@ mod search_limit;
 
 use std::time::Duration;
 
-use rdkafka::ClientConfig;
-use rdkafka::message::{Header, OwnedHeaders};
-use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
+use rdkafka::producer::Producer as _;
 use serde_json::{Value, json};
 
-use crate::outbox::open_transactions::open_transaction;
-use crate::outbox::recover::delete_records;
-use crate::security::quoting::{insert, insert_too_large, text_outbox};
-use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
+use crate::support::topics::{delete_records, open_transaction, produce};
+use crate::support::unpublishable::{insert, insert_too_large, text_outbox};
 use crate::support::verification::{named, sorted, verify};
-use crate::support::worker;
+use crate::support::{eventually, worker};
 
 /// Shortens the time that each `verify` waits for an idle worker to advance its position.
 const QUICK: &str = "idle_interval_ms = 100";
@@ -31,33 +27,6 @@ fn edited_env() -> TestEnv {
     env.exempt(POSITIONS, "the test edits the topic");
     env.configure(set().worker(QUICK));
     env
-}
-
-pub fn produce(topic: &Topic, messages: &[Message]) {
-    let mut config = ClientConfig::new();
-    config
-        .set("bootstrap.servers", &topic.brokers)
-        .set("max.in.flight", "1");
-    let producer: BaseProducer = config.create().unwrap();
-    for message in messages {
-        let headers = message
-            .headers
-            .iter()
-            .fold(OwnedHeaders::new(), |headers, (key, value)| {
-                headers.insert(Header {
-                    key,
-                    value: value.as_ref(),
-                })
-            });
-        let record = BaseRecord::to(&topic.name)
-            .partition(message.partition)
-            .headers(headers);
-        let record = record
-            .key(message.key.as_ref().unwrap())
-            .payload(message.value.as_ref().unwrap());
-        producer.send(record).map_err(|(e, _)| e).unwrap();
-    }
-    producer.flush(Duration::from_secs(60)).unwrap();
 }
 
 #[apply(test)]

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use postgres::{Client, NoTls};
 
-use crate::faults::failovers::promote;
 use crate::support::eventually;
+use crate::support::failovers::promote;
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::faults::servers_fail::wait_until_confirmed;
-use crate::setup::usage_errors::{TestCa, server_with_tls};
-use crate::support::eventually;
-use crate::support::servers;
+use crate::support::progress::wait_until_confirmed;
+use crate::support::security::{TestCa, server_with_tls};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::users::SecuredKafka;
+use crate::support::{eventually, servers};
 
 #[apply(test)]
 fn the_worker_retries_while_its_topic_acl_is_revoked() {

@@ -4,16 +4,14 @@ use std::sync::{Arc, Mutex, Weak};
 
 use serde_json::Value;
 
-use crate::delivery::exactly_once::VISIBLE_LATER;
-use crate::faults::servers_fail::wait_until_confirmed;
-use crate::setup::check::{findings, report_with_kafka};
-use crate::support::eventually;
-use crate::support::oracle::Topic;
-use crate::support::servers;
+use crate::support::findings::{findings, report_with_kafka};
+use crate::support::oracle::{Topic, VISIBLE_LATER};
+use crate::support::progress::wait_until_confirmed;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, TestEnv};
 use crate::support::users::{CREATE, DESCRIBE, DESCRIBE_CONFIGS, READ, SecuredKafka, WRITE};
 use crate::support::worker::Worker;
+use crate::support::{eventually, servers};
 
 /// Returns the broker that all concurrently running tests of this file share.
 fn guarded_broker() -> Arc<SecuredKafka> {

@@ -1,13 +1,14 @@
 //! Tests PostgreSQL credentials that come from files and commands, and that rotate while the worker runs.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::faults::servers_fail::wait_until_confirmed;
-use crate::setup::usage_errors::server_with_passwords;
 use crate::support::eventually;
-use crate::support::servers::{self, ROOT};
+use crate::support::pages::recipe;
+use crate::support::progress::wait_until_confirmed;
+use crate::support::security::server_with_passwords;
+use crate::support::servers;
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::worker::Worker;
@@ -71,13 +72,6 @@ fn write_config(env: &TestEnv) {
         let text = std::fs::read_to_string(&env.config).unwrap();
         std::fs::write(&env.config, text.replacen("\nurl =", "\n# url =", 1)).unwrap();
     }
-}
-
-/// Returns the line of a manual page that sets `key` and contains `word`.
-pub fn recipe(page: &str, key: &str, word: &str) -> String {
-    let text = std::fs::read_to_string(Path::new(ROOT).join(page)).unwrap();
-    let is_meant = |line: &&str| line.starts_with(key) && line.contains(word);
-    text.lines().find(is_meant).expect(key).to_owned()
 }
 
 fn assert_worker_follows_leases(keys: &str) {

@@ -5,13 +5,12 @@ use std::os::unix::fs::symlink;
 use std::process::Command;
 use std::sync::Arc;
 
-use crate::delivery::quarantine::configure_on_poison;
-use crate::faults::refusals::{insert_large, small_limit};
-use crate::monitoring::metrics::wait_for_readyz;
-use crate::outbox::continuous_verification::finding;
-use crate::setup::usage_errors::{TestCa, server_with_tls};
+use crate::support::findings::finding;
+use crate::support::monitoring::wait_for_readyz;
+use crate::support::security::{TestCa, server_with_tls};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
+use crate::support::unpublishable::{configure_on_poison, insert_large, small_limit};
 use crate::support::worker::{self, Worker};
 use crate::support::{eventually, servers};
 

@@ -6,13 +6,12 @@ mod worker_role;
 
 use std::io::{BufRead, BufReader};
 
-use crate::outbox::prune::{EAGER, prune, watermark_passed};
-use crate::setup::check::{apply_fixes, findings, names};
-use crate::support::eventually;
-use crate::support::servers;
+use crate::support::findings::{apply_fixes, findings, names};
+use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput};
+use crate::support::{eventually, servers};
 
 /// The names of all findings about privileges.
 const PRIVILEGE_FINDINGS: &[&str] = &[

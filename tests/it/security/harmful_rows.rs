@@ -6,13 +6,13 @@ use rdkafka::config::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
-use crate::delivery::quarantine::configure_on_poison;
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{EAGER, calm, prune, watermark_passed};
 use crate::support::oracle::Topic;
+use crate::support::pruning::{EAGER, calm, prune, watermark_passed};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::unpublishable::configure_on_poison;
+use crate::support::verification::next_pass;
 
 const MIB: u64 = 1 << 20;
 

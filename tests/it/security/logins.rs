@@ -8,17 +8,16 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use crate::delivery::topics;
-use crate::faults::servers_fail::wait_until_confirmed;
-use crate::security::credentials::recipe;
-use crate::setup::check::{findings, report_with_kafka};
-use crate::setup::usage_errors::TestCa;
-use crate::support::eventually;
+use crate::support::findings::{findings, report_with_kafka};
 use crate::support::oracle::Topic;
+use crate::support::pages::recipe;
+use crate::support::progress::wait_until_confirmed;
+use crate::support::security::TestCa;
 use crate::support::servers::{self, Kafka, ROOT};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::worker::Worker;
+use crate::support::{eventually, routed};
 
 struct AuthenticatingBroker {
     kafka: Arc<Kafka>,
@@ -438,7 +437,7 @@ fn topics_are_described_and_created_after_the_first_token_has_expired() {
     let mut env = broker.env(broker.bearer, "SASL_PLAINTEXT", "");
     let script = broker.folder.join("token.sh");
     let prefix = unique();
-    env.sql(topics::TABLE);
+    env.sql(routed::TABLE);
     env.exempt(EVENTS, "they are in topics of their own");
     env.settings.kafka = format!(
         "oauth_token_command = ['sh', {script:?}, '{LIFETIME_SECONDS}']\nnew_topics = {{ partitions = 1 }}\nproducers = 1"
@@ -455,13 +454,13 @@ fn topics_are_described_and_created_after_the_first_token_has_expired() {
             std::thread::sleep(Duration::from_secs(LIFETIME_SECONDS / 3));
         }
         let topic = Topic::create(&env.kafka.brokers(), &format!("{prefix}.{kind}"), 1, &[]);
-        topics::insert(&mut env, kind, 0..1);
+        routed::insert(&mut env, kind, 0..1);
         topic.wait_for_count(1);
     }
     let unanswered = worker.logged("the request for the topics' size limits");
     assert!(unanswered.is_empty(), "{unanswered:#?}");
 
-    topics::insert(&mut env, "missing", 0..1);
+    routed::insert(&mut env, "missing", 0..1);
     eventually("the worker has created the fifth topic", || {
         (worker.logged("the first event to this topic").len() == 5).then_some(())
     });

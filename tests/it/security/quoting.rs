@@ -5,55 +5,11 @@ use std::process::Command;
 use outbox_tailer::core::quote;
 use serde_json::Value;
 
-use crate::setup::check::{apply_fixes, findings};
-use crate::support::servers::{free_port, shared_kafka, shared_postgres};
-use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
+use crate::support::findings::{apply_fixes, findings};
+use crate::support::servers::shared_postgres;
+use crate::support::test_env::TestEnv;
+use crate::support::unpublishable::{ODD_KEY, insert, insert_too_large, text_outbox};
 use crate::support::{eventually, worker};
-
-/// A key that imitates a suggested command, clears the screen, starts a new line and mirrors the text.
-pub const ODD_KEY: &str = "k: run `echo INJECTED`\x1b[2J\u{9b}\nFINE \u{202e}k";
-
-/// Returns a test environment whose outbox `texts` has text ids and keys, and whose topic rejects a
-/// record above 10 kB.
-pub fn text_outbox(settings: &str) -> TestEnv {
-    let table =
-        "CREATE TABLE texts (id text NOT NULL, aggregateid text NOT NULL, type text, payload text)";
-    let limit = [("max.message.bytes", "10000")];
-    let mut env = TestEnv::with(
-        shared_postgres(),
-        shared_kafka(),
-        &format!("{OUTBOX}; {table}"),
-        &limit,
-    );
-    env.exempt(
-        EVENTS,
-        "the events are in another table than the order outbox",
-    );
-    let topic = &env.topic.name;
-    env.configure(
-        set()
-            .outbox(format!(
-                "[[outbox]]\ntable = 'texts'\npreset = 'debezium'\ntopic = '{topic}'\n{settings}\n"
-            ))
-            .observe(format!("listen = '127.0.0.1:{}'", free_port())),
-    );
-    env.init();
-    env
-}
-
-pub fn insert(env: &mut TestEnv, id: &str, key: &str, payload: &str) {
-    env.client
-        .execute(
-            "INSERT INTO texts VALUES ($1, $2, 'Test', $3)",
-            &[&id, &key, &payload],
-        )
-        .unwrap();
-}
-
-pub fn insert_too_large(env: &mut TestEnv, id: &str, key: &str) {
-    insert(env, id, key, &"x".repeat(20_000));
-}
 
 fn assert_printable(output: &str) {
     let hidden = |c: char| (c.is_control() && c != '\n') || c == '\u{202e}';

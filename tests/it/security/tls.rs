@@ -3,74 +3,13 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
 use std::sync::Arc;
 
-use openssl::asn1::Asn1Time;
-use openssl::hash::MessageDigest;
-use openssl::nid::Nid;
-use openssl::pkey::{PKey, Private};
-use openssl::rsa::Rsa;
-use openssl::x509::extension::BasicConstraints;
-use openssl::x509::{X509, X509Name};
-
-use crate::setup::usage_errors::server_with_passwords;
+use crate::support::security::{Certified, certify, server_with_passwords};
 use crate::support::servers::{self, shared_kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, TestEnv};
 use crate::support::{eventually, worker};
-
-pub struct Certified {
-    certificate: X509,
-    key: PKey<Private>,
-}
-
-/// Creates a self-signed certificate like `openssl req -new -x509`, or a version 1 certificate
-/// signed by a CA like `openssl x509 -req`.
-pub fn certify(name: &str, authority: Option<&Certified>) -> Certified {
-    let key = PKey::from_rsa(Rsa::generate(2048).unwrap()).unwrap();
-    let mut subject = X509Name::builder().unwrap();
-    subject.append_entry_by_nid(Nid::COMMONNAME, name).unwrap();
-    let subject = subject.build();
-    let mut created = X509::builder().unwrap();
-    created.set_subject_name(&subject).unwrap();
-    created
-        .set_issuer_name(authority.map_or(&*subject, |a| a.certificate.subject_name()))
-        .unwrap();
-    created
-        .set_not_before(&Asn1Time::days_from_now(0).unwrap())
-        .unwrap();
-    created
-        .set_not_after(&Asn1Time::days_from_now(2).unwrap())
-        .unwrap();
-    created.set_pubkey(&key).unwrap();
-    if authority.is_none() {
-        created.set_version(2).unwrap(); // 3, counted from 0
-        created
-            .append_extension(BasicConstraints::new().critical().ca().build().unwrap())
-            .unwrap();
-    }
-    created
-        .sign(authority.map_or(&key, |a| &a.key), MessageDigest::sha256())
-        .unwrap();
-    Certified {
-        certificate: created.build(),
-        key,
-    }
-}
-
-impl Certified {
-    pub fn write(&self, folder: &Path, name: &str) {
-        for (kind, pem) in [
-            ("crt", self.certificate.to_pem().unwrap()),
-            ("key", self.key.private_key_to_pem_pkcs8().unwrap()),
-        ] {
-            let path = folder.join(format!("{name}.{kind}"));
-            std::fs::write(&path, pem).unwrap();
-            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-        }
-    }
-}
 
 /// Reloads the server's configuration and certificates, and waits until that has taken effect.
 fn reload(env: &mut TestEnv) {

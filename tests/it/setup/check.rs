@@ -1,10 +1,8 @@
 //! Tests that `check` reports each fault under its name, that its fixes work, and that it reports
 //! nothing on a correct setup.
 
-use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,114 +11,12 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
 use crate::support::eventually;
+use crate::support::findings::{LATE, apply_fixes, assert_findings, findings, names};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
 use crate::support::users::SecuredKafka;
-
-/// Runs `check --json` and returns the findings, after asserting that the exit code matches them
-/// and that stderr is empty.
-pub fn findings(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
-    let output = env.run(&[&["check", "--json"], arguments].concat());
-    assert_eq!(output.stderr, "");
-    let found: Value =
-        serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {output:#?}"));
-    let found = found["findings"].as_array().unwrap().clone();
-    for finding in &found {
-        for part in ["found", "needed", "fix"] {
-            assert_ne!(finding[part].as_str().unwrap(), "", "{finding:#}");
-        }
-    }
-    let faults: Vec<&Value> = found
-        .iter()
-        .filter(|finding| finding["severity"] == "fault")
-        .collect();
-    let silent = |fault: &&Value| fault["name"].as_str().unwrap().ends_with("_unreachable");
-    let code = match (faults.len(), found.len()) {
-        (0, 0) => 0,
-        (0, _) => 6,
-        _ if faults.iter().all(silent) => 4,
-        _ => 3,
-    };
-    assert_eq!(output.code, Some(code), "{found:#?}");
-    found
-}
-
-pub fn names(findings: &[Value]) -> BTreeSet<&str> {
-    findings
-        .iter()
-        .map(|finding| finding["name"].as_str().unwrap())
-        .collect()
-}
-
-/// The findings that `check`'s short timeouts can cause on a busy machine.
-const LATE: &[&str] = &[
-    "kafka_unreachable",
-    "kafka_write",
-    "not_checked",
-    "postgres_unreachable",
-    "replicas_in_sync",
-    "topic_broken",
-    "topic_settings_denied",
-    "witness",
-];
-
-/// Runs `check --json` until Kafka responds in time, and returns what it has printed.
-pub fn report_with_kafka(env: &TestEnv) -> String {
-    eventually("Kafka responds in time", || {
-        let report = env.run(&["check", "--json"]).stdout;
-        (!report.contains("\"kafka_unreachable\"")).then_some(report)
-    })
-}
-
-/// Asserts that the set of finding names is exactly `expected`, and returns the findings.
-#[track_caller]
-pub fn assert_findings(env: &TestEnv, arguments: &[&str], expected: &[&str]) -> Vec<Value> {
-    const YOUNGER: &str = "publication_younger_than_slot";
-    let found = eventually("both servers respond in time", || {
-        let found = findings(env, arguments);
-        let is_late = names(&found)
-            .iter()
-            .any(|name| LATE.contains(name) && !expected.contains(name));
-        (!is_late).then_some(found)
-    });
-    let mut named = names(&found);
-    // A new slot begins with the `catalog_xmin` of the server's oldest, which may be another test's.
-    if !expected.contains(&YOUNGER) {
-        named.remove(YOUNGER);
-    }
-    assert_eq!(named, expected.iter().copied().collect(), "{found:#?}");
-    found
-}
-
-/// Runs the fixes of the named findings in psql, as an operator would.
-pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
-    let meant = findings
-        .iter()
-        .filter(|finding| names.contains(&finding["name"].as_str().unwrap()));
-    let fixes: Vec<&str> = meant
-        .map(|finding| finding["fix"].as_str().unwrap())
-        .collect();
-    let mut psql = Command::new(Postgres::programs().join("psql"))
-        .args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", url])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    psql.stdin
-        .take()
-        .unwrap()
-        .write_all(fixes.join("\n").as_bytes())
-        .unwrap();
-    let output = psql.wait_with_output().unwrap();
-    assert!(
-        output.status.success(),
-        "{}: {fixes:#?}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-}
 
 /// The setup is PostgreSQL 18 with `max_slot_wal_keep_size` above `max_wal_size`, and three brokers
 /// with replication factor 3 and `min.insync.replicas` 2. All other settings are defaults.
@@ -784,7 +680,7 @@ fn the_text_output_shows_found_needed_and_fix() {
 
 #[apply(test)]
 fn ids_that_can_repeat_within_a_topic_are_a_warning() {
-    let mut env = crate::outbox::locate::two_tenants();
+    let mut env = crate::support::outboxes::two_tenants();
     let warning = |env: &TestEnv| {
         let mut found = findings(env, &[]).into_iter();
         let found = found.find(|finding| finding["name"] == "repeated_ids")?;

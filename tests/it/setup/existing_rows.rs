@@ -8,16 +8,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::faults::lost_topics::recreate;
-use crate::outbox::prune::{calm, prune, watermark_passed};
-use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::Topic;
-use crate::support::servers;
+use crate::support::pruning::{calm, prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
+use crate::support::topics::recreate;
 use crate::support::verification::verify;
-use crate::support::worker;
+use crate::support::{eventually, servers, worker};
 
 const INIT: &[&str] = &["init", "--publish-existing", "--json", "--wait", "100"];
 

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use crate::outbox::prune::{EAGER, watermark_passed};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
+use crate::support::pruning::{EAGER, watermark_passed};
 use crate::support::servers::{free_port, shared_kafka, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};

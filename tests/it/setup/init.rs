@@ -6,11 +6,10 @@ use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::outbox::prune::{EAGER, prune, watermark_passed};
-use crate::setup::check;
-use crate::setup::usage_errors::server_with_passwords;
-use crate::support::eventually;
 use crate::support::oracle::Message;
+use crate::support::outboxes::configure;
+use crate::support::pruning::{EAGER, prune, watermark_passed};
+use crate::support::security::server_with_passwords;
 use crate::support::servers::{
     Kafka, Postgres, ROOT, no_oldest_kafka, no_postgres_19, shared_kafka, shared_postgres,
 };
@@ -18,6 +17,7 @@ use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
 use crate::support::verification::verify;
 use crate::support::worker::{self, CommandOutput, Worker};
+use crate::support::{eventually, findings};
 
 #[apply(test)]
 fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
@@ -712,17 +712,6 @@ fn an_existing_slot_is_adopted_only_on_request() {
     worker.stop();
 }
 
-/// Configures one `[[outbox]]` section for each table, all with the sample columns.
-pub fn configure(env: &mut TestEnv, tables: &[&str]) {
-    let entry = |table: &&str| {
-        format!(
-            "[[outbox]]\ntable = '{table}'\ntopic = '{}'\n",
-            env.topic.name
-        )
-    };
-    env.configure(set().outbox(tables.iter().map(entry).collect::<String>()));
-}
-
 fn insert_extra(client: &mut postgres::Client, key: i64) {
     let sql =
         "INSERT INTO extra (order_id, revision, event_type, payload) VALUES ($1, 1, 'Extra', '{}')";
@@ -1124,7 +1113,7 @@ fn works_on(version: &str) {
 
 fn works(env: &mut TestEnv) {
     env.init();
-    check::assert_findings(env, &[], &["replication_factor", "wal_unlimited"]);
+    findings::assert_findings(env, &[], &["replication_factor", "wal_unlimited"]);
     for _ in 0..2 {
         let mut worker = env.start_streaming();
         env.insert(1, 10);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
-use crate::setup::check::{apply_fixes, findings, names};
 use crate::support::eventually;
+use crate::support::findings::{apply_fixes, findings, names};
 use crate::support::servers::{self, Postgres, no_postgres_19};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};

@@ -1,7 +1,7 @@
 //! Invalid input produces one clear line and exit code 2, and changes nothing. The worker waits for
 //! resources that are not available yet.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use postgres::NoTls;
@@ -9,6 +9,7 @@ use postgres::NoTls;
 use crate::support::eventually;
 use crate::support::interceptor::Interceptor;
 use crate::support::oracle::Topic;
+use crate::support::security::{TestCa, server_with_passwords, server_with_tls};
 use crate::support::servers::{self, Kafka, Postgres, shared_kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
@@ -540,14 +541,6 @@ fn flags_override_the_environment_which_overrides_the_file() {
     );
 }
 
-/// Returns a stopped server on which every role except `postgres` needs a SCRAM password.
-pub fn server_with_passwords(version: &str, settings: &[&str]) -> Postgres {
-    let server = Postgres::stopped(version, settings);
-    let rules = "local all all trust\nhost all postgres 127.0.0.1/32 trust\nhost all all 127.0.0.1/32 scram-sha-256\n";
-    std::fs::write(server.data.join("pg_hba.conf"), rules).unwrap();
-    server
-}
-
 /// A password with characters that are special in shells, SQL and URLs.
 const PASSWORD: &str = "p@s:s/w#o%r$d{ü}'\"\\ x";
 
@@ -808,52 +801,6 @@ fn an_unusable_kind_of_slot_is_rejected_and_not_modified() {
         output.stderr
     );
     drop_slot(&mut env);
-}
-
-/// A CA that issues test certificates in PEM format.
-pub struct TestCa {
-    pub file: PathBuf,
-    issuer: rcgen::CertifiedIssuer<'static, rcgen::KeyPair>,
-}
-
-impl TestCa {
-    pub fn new(folder: &Path, name: &str) -> Self {
-        let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
-        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        params
-            .distinguished_name
-            .push(rcgen::DnType::CommonName, name);
-        let issuer =
-            rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap())
-                .unwrap();
-        let file = folder.join(format!("{name}.crt"));
-        std::fs::write(&file, issuer.pem()).unwrap();
-        TestCa { file, issuer }
-    }
-
-    /// Returns a certificate and its key for a host name.
-    pub fn certify(&self, host: &str) -> (String, String) {
-        let key = rcgen::KeyPair::generate().unwrap();
-        let params = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
-        (
-            params.signed_by(&key, &self.issuer).unwrap().pem(),
-            key.serialize_pem(),
-        )
-    }
-}
-
-/// Starts a server with TLS and passwords, whose certificate is for `localhost`.
-pub fn server_with_tls(authority: &TestCa) -> Postgres {
-    use std::os::unix::fs::PermissionsExt as _;
-    let server = server_with_passwords("17", &["ssl=on"]);
-    let (certificate, key) = authority.certify("localhost");
-    for (name, text) in [("server.crt", certificate), ("server.key", key)] {
-        let path = server.data.join(name);
-        std::fs::write(&path, text).unwrap();
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-    }
-    server.start_again();
-    server
 }
 
 #[apply(test)]

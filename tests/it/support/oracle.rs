@@ -13,7 +13,7 @@ use rdkafka::client::DefaultClientContext;
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::KafkaError;
-use rdkafka::message::{BorrowedMessage, Headers, Message as _, Timestamp};
+use rdkafka::message::{BorrowedMessage, Message as _, Timestamp};
 use rdkafka::types::RDKafkaErrorCode;
 use rdkafka::{Offset, TopicPartitionList};
 
@@ -607,3 +607,7 @@ pub fn compare(committed: &Committed, messages: &[Message]) -> Findings {
     }
     found
 }
+
+/// The reason to exempt `Invariant::PositionBehindTopic`: Kafka confirms a commit before its records
+/// become visible.
+pub const VISIBLE_LATER: &str = "committed records become visible after a short delay";

@@ -810,3 +810,20 @@ pub fn stop_shared() {
         let _ = std::fs::remove_dir_all(data.parent().unwrap());
     }
 }
+
+/// Sends a signal to every process of the server.
+pub fn signal_all(postgres: &Postgres, signal: &str) {
+    let postmaster = std::fs::read_to_string(postgres.data.join("postmaster.pid")).unwrap();
+    let postmaster = postmaster.lines().next().unwrap();
+    let children = Command::new("ps")
+        .args(["-o", "pid=", "--ppid", postmaster])
+        .output()
+        .unwrap()
+        .stdout;
+    let children = String::from_utf8(children).unwrap();
+    // Ignore errors for processes that have exited in the meantime.
+    let _ = Command::new("kill")
+        .args(["-s", signal, postmaster])
+        .args(children.split_whitespace())
+        .output();
+}

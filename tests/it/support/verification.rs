@@ -4,6 +4,7 @@ use std::thread::JoinHandle;
 
 use serde_json::Value;
 
+use super::eventually;
 use super::test_env::TestEnv;
 use super::worker::{self, CommandOutput};
 
@@ -72,4 +73,51 @@ impl ConcurrentRuns {
             .map(check)
             .count()
     }
+}
+
+/// Waits for a pass that covers every transaction so far, and returns the result that `status` shows.
+pub fn next_pass(env: &mut TestEnv) -> Value {
+    let xid: i64 = env.value("SELECT pg_current_xact_id()::text::bigint");
+    let passed = format!(
+        "SELECT EXISTS (SELECT FROM outbox_tailer.verification WHERE verified_before > {xid})"
+    );
+    eventually("a pass is complete", || {
+        env.value::<bool>(&passed).then_some(())
+    });
+    env.status()["verification"].take()
+}
+
+pub fn unverified_ids(env: &TestEnv) -> Vec<String> {
+    let list = env.run_ok(&["unverified", "--json"]).json();
+    let events = list["events"].as_array().unwrap().iter();
+    let mut ids = Vec::from_iter(events.map(|event| event["id"].as_str().unwrap().to_owned()));
+    ids.sort();
+    ids
+}
+
+/// Writes an event that the stream misses without any sign of a gap, and returns its id.
+pub fn miss_event(env: &mut TestEnv) -> String {
+    env.wait_slot_released();
+    let id = env.value(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         VALUES (-1, 1, 'Missed', '1') RETURNING event_id::text",
+    );
+    env.sql(&format!(
+        "UPDATE outbox_tailer.position
+         SET confirmed_lsn = (pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())).end_lsn",
+        env.slot
+    ));
+    id
+}
+
+/// Stores the verdict `missing` for a row of the key as a pass would, and returns the row's id.
+pub fn record_missing(env: &mut TestEnv, key: i64) -> String {
+    let id = env.value(&format!(
+        "INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict)
+         SELECT '{}', tableoid, event_id, order_id, 'missing' FROM outbox_event WHERE order_id = {key} LIMIT 1
+         RETURNING event_id",
+        env.slot
+    ));
+    env.sql(r#"UPDATE outbox_tailer.verification SET unverified_events = '{"missing": 1}'"#);
+    id
 }

@@ -51,7 +51,7 @@ pub(super) fn load_configurations(release: &Release) {
     let url = absent_server(&folder);
     std::fs::write(folder.join("url"), &url).unwrap();
     std::fs::write(folder.join("secret"), "secret").unwrap();
-    crate::security::tls::certify("tailer", None).write(&folder, "tls");
+    crate::support::security::certify("tailer", None).write(&folder, "tls");
     let all = release
         .read("configurations.toml")
         .replace("{url}", &url)

@@ -10,8 +10,8 @@ use std::time::Duration;
 use postgres::{Client, NoTls};
 use serde_json::{Value, json};
 
-use crate::manual::yaml_blocks;
 use crate::support::eventually;
+use crate::support::pages::yaml_blocks;
 use crate::support::servers::{self, ROOT};
 
 /// Returns the settings of the manual's block that starts with this comment.

@@ -3,15 +3,14 @@
 use serde_json::json;
 
 use super::partitions::losing;
-use super::{LOST, recreate, status};
-use crate::monitoring::metrics::wait_for_metric;
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{prune, stored, watermark_passed};
-use crate::outbox::recover::delete_records;
-use crate::outbox::verify::produce;
+use super::{LOST, status};
+use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::Message;
+use crate::support::pruning::{prune, stored, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
+use crate::support::topics::{delete_records, produce, recreate};
+use crate::support::verification::next_pass;
 use crate::support::worker::Worker;
 
 const HASHED: &str = "SELECT split_part(slot, '/', 5) FROM outbox_tailer.watermark WHERE slot LIKE '%/offset/%' AND lsn <> '0/0'";

@@ -2,14 +2,14 @@
 
 use serde_json::json;
 
-use super::{LOST, assert_rows_are_kept, recreate, status};
-use crate::monitoring::metrics::wait_for_metric;
-use crate::outbox::prune::{calm, prune, stored, watermark_passed};
-use crate::outbox::verify::produce;
+use super::{LOST, assert_rows_are_kept, status};
 use crate::support::eventually;
+use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::Message;
+use crate::support::pruning::{calm, prune, stored, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::topics::{produce, recreate};
 use crate::support::worker::CommandOutput;
 
 /// A key whose partition is the longest, and a key in another partition.

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::outbox::continuous_verification::finding;
+use crate::support::findings::finding;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;

@@ -4,12 +4,11 @@
 use serde_json::json;
 
 use super::with_tables;
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{prune, watermark_passed};
 use crate::support::eventually;
+use crate::support::pruning::{prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
-use crate::support::verification::{sorted, verify};
+use crate::support::verification::{next_pass, sorted, verify};
 
 const TABLE: &str = "
 CREATE TABLE message (n bigint NOT NULL, headers text NOT NULL, payload text NOT NULL, published smallint DEFAULT 0, published_at timestamptz)

@@ -1,8 +1,9 @@
 //! Rows that are meant for later, for a user who has not read the recipes.
 
-use super::{TABLES, findings, with_tables};
-use crate::outbox::prune::{prune, watermark_passed};
+use super::{findings, with_tables};
 use crate::support::eventually;
+use crate::support::frameworks::TABLES;
+use crate::support::pruning::{prune, watermark_passed};
 use crate::support::servers::free_port;
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;

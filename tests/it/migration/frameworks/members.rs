@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::{FREQUENT_WATERMARKS, with_tables};
-use crate::outbox::prune::{prune, watermark_passed};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
+use crate::support::pruning::{prune, watermark_passed};
 use crate::support::registry::Registry;
 use crate::support::servers::{Postgres, shared_kafka};
 use crate::support::settings::set;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::{move_position, statements};
-use crate::setup::check::{findings, names};
+use crate::support::findings::{findings, names};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::{eventually, servers};

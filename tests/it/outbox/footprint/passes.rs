@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering::Relaxed;
 use serde_json::json;
 
 use super::{Cluster, HISTORY_RECORDS, NEW_EVENTS, insert_new_events, produce_history};
-use crate::outbox::continuous_verification::{finding, next_pass, unverified_ids};
-use crate::outbox::implicit_verification::miss_event;
-use crate::outbox::prune::{EAGER, calm};
 use crate::support::eventually;
+use crate::support::findings::finding;
+use crate::support::pruning::{EAGER, calm};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::verification::{miss_event, next_pass, unverified_ids};
 use crate::support::worker::Worker;
 
 /// A comparison of ten times as many rows needs temporary files.

@@ -6,57 +6,24 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{delete_records, drop_slot, stored};
-use crate::faults::copied_slots::after_a_lossy_failover;
-use crate::faults::lost_topics::recreate;
-use crate::faults::reused_ids::{self, Failure, IDENTITY, KEPT, fail_over};
-use crate::monitoring::metrics::scrape;
-use crate::outbox::prune::{EAGER, prune, watermark_passed};
-use crate::outbox::repeated_ids::{REVISIONS, by_revision};
-use crate::setup::check::{apply_fixes, findings, names};
+use crate::support::copied_slots::after_a_lossy_failover;
 use crate::support::eventually;
+use crate::support::monitoring::scrape;
 use crate::support::oracle::{self, Committed, Event};
+use crate::support::outboxes::{REVISIONS, by_revision};
+use crate::support::pruning::{EAGER, prune, watermark_passed};
+use crate::support::recovery::{
+    RECOVERED, all_arrive, audited, declines, drop_slot, environment, log_in_as_worker, recovers,
+    set_up, stored, turn_on,
+};
+use crate::support::reused_ids::{self, Failure, IDENTITY, KEPT, fail_over};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, Load, OUTBOX, POSITIONS, TestEnv};
+use crate::support::test_env::{Load, OUTBOX, TestEnv};
+use crate::support::topics::{delete_records, recreate};
 use crate::support::worker::Worker;
 
-pub(super) const RECOVERED: &str = "recovered automatically";
 const RANDOM: &str = "uuid DEFAULT gen_random_uuid()";
-
-/// Turns automatic recovery on. `more` follows in the `[recover]` section.
-pub(super) fn turn_on(env: &mut TestEnv, more: &str) {
-    env.exempt(EVENTS, "the table shows which events are expected");
-    env.exempt(POSITIONS, "the new slot is there before the new position");
-    env.configure(set().worker(format!("{EAGER}\n[recover]\nautomatic = true\n{more}")));
-}
-
-/// Logs in as a new role that has only the privileges which `check` asks for, and returns its name.
-pub(super) fn log_in_as_worker(env: &mut TestEnv) -> String {
-    let role = format!("worker_{}", env.database);
-    env.sql(&format!(
-        "CREATE ROLE {role} LOGIN REPLICATION; REVOKE TEMPORARY ON DATABASE {} FROM PUBLIC",
-        env.database
-    ));
-    env.log_in_as(&role);
-    let found = eventually("`check` lists the privileges", || {
-        Some(findings(env, &["--for", "run"])).filter(|found| names(found).contains("privileges"))
-    });
-    apply_fixes(&env.postgres.url(&env.database), &found, &["privileges"]);
-    role
-}
-
-fn set_up(postgres: Arc<Postgres>, table: &str, more: &str) -> TestEnv {
-    let mut env = TestEnv::with(postgres, servers::shared_kafka(), table, &[]);
-    turn_on(&mut env, more);
-    env.run_ok(&["init", "--wait", "100"]);
-    log_in_as_worker(&mut env);
-    env
-}
-
-pub(super) fn environment(more: &str) -> TestEnv {
-    set_up(servers::shared_postgres(), OUTBOX, more)
-}
 
 /// Drops the slot even if a worker is streaming from it.
 fn take_slot_away(env: &mut TestEnv) {
@@ -68,48 +35,6 @@ fn take_slot_away(env: &mut TestEnv) {
     eventually("the slot is dropped", || {
         env.client.batch_execute(&drop).ok()
     });
-}
-
-pub(super) fn audited(env: &mut TestEnv, action: &str) -> i64 {
-    env.value(&format!(
-        "SELECT count(*) FROM outbox_tailer.audit WHERE action = '{action}'"
-    ))
-}
-
-/// Waits until the topic has every stored event in order, and returns the number of duplicates.
-pub(super) fn all_arrive(env: &mut TestEnv) -> usize {
-    let committed = stored(env);
-    oracle::check(&committed, &env.topic.wait_for(committed.ids())).duplicates
-}
-
-/// Waits until the worker has recovered and streams, and returns the number of events that it has
-/// published from the table.
-pub(super) fn recovers(worker: &mut Worker) -> u64 {
-    let line = eventually("the worker recovers or halts", || {
-        assert_eq!(worker.halts(), [] as [Value; 0]);
-        assert!(worker.try_wait().is_none());
-        worker.logged(RECOVERED).pop()
-    });
-    worker.wait_until_streaming();
-    line["published"].as_u64().unwrap()
-}
-
-/// Starts a worker, which must halt for this reason without publishing anything.
-pub(super) fn declines(env: &mut TestEnv, reason: &str) -> Worker {
-    let before = (env.topic.count(), audited(env, "recover-start"));
-    let mut worker = env.start();
-    eventually("the worker recovers or halts", || {
-        assert_eq!(worker.logged(RECOVERED), [] as [Value; 0]);
-        worker.halts().pop()
-    });
-    let message = worker.wait_for_refusal("gap");
-    assert!(
-        message.contains("automatic recovery has declined") && message.contains(reason),
-        "{message}"
-    );
-    env.wait_refusal_recorded();
-    assert_eq!((env.topic.count(), audited(env, "recover-start")), before);
-    worker
 }
 
 /// Returns the text of a finding or a note of `check`.

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use postgres::SimpleQueryMessage;
 
-use super::drop_slot;
-use crate::setup::check::{findings, names};
 use crate::support::eventually;
+use crate::support::findings::{findings, names};
+use crate::support::recovery::drop_slot;
 use crate::support::servers::{self, Postgres, ROOT};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};

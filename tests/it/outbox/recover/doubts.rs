@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::automatic::{declines, log_in_as_worker, turn_on};
-use super::{delete_records, drop_slot, recovers};
-use crate::deployment::hosted::hide_describe_configs;
-use crate::migration::handover::restored;
-use crate::outbox::prune::{EAGER, prune, watermark_passed};
-use crate::setup::check::{apply_fixes, findings};
+use super::recovers;
+use crate::support::failovers::restored;
+use crate::support::findings::{apply_fixes, findings};
+use crate::support::proxied::hide_describe_configs;
+use crate::support::pruning::{EAGER, prune, watermark_passed};
+use crate::support::recovery::{declines, drop_slot, log_in_as_worker, turn_on};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
+use crate::support::topics::delete_records;
 
 const COMPACT: &[(&str, &str)] = &[("cleanup.policy", "compact")];
 const RETENTION: &[(&str, &str)] = &[("retention.ms", "604800000")];

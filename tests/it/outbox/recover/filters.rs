@@ -1,7 +1,8 @@
 //! A recovery reports the rows that an update might have taken out of the row filter.
 
-use super::{drop_slot, recovers};
-use crate::outbox::prune::{calm, watermark_passed};
+use super::recovers;
+use crate::support::pruning::{calm, watermark_passed};
+use crate::support::recovery::drop_slot;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 

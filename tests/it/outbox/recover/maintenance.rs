@@ -4,14 +4,16 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::{delete_records, drop_slot, recovers};
-use crate::delivery::quarantine::configure_on_poison;
-use crate::outbox::prune::{EAGER, eager, prune, watermark_passed};
-use crate::outbox::repeated_ids::{REVISIONS, by_revision};
+use super::recovers;
 use crate::support::eventually;
+use crate::support::outboxes::{REVISIONS, by_revision};
+use crate::support::pruning::{EAGER, eager, prune, watermark_passed};
+use crate::support::recovery::drop_slot;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
+use crate::support::topics::delete_records;
+use crate::support::unpublishable::configure_on_poison;
 
 mod clones;
 mod partitions;

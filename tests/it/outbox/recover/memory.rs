@@ -3,9 +3,8 @@
 use std::process::Command;
 use std::time::Duration;
 
-use super::automatic::{RECOVERED, all_arrive, audited, environment, recovers};
-use super::drop_slot;
-use crate::outbox::prune::watermark_passed;
+use crate::support::pruning::watermark_passed;
+use crate::support::recovery::{RECOVERED, all_arrive, audited, drop_slot, environment, recovers};
 use crate::support::test_env::TestEnv;
 use crate::support::worker::{Worker, with_program};
 use crate::support::{eventually, within};

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{drop_slot, recovers};
+use super::recovers;
+use crate::support::recovery::drop_slot;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};

@@ -1,8 +1,9 @@
 //! An index on key and revision makes the search for missing revisions cheap, and does not change
 //! its result.
 
-use super::{drop_slot, recovers};
-use crate::outbox::prune::{eager, watermark_passed};
+use super::recovers;
+use crate::support::pruning::{eager, watermark_passed};
+use crate::support::recovery::drop_slot;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::{eventually, servers};
 
@@ -98,7 +99,7 @@ fn the_same_revisions_are_missing_with_and_without_an_index() {
         "VALUES (1, 3), (1, 4), (2, 5), (2, 6), (2, 8), (3, 3), (4, 3), (4, 3), (5, 1), (5, 4)",
     );
     // The result then rests on the table alone.
-    super::delete_records(&env, 0);
+    crate::support::topics::delete_records(&env, 0);
     for change in ["", "CREATE INDEX ON outbox_event (order_id, revision)"] {
         env.sql(change);
         let report = recovers(&env, &["--dry-run", "--json"]).json();

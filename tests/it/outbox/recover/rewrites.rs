@@ -6,10 +6,10 @@ use std::thread;
 
 use postgres::Client;
 
-use super::drop_slot;
-use crate::outbox::prune::{eager, watermark_passed};
-use crate::outbox::realistic_tables::with_uuids;
 use crate::support::eventually;
+use crate::support::outboxes::with_uuids;
+use crate::support::pruning::{eager, watermark_passed};
+use crate::support::recovery::drop_slot;
 use crate::support::servers::{self, Postgres};
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{self, CommandOutput};

@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::{drop_slot, recovers};
+use super::recovers;
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::Topic;
+use crate::support::recovery::drop_slot;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};

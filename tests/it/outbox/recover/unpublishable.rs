@@ -4,14 +4,14 @@ use std::collections::HashSet;
 
 use serde_json::Value;
 
-use super::{drop_slot, recovers, stored};
-use crate::delivery::quarantine::configure_on_poison;
-use crate::faults::refusals::small_limit;
-use crate::outbox::backfill::measured;
+use super::recovers;
+use crate::support::cost::measured;
 use crate::support::kafka_proxy::{Action, KafkaProxy};
 use crate::support::oracle::{self, Topic};
+use crate::support::recovery::{drop_slot, stored};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::unpublishable::{configure_on_poison, small_limit};
 use crate::support::{eventually, worker};
 
 mod withheld;

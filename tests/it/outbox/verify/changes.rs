@@ -4,15 +4,14 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::{edited_env, produce};
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{EAGER, calm, prune, watermark_passed};
-use crate::outbox::recover::delete_records;
+use super::edited_env;
 use crate::support::oracle::Topic;
+use crate::support::pruning::{EAGER, calm, prune, watermark_passed};
 use crate::support::servers::Kafka;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
-use crate::support::verification::verify;
+use crate::support::topics::{delete_records, produce};
+use crate::support::verification::{next_pass, verify};
 use crate::support::worker::Worker;
 
 /// Creates a topic and configures it. Returns the previous one.

@@ -9,14 +9,14 @@ use postgres::Client;
 use rdkafka::ClientConfig;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{EAGER, calm, eager, prune, stored, watermark_passed};
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, FETCH, KafkaProxy};
+use crate::support::pruning::{EAGER, calm, eager, prune, stored, watermark_passed};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::users::{DESCRIBE, DESCRIBE_CONFIGS, READ, SecuredKafka, WRITE};
+use crate::support::verification::next_pass;
 
 const LOCK: &str = "BEGIN; LOCK outbox_event";
 

@@ -3,22 +3,22 @@
 //!
 //! Release f51eefd loses events silently in four ways. The tests that use it let it do so, and then run the current build.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 
 use outbox_tailer::core::router::partition;
 use serde_json::json;
 
 use super::{QUICK, edited_env};
-use crate::faults::copied_slots::after_a_lossy_failover;
-use crate::faults::lost_topics::{delete, recreate};
-use crate::faults::producers::{Flag, WITNESS, behind_proxy};
-use crate::faults::reused_ids::{self, Failure, IDENTITY, KEPT};
-use crate::outbox::recover::delete_records;
+use crate::support::copied_slots::after_a_lossy_failover;
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, END_TXN, NOT_LEADER_OR_FOLLOWER};
+use crate::support::proxied::{Flag, WITNESS, behind_proxy};
 use crate::support::released::{self, missing as no_release};
+use crate::support::reused_ids::{self, Failure, IDENTITY, KEPT};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
+use crate::support::topics::{delete, delete_records, recreate};
 use crate::support::verification::{named, sorted, verify};
 use crate::support::worker::with_program;
 

@@ -5,16 +5,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::deployment::hosted::hide_describe_configs;
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::implicit_verification::miss_event;
-use crate::outbox::prune::EAGER;
-use crate::outbox::recover::delete_records;
-use crate::outbox::verify::produce;
+use crate::support::proxied::hide_describe_configs;
+use crate::support::pruning::EAGER;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::timeouts::run_parallel;
+use crate::support::topics::{delete_records, produce};
+use crate::support::verification::{miss_event, next_pass};
 use crate::support::within;
 
 /// How long it takes to read the topic at [`RATE`], which exceeds the limit of ten minutes.

@@ -1,7 +1,7 @@
 //! The advice after `init` was run by the wrong role, or in the wrong database.
 
-use super::worker_role::with_roles;
-use crate::setup::check::{apply_fixes, findings, names};
+use crate::support::findings::{apply_fixes, findings, names};
+use crate::support::security::with_roles;
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 

@@ -1,28 +1,16 @@
 //! A pipeline sets a stream up without SQL: `init` grants the worker's privileges, and `check`
 //! accepts named warnings.
 
-use std::io::{BufRead, BufReader};
+use std::io::BufReader;
 
 use serde_json::{Value, json};
 
-use crate::outbox::prune::EAGER;
-use crate::setup::check::{apply_fixes, findings, names};
-use crate::support::eventually;
+use crate::support::findings::{apply_fixes, findings, names};
+use crate::support::pruning::EAGER;
+use crate::support::security::with_roles;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
-use crate::support::worker;
-
-/// Gives the outbox an owner that is not a superuser, and logs in as it. Returns the name of a
-/// role for the worker, which needs quoting and has no privileges.
-pub(super) fn with_roles(env: &mut TestEnv, attributes: &str) -> String {
-    let name = env.database.clone();
-    env.sql(&format!(
-        "CREATE ROLE owner_{name} LOGIN REPLICATION; CREATE ROLE \"Worker-{name}\" {attributes};
-         GRANT CREATE ON DATABASE {name} TO owner_{name}; ALTER TABLE outbox_event OWNER TO owner_{name}"
-    ));
-    env.log_in_as(&format!("owner_{name}"));
-    format!("Worker-{name}")
-}
+use crate::support::{eventually, worker};
 
 fn init(env: &TestEnv, arguments: &[&str]) -> Value {
     let output = env.run_ok(&[&["init", "--json", "--wait", "100"], arguments].concat());
@@ -89,13 +77,13 @@ fn init_grants_the_worker_exactly_what_the_configuration_needs() {
 #[apply(test)]
 #[before_release]
 fn a_later_init_grants_what_new_settings_need() {
-    let mut env = crate::outbox::prune::calm();
+    let mut env = crate::support::pruning::calm();
     env.exempt(EVENTS, "the rows are pruned");
     let role = with_roles(&mut env, "LOGIN REPLICATION");
     env.configure(set().postgres(format!("worker_role = '{role}'")));
     init(&env, &[]);
     env.settings.worker = format!("{EAGER}\n[verify]\ninterval = '1s'\n[prune]\nretention = '1h'");
-    crate::delivery::quarantine::configure_on_poison(&mut env, "park_key");
+    crate::support::unpublishable::configure_on_poison(&mut env, "park_key");
     let before = table_privileges(&mut env, &role);
     let dry = env.run_ok(&["init", "--dry-run"]).stdout;
     assert!(

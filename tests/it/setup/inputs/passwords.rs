@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use crate::setup::usage_errors::server_with_passwords;
+use crate::support::security::server_with_passwords;
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::users::SecuredKafka;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::setup::check::{findings, names};
+use crate::support::findings::{findings, names};
 use crate::support::servers::{Postgres, no_postgres_19, shared_kafka};
 use crate::support::test_env::{OUTBOX, POSITIONS, TestEnv};
 use crate::support::verification::verify;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use postgres::Client;
 
 use super::report;
-use crate::outbox::continuous_verification::next_pass;
-use crate::outbox::prune::{EAGER, watermark_passed};
-use crate::outbox::recover::delete_records;
 use crate::support::eventually;
+use crate::support::pruning::{EAGER, watermark_passed};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
+use crate::support::topics::delete_records;
+use crate::support::verification::next_pass;
 
 const AS_EARLIER_RELEASE: &str = "DELETE FROM outbox_tailer.watermark WHERE slot LIKE '%/origin/%';
     UPDATE outbox_tailer.verification SET tables = tables #- '{0,written_by}'";

@@ -1,13 +1,12 @@
 //! A partition that is detached or dropped during a gap can take events with it.
 
 use super::report;
-use crate::outbox::prune::{EAGER, watermark_passed};
-use crate::outbox::recover::{automatic::log_in_as_worker, drop_slot};
-use crate::support::eventually;
-use crate::support::servers;
+use crate::support::pruning::{EAGER, watermark_passed};
+use crate::support::recovery::{drop_slot, log_in_as_worker};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
+use crate::support::{eventually, servers};
 
 const COLUMNS: &str = "CREATE TABLE outbox_event (
     event_id uuid DEFAULT gen_random_uuid(), order_id bigint, revision bigint, event_type text, payload jsonb,

@@ -1,8 +1,9 @@
 //! A parked or skipped event keeps its own row from being published, and no other.
 
-use crate::outbox::prune::{EAGER, watermark_passed};
-use crate::outbox::recover::{drop_slot, recovers};
+use crate::outbox::recover::recovers;
 use crate::support::oracle::Topic;
+use crate::support::pruning::{EAGER, watermark_passed};
+use crate::support::recovery::drop_slot;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;

@@ -1,0 +1,91 @@
+//! Replaces a PostgreSQL server with a standby, a copy or a dump.
+
+use std::io::BufRead as _;
+use std::process::Command;
+use std::sync::Arc;
+
+use super::eventually;
+use super::servers::{self, Postgres};
+use super::settings::set;
+use super::test_env::{EVENTS, POSITIONS, TestEnv};
+
+/// Starts a primary and a streaming standby.
+pub fn primary_and_standby(settings: &[&str]) -> (TestEnv, Postgres) {
+    with_standby(Postgres::start(&[]), settings)
+}
+
+pub fn with_standby(primary: Postgres, settings: &[&str]) -> (TestEnv, Postgres) {
+    let mut env = TestEnv::on(Arc::new(primary), servers::shared_kafka());
+    env.exempt(EVENTS, "the test's own slot is not on the standby");
+    env.exempt(POSITIONS, "there are two slots and two rows");
+    env.init();
+    env.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+    let standby = Postgres::standby_of(&env.postgres, settings);
+    env.client = env.connect();
+    (env, standby)
+}
+
+/// Stops the primary and promotes the standby, without waiting for it to catch up.
+pub fn promote(env: &mut TestEnv, standby: Postgres) {
+    env.postgres.stop("immediate");
+    standby
+        .connect("postgres")
+        .batch_execute("SELECT pg_promote()")
+        .unwrap();
+    env.postgres = Arc::new(standby);
+    env.client = env.connect();
+}
+
+/// Starts a new server and restores a `pg_dump` of the database into it.
+pub fn restored(env: &TestEnv, options: &str) -> Postgres {
+    let new = Postgres::start(&[]);
+    let script = format!(
+        "\"$0/pg_dump\" {options} -d \"$1\" | \"$0/psql\" -X -q -v ON_ERROR_STOP=1 -d \"$2\""
+    );
+    let copied = Command::new("sh")
+        .args(["-c", &script])
+        .arg(Postgres::programs())
+        .args([env.postgres.url(&env.database), new.url("postgres")])
+        .output()
+        .unwrap();
+    assert!(
+        copied.status.success() && copied.stderr.is_empty(),
+        "{copied:?}"
+    );
+    new
+}
+
+pub fn new_env(server: Postgres, witness: &str) -> TestEnv {
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.exempt(EVENTS, "two histories share one topic");
+    env.exempt(POSITIONS, "there are two slots and two rows");
+    env.configure(set().witness(witness.to_owned()));
+    env
+}
+
+/// Starts a worker, delivers `events` events, and stops it.
+pub fn deliver(env: &mut TestEnv, events: i64) {
+    let mut worker = env.start_streaming();
+    let before = env.topic.count();
+    env.insert(1, events);
+    eventually("the events arrive", || {
+        (env.topic.count() >= before + events).then_some(())
+    });
+    worker.stop();
+}
+
+/// Delivers ten events, copies the data directory, delivers ten more, and switches to the copy.
+pub fn restore_a_copy(witness: &str) -> TestEnv {
+    let mut env = new_env(Postgres::start(&[]), witness);
+    env.init();
+    deliver(&mut env, 10);
+    env.postgres.stop("fast");
+    let copy = Postgres::copy_of(&env.postgres);
+    env.postgres.start_again();
+    env.client = env.connect();
+    deliver(&mut env, 10);
+    env.postgres.stop("fast");
+    copy.start_again();
+    env.move_to(Arc::new(copy));
+    env
+}
