@@ -170,13 +170,13 @@ worker_without_servers() {
     suite "unit tests" 1 cargo test --quiet --lib --bins --features "$features" -- --skip core:: # those run with the core
     suite "fuzz corpus" 1 cargo test --quiet --test fuzz --features "$features"
     suite "release compatibility" 1 release_compatibility
-    suite "deployment files and manual" 1 cargo test --quiet --test docker --features "$features"
+    suite "deployment files and manual" 1 cargo test --quiet --test manual --features "$features"
 }
 
 check() {
     suite "format" 1 cargo fmt --check
     suite "lints" 6 lints
-    suite "build" 6 cargo test --quiet --no-run --features "$features" --lib --bins --test={fuzz,compat,docker}
+    suite "build" 6 cargo test --quiet --no-run --features "$features" --lib --bins --test={fuzz,compat,manual}
     if [ -s "$failed" ]; then exit; fi
     worker_without_servers
     suite "core alone" 3 core_stands_alone
@@ -213,7 +213,7 @@ every_commit() {
         skip "mutation patches apply" "git is not installed"
     fi
     # One build keeps all processors busy.
-    suite "build" 6 cargo test --quiet --no-run --features "$features" --lib --bins --test={fuzz,compat,docker,torture,it}
+    suite "build" 6 cargo test --quiet --no-run --features "$features" --lib --bins --test={fuzz,compat,manual,torture,it}
     wait "$fetching" || true
     if $has_conda; then suite "fetch servers" 3 fetch; fi
     if [ -s "$failed" ]; then exit; fi

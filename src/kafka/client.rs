@@ -21,9 +21,9 @@ use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, Statistics};
 
-use super::client::bootstrap;
-use super::client::broker_errors::{BrokerErrors, is_login_rejected};
-use super::client::keystore::java_keystore;
+use self::bootstrap;
+use self::broker_errors::{BrokerErrors, is_login_rejected};
+use self::keystore::java_keystore;
 use super::producer::statistics::{Connection, ProducerStatistics};
 use crate::config::KafkaConfig;
 use crate::config::TokenProvider;

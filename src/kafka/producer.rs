@@ -34,10 +34,10 @@ use parking_lot::Mutex;
 use rdkafka::config::ClientConfig;
 use rdkafka::producer::{Producer as _, PurgeConfig};
 
-use super::producer::batcher::Batcher;
-use super::producer::connections::Connections;
-use super::producer::polled::PolledProducer;
-use super::producer::pool::Pool;
+use self::batcher::Batcher;
+use self::connections::Connections;
+use self::polled::PolledProducer;
+use self::pool::Pool;
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 use crate::core::session_state::Report;

@@ -1,16 +1,6 @@
-//! The commands that publish, compare or delete stored rows.
+//! What the commands share when they read stored rows and their records.
 
-pub mod backfill;
-pub mod continuous_verification;
-pub mod footprint;
-pub mod gaps;
-pub mod implicit_verification;
-pub mod locate;
-pub mod open_transactions;
-pub mod peek;
-pub mod prune;
-pub mod prune_histories;
-pub mod realistic_tables;
-pub mod recover;
-pub mod repeated_ids;
-pub mod verify;
+mod open_transactions;
+mod peek;
+mod realistic_tables;
+mod repeated_ids;

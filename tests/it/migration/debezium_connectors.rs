@@ -1,4 +1,4 @@
-//! For each Debezium connector in `tests/cases`, `adopt` generates a configuration, and the worker
+//! For each Debezium connector in `tests/debezium-connectors`, `adopt` generates a configuration, and the worker
 //! must publish what Debezium published for the same rows.
 
 use std::collections::BTreeSet;
@@ -52,7 +52,7 @@ const CONCURRENCY: usize = 5;
 #[apply(test)]
 #[before_release]
 fn every_connector_becomes_a_configuration_that_publishes_the_same() {
-    let folder = Path::new(ROOT).join("tests/cases");
+    let folder = Path::new(ROOT).join("tests/debezium-connectors");
     let there = std::fs::read_dir(&folder)
         .unwrap()
         .map(|entry| entry.unwrap().path());

@@ -20,8 +20,8 @@ use crate::support::servers::{self, Kafka, Postgres, ROOT, debian_package, no_po
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, TestEnv};
 
-#[allow(dead_code)] // `tests/docker` uses the rest
-#[path = "../../docker/rules.rs"]
+#[allow(dead_code)] // `tests/manual` uses the rest
+#[path = "../../manual/rules.rs"]
 mod rules;
 
 const PROMETHEUS: &str = "prometheus";

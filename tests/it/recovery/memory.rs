@@ -11,7 +11,7 @@ use crate::support::{eventually, within};
 
 const WRAPPER: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
-    "/tests/it/outbox/recover/with-memory-limit.sh"
+    "/tests/it/recovery/with-memory-limit.sh"
 );
 
 /// Returns the reason why these tests cannot run on this machine, if any.

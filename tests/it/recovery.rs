@@ -28,6 +28,7 @@ mod automatic;
 mod deletes;
 mod doubts;
 mod filters;
+mod gaps;
 mod maintenance;
 mod memory;
 mod order;

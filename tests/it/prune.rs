@@ -1,5 +1,7 @@
 //! `prune` deletes only rows whose events are proven to be in Kafka.
 
+mod histories;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! A parked or skipped event keeps its own row from being published, and no other.
 
-use crate::outbox::recover::recovers;
+use crate::recovery::recovers;
 use crate::support::oracle::Topic;
 use crate::support::pruning::{EAGER, watermark_passed};
 use crate::support::recovery::drop_slot;

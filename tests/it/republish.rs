@@ -1,0 +1,3 @@
+//! Publishes rows from the tables instead of the WAL.
+
+mod backfill;

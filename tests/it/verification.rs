@@ -1,0 +1,6 @@
+//! Compares stored rows with their records.
+
+mod continuous;
+mod implicit;
+mod locate;
+mod verify;
