@@ -104,6 +104,14 @@ impl Test {
         format!("{}::{}", self.module.split_once("::").unwrap().1, self.name)
     }
 
+    /// Returns whether the name matches one of the alternatives in a filter such as `a|b`.
+    fn matches(&self, filter: &str, is_exact: bool) -> bool {
+        let name = self.full_name();
+        filter
+            .split('|')
+            .any(|part| name == part || !is_exact && name.contains(part))
+    }
+
     /// Returns whether the test is in shard `k/n` of the pre-release tests. That depends only on its
     /// name. The tests that build earlier releases share a shard, because that takes minutes.
     /// The long model test is in every shard, with other seeds.
@@ -132,10 +140,11 @@ fn main() {
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     arguments.test_threads.get_or_insert((3 * cores).min(9));
     let shard = std::env::var("OUTBOX_SHARD").ok();
-    let is_default_run = shard.is_none() && arguments.filter.is_none();
-    let is_selected = |test: &&'static Test| match (&arguments.filter, &shard) {
+    let filter = arguments.filter.take();
+    let is_default_run = shard.is_none() && filter.is_none();
+    let is_selected = |test: &&'static Test| match (&filter, &shard) {
         _ if arguments.is_filtered_out(&trial(test, true)) => false,
-        (Some(_), _) => true,
+        (Some(filter), _) => test.matches(filter, arguments.exact),
         (None, Some(shard)) => test.is_in_shard(shard),
         (None, None) => !test.before_release,
     };
