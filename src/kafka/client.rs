@@ -21,7 +21,6 @@ use rdkafka::consumer::ConsumerContext;
 use rdkafka::error::KafkaError;
 use rdkafka::{ClientContext, Statistics};
 
-use self::bootstrap;
 use self::broker_errors::{BrokerErrors, is_login_rejected};
 use self::keystore::java_keystore;
 use super::producer::statistics::{Connection, ProducerStatistics};

@@ -60,7 +60,7 @@ pub(super) const FIXED_PROPERTIES: [(&str, &str); 5] = [
 
 /// The Kafka producer of one streaming session. After a failed delivery it is dropped with all
 /// queued records, and a new one resumes from the stored position. A single record is never retried
-/// on its own. [`super::producer::setup`] creates it.
+/// on its own. [`setup`] creates it.
 pub(crate) struct Producer {
     /// The first librdkafka producer. It also runs the transactions, metadata requests and probes.
     pub(super) client: Arc<PolledProducer>,
