@@ -43,6 +43,14 @@ fn cargo_install_from_git_finds_one_package() {
     assert_eq!(packages, [PathBuf::from("./Cargo.toml")]);
 }
 
+/// OpenSSL 4.1 rejects a certificate that has its host only as the common name, as those of many
+/// brokers do. A plain `cargo update` would select it.
+#[test]
+fn the_packages_embed_openssl_4_0() {
+    let lock = fs::read_to_string("Cargo.lock").unwrap();
+    assert!(lock.contains("name = \"openssl-src\"\nversion = \"400.0."));
+}
+
 #[test]
 fn only_the_state_module_writes_the_position_row() {
     for (path, text) in files_outside("src/state") {

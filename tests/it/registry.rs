@@ -317,7 +317,9 @@ fn tls_verifies_the_ca_and_the_host_before_anything_is_sent() {
     ] {
         let registry = start(&trusted, certified, None);
         fetch(&registry, certified, &ca_file).unwrap();
-        assert_fails(fetch(&registry, other, &ca_file), Denied, mismatch);
+        for text in [mismatch, "subject alternative name"] {
+            assert_fails(fetch(&registry, other, &ca_file), Denied, text);
+        }
         assert_eq!(registry.requests(), 1);
     }
     let unknown = start(&stranger, "127.0.0.1", None);

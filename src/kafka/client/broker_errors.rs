@@ -408,7 +408,7 @@ fn unverified_certificate(address: &str, reason: &str) -> ConnectionFailure {
     let unchecked = Step::new("as a last resort, set ssl.endpoint.identification.algorithm = \"none\" in [kafka.properties]")
         .giving_up("lets any holder of a certificate from that CA pose as the broker");
     Tls.with(description, "correct ssl.* in [kafka.properties], where ssl.ca.location must name the CA that signed the broker's certificate")
-        .or("if that is right, use a host name that the certificate has, in kafka.brokers and the broker's advertised.listeners, or renew the certificate with this one")
+        .or("if that is right, use a host name that the certificate has, in kafka.brokers and the broker's advertised.listeners, or renew the certificate with this one as a subject alternative name; from OpenSSL 4.1 on, the common name does not count")
         .or(unchecked)
 }
 

@@ -75,7 +75,7 @@ impl HttpClient {
 fn classify(error: RequestError) -> RegistryError {
     match error {
         RequestError::Untrusted(diagnostic) => {
-            let hint = "check that the certificate is current and names the host in schema_registry.url, and that schema_registry.tls_ca_file contains its CA";
+            let hint = "check that the certificate is current and has the host of schema_registry.url as a subject alternative name, and that schema_registry.tls_ca_file contains its CA; from OpenSSL 4.1 on, the common name does not count";
             Denied.because(diagnostic.with_hint(hint))
         }
         RequestError::ResponseTooLarge => Unusable.because(format!(

@@ -27,6 +27,9 @@ struct AuthenticatingBroker {
     bearer: u16,
 }
 
+/// The common name of the broker's certificate. To OpenSSL it is a host name, and it resolves to 127.0.0.1.
+const COMMON_NAME: &str = "127.1";
+
 /// Formats a log directory with a SCRAM user, using Kafka's storage tool. Returns the `log.dirs`
 /// setting.
 fn format_log_dir(folder: &Path) -> String {
@@ -79,7 +82,7 @@ fn authenticating_broker() -> Arc<AuthenticatingBroker> {
     }
     let folder = servers::folder("logins");
     let authority = TestCa::new(&folder, "ca");
-    let (chain, key) = authority.certify("127.0.0.1");
+    let (chain, key) = authority.certify_as(COMMON_NAME, "127.0.0.1");
     for name in ["client", "renewed"] {
         let (chain, key) = authority.certify("tailer");
         std::fs::write(folder.join(format!("{name}.crt")), chain).unwrap();
@@ -216,6 +219,23 @@ fn client_certificate_authentication_works() {
     assert_all_clients_authenticate(&mut env);
 }
 
+/// `make dist` runs this with the OpenSSL that the packages embed.
+#[apply(test)]
+fn a_host_that_is_only_the_common_name_is_accepted_before_openssl_4_1() {
+    let broker = authenticating_broker();
+    let [ca, certificate, key] =
+        ["ca.crt", "client.crt", "client.key"].map(|name| broker.folder.join(name));
+    let properties = format!(
+        "'ssl.ca.location' = {ca:?}\n'ssl.certificate.location' = {certificate:?}\n'ssl.key.location' = {key:?}"
+    );
+    let mut env = broker.env(broker.certificate, "SSL", &properties);
+    env.brokers = format!("{COMMON_NAME}:{}", broker.certificate);
+    env.write_config();
+    let report = report_with_kafka(&env);
+    let may_reject = !cfg!(feature = "vendored-tls") && openssl::version::number() >= 0x4010_0000;
+    assert!(may_reject || !report.contains("\"kafka_"), "{report}");
+}
+
 #[apply(test)]
 fn a_certificate_without_the_brokers_name_is_not_blamed_on_the_ca_alone() {
     let broker = authenticating_broker();
@@ -237,6 +257,8 @@ fn a_certificate_without_the_brokers_name_is_not_blamed_on_the_ca_alone() {
             .contains("lacks that host name"),
         "{refused:#}"
     );
+    let steps = refused["steps"].to_string();
+    assert!(steps.contains("subject alternative name"), "{steps}");
     let last = refused["steps"].as_array().unwrap().last().unwrap();
     let text = last["text"].as_str().unwrap();
     assert!(

@@ -1,6 +1,5 @@
 //! Certificates, and servers and roles that need credentials.
 
-use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -90,8 +89,15 @@ impl TestCa {
 
     /// Returns a certificate and its key for a host name.
     pub fn certify(&self, host: &str) -> (String, String) {
+        self.certify_as("test", host)
+    }
+
+    pub fn certify_as(&self, common_name: &str, alternative_name: &str) -> (String, String) {
         let key = rcgen::KeyPair::generate().unwrap();
-        let params = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
+        let mut params = rcgen::CertificateParams::new([alternative_name.to_owned()]).unwrap();
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, common_name);
         (
             params.signed_by(&key, &self.issuer).unwrap().pem(),
             key.serialize_pem(),
@@ -109,7 +115,6 @@ pub fn server_with_passwords(version: &str, settings: &[&str]) -> Postgres {
 
 /// Starts a server with TLS and passwords, whose certificate is for `localhost`.
 pub fn server_with_tls(authority: &TestCa) -> Postgres {
-    use std::os::unix::fs::PermissionsExt as _;
     let server = server_with_passwords("17", &["ssl=on"]);
     let (certificate, key) = authority.certify("localhost");
     for (name, text) in [("server.crt", certificate), ("server.key", key)] {
