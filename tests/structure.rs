@@ -70,12 +70,7 @@ fn only_the_state_module_writes_the_position_row() {
 #[test]
 fn only_the_state_module_queries_the_workers_tables() {
     for (path, text) in files_outside("src/state") {
-        // `handback` prints a DELETE statement for the operator to run.
-        let text = text
-            .split("#[cfg(test)]")
-            .next()
-            .unwrap()
-            .replace("DELETE FROM", "");
+        let text = text.split("#[cfg(test)]").next().unwrap();
         let queried = ["FROM", "JOIN", "INSERT INTO", "UPDATE"]
             .into_iter()
             .find(|verb| text.contains(&format!("{verb} outbox_tailer.")));

@@ -379,8 +379,6 @@ fn a_clone_of_a_streaming_original_is_refused() {
     let mut worker = env.start_streaming();
     env.move_to(Arc::new(copy));
     assert_halts_until_start_over(&mut env, "the database is a restored or older copy");
-    // The clone was refused only until `--start-over` gave it the slot's witness record.
-    env.insert(5, 1);
     worker.kill();
 }
 

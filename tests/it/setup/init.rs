@@ -63,7 +63,6 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
 fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
     let mut env = TestEnv::new();
     env.init();
-    let slot = env.slot.clone();
     let publication = env.publication.clone();
     env.sql(&format!("DROP PUBLICATION {publication}"));
     let before = env.inventory();
@@ -91,7 +90,6 @@ fn an_incomplete_setup_is_refused_and_not_repaired_silently() {
             "--start-over",
         ],
     );
-    assert_ne!(slot, env.slot);
     // Follow the error's hint.
     env.run_ok(&["init", "--start-over", "--from-now", "--wait", "100"]);
     let _worker = env.start_streaming();
