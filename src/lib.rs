@@ -11,7 +11,8 @@
 //! # Invariants
 //!
 //! - The order of durability is: broker acknowledged → position row committed → witness written →
-//!   slot confirmed. This also holds at shutdown.
+//!   slot confirmed. With `exactly_once`, it is: records acknowledged → witness written in the same
+//!   Kafka transaction → commit → position row committed → slot confirmed. Both hold at shutdown.
 //! - Only [`core::progress`] yields an LSN that may be confirmed. It is the end of a commit, or a
 //!   keepalive's WAL end outside a transaction, and every event before it is acknowledged.
 //! - After a failed delivery, the session's producers send nothing else. The stream restarts from
@@ -27,7 +28,8 @@
 //! Each module uses only those above it, and no two files depend on each other; `tests/structure.rs`
 //! checks both. Other programs may build on [`core`] and [`relay`].
 //!
-//! - [`core`]: all decisions, without I/O, clock or tasks. It builds without the `worker` feature.
+//! - [`core`]: the decisions of streaming, without I/O, clock or tasks. It builds without the `worker`
+//!   feature. Decisions about stored rows are in `state`, `prune`, `republish` and `recovery`, partly as SQL.
 //! - `compat`: old paths and deprecated entry points of the library, which this crate does not use.
 //! - `error`: the error type. `output`: results, notes and progress. `signals`: Ctrl-C and SIGTERM.
 //! - `config`: settings from the file, the environment and flags.
@@ -46,7 +48,7 @@
 //! - `worker_role`: grants the worker's role its privileges.
 //! - `migration`: takes an outbox over from pollers or Debezium, hands it back, or moves it to another server.
 //! - `worker`: runs streaming sessions, and serves metrics, health checks and the status page.
-//! - `cli`: the command line, with one file for each other command.
+//! - `cli`: the command line. `cli/program` calls each command, in `cli/commands` or in a module above.
 //! - `internal`: items beyond the library that the binary and `tests/` use.
 #![warn(unreachable_pub)]
 #![cfg_attr(

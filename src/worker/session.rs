@@ -183,6 +183,13 @@ impl Session {
             let polls_reports = behind && !health.is_stuck && !state.is_committing();
             pipeline.producer.set_caller_polls(polls_reports);
             health.report(state, pipeline, carry, behind);
+            // The first ready arm wins, so those that a backlog keeps ready come last.
+            // 1. A stop, so that no load can delay it.
+            // 2. The answers to the session's own requests. Each comes once, and unblocks events
+            //    or the next step of durability. The position writer leads, because it can halt.
+            // 3. Delivery reports, which free the window. Every iteration takes them anyway.
+            // 4. Health and timers, so that status updates and timeouts continue under load.
+            // 5. More work: the messages that are already buffered, and only then the socket.
             tokio::select! {
                 biased;
                 _ = stop.changed(), if !state.is_ending() => {
