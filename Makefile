@@ -1,12 +1,13 @@
 # The scripts in scripts/ download and start all servers under .dev/; see CONTRIBUTING.md.
 
-.PHONY: help demo check test coverage differential model sim fuzz torture bench bench-instructions dist image check-install check-fresh-machine clean
+.PHONY: help demo check test test-rest coverage differential model sim fuzz torture bench bench-instructions dist image check-install check-fresh-machine clean
 
 help:
 	@echo 'make demo [EVENTS=n] [RATE=n]        start PostgreSQL and Kafka and run the demo, for n events or until Ctrl-C'
 	@echo 'make check                           run formatting, Clippy and the tests that need no server'
-	@echo 'make test                            run the checks for every commit: those, and the tests with real servers'
-	@echo 'make test ALL=1 [SHARD=k/n]          also run the long pre-release tests, or only one share of them'
+	@echo 'make test                            run the tests that need no server, and those of the promises and commands'
+	@echo 'make test-rest                       run the other tests with real servers, and the lints'
+	@echo 'make test ALL=1 [SHARD=k/n]          run both and the long pre-release tests, or only one share of the long ones'
 	@echo 'make coverage [ALL=1]                report the line coverage of the tests by module'
 	@echo 'make differential [ROWS=n] [SEED=n]  compare the worker with Debezium on generated rows and connectors'
 	@echo 'make model                           run random sequences of faults and commands, and check that no event is lost'
@@ -34,6 +35,9 @@ check:
 
 test:
 	@ALL='$(ALL)' SHARD='$(SHARD)' scripts/test.sh
+
+test-rest:
+	@ALL= SHARD= scripts/test.sh test-rest
 
 coverage:
 	@ALL='$(ALL)' scripts/coverage.sh

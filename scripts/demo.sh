@@ -42,7 +42,8 @@ if [ -n "${DEMO_PROGRAM:-}" ]; then
     program=$DEMO_PROGRAM
 else
     step "Building outbox-tailer (the first build takes several minutes, much of it in rdkafka-sys)"
-    cargo build --locked --features "$(scripts/cargo-features.sh)"
+    # With a test among the targets, Cargo builds the same crates as for `make test`, which then reuses them.
+    cargo build --locked --bins --test structure --features "$(scripts/cargo-features.sh),real-servers"
     program=${CARGO_TARGET_DIR:-target}/debug/outbox-tailer
 fi
 

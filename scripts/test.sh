@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # make check: runs formatting, Clippy and the tests that need no server. It downloads nothing but crates.
-# make test: also checks dependencies and docs, and tests the program against real servers.
+# make test: runs the tests that need no server, the essential ones on real servers, and a short torture.
 #   Without conda, the run is partial: see CONTRIBUTING.md.
-# make test ALL=1: also runs everything that is long: pre-release tests, mutants, more histories and more tortures.
+# make test-rest: runs the other default tests on real servers, and checks formatting, Clippy, docs and dependencies.
+# make test ALL=1: runs both, and everything that is long: pre-release tests, mutants, more histories and more tortures.
 # make test ALL=1 SHARD=k/n: runs only the k-th of n shares of what is long.
 # Each suite has a time budget in minutes. Exceeding it only prints a warning, because the machine might be busy.
 set -euo pipefail
@@ -15,38 +16,24 @@ if ! [[ $shard =~ ^([1-9][0-9]*)/([1-9][0-9]*)$ ]] || ((BASH_REMATCH[1] > BASH_R
 fi
 k=${shard%/*} n=${shard#*/}
 
+target=${1:-test}
+is_first_part() { [ "$target" = test ] && [ -z "${ALL:-}" ]; }
+
 source scripts/needs.sh
 
-# Estimates the default tests in some files from their source, because nothing is built yet.
-count_tests() { # pattern for the line after #[apply(test)], files...
-    grep --recursive --no-filename --after-context=1 '^#\[apply(test)' "${@:2}" | grep --count "$1" || true
-}
-all_in() { count_tests '^fn \|^#\[unless' "$@"; }
-conditional_in() { count_tests '^#\[unless' "$@"; }
-
-expected_skips=0 remedies=
-expect_skips() { # number of tests, how to get them
-    if (($1 == 0)); then return; fi
-    expected_skips=$((expected_skips + $1))
-    remedies+="${remedies:+, and }$2"
-}
+remedies=
+expect_skips() { remedies+="${remedies:+, and }$1"; } # how to get the tests
 
 announce_partial_run() {
     if ! $has_conda; then
-        local runnable=0
-        if $has_kafka; then runnable=$(all_in tests/it/delivery); fi
-        expect_skips $(($(all_in tests/it) - runnable)) "$get_conda"
-    else
-        if [ "$(id -u)" != 0 ]; then expect_skips "$(conditional_in tests/it/faults/disks.rs)" "run as root"; fi
-        if ! has "${OUTBOX_CHROMIUM:-chromium}" && ! { has apt-get && [ "$(id -u)" = 0 ]; }; then
-            expect_skips "$(conditional_in tests/it/monitoring/page.rs)" "install chromium"
-        fi
-        if ! has apt-get; then
-            expect_skips "$(conditional_in tests/it/monitoring/alerts.rs tests/it/faults/clock.rs)" "use Debian 12"
-        fi
+        expect_skips "$get_conda"
+    elif ! is_first_part; then
+        if [ "$(id -u)" != 0 ]; then expect_skips "run as root"; fi
+        if ! has "${OUTBOX_CHROMIUM:-chromium}" && ! { has apt-get && [ "$(id -u)" = 0 ]; }; then expect_skips "install chromium"; fi
+        if ! has apt-get; then expect_skips "use Debian 12"; fi
     fi
-    if ((expected_skips == 0)); then return; fi
-    echo "== PARTIAL RUN: it skips about $expected_skips server tests. To get them, $remedies."
+    if [ -z "$remedies" ]; then return; fi
+    echo "== PARTIAL RUN: it skips server tests. To get them, $remedies."
     if [ "${CI:-}" = true ]; then missing_others+=("every test to run, as CI=true asks: $remedies"); fi
 }
 
@@ -69,13 +56,13 @@ has_conda=false has_kafka=false
 if scripts/install/conda-forge.sh available; then has_conda=true; fi
 if $has_conda || scripts/install/java.sh installed; then has_kafka=true; fi
 need_build
-need_linters
-if [ "${1:-}" != check ]; then
+is_first_part || need_linters
+if [ "$target" != check ]; then
     announce_partial_run
     echo "== looking for the servers (downloaded on first use)"
     need_servers
 fi
-report_needs "make ${1:-test}"
+report_needs "make $target"
 
 # Tests append "NAME: REASON" to this file if they cannot run on this machine. With CI=true, they also fail.
 OUTBOX_SKIPPED=$(mktemp)
@@ -88,11 +75,11 @@ skip() { echo "$1: $2" >>"$OUTBOX_SKIPPED"; }
 list_skipped() {
     sort "$OUTBOX_SKIPPED" | awk -F ': ' '
         { reason = substr($0, length($1) + 3) }
-        ++count[reason] <= 10 { names[reason] = names[reason] "\n    " $1 }
+        ++count[reason] <= 3 { names[reason] = names[reason] "\n    " $1 }
         END {
             for (reason in count) {
                 print "  " reason ":" names[reason]
-                if (count[reason] > 10) print "    and " count[reason] - 10 " more"
+                if (count[reason] > 3) print "    and " count[reason] - 3 " more"
             }
         }'
 }
@@ -112,6 +99,7 @@ finish() {
     if server_tests=$(grep --count '^[a-z_]*::' "$OUTBOX_SKIPPED"); then
         echo "== PARTIAL RUN: it skipped $server_tests server tests. To get them, ${remedies:-provide what the list above names}."
     fi
+    if is_first_part; then echo "== For the other server tests and the lints, run: make test-rest"; fi
     rm -rf "$OUTBOX_SKIPPED" "$failed" "$folder"
     exit "$status"
 }
@@ -155,31 +143,35 @@ core_stands_alone() {
     local heavy
     heavy=$(cargo tree --no-default-features --edges normal,dev,build --prefix none | grep -E '^(tokio|rdkafka)' || true)
     if [ -n "$heavy" ]; then echo "the core depends on: $heavy"; return 1; fi
-    cargo test --quiet --no-default-features
+    cargo check --quiet --no-default-features --tests
 }
 
-# Checks compatibility with the last release. Its `histories` tests run with the core.
 release_compatibility() {
     (cd tests/compat && sha256sum --check --quiet released.sha256) &&
-        cargo test --quiet --test compat --features "$features" -- --skip histories::
+        cargo test --quiet --test compat --features "$features"
 }
 
 lints() { cargo clippy --quiet --all-targets --features "$features" -- -D warnings; }
 
-worker_without_servers() {
-    suite "unit tests" 1 cargo test --quiet --lib --bins --features "$features" -- --skip core:: # those run with the core
+# One build keeps all processors busy. Every suite has the features of the demo, so that nothing is built twice.
+build() { suite "build" 10 cargo test --quiet --no-run --features "$features" "$@"; }
+targets_without_servers=(--lib --bins --test={core,sim,fuzz,compat,manual,structure})
+
+without_servers() {
+    suite "unit tests" 1 cargo test --quiet --lib --bins --features "$features"
+    suite "core and simulator" 2 cargo test --quiet --test={core,sim} --features "$features"
+    suite "examples in the library's docs" 1 cargo test --quiet --doc --features "$features"
     suite "fuzz corpus" 1 cargo test --quiet --test fuzz --features "$features"
     suite "release compatibility" 1 release_compatibility
-    suite "deployment files and manual" 1 cargo test --quiet --test manual --features "$features"
+    suite "manual, deployment files and structure" 1 cargo test --quiet --test={manual,structure} --features "$features"
 }
 
 check() {
     suite "format" 1 cargo fmt --check
     suite "lints" 6 lints
-    suite "build" 6 cargo test --quiet --no-run --features "$features" --lib --bins --test={fuzz,compat,manual}
+    build "${targets_without_servers[@]}"
     if [ -s "$failed" ]; then exit; fi
-    worker_without_servers
-    suite "core alone" 3 core_stands_alone
+    without_servers
 }
 
 torture() { env "$@" cargo test --quiet --test torture --features "$features"; }
@@ -191,16 +183,39 @@ demo() {
 # The checks that need no server and no clock, so they can use whatever processor time the other suites leave.
 in_spare_time() {
     renice -n 19 "$BASHPID" >/dev/null || true
-    sleep 2 # lets the torture take Cargo's lock first
+    sleep 2 # lets the server tests take Cargo's lock first
     suite "lints" 20 lints
     suite "docs" 20 env RUSTDOCFLAGS="-D warnings" cargo doc --quiet --no-deps --features "$features"
     suite "core alone" 20 core_stands_alone
     suite "the released library" 20 scripts/released-library.sh
 }
 
-every_commit() {
-    { $has_conda && prefetch || true; } >/dev/null 2>&1 & # runs during the build
-    local fetching=$!
+# Builds these targets, and downloads the servers meanwhile. Exits if either fails.
+prepare() {
+    { $has_conda && prefetch || true; } >/dev/null 2>&1 &
+    local fetching=$! failed_before
+    failed_before=$(<"$failed")
+    build "$@"
+    wait "$fetching" || true
+    if $has_conda; then suite "fetch servers" 3 fetch; fi
+    if [ "$(<"$failed")" != "$failed_before" ]; then exit; fi
+}
+
+server_tests() { OUTBOX_PART=$1 cargo test --test it --features "$features"; }
+
+essential() {
+    prepare "${targets_without_servers[@]}" --test={torture,it}
+    without_servers
+    suite "promises and commands on real servers" 5 server_tests essential
+    if $has_conda; then
+        suite "torture" 4 torture KILLS=18 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1
+    else
+        skip "torture" "conda is not installed"
+        suite "demo" 2 demo
+    fi
+}
+
+rest() {
     suite "format" 1 cargo fmt --check
     if $has_conda || has cargo-deny; then
         suite "dependencies" 1 scripts/dependencies.sh
@@ -212,23 +227,11 @@ every_commit() {
     else
         skip "mutation patches apply" "git is not installed"
     fi
-    # One build keeps all processors busy.
-    suite "build" 6 cargo test --quiet --no-run --features "$features" --lib --bins --test={fuzz,compat,manual,torture,it}
-    wait "$fetching" || true
-    if $has_conda; then suite "fetch servers" 3 fetch; fi
-    if [ -s "$failed" ]; then exit; fi
-    worker_without_servers
-    # The torture mostly waits. The output of the other checks is printed in one piece.
+    prepare --test it
+    # The output of the other checks is printed in one piece.
     { output=$(in_spare_time 2>&1) && echo "$output"; } &
     local checking=$!
-    if $has_conda; then
-        suite "torture" 4 torture KILLS=18 PG=4 BROKER=4 REQUESTS=1 PROMOTIONS=1 REGISTRY=1 COPIED_SLOTS=1
-        suite "real servers" 30 cargo test --test it --features "$features"
-    else
-        skip "torture" "conda is not installed"
-        suite "real servers" 15 cargo test --quiet --test it --features "$features"
-        suite "demo" 2 demo
-    fi
+    suite "the rest on real servers" 30 server_tests rest
     wait "$checking" || echo "lints and the core" >>"$failed"
 }
 
@@ -261,7 +264,10 @@ long_share() {
 }
 
 features=$(scripts/cargo-features.sh),real-servers
-if [ "${1:-}" = check ]; then check; exit; fi
+if [ "$target" = check ]; then check; exit; fi
 write_in_memory
-if [ -z "${SHARD:-}" ]; then every_commit; fi
+if [ -z "${SHARD:-}" ]; then
+    if [ "$target" = test ]; then essential; fi
+    if ! is_first_part; then rest; fi
+fi
 if [ -n "${ALL:-}" ]; then long_share; fi

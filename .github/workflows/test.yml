@@ -48,7 +48,7 @@ jobs:
       # Each night, the model-based test draws other histories.
       - if: github.event_name == 'schedule'
         run: echo "OUTBOX_MODEL_DATE=$(date -u +%Y%m%d)" >>"$GITHUB_ENV"
-      - run: make test ${{ matrix.shard && format('ALL=1 SHARD={0}', matrix.shard) }}
+      - run: make test ${{ matrix.shard && format('ALL=1 SHARD={0}', matrix.shard) || 'test-rest' }}
 
   release:
     if: startsWith(github.ref, 'refs/tags/v')

@@ -3,7 +3,8 @@
 //! that names a function that installs what the test needs, or returns why it cannot run here: see
 //! [`support::skips`].
 //!
-//! `make test` checks each guarantee once. Variants, large volumes and other server versions are
+//! `OUTBOX_PART=essential` selects the [`essential`] tests, and `OUTBOX_PART=rest` the other default
+//! tests. Variants, large volumes and other server versions are
 //! marked `#[before_release]`. They run with `OUTBOX_SHARD=k/n`, or when a filter names them.
 //!
 //! Every test that runs a worker ends with the same checks, except for any that its injected fault
@@ -74,6 +75,7 @@ mod compat;
 mod delivery;
 mod deployment;
 mod differential;
+mod essential;
 mod faults;
 mod footprint;
 mod manual;
@@ -141,12 +143,25 @@ fn main() {
     arguments.test_threads.get_or_insert((3 * cores).min(9));
     let shard = std::env::var("OUTBOX_SHARD").ok();
     let filter = arguments.filter.take();
-    let is_default_run = shard.is_none() && filter.is_none();
+    let (runs_essential, runs_rest) = match std::env::var("OUTBOX_PART").as_deref() {
+        Ok("essential") => (true, false),
+        Ok("rest") => (false, true),
+        Ok(other) => panic!("OUTBOX_PART is essential or rest, not {other}"),
+        Err(_) => (true, true),
+    };
+    let essential = essential::names();
+    for name in &essential {
+        let mut tests = inventory::iter::<Test>.into_iter();
+        let exists = tests.any(|test| test.name == *name && !test.before_release);
+        assert!(exists, "the essential test {name} is no default test");
+    }
+    let is_default_run = shard.is_none() && filter.is_none() && runs_essential;
     let is_selected = |test: &&'static Test| match (&filter, &shard) {
         _ if arguments.is_filtered_out(&trial(test, true)) => false,
         (Some(filter), _) => test.matches(filter, arguments.exact),
         (None, Some(shard)) => test.is_in_shard(shard),
-        (None, None) => !test.before_release,
+        (None, None) if essential.contains(&test.name) => runs_essential,
+        (None, None) => runs_rest && !test.before_release,
     };
     let missing = support::servers::missing();
     let no_conda = support::servers::no_conda();
@@ -161,14 +176,13 @@ fn main() {
             asked.entry(name).or_insert_with(missing).clone()
         })
     };
-    let tests = inventory::iter::<Test>.into_iter().filter(is_selected);
-    let mut trials = Vec::from_iter(tests.map(|test| match obstacle(test) {
-        None => trial(test, true),
-        Some(reason) => Trial::ignorable_test(test.full_name(), move || {
-            support::skips::skip(&test.full_name(), &reason);
-            Ok(Completion::ignored_with(reason))
-        }),
-    }));
+    let (mut trials, mut skipped) = (Vec::new(), Vec::new());
+    for test in inventory::iter::<Test>.into_iter().filter(is_selected) {
+        match obstacle(test).filter(|_| !arguments.list) {
+            None => trials.push(trial(test, true)),
+            Some(reason) => skipped.push((test.full_name(), reason)),
+        }
+    }
     // A fixed shuffle spreads out the CPU-heavy groups. The longest test starts first.
     trials.sort_by_cached_key(|trial| {
         let mut hasher = DefaultHasher::new();
@@ -202,6 +216,9 @@ fn main() {
         .any(libtest_mimic::Conclusion::has_failed)
     {
         support::panics::print_summary();
+    }
+    for (test, reason) in &skipped {
+        support::skips::skip(test, reason);
     }
     beside_others.exit_if_failed();
     let is_complete = is_default_run && missing.is_none() && no_conda.is_none();

@@ -88,7 +88,7 @@ fn everything_that_is_missing_is_named_before_the_build() {
     );
     assert!(!demo.stderr.contains("S3cr3t"), "{demo:#?}");
     let partial =
-        Regex::new(r"^== PARTIAL RUN: .* \d{3,} server tests.*install micromamba").unwrap();
+        Regex::new(r"^== PARTIAL RUN: it skips server tests.*install micromamba").unwrap();
     assert!(partial.is_match(&test.stdout), "{test:#?}");
     assert!(test.stderr.contains("as CI=true asks"), "{test:#?}");
 }
