@@ -7,7 +7,6 @@
 //! where `...` matches anything. `sql` blocks go to psql, and a `toml` block with `[postgres]` and
 //! `[[outbox]]` becomes the configuration file. `OUTBOX_PAGE=docs/setup.md` runs one page.
 
-mod blocks;
 mod compare;
 mod new_service;
 mod production;
@@ -19,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use outbox_tailer::internal::config::{self, Overrides};
 
-use self::blocks::{PagePart, parts_without};
 use self::stage::{ManualEnv, OutputTrigger, TABLE};
+use crate::support::blocks::{PagePart, parts_without};
 use crate::support::eventually;
 use crate::support::servers::{Postgres, ROOT};
 

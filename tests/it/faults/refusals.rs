@@ -127,13 +127,6 @@ fn starts_over(env: &mut TestEnv, worker: &mut Worker) {
     assert_new_events_arrive(env, worker, &before);
 }
 
-/// Returns whether a log line announces the start of a streaming session.
-fn is_session_start(line: &serde_json::Value) -> bool {
-    line["message"]
-        .as_str()
-        .is_some_and(|text| text == "streaming" || text.starts_with("streaming: "))
-}
-
 fn assert_new_events_arrive(env: &mut TestEnv, worker: &mut Worker, before: &HashSet<String>) {
     let from: postgres::types::PgLsn = env.value("SELECT pg_current_wal_insert_lsn()");
     env.insert(1, 5);

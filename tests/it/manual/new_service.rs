@@ -1,9 +1,9 @@
 //! Follows the path of a new service. No role gets a privilege that the pages do not give it.
 
-use super::blocks::{PagePart, parts};
 use super::production::{assert_delivered, follow, tutorial_without};
 use super::stage::ManualEnv;
 use super::{POLLER, WRITE, prepare_section};
+use crate::support::blocks::{PagePart, parts};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::ROOT;

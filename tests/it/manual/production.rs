@@ -10,9 +10,9 @@ use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::{Value, json};
 
-use super::blocks::{PagePart, parts_without};
 use super::stage::ManualEnv;
 use super::{NEW_SERVICE, POLLER, TUTORIAL, WRITE, prepare_section, psql};
+use crate::support::blocks::{PagePart, parts_without};
 use crate::support::eventually;
 use crate::support::helm::{Pod, example, object, render};
 use crate::support::oracle::Topic;

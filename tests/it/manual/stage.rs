@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use postgres::Client;
 
-use super::blocks::Step;
 use super::compare::output_matches;
+use crate::support::blocks::Step;
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
 use crate::support::timeouts::fail_timed_out;

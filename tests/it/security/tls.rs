@@ -2,7 +2,6 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
-use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 
 use crate::support::security::{Certified, certify, server_with_passwords};

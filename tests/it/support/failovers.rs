@@ -1,6 +1,5 @@
 //! Replaces a PostgreSQL server with a standby, a copy or a dump.
 
-use std::io::BufRead as _;
 use std::process::Command;
 use std::sync::Arc;
 

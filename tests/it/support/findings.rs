@@ -1,10 +1,9 @@
 //! Runs `check`, reads its findings, and applies their fixes.
 
 use std::collections::BTreeSet;
-use std::io::{Read as _, Write as _};
+use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use rdkafka::producer::Producer as _;
 use serde_json::Value;
 
 use super::eventually;

@@ -1,6 +1,7 @@
 //! Test support: servers, worker processes, oracles, and the test environment that combines them.
 //! This is a `mod.rs` so that `tests/bench` can include it too.
 
+pub mod blocks;
 pub mod collector;
 pub mod copied_slots;
 pub mod cost;

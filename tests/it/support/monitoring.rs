@@ -1,7 +1,6 @@
 //! Reads a worker's metrics, health checks and status.
 
 use std::collections::HashMap;
-use std::io::BufRead as _;
 
 use serde_json::Value;
 

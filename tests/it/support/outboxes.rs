@@ -1,9 +1,6 @@
 //! Outbox tables and configurations other than the default ones.
 
-use std::io::{BufRead as _, Read as _};
 use std::sync::Arc;
-
-use rdkafka::consumer::Consumer as _;
 
 use super::servers::{self, Postgres};
 use super::settings::set;

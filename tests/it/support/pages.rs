@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use self::blocks::{PagePart, parts};
+use super::blocks::{PagePart, parts};
 use super::servers::ROOT;
 
 /// Returns the text of each `yaml` block of a page.

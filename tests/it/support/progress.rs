@@ -1,9 +1,5 @@
 //! Follows how far a worker has come.
 
-use std::io::{BufRead as _, Write as _};
-
-use rdkafka::producer::Producer as _;
-
 use super::eventually;
 use super::test_env::TestEnv;
 use super::worker::Worker;
@@ -59,4 +55,11 @@ pub fn sessions_started(worker: &Worker) -> usize {
         .iter()
         .filter(|line| line["message"] == "streaming")
         .count()
+}
+
+/// Returns whether a log line announces the start of a streaming session.
+fn is_session_start(line: &serde_json::Value) -> bool {
+    line["message"]
+        .as_str()
+        .is_some_and(|text| text == "streaming" || text.starts_with("streaming: "))
 }

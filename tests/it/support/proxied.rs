@@ -1,11 +1,8 @@
 //! Routes a worker's connections through proxies.
 
-use std::io::{Read as _, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
-
-use rdkafka::producer::Producer as _;
 
 use super::kafka_proxy::{API_VERSIONS, Action, DESCRIBE_CONFIGS, KafkaProxy};
 use super::oracle::VISIBLE_LATER;

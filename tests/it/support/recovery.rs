@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use rdkafka::producer::Producer as _;
 use serde_json::Value;
 
 use super::eventually;

@@ -1,7 +1,7 @@
 //! A pipeline sets a stream up without SQL: `init` grants the worker's privileges, and `check`
 //! accepts named warnings.
 
-use std::io::BufReader;
+use std::io::{BufRead as _, BufReader};
 
 use serde_json::{Value, json};
 
