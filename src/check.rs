@@ -9,6 +9,7 @@ mod finding;
 pub(crate) mod grants;
 pub(crate) mod hazards;
 pub(crate) mod kinds;
+mod order;
 mod owners;
 pub(crate) mod pass_cost;
 pub(crate) mod publication;
@@ -276,7 +277,8 @@ async fn try_postgres(
             "when the subscriber has caught up, disable or drop the subscription, then run `outbox-tailer handover --accept`",
         );
     }
-    tables::rows(server, now, purpose).await?;
+    tables::rows(server, now).await?;
+    let unordered = order::check(server, now, purpose).await?;
     if matches!(purpose, Purpose::Init | Purpose::Cutover)
         && let Some(missing) =
             grants::missing_role(client, config.postgres.worker_role.as_deref()).await?
@@ -397,7 +399,7 @@ async fn try_postgres(
     }
     if config.recover.automatic && has_privileges && matches!(purpose, Purpose::Init | Purpose::Run)
     {
-        undelivered::automatic_recovery(server, now, row, has_witness).await?;
+        undelivered::automatic_recovery(server, now, row, &unordered, has_witness).await?;
     }
     Ok(snapshot.row)
 }

@@ -6,6 +6,7 @@ pub(crate) mod gaps;
 pub(crate) mod matching;
 pub(crate) mod order;
 mod order_check;
+pub(crate) mod order_sequence;
 pub(crate) mod reading;
 pub(crate) mod record_schemas;
 pub(crate) mod records;

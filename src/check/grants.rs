@@ -3,7 +3,7 @@
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Client;
 
-use super::finding::Finding;
+use super::finding::{Finding, Kind};
 use super::kinds::{Fault, Note, Warning};
 use super::owners::{Owners, TABLES};
 use super::server::{REPLICATION_ADVICE, Server};
@@ -12,8 +12,10 @@ use crate::core::Step;
 use crate::core::quote::Command;
 use crate::core::quote::{self, quoted_identifier};
 use crate::error::Result;
+use crate::outbox::order::order_sequence_of;
 use crate::outbox::reused_ids::{NumberedTable, numbered_tables};
-use crate::postgres::{Query, catalog::descriptor::table_parameters, query::Params};
+use crate::postgres::catalog::descriptor::{describe, table_parameters};
+use crate::postgres::{Query, query::Params};
 use crate::state::rows::ownership::{self, Ownership, OwnershipPhase};
 use crate::state::schema;
 use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies, VerifiesImplicitly};
@@ -169,6 +171,14 @@ const SEQUENCES: &str = "
 SELECT DISTINCT 'SELECT ON SEQUENCE ' || s::regclass FROM unnest($1::oid[]) s
 WHERE NOT has_sequence_privilege($ROLE, s, 'SELECT, USAGE')";
 
+/// Lists the missing privileges for comparing order columns with the sequences with OIDs `$1`.
+const ORDER_SEQUENCES: &str = "
+SELECT 'USAGE ON SCHEMA ' || relnamespace::regnamespace FROM pg_class
+WHERE oid = ANY ($1::oid[]) AND NOT has_schema_privilege($ROLE, relnamespace, 'USAGE')
+UNION
+SELECT 'SELECT ON SEQUENCE ' || s::regclass FROM unnest($1::oid[]) s WHERE NOT has_sequence_privilege($ROLE, s, 'SELECT')
+ORDER BY 1";
+
 /// Lists the objects that the role must own, to add a table to the publication or create a trigger,
 /// but does not. `$1` and `$2` are the outbox tables' schemas and names, `$3` the publication, and
 /// `$4` whether triggers are created. Each row has the object, the owner, and
@@ -308,9 +318,36 @@ impl<'a> RolePrivileges<'a> {
         Ok([database, own, outbox])
     }
 
-    /// Returns the privileges that a worker lacks, in GRANT syntax. During a cutover they include those
-    /// with which it detects that the pollers have finished.
+    /// Returns the privileges that a worker lacks, in GRANT syntax. If it reads the outbox tables, they
+    /// include those on the sequences of their order columns, without which it runs too.
     pub(crate) async fn lacked_by_worker(&self) -> Result<Vec<String>> {
+        let Server { config, sql, .. } = self.server;
+        let mut lacks = self.lacked_to_run().await?;
+        if self.reads_outbox() {
+            let mut sequences = Vec::new();
+            for (table, oid) in self.server.tables(&describe(&sql.client, config).await?) {
+                let sequence = order_sequence_of(&sql.client, table, oid).await?;
+                sequences.extend(sequence.map(|sequence| sequence.oid));
+            }
+            let mut more = self.lacked_on_sequences(&sequences).await?;
+            more.retain(|privileges| !lacks.contains(privileges));
+            lacks.extend(more);
+        }
+        Ok(lacks)
+    }
+
+    fn reads_outbox(&self) -> bool {
+        self.needed().any(|(table, _)| table == OUTBOX_TABLES)
+    }
+
+    /// Returns the privileges that the role lacks for reading these sequences.
+    pub(super) async fn lacked_on_sequences(&self, sequences: &[u32]) -> Result<Vec<String>> {
+        self.fragments(ORDER_SEQUENCES, &[&sequences]).await
+    }
+
+    /// Returns the missing privileges that a worker needs. During a cutover they include those with which
+    /// it detects that the pollers have finished.
+    async fn lacked_to_run(&self) -> Result<Vec<String>> {
         let Server { config, sql, .. } = self.server;
         let mut lacks = self.lacking().await?.concat();
         if ownership::table_exists(&sql.client).await?
@@ -486,16 +523,12 @@ impl<'a> RolePrivileges<'a> {
         _ => {}
     }
         if !denied.is_empty() {
-            server.report(
-                Fault::Privileges,
-                format!(
-                    "role {} cannot grant these privileges to role {role}: {}",
-                    server.role,
-                    denied.join("; ")
-                ),
-                "the privileges that `outbox-tailer run` uses",
-                self.grants(denied) + " -- as the owner of each object",
-            );
+            let to_run = self.lacked_to_run().await?;
+            let (required, optional): (Vec<_>, Vec<_>) =
+                denied.iter().cloned().partition(|it| to_run.contains(it));
+            let needed = "the privileges that `outbox-tailer run` uses";
+            self.report_denied(Fault::Privileges, &required, needed);
+            self.report_denied(Note::OrderUnchecked, &optional, TO_CHECK_ORDER);
         }
         if denied.iter().any(|it| is_on_own_schema(it)) {
             let fault = Owners::read(server).await?.transfer_fault();
@@ -503,6 +536,19 @@ impl<'a> RolePrivileges<'a> {
         }
         self.check_row_security(HAS_ROW_SECURITY).await?;
         Ok(server.findings.take())
+    }
+
+    fn report_denied(&self, kind: impl Into<Kind>, denied: &[String], needed: &str) {
+        let RolePrivileges { server, role, .. } = self;
+        if !denied.is_empty() {
+            let found = format!(
+                "role {} cannot grant these privileges to role {role}: {}",
+                server.role,
+                denied.join("; ")
+            );
+            let fix = self.grants(denied) + " -- as the owner of each object";
+            server.report(kind, found, needed, fix);
+        }
     }
 
     /// Reports a fault if the command reads an outbox table `c` to which row-level security `applies`.
@@ -516,7 +562,7 @@ impl<'a> RolePrivileges<'a> {
             tables,
             ..
         } = self;
-        if self.needed().all(|(table, _)| table != OUTBOX_TABLES) {
+        if !self.reads_outbox() {
             return Ok(());
         }
         let sql = format!("SELECT c.oid::regclass::text FROM $TABLES WHERE {applies} ORDER BY 1");
@@ -561,6 +607,10 @@ fn is_on_own_schema(privileges: &str) -> bool {
         object == "SCHEMA outbox_tailer" || name.starts_with("outbox_tailer.")
     })
 }
+
+/// What [`Note::OrderUnchecked`] says is needed.
+pub(super) const TO_CHECK_ORDER: &str =
+    "nothing, if the application leaves the order column to its default";
 
 const HAS_SCHEMA: &str = "to_regnamespace('outbox_tailer') IS NOT NULL";
 

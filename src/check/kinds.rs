@@ -351,6 +351,8 @@ pub(crate) enum Note {
     OldTrigger,
     /// This is how `recover` sorts the stored events of a key.
     Order,
+    /// The column that sorts stored events could not be compared with its sequence.
+    OrderUnchecked,
     /// Stored rows match no slot's row filter, as `other_rows` declares.
     OtherRows,
     /// It could not be verified that Patroni keeps the replication slot.

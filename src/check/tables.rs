@@ -1,5 +1,5 @@
 //! Checks the outboxes: which tables and prefixes are configured, their columns and cutover trigger,
-//! and their rows' encoding, ids, order, retention and partition.
+//! and their rows' encoding, ids, retention and partition.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command, quoted_identifier};
 use crate::core::{Diagnostic, Step, step::Role};
 use crate::error::{ErrorKind, Result};
-use crate::outbox::order::{EventOrder, order_of};
+use crate::outbox::order::order_of;
 use crate::outbox::reused_ids::numbered_tables;
 use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_all_columns, unsuitable_types};
@@ -171,7 +171,7 @@ pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
     Ok(())
 }
 
-pub(super) async fn rows(server: &Server, now: &Descriptor, purpose: Purpose) -> Result<()> {
+pub(super) async fn rows(server: &Server, now: &Descriptor) -> Result<()> {
     let Server {
         config, findings, ..
     } = server;
@@ -225,22 +225,6 @@ pub(super) async fn rows(server: &Server, now: &Descriptor, purpose: Purpose) ->
                 format!("table {name} has a bytea id, which is formatted as in Java, so the record contains only its length: consumers cannot detect duplicates, and recovery from a lost slot cannot determine which events were delivered"),
                 "the event id in the Kafka record",
                 "set header_format = \"text\" in [[outbox]], or use an id column of another type",
-            );
-        }
-        if matches!(purpose, Purpose::Recover | Purpose::Run | Purpose::Init)
-            && table.has_key()
-            && let Ok(order) = order_of(client, table, oid).await
-        {
-            let is_unknown = matches!(order, EventOrder::Unknown | EventOrder::Unreliable(..));
-            let is_for_recover = purpose == Purpose::Recover;
-            if !is_for_recover && !is_unknown && order != EventOrder::CommitTimes {
-                continue;
-            }
-            findings.add(
-                Warning::Order.note_if(!(is_for_recover && is_unknown)),
-                format!("table {name}: {order}"),
-                "a way to sort the stored events of each key, for `outbox-tailer recover`",
-                "set `order` in [[outbox]] to a column that increases with each event of a key",
             );
         }
     }

@@ -11,7 +11,7 @@ use crate::config::WitnessConfig;
 use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command, step::Role};
 use crate::error::{ErrorKind, Result};
 use crate::kafka::workarounds::watchdog::reading;
-use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
+use crate::outbox::order::ORDER_HINT;
 use crate::outbox::reused_ids::numbered_tables;
 use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::postgres::catalog::descriptor::Descriptor;
@@ -155,6 +155,7 @@ pub(super) async fn automatic_recovery(
     server: &Server,
     now: &Descriptor,
     row: Option<&PositionRow>,
+    unordered: &[String],
     has_kafka: bool,
 ) -> Result<()> {
     let Server {
@@ -180,18 +181,8 @@ pub(super) async fn automatic_recovery(
             "publish the prefix through a slot of its own, or turn recover.automatic off",
         );
     }
-    let (mut oids, mut unordered) = (Vec::new(), Vec::new());
-    for (table, oid) in server.tables(now) {
-        oids.push(oid);
-        // Another check reports a missing column.
-        if table.has_key()
-            && let Ok(EventOrder::Unknown | EventOrder::Unreliable(..)) =
-                order_of(client, table, oid).await
-        {
-            unordered.push(table.name());
-        }
-    }
-    if let Some(tables) = some_of(&unordered) {
+    let oids = Vec::from_iter(server.tables(now).into_iter().map(|(_, oid)| oid));
+    if let Some(tables) = some_of(unordered) {
         findings.add(Warning::RecoveryOrder, format!(
             "no column reliably orders the events of each key in {tables}: automatic recovery declines if a key has several missing events"
         ), needed, ORDER_HINT);

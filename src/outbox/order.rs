@@ -8,6 +8,7 @@
 
 use std::fmt;
 
+use super::order_sequence::OrderSequence;
 use crate::config::TableConfig;
 use crate::core::member::MemberType;
 use crate::error::{Error, Result};
@@ -21,7 +22,11 @@ pub(crate) enum EventOrder {
     /// The configured `order` column, whose default does not follow commit order, and the reason
     /// why not.
     Unreliable(String, &'static str),
-    /// A column that a sequence or the clock fills at insert time.
+    /// A numeric column that a sequence fills, unless the application does.
+    Sequence(OrderSequence),
+    /// Such a column, after a command has found a value above the sequence. It orders nothing.
+    ExceededSequence(OrderSequence),
+    /// Another column that is filled at insert time, as by the clock.
     Column(String),
     /// The integer columns of a primary key that also contains the event's key column.
     PrimaryKey(Vec<String>),
@@ -53,9 +58,21 @@ impl EventOrder {
         match self {
             EventOrder::Configured { column, .. }
             | EventOrder::Unreliable(column, _)
+            | EventOrder::Sequence(OrderSequence { column, .. })
             | EventOrder::Column(column) => std::slice::from_ref(column),
             EventOrder::PrimaryKey(columns) => columns,
-            EventOrder::CommitTimes | EventOrder::Chosen(_) | EventOrder::Unknown => &[],
+            EventOrder::CommitTimes
+            | EventOrder::Chosen(_)
+            | EventOrder::ExceededSequence(_)
+            | EventOrder::Unknown => &[],
+        }
+    }
+
+    /// Returns the sequence from which the order was inferred.
+    pub(crate) fn sequence(&self) -> Option<OrderSequence> {
+        match self {
+            EventOrder::Sequence(sequence) => Some(sequence.clone()),
+            _ => None,
         }
     }
 }
@@ -70,10 +87,13 @@ impl fmt::Display for EventOrder {
                 f,
                 "column {column} is configured to order the events of each key, but {why}"
             ),
-            EventOrder::Column(column) => write!(
-                f,
-                "column {column}, which is assigned on insert, orders the events of each key"
-            ),
+            EventOrder::ExceededSequence(sequence) => f.write_str(&sequence.exceeded()),
+            EventOrder::Sequence(OrderSequence { column, .. }) | EventOrder::Column(column) => {
+                write!(
+                    f,
+                    "column {column}, which is assigned on insert, orders the events of each key"
+                )
+            }
             EventOrder::PrimaryKey(columns) => write!(
                 f,
                 "the primary key ({}) orders the events of each key",
@@ -163,12 +183,26 @@ struct OrderColumn {
     is_integer: bool,
     is_time: bool,
     grows_on_insert: bool,
-    has_sequence: bool,
+    sequence: Option<u32>,
+    sequence_name: String,
+    is_number: bool,
     /// Whether its default is the transaction's start time.
     is_start_time: bool,
     is_random: bool,
     /// Whether no function generates it, and it is unique only together with the key.
     is_per_key: bool,
+}
+
+/// Returns the sequence from which a table's order is inferred, if there is one.
+pub(crate) async fn order_sequence_of(
+    client: &impl Query,
+    table: &TableConfig,
+    oid: u32,
+) -> Result<Option<OrderSequence>> {
+    if table.order.is_some() || !table.has_key() {
+        return Ok(None);
+    }
+    Ok(order_of(client, table, oid).await?.sequence())
 }
 
 /// Determines from the system catalogs what orders a table's events. Fails if the configured
@@ -182,7 +216,9 @@ pub(crate) async fn order_of(
                       a.atttypid IN ('date'::regtype, 'timestamp'::regtype, 'timestamptz'::regtype) AS is_time,
                       coalesce(CASE WHEN s.seqrelid IS NOT NULL THEN s.seqcache = 1 AND s.seqincrement = 1 AND NOT s.seqcycle
                                     ELSE (a.atttypid, d.expression) IN (('timestamptz'::regtype, 'clock_timestamp()'), ('uuid'::regtype, 'uuidv7()')) END, false) AS grows_on_insert,
-                      s.seqrelid IS NOT NULL AS has_sequence,
+                      s.seqrelid AS sequence, concat(s.seqrelid::regclass) AS sequence_name,
+                      (SELECT typoutput IN ('int2out'::regproc, 'int4out'::regproc, 'int8out'::regproc, 'numeric_out'::regproc)
+                       FROM pg_type WHERE oid = a.atttypid) AS is_number,
                       coalesce(d.expression ~* '\\m(now|transaction_timestamp)\\(\\)|\\m(current_timestamp|localtimestamp|current_date)\\M', false) AS is_start_time,
                       coalesce(d.expression ~* '\\m(gen_random_uuid|uuidv4|uuid_generate_v4|random)\\(\\)', false) AS is_random,
                       a.attidentity = '' AND coalesce(strpos(d.expression, '('), 0) = 0 AND NOT EXISTS (
@@ -238,8 +274,15 @@ pub(crate) async fn order_of(
     }
     // Prefer a sequence, because a clock can be set back.
     let growing = found.iter().filter(|column| column.grows_on_insert);
-    if let Some(column) = growing.max_by_key(|column| column.has_sequence) {
-        return Ok(EventOrder::Column(column.name.clone()));
+    if let Some(column) = growing.max_by_key(|column| column.sequence.is_some()) {
+        return Ok(match column.sequence.filter(|_| column.is_number) {
+            Some(oid) => EventOrder::Sequence(OrderSequence {
+                column: column.name.clone(),
+                oid,
+                name: column.sequence_name.clone(),
+            }),
+            None => EventOrder::Column(column.name.clone()),
+        });
     }
     // Accept a primary key of the event's key, per-key integers, and any timestamps that
     // partitioning requires. Table-wide ids do not qualify: each application process may take its
@@ -249,7 +292,7 @@ pub(crate) async fn order_of(
     let is_accepted = !key.is_empty()
         && others
             .iter()
-            .all(|column| (column.is_integer || column.is_time) && !column.has_sequence);
+            .all(|column| (column.is_integer || column.is_time) && column.sequence.is_none());
     let numbers = Vec::from_iter(
         others
             .into_iter()

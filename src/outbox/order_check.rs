@@ -9,6 +9,7 @@ use super::rows::StoredTable;
 use crate::config::Config;
 use crate::core::{plural::counted_as, quote};
 use crate::error::{Error, Result};
+use crate::output::note;
 use crate::postgres::{self, CouldNot, Query};
 
 /// SQL for the commit timestamp of row `r`, or NULL if the row was updated or is too old. A row
@@ -27,7 +28,7 @@ impl StoredTable {
         self.order = match self.order_source {
             EventOrder::Configured { .. } => return false,
             // A row without a value is older than the column.
-            EventOrder::Column(_) | EventOrder::PrimaryKey(_) => {
+            EventOrder::Sequence(_) | EventOrder::Column(_) | EventOrder::PrimaryKey(_) => {
                 let sort_keys = |column: &String| [format!("{column} IS NOT NULL"), column.clone()];
                 self.order.iter().flat_map(sort_keys).collect()
             }
@@ -41,13 +42,28 @@ impl StoredTable {
     /// Checks that [`StoredTable::scan`] returns each key's events in order. Only rows that match
     /// `condition`, and whose [digest](crate::postgres::catalog::event::EventSql::digest) `is_wanted` accepts, are considered. The error lists keys
     /// that have several events in an unknown order.
+    ///
+    /// If one of those rows exceeds the sequence of an inferred order column, that column no longer
+    /// orders this table.
     pub(crate) async fn check_order(
-        &self,
+        &mut self,
         config: &Config,
         transaction: &Transaction<'_>,
         condition: &str,
         is_wanted: impl Fn(Digest) -> bool,
     ) -> Result<()> {
+        match self
+            .exceeds_sequence(transaction, condition, &is_wanted)
+            .await?
+        {
+            Some(true) => self.ignore_sequence_column(),
+            Some(false) => {}
+            None => {
+                if let Some(sequence) = self.sequence.take() {
+                    note(&format!("note: {}", sequence.unreadable(&self.name)));
+                }
+            }
+        }
         match &self.order_source {
             EventOrder::Configured { .. } | EventOrder::Chosen(TransactionOrder::TransactionId) => {
                 Ok(())
@@ -64,10 +80,10 @@ impl StoredTable {
                 tracing::warn!("table {}: {}; {ORDER_HINT}", self.name, self.order_source);
                 Ok(())
             }
-            EventOrder::Column(_) | EventOrder::PrimaryKey(_) => {
+            EventOrder::Sequence(_) | EventOrder::Column(_) | EventOrder::PrimaryKey(_) => {
                 self.check_columns(transaction, condition, is_wanted).await
             }
-            EventOrder::Unknown => {
+            EventOrder::Unknown | EventOrder::ExceededSequence(_) => {
                 self.check_sort_key(transaction, "NULL::text", condition, is_wanted)
                     .await
             }
@@ -93,6 +109,52 @@ impl StoredTable {
                 let checked = self.check_sort_key(&inspection, &sort_key, condition, is_wanted);
                 reading::yield_to_migrations(transaction, checked).await
             }
+        }
+    }
+
+    /// Returns whether one of the rows that [`StoredTable::check_order`] considers has a value above
+    /// the sequence. Returns `None` if there is no sequence that the role may read.
+    pub(crate) async fn exceeds_sequence(
+        &self,
+        transaction: &Transaction<'_>,
+        condition: &str,
+        is_wanted: impl Fn(Digest) -> bool,
+    ) -> Result<Option<bool>> {
+        let Some(sequence) = &self.sequence else {
+            return Ok(None);
+        };
+        let Some(is_exceeded) = sequence.is_exceeded_sql(transaction).await? else {
+            return Ok(None);
+        };
+        let StoredTable { from, id, .. } = self;
+        let sql = format!(
+            "SELECT {} FROM {from} WHERE {is_exceeded} AND ({condition}) AND {id} IS NOT NULL",
+            self.standings.event.digest()
+        );
+        let mut rows = Scan::start(transaction, &sql).await?;
+        while let Some(row) = rows.next().await? {
+            if is_wanted(digest_of(&row, 0)) {
+                return Ok(Some(true));
+            }
+        }
+        Ok(Some(false))
+    }
+
+    /// Leaves only the order that an operator has chosen, if there is one.
+    fn ignore_sequence_column(&mut self) {
+        let Some(sequence) = self.sequence.take() else {
+            return;
+        };
+        self.order.clear();
+        if let EventOrder::Chosen(order) = self.order_source {
+            self.order.extend(order.sort_keys());
+            let (found, option) = (sequence.exceeded(), order.option());
+            note(&format!(
+                "table {}: {found}; {option} ignores that column",
+                self.name
+            ));
+        } else {
+            self.order_source = EventOrder::ExceededSequence(sequence);
         }
     }
 
@@ -164,14 +226,21 @@ impl StoredTable {
         }
         let more = if keys > KEYS_SHOWN { ", ..." } else { "" };
         let keys = counted_as(keys, "key has", "keys have");
+        let mut detail = format!(
+            "{keys} several events to publish ({}{more})",
+            names.join(", ")
+        );
+        let mut caution = None;
+        if let EventOrder::ExceededSequence(sequence) = &self.order_source {
+            detail += &format!(", and {}", sequence.exceeded());
+            caution = Some(sequence.caution());
+        }
         Err(Error::usage(format!(
             "could not determine the order of each key's events in table {}",
             self.name
         ))
-        .because(format!(
-            "{keys} several events to publish ({}{more})",
-            names.join(", ")
-        ))
-        .with_hint(ORDER_HINT))
+        .because(detail)
+        .with_hint(ORDER_HINT)
+        .with_steps(caution))
     }
 }

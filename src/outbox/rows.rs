@@ -12,6 +12,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Row, Transaction};
 
 use super::order::{EventOrder, order_of};
+use super::order_sequence::OrderSequence;
 use super::reading::{self, READ_TABLE, Scan, bytes, select_list, text};
 use super::records::{Digest, digest_of};
 use crate::config::{Config, TableConfig, qualified};
@@ -42,6 +43,8 @@ pub(crate) struct StoredTable {
     /// The SQL expressions that order the events of a key; see [`StoredTable::check_order`].
     pub order: Vec<String>,
     pub order_source: EventOrder,
+    /// The sequence with which [`StoredTable::check_order`] compares the rows.
+    pub sequence: Option<OrderSequence>,
     /// The record header that carries an event's number, if each key's events are numbered
     /// consecutively.
     pub number_header: Option<String>,
@@ -165,6 +168,7 @@ impl StoredTable {
                 EventOrder::CommitTimes => vec!["pg_xact_commit_timestamp(r.xmin)".into()],
                 order => order.columns().iter().map(comparable).collect(),
             },
+            sequence: order_source.sequence().filter(|_| table.has_key()),
             order_source,
             number_header: table.headers.iter().find_map(|header| match header {
                 Header::Column(name, column) if find(column).ok()? == number? => Some(name.clone()),
@@ -455,6 +459,7 @@ mod tests {
             key: "r.\"k\"".into(),
             order: vec!["r.\"n\"".into()],
             order_source: EventOrder::Column("n".into()),
+            sequence: None,
             number_header: None,
             schema: "public".into(),
             table: "o".into(),

@@ -109,10 +109,19 @@ impl Superseded {
             if !(compacted.keys()).any(|topic| table.topic.may_route_to(topic)) {
                 continue;
             }
-            let is_ordered = matches!(
-                table.order_source,
-                EventOrder::Configured { .. } | EventOrder::Column(_) | EventOrder::PrimaryKey(_)
-            );
+            // The table's order stays as it is, because these rows might yet be omitted.
+            let is_missing = |event| {
+                rows.events
+                    .of(event)
+                    .is_some_and(|it| it != Delivery::Delivered)
+            };
+            let unproven = rows.condition(table);
+            let exceeds = table
+                .exceeds_sequence(transaction, &unproven, is_missing)
+                .await?;
+            let has_columns = exceeds != Some(true) && !table.order_source.columns().is_empty();
+            let is_ordered =
+                has_columns && !matches!(table.order_source, EventOrder::Unreliable(..));
             let is_revision = table.order_source.is_revision();
             let is_commit_order = is_revision && table.has_unique_order(transaction).await?;
             let mut judge = |key: &[u8], by_topic: HashMap<String, KeyRows>| {
@@ -135,7 +144,7 @@ impl Superseded {
                     });
                 }
             };
-            let sql = select(rows, table, &rows.labels[at].select_list());
+            let sql = select(rows, table, has_columns, &rows.labels[at].select_list());
             let mut scan = Scan::start(transaction, &sql).await?;
             let (mut key, mut by_topic) = (Vec::new(), HashMap::<_, KeyRows>::new());
             while let Some(row) = scan.next().await? {
@@ -206,14 +215,15 @@ impl Superseded {
 
 /// Returns a query for the unproven rows, and the acknowledged ones of their keys, grouped by key.
 /// It selects the digest, the [`Rank`], whether the row is acknowledged, the rest of a [`MissingRow`], and `label`.
-fn select(rows: &OutboxRows<'_>, table: &StoredTable, label: &str) -> String {
+/// Unless the order `has_columns`, transaction ids give the rank.
+fn select(rows: &OutboxRows<'_>, table: &StoredTable, has_columns: bool, label: &str) -> String {
     let StoredTable { from, key, .. } = table;
     let is_covered = rows.is_covered();
     let is_acknowledged =
         (table.standings).any(&is_covered, |standing| standing == Standing::Acknowledged);
-    let order = match table.order_source.columns() {
-        [] => "-age(r.xmin)".to_owned(),
-        _ => table.order.join(", "),
+    let order = match has_columns {
+        false => "-age(r.xmin)".to_owned(),
+        true => table.order.join(", "),
     };
     let is_first = match &*table.order {
         [revision] if table.order_source.is_revision() => {

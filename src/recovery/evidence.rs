@@ -309,7 +309,7 @@ impl Examination<'_, '_> {
         Ok(())
     }
 
-    async fn unknown_order(&self) -> Result<Option<Diagnostic>> {
+    async fn unknown_order(&mut self) -> Result<Option<Diagnostic>> {
         match self.rows.check_order(self.transaction).await {
             // Any error of the server has an SQLSTATE.
             Err(e) if e.kind == ErrorKind::Usage && e.sqlstate().is_none() => {

@@ -211,19 +211,19 @@ impl<'a> OutboxRows<'a> {
 
     /// Fails if a key has several missing events whose order is unknown. Call it before anything is
     /// published.
-    pub(super) async fn check_order(&self, transaction: &Transaction<'_>) -> Result<()> {
-        for table in &self.tables {
+    pub(super) async fn check_order(&mut self, transaction: &Transaction<'_>) -> Result<()> {
+        for at in 0..self.tables.len() {
             let is_missing = |event| {
                 !self.skips.events.contains(&event)
                     && self.events.of(event) != Some(Delivery::Delivered)
             };
-            let condition = self.condition(table);
-            match table
+            let condition = self.condition(&self.tables[at]);
+            let checked = self.tables[at]
                 .check_order(self.config, transaction, &condition, is_missing)
-                .await
-            {
+                .await;
+            match checked {
                 Err(e) if e.kind == ErrorKind::Usage && e.sqlstate().is_none() => {
-                    return Err(self.offer_orders(transaction, table, e).await?);
+                    return Err(self.offer_orders(transaction, &self.tables[at], e).await?);
                 }
                 checked => checked?,
             }

@@ -58,8 +58,8 @@ pub(crate) async fn check(config: &Config, any_order: bool) -> Result<Vec<Error>
     let now = describe(&sql.client, config).await?;
     let encoding = Utf8Converter::of(&config.postgres).await?;
     let mut faults = Vec::new();
-    let stored = describe_tables(&sql.client, config, &now).await?;
-    for (table, configured) in stored.iter().zip(config.tables.chunks(1)) {
+    let mut stored = describe_tables(&sql.client, config, &now).await?;
+    for (table, configured) in stored.iter_mut().zip(config.tables.chunks(1)) {
         let condition = unpublished(&sql.client, config, table, None).await?;
         // This uses another session, so it runs before the table is locked.
         if let Some(encoding) = &encoding
@@ -273,7 +273,7 @@ impl ExistingRows {
     /// Publishes the unpublished rows in the transaction's snapshot.
     pub(crate) async fn publish(&mut self, transaction: &Transaction<'_>) -> Result<()> {
         for at in 0..self.tables.len() {
-            let (config, table) = (&self.config, &self.tables[at]);
+            let (config, table) = (&self.config, &mut self.tables[at]);
             let condition = unpublished(transaction, config, table, self.passed.as_ref()).await?;
             if !has_rows(transaction, table, &condition).await? {
                 continue;
@@ -322,7 +322,7 @@ impl ExistingRows {
                 }
             }
             if needs_order && !self.any_order {
-                check_order(&self.config, transaction, &self.tables[at], &condition).await?;
+                check_order(&self.config, transaction, &mut self.tables[at], &condition).await?;
             }
         }
         Ok(true)
@@ -504,7 +504,7 @@ async fn has_rows(
 async fn check_order(
     config: &Config,
     transaction: &Transaction<'_>,
-    table: &StoredTable,
+    table: &mut StoredTable,
     condition: &str,
 ) -> Result<()> {
     let checked = async {

@@ -54,7 +54,7 @@ pub(super) async fn deliver(
     position::record_kafka(client, slot, &cluster, &counts).await?;
     let mut checked = Vec::new();
     for table in tables {
-        let stored = StoredTable::read(client, slot, &table.config, table.oid).await?;
+        let mut stored = StoredTable::read(client, slot, &table.config, table.oid).await?;
         let pending = table.column.is_pending();
         let transaction = begin(client).await?;
         stored

@@ -101,7 +101,7 @@ pub(super) async fn stored_events(
     let now = ctx.describe().await?;
     let oid = now.require_oid(&table.name())?;
     let mut reader = ctx.connect().await?;
-    let stored = StoredTable::describe(&reader.client, table, oid).await?;
+    let mut stored = StoredTable::describe(&reader.client, table, oid).await?;
     let transaction = begin(&mut reader.client).await?;
     stored
         .check_order(config, &transaction, condition, |_| true)

@@ -179,6 +179,12 @@ pub(super) async fn check_order(ctx: &Context<'_>, tables: &[CutoverTable]) -> R
     )
     .await?;
     for table in tables {
+        let stored =
+            StoredTable::read(&transaction, ctx.slot_name(), &table.config, table.oid).await?;
+        let pending = table.column.is_pending();
+        let exceeds = stored
+            .exceeds_sequence(&transaction, &pending, |_| true)
+            .await?;
         let StoredTable {
             name,
             key,
@@ -186,11 +192,10 @@ pub(super) async fn check_order(ctx: &Context<'_>, tables: &[CutoverTable]) -> R
             order,
             from,
             ..
-        } = StoredTable::read(&transaction, ctx.slot_name(), &table.config, table.oid).await?;
-        let pending = table.column.is_pending();
+        } = stored;
         // Without an ordering column, any stream-owned event of the key might precede the pending
         // row.
-        let order = if order.is_empty() {
+        let order = if order.is_empty() || exceeds == Some(true) {
             String::new()
         } else {
             format!("ORDER BY {}", order.join(", "))

@@ -38,7 +38,7 @@ impl BackfillPlan {
         let mut selected = select(ctx, args, &now).await?;
         let mut reader = ctx.connect().await?;
         let snapshot = reading::snapshot_of(&mut reader.client, &config.tables).await?;
-        for part in &selected {
+        for part in &mut selected {
             part.stored
                 .check_order(config, &snapshot, &part.condition, |_| true)
                 .await?;
@@ -168,6 +168,7 @@ async fn select(
             if keyless {
                 // These events have no order, so their ids track the progress.
                 (stored.key, stored.key_at) = (id.clone(), stored.id_at);
+                stored.sequence = None;
             }
             selected.push(TableSelection {
                 stored,

@@ -227,11 +227,11 @@ impl Backfill<'_> {
         while let Some(part) = left.front_mut()
             && taken.elapsed() <= SNAPSHOT_TIME
         {
-            let table = &part.stored;
             let condition = part.remaining(&part.condition);
-            table
+            part.stored
                 .check_order(ctx.config, snapshot, &condition, |_| true)
                 .await?; // also covers rows added since the first check
+            let table = &part.stored;
             let mut entries = String::new();
             if args.not_streamed {
                 entries = self.clearing.begin(snapshot, table).await?;

@@ -1,15 +1,18 @@
-//! `recover --order-by` publishes the events of a table in which no column orders them.
+//! `recover --order-by` publishes the events of a table in which no column orders them. A column
+//! whose values exceed its sequence orders nothing.
 
 use std::sync::Arc;
 
+use serde_json::{Value, json};
+
 use super::recovers;
-use crate::support::recovery::drop_slot;
+use crate::support::recovery::{declines, drop_slot, turn_on};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
-/// Returns an outbox without a slot, whose table has these columns besides those of Debezium's.
-fn environment(postgres: Arc<Postgres>, columns: &str) -> TestEnv {
+/// Returns an outbox whose table has these columns besides those of Debezium's.
+fn before_init(postgres: Arc<Postgres>, columns: &str) -> TestEnv {
     let table = format!(
         "CREATE TABLE outbox_event (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text DEFAULT 'order',
            aggregateid text DEFAULT 'a', type text DEFAULT 'Paid', payload text {columns})"
@@ -21,6 +24,11 @@ fn environment(postgres: Arc<Postgres>, columns: &str) -> TestEnv {
         "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}'\nid = 'id'\nkey = 'aggregateid'\nheaders = []\n",
         env.topic.name
     )));
+    env
+}
+
+fn environment(postgres: Arc<Postgres>, columns: &str) -> TestEnv {
+    let env = before_init(postgres, columns);
     env.run_ok(&["init", "--wait", "100"]);
     env
 }
@@ -110,4 +118,100 @@ fn commit_timestamps_order_overlapping_transactions_and_savepoints() {
     env.assert_usage_error(&["recover"], &["--order-by commit-time"]);
     recovers(&env, &["--order-by", "commit-time"]);
     assert_published_in_order(&env, 4);
+}
+
+const EXCEEDED: &str = "column n has a value above its sequence public.outbox_event_n_seq";
+
+/// Commits one event for each payload and value of column `n`.
+fn insert_numbered(env: &mut TestEnv, events: &[(u32, u32)]) {
+    for (payload, n) in events {
+        env.sql(&format!(
+            "INSERT INTO outbox_event (payload, n) VALUES ('{payload}', {n})"
+        ));
+    }
+}
+
+/// Returns the entry with this name among the `findings` or the `notes` of `check`.
+fn checked(env: &TestEnv, list: &str, name: &str) -> Option<Value> {
+    let report = env.run(&["check", "--json"]).json();
+    let mut found = report[list].as_array().unwrap().iter();
+    found.find(|found| found["name"] == name).cloned()
+}
+
+#[apply(test)]
+fn ids_that_exceed_their_sequence_order_nothing() {
+    let mut env = environment(servers::shared_postgres(), ", n bigserial UNIQUE");
+    // Two processes have taken a block of ids each.
+    insert_numbered(&mut env, &[(1, 1), (2, 51), (3, 2), (4, 52), (5, 3)]);
+    env.assert_usage_error(&["backfill", "--dry-run"], &[EXCEEDED]);
+    drop_slot(&mut env);
+    env.assert_usage_error(&["recover"], &[EXCEEDED, "--order-by transaction-id"]);
+    turn_on(&mut env, "");
+    for warning in ["order", "recovery_order"] {
+        assert!(checked(&env, "findings", warning).is_some(), "{warning}");
+    }
+    declines(&mut env, EXCEEDED).kill();
+    recovers(&env, &["--order-by", "transaction-id"]);
+    assert_published_in_order(&env, 5);
+}
+
+#[apply(test)]
+fn only_the_rows_to_publish_are_compared_with_the_sequence() {
+    let mut env = environment(servers::shared_postgres(), ", n bigserial");
+    // The only event of a key needs no order.
+    insert_numbered(&mut env, &[(1, 1000)]);
+    assert!(checked(&env, "findings", "order").is_some());
+    drop_slot(&mut env);
+    recovers(&env, &[]);
+
+    // The column contradicts the transaction ids, and the restarted sequence has issued nothing yet.
+    insert_numbered(&mut env, &[(3, 9), (2, 8)]);
+    env.sql("ALTER SEQUENCE outbox_event_n_seq RESTART 9");
+    drop_slot(&mut env);
+    env.assert_usage_error(&["recover"], &[EXCEEDED]);
+    env.sql("ALTER SEQUENCE outbox_event_n_seq RESTART 10");
+    recovers(&env, &["--order-by", "transaction-id"]);
+    assert_published_in_order(&env, 3);
+}
+
+#[apply(test)]
+fn init_grants_the_sequence_and_its_lack_is_only_a_note() {
+    let mut env = environment(servers::shared_postgres(), ", n bigserial");
+    let role = format!("worker_{}", env.database);
+    env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION"));
+    turn_on(&mut env, "");
+    let init = ["init", "--json", "--worker-role", &role];
+    let privilege = "SELECT ON SEQUENCE public.outbox_event_n_seq";
+    let report = env.run_ok(&init).json();
+    let granted = report["worker_role"]["granted"].as_array().unwrap();
+    assert!(granted.contains(&json!(privilege)), "{report:#}");
+
+    env.sql(&format!("REVOKE {privilege} FROM {role}"));
+    env.log_in_as(&role);
+    let report = env.run_ok(&init).json();
+    let missing = report["worker_role"]["missing"].as_array().unwrap();
+    assert!(
+        missing.len() == 1 && missing[0]["severity"] == "note",
+        "{report:#}"
+    );
+    let note = checked(&env, "notes", "order_unchecked").unwrap();
+    assert!(note["fix"].as_str().unwrap().contains(privilege), "{note}");
+
+    drop_slot(&mut env);
+    insert_numbered(&mut env, &[(2, 52), (1, 51)]);
+    let mut worker = env.start();
+    worker.wait_for_log("recovered automatically");
+    assert_eq!(worker.logged("without SELECT on sequence").len(), 1);
+    worker.stop();
+    assert_published_in_order(&env, 2);
+}
+
+#[apply(test)]
+#[before_release]
+fn a_setup_does_not_publish_existing_rows_that_exceed_the_sequence() {
+    let columns = ", n bigint GENERATED BY DEFAULT AS IDENTITY, published_at timestamptz";
+    let mut env = before_init(servers::shared_postgres(), columns);
+    insert_numbered(&mut env, &[(1, 51), (2, 1)]);
+    env.assert_usage_error(&["init", "--publish-existing"], &[EXCEEDED, "--any-order"]);
+    env.assert_usage_error(&["cutover", "--drain"], &[EXCEEDED]);
 }
