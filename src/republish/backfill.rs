@@ -18,8 +18,9 @@ use crate::error::Result;
 use crate::outbox::reading::READ_TABLE;
 use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::selection_error;
-use crate::output::Report;
+use crate::output::{Report, note};
 use crate::postgres::Query;
+use crate::state::rows::pruning::is_known_to_have_pruned;
 use crate::state::rows::standing::Standing;
 use crate::state::undelivered::not_streamed::Entry;
 
@@ -68,6 +69,8 @@ pub(crate) struct BackfillCounts {
     pub events: u64,
     /// The number of omitted rows for every reason.
     pub omitted: BTreeMap<&'static str, u64>,
+    /// `Some(true)` if rows are known to have been pruned. Nothing can show that none were.
+    pruned: Option<bool>,
 }
 
 impl BackfillCounts {
@@ -75,6 +78,7 @@ impl BackfillCounts {
         BackfillCounts {
             events: 0,
             omitted: REASONS.map(|(key, _)| (key, 0)).into(),
+            pruned: None,
         }
     }
 
@@ -113,6 +117,22 @@ impl BackfillCounts {
             let count = reason.and_then(|reason| self.omitted.get_mut(reason));
             *count.unwrap_or(&mut self.events) += group.get::<_, i64>(3) as u64;
         }
+        Ok(())
+    }
+
+    /// Determines and prints what is known about pruned rows, which a consumer that rebuilds its state
+    /// would lack.
+    pub(crate) async fn note_pruning(&mut self, client: &Client, slot: &str) -> Result<()> {
+        let is_known = is_known_to_have_pruned(client, slot).await?;
+        self.pruned = is_known.then_some(true);
+        note(match is_known {
+            true => {
+                "note: rows of this slot's outbox tables have been pruned, so a backfill can lack some events of a key"
+            }
+            false => {
+                "note: it is unknown whether rows were pruned or otherwise deleted; a backfill publishes only those that remain"
+            }
+        });
         Ok(())
     }
 

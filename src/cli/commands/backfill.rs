@@ -34,10 +34,14 @@ pub(crate) async fn backfill(
     if !args.dry_run {
         require_privileges(config, Purpose::Backfill).await?;
     }
-    let plan = BackfillPlan::read(ctx, args).await?;
+    let mut plan = BackfillPlan::read(ctx, args).await?;
     if args.dry_run {
         hazards::warn(hazards::try_rows(config, |table| plan.condition(table)).await);
         plan.check_rollback(config, args).await?;
+        // `repair` publishes single events.
+        if args.selection.id_keys.is_empty() {
+            plan.counts.note_pruning(client, slot).await?;
+        }
         return plan.counts.emit(args.json).map(|_| Vec::new());
     }
     publish(ctx, args, &row, plan).await

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use strum::{IntoStaticStr, VariantArray};
-use tokio_postgres::Client;
+use tokio_postgres::{Client, error::SqlState};
 
 use super::watermark;
 use crate::core::{Diagnostic, Step, quote::Command};
@@ -171,6 +171,20 @@ pub(crate) async fn record_deletes(client: &impl Query, slot: &str) -> Result<()
 pub(in crate::state) async fn has_deleted(client: &impl Query, slot: &str) -> Result<bool> {
     let notes = NoteKind::Pruning.read(client, slot).await?;
     Ok(notes.contains_key(HAS_DELETED))
+}
+
+/// Returns whether `prune` or a worker has recorded that it deleted rows of the slot's tables. `false`
+/// proves nothing: an interrupted run records nothing, and the role might not be allowed to read the
+/// records. Call it outside a transaction.
+pub(crate) async fn is_known_to_have_pruned(client: &Client, slot: &str) -> Result<bool> {
+    let if_allowed = |found: Result<bool>| match found {
+        Err(e) if e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) => Ok(false),
+        found => found,
+    };
+    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND action = 'prune'
+                                AND (detail->'rows' <> '0' OR detail->'partitions' <> '[]'))";
+    let by_command = client.one("read the records of prune", sql, &[&slot]).await;
+    Ok(if_allowed(by_command)? || if_allowed(has_deleted(client, slot).await)?)
 }
 
 /// Adds to [`PruningStatus::without_record`].

@@ -3,10 +3,16 @@
 //! A consumer is a function from one key's records to the revisions that its state consists of.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::ops::Range;
+
+use serde_json::{Value, json};
 
 use super::{backfill_ok, new_env};
 use crate::support::oracle::Message;
-use crate::support::test_env::TestEnv;
+use crate::support::pruning::{EAGER, calm, prune, watermark_passed};
+use crate::support::servers::ROOT;
+use crate::support::settings::set;
+use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::{eventually, worker};
 
 const KEYS: i64 = 50;
@@ -43,10 +49,12 @@ fn by_consecutive_revisions(records: &[Message]) -> Vec<i64> {
     state
 }
 
-fn by_rebuilding(records: &[Message]) -> Vec<i64> {
+/// The rule that discards the state is on for the records with the indexes `rule`.
+fn by_rebuilding(records: &[Message], rule: Range<usize>) -> Vec<i64> {
     let (mut state, mut ids, mut backfills) = (Vec::new(), HashSet::new(), HashSet::new());
-    for record in records {
+    for (at, record) in records.iter().enumerate() {
         if let Some(backfill) = record.header("backfill")
+            && rule.contains(&at)
             && backfills.insert(backfill)
         {
             state.clear();
@@ -118,10 +126,60 @@ fn each_kind_of_consumer_has_the_right_state_after_an_interrupted_backfill() {
     // The last kind needs a pause. This backfill also repairs what the first one did to its state.
     write_to_every_key(&mut env);
     interrupted_backfill(&mut env, |_| ());
+    let (_, rebuilt) = consume(&mut env);
     write_to_every_key(&mut env);
-    let (last, keys) = consume(&mut env);
-    for records in &keys {
-        assert_eq!(by_rebuilding(records), Vec::from_iter(1..=last));
+    // Like `repair`, this publishes single events with a new header value.
+    backfill_ok(&env, &["--from-revision", "5", "--to-revision", "5"]);
+    let (last, all) = consume(&mut env);
+    for (key, records) in all.iter().enumerate() {
+        let (on, off) = (keys[key].len(), rebuilt[key].len());
+        assert_eq!(by_rebuilding(records, on..off), Vec::from_iter(1..=last));
+        assert_eq!(by_rebuilding(records, on..usize::MAX), [5]);
     }
+    let manual = std::fs::read_to_string(format!("{ROOT}/docs/operations.md")).unwrap();
+    assert!(manual.contains("turn the rule off"));
     worker.stop();
+}
+
+#[apply(test)]
+fn a_dry_run_says_whether_rows_are_known_to_have_been_pruned() {
+    let pruned = |env: &TestEnv| {
+        let output = backfill_ok(env, &["--dry-run", "--json"]);
+        let pruned = output.json()["pruned"].clone();
+        let says = match pruned {
+            Value::Null => "it is unknown whether rows were pruned",
+            _ => "have been pruned",
+        };
+        assert!(output.stderr.contains(says), "{output:#?}");
+        pruned
+    };
+    let mut env = calm();
+    env.exempt(EVENTS, "the rows are pruned");
+    env.init();
+    let mut worker = env.start_and_deliver(3);
+    assert_eq!(pruned(&env), Value::Null);
+    watermark_passed(&mut env);
+    prune(&env, &[]);
+    assert_eq!(pruned(&env), json!(true));
+    worker.stop();
+
+    // A worker that prunes leaves a note instead of an audit record.
+    env.sql("DELETE FROM outbox_tailer.audit WHERE action = 'prune'");
+    env.configure(set().worker(format!(
+        "{EAGER}\n[prune]\nretention = '1s'\nverify = false"
+    )));
+    let mut worker = env.start_streaming();
+    env.insert(9, 1);
+    eventually("the worker has pruned", || {
+        watermark_passed(&mut env);
+        pruned(&env).as_bool()
+    });
+    worker.stop();
+
+    // `backfill` needs no privilege on the table with that note.
+    let role = env.log_in_as_tailer();
+    env.sql(&format!(
+        "GRANT SELECT ON outbox_event, outbox_tailer.not_streamed TO {role}; REVOKE ALL ON outbox_tailer.watermark FROM {role}"
+    ));
+    assert_eq!(pruned(&env), Value::Null);
 }
