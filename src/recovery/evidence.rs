@@ -319,7 +319,7 @@ impl Examination<'_, '_> {
         }
     }
 
-    /// Describes the first evidence that rows were deleted by something other than `prune`.
+    /// Describes the first evidence that rows might have been deleted by something other than `prune`.
     async fn deleted_rows(&self) -> Result<Option<Diagnostic>> {
         for table in &self.rows.tables {
             // A key's first event need not have the number 1.
@@ -340,7 +340,7 @@ impl Examination<'_, '_> {
             return Ok(None);
         }
         // A truncated table has got a new data file since the position last moved, and has no older
-        // row. `VACUUM FULL` and other rewrites keep the rows.
+        // row. `VACUUM FULL` and other rewrites keep the rows, but an empty table has none to show that.
         let slot = &self.rows.config.postgres.slot;
         for (root, oid, xmin) in
             rewritten_since_position(self.transaction, slot, &self.rows.oids()).await?
@@ -355,7 +355,7 @@ impl Examination<'_, '_> {
             if !self.transaction.one::<bool>(READ_TABLE, &kept, &[]).await? {
                 return Ok(Some(
                     format!(
-                        "table {} or one of its partitions appears to have been truncated",
+                        "table {} or one of its partitions was truncated, or rewritten while it was empty",
                         table.name
                     )
                     .into(),
@@ -377,7 +377,8 @@ impl Examination<'_, '_> {
         }))
     }
 
-    /// Returns whether a table has replaced a recorded one. `prune` has then not touched it yet.
+    /// Returns whether a table has replaced a recorded one. `prune` does not explain its deletes, unless
+    /// a trigger has repeated them there, which nothing shows afterwards.
     fn is_replacement(&self, oid: u32) -> bool {
         let (Some(row), Some(table)) = (
             &self.rows.plan.row,

@@ -131,7 +131,10 @@ pub(super) async fn check<'a>(
         let condition = "to keep the slot, so that the worker publishes what it still holds";
         diagnostic = Destructive::AcceptGap.suggest(diagnostic, condition);
     }
-    Ok(Err(diagnostic.with_steps(rescue_or_discard(slot))))
+    Ok(Err(diagnostic.with_steps(rescue_or_discard(
+        slot,
+        "to discard the deleted events and publish those in the table",
+    ))))
 }
 
 /// Returns the doubt for `evidence` that rows were deleted. It stops the command if the slot's WAL
@@ -150,7 +153,7 @@ pub(super) async fn doubt_deleted(
         "replication slot {slot} might hold the only copy of deleted events that the publication has excluded"
     ))
     .with_detail(evidence.cause())
-    .with_steps(rescue_or_discard(slot));
+    .with_steps(rescue_or_discard(slot, "if no unpublished row was deleted (see docs/changes.md#replacing-the-outbox), or to discard such events"));
     Ok(Doubt::new(Decline::DeletedRows, finding).needs_choice(false))
 }
 
@@ -159,15 +162,15 @@ async fn retains_wal(client: &impl Query, slot: &str) -> Result<bool> {
     Ok(found.is_some_and(|found| found.lost(slot).is_none()))
 }
 
-/// Returns the steps for events that only the slot has.
-fn rescue_or_discard(slot: &str) -> [Step; 2] {
+/// Returns the steps for events that only the slot has. `when` says when to drop it.
+fn rescue_or_discard(slot: &str, when: &str) -> [Step; 2] {
     let rescue = Step::new(
-        "to save the deleted events, pause the application and read them with test_decoding, as in docs/recovery.md#only-the-slot-has-the-events",
+        "to save any deleted events, pause the application and read them with test_decoding, as in docs/recovery.md#only-the-slot-has-the-events",
     );
     let drop = format!("SELECT pg_drop_replication_slot({})", quote::literal(slot));
-    let lead =
-        "or, to discard the deleted events and publish those in the table, drop the slot with";
-    let discard = Step::with(lead, Command::sql(&drop)).followed_by(", and run this command again");
+    let lead = format!("or, {when}, drop the slot with");
+    let discard =
+        Step::with(&lead, Command::sql(&drop)).followed_by(", and run this command again");
     [rescue, discard.lossy()]
 }
 

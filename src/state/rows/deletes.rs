@@ -41,7 +41,7 @@ impl fmt::Display for CountedDeletes {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "PostgreSQL has counted {} in table {}, none of them by prune (the count includes deletes that were rolled back, and inserts that ON CONFLICT DO NOTHING has withdrawn in a race)",
+            "PostgreSQL has counted {} in table {} (the count includes deletes that were rolled back, and inserts that ON CONFLICT DO NOTHING has withdrawn in a race)",
             counted(self.rows, "deleted row"),
             self.name
         )

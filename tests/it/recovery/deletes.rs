@@ -167,3 +167,39 @@ fn the_slot_is_kept_for_the_deleted_events_of_a_recreated_table() {
     assert!(recovered.stderr.contains("to grant them"), "{recovered:#?}");
     assert_eq!(env.topic.count(), 1);
 }
+
+#[apply(test)]
+fn the_stop_after_a_healthy_replacement_claims_only_what_is_known() {
+    let retype = "ALTER TABLE copy ALTER event_type TYPE varchar(50)";
+    // This is what a trigger does to the copy when `prune` deletes a row.
+    let mirror =
+        "INSERT INTO copy (order_id, revision, event_type, payload) VALUES (9, 1, 'E', '{}');
+                  DELETE FROM copy; SELECT pg_stat_force_next_flush()";
+    for (change, evidence) in [
+        (retype, "or rewritten while it was empty"),
+        (
+            mirror,
+            "counted 1 deleted row in table public.outbox_event (",
+        ),
+    ] {
+        let mut env = TestEnv::new();
+        env.exempt(EVENTS, "the test counts the events");
+        env.exempt(POSITIONS, "the slot is replaced");
+        env.run_ok(&["init", "--wait", "100"]);
+        env.sql("CREATE TABLE copy (LIKE outbox_event INCLUDING ALL)");
+        env.sql(change);
+        let publication = env.publication.clone();
+        env.sql(&format!(
+            "DROP TABLE outbox_event; ALTER TABLE copy RENAME TO outbox_event; ALTER PUBLICATION {publication} ADD TABLE outbox_event"
+        ));
+        env.insert(1, 2);
+        let recover = ["recover", "--wait", "100"];
+        env.assert_usage_error(
+            &recover,
+            &[evidence, "docs/changes.md#replacing-the-outbox"],
+        );
+        drop_slot(&mut env);
+        env.run_ok(&recover);
+        assert_eq!(env.topic.count(), 2);
+    }
+}
