@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 use super::kinds::{Fault, Note, Warning};
 use super::{finding::Finding, grants::Purpose, server::Server};
 use crate::config::{PostgresConfig, TableConfig, qualified};
-use crate::core::{plural::counted, quote};
+use crate::core::{Step, plural::counted, quote};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::{
@@ -236,7 +236,11 @@ pub(super) async fn row_filter_gaps(server: &Server, now: &Descriptor) -> Result
                 Note::OtherRows,
                 format!("{unmatched}, as other_rows declares {sample}"),
                 "another program that delivers those rows, if they are events",
-                "if the worker should publish them, correct the row filter and run `outbox-tailer backfill`",
+                Step::with(
+                    "if the worker should publish them, correct the row filter and run",
+                    quote::Command::tailer("backfill"),
+                )
+                .giving_up("puts old events behind newer ones"),
             );
         } else if left > 0 {
             server.report(

@@ -61,8 +61,10 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
 
     // This is only a note: an operator has chosen to leave these events out, or Debezium has published them.
     let count = not_streamed::count(client, slot).await?;
-    if count.events > 0 {
-        let mut found = Diagnostic::new(count.to_string()).with_step(not_streamed::remedy());
+    if let Some(mut found) = not_streamed::describe(client, &config.postgres, count).await {
+        if found.steps().is_empty() {
+            found = found.with_hint("docs/operations.md#rows-that-were-never-streamed");
+        }
         if !count.is_readable {
             let grant = format!("GRANT SELECT ON outbox_tailer.not_streamed TO {role};");
             found = found.with_step(Step::with("for an exact count, run", Command::sql(&grant)));

@@ -320,10 +320,10 @@ async fn check_rows(ctx: &Context<'_>, tables: &[CutoverTable], owed: &Owed) -> 
         Error::usage(format!(
             "{events} missing from Kafka, and the pollers would treat their rows as delivered"
         ))
-        .with_step(Step::with("first run", Command::tailer("repair")))
         .with_step(
-            Step::with("then wait until", Command::tailer("unverified"))
-                .followed_by(" no longer lists them"),
+            Step::with("first run", Command::tailer("repair"))
+                .giving_up("puts them behind newer events")
+                .followed_by(", then wait until `outbox-tailer unverified` no longer lists them"),
         )
     } else {
         return check_not_streamed(ctx, tables).await;
@@ -368,7 +368,11 @@ async fn check_not_streamed(ctx: &Context<'_>, tables: &[CutoverTable]) -> Resul
                 "table {} has {rows} that the pollers would treat as delivered",
                 table.config.name()
             ))
-            .with_step(Step::run(Command::tailer("backfill --not-streamed")).followed_by(" first"));
+            .with_step(
+                Step::run(Command::tailer("backfill --not-streamed"))
+                    .followed_by(" first")
+                    .giving_up("puts them behind newer events"),
+            );
             return Err(or_give_up(error, slot));
         }
     }

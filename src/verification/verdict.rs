@@ -190,10 +190,13 @@ impl Verdict {
             Verdict::UnknownOrder => Some(Step::new(
                 "set order in [[outbox]] to a per-key revision number",
             )),
-            Verdict::Pollers => Some(Step::with(
-                "if consumers lack such an event, run",
-                Command::tailer("backfill --id ID"),
-            )),
+            Verdict::Pollers => Some(
+                Step::with(
+                    "if consumers lack such an event, run",
+                    Command::tailer("backfill --id ID"),
+                )
+                .giving_up("puts it behind newer events"),
+            ),
             _ => None,
         };
         Diagnostic::new(self.describe().2).with_steps(step)

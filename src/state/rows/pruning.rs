@@ -85,7 +85,11 @@ impl KeepReason {
     fn step(self) -> Option<Step> {
         let list = |subcommand| Step::with("to list them, run", Command::tailer(subcommand));
         Some(match self {
-            Self::NotStreamed => Step::run(Command::tailer("backfill --not-streamed")),
+            Self::NotStreamed => Step::with(
+                "if consumers lack them, run",
+                Command::tailer("backfill --not-streamed"),
+            )
+            .giving_up("puts them behind newer events"),
             Self::Parked => list("parked"),
             Self::RepeatedId => Step::run(Command::tailer("verify")),
             Self::Unverified => list("unverified"),

@@ -251,8 +251,8 @@ pub(crate) fn list_step() -> Step {
 /// be distinguished from lost ones.
 pub(crate) fn repair_step() -> Step {
     Step::run(Command::tailer("repair")).followed_by(
-        " to publish the missing events again, unless their records expired before the topic's retention was raised",
-    )
+        " to publish the missing events again, behind newer ones, unless their records expired before the topic's retention was raised",
+    ).lossy()
 }
 
 /// Returns the step that runs `release`, which is `unverified --release` with its selection.

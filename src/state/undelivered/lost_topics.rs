@@ -219,8 +219,8 @@ fn backfill_step(tables: &[TableConfig], topic: &str) -> Step {
             "TABLE".to_owned(),
         ),
     };
-    Step::with(lead, Command::tailer("backfill").option("--table", table)).followed_by(
-        ", which puts the table's rows behind newer events, repeats those that Kafka has, and can roll back the keys of a compacted topic",
+    Step::with(lead, Command::tailer("backfill").option("--table", table)).giving_up(
+        "puts the table's rows behind newer events, repeats those that Kafka has, and can roll back the keys of a compacted topic",
     )
 }
 

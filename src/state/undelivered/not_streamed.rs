@@ -9,8 +9,9 @@ use std::fmt;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::types::Json;
 
+use crate::config::PostgresConfig;
 use crate::core::quote::{self, Command, quoted_identifier};
-use crate::core::{Step, plural::counted_as, step::Role};
+use crate::core::{Diagnostic, Step, plural::counted_as, step::Role};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
@@ -19,11 +20,11 @@ use crate::state::audit::AuditAction;
 const READ: &str = "read outbox_tailer.not_streamed";
 const UPDATE: &str = "update outbox_tailer.not_streamed";
 
-/// Returns the step that accompanies any message about events that were not streamed.
+/// Returns the step that publishes the events that were not streamed.
 pub(crate) fn remedy() -> Step {
-    Step::run(Command::tailer("backfill --not-streamed")).followed_by(
-        " to publish those that are still in the outbox table, which puts them behind newer events and repeats any that the topic has",
-    )
+    Step::run(Command::tailer("backfill --not-streamed"))
+        .followed_by(" to publish those that are still in the outbox table")
+        .giving_up("puts them behind newer events and repeats any that the topic has")
 }
 
 /// Returns the step that removes a table's entries, with an audit record that [`count`] subtracts.
@@ -40,6 +41,14 @@ pub(crate) fn release_step(slot: &str, table: u32, name: &str) -> Step {
 
 /// Counting stops here, so that `status` answers in time.
 const COUNT_MAX: i64 = 1_000_000;
+
+/// The audit records of slot `$1` that concern its present entries. Both `drop` and `handback` delete them all.
+const CURRENT_RECORDS: &str = "FROM outbox_tailer.audit WHERE slot = $1
+    AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ('drop', 'handback'))";
+
+/// The number of entries that audit records account for.
+const AUDITED_COUNT: &str = "coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'rows_not_streamed')::bigint
+    WHEN detail->'selection'->>'not_streamed' = 'true' THEN -(detail->>'published')::bigint END), 0)::bigint";
 
 /// Column `event_key` has this much of a key.
 pub(in crate::state) const KEY_CHARACTERS: usize = 100;
@@ -84,20 +93,56 @@ pub(crate) async fn count(client: &impl Query, slot: &str) -> Result<NotStreamed
     }
     let is_exact = is_readable && events < COUNT_MAX;
     if !is_exact {
-        // Both `drop` and `handback` delete the slot's rows.
-        let sql = "SELECT coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'rows_not_streamed')::bigint
-                                        WHEN detail->'selection'->>'not_streamed' = 'true' THEN -(detail->>'published')::bigint
-                                   END), 0)::bigint
-               FROM outbox_tailer.audit
-               WHERE slot = $1 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit
-                                         WHERE slot = $1 AND action IN ('drop', 'handback'))";
-        events = events.max(client.one(READ, sql, &[&slot]).await?);
+        let sql = format!("SELECT {AUDITED_COUNT} {CURRENT_RECORDS}");
+        events = events.max(client.one(READ, &sql, &[&slot]).await?);
     }
     Ok(NotStreamedCount {
         events: events.unsigned_abs(),
         is_readable,
         is_exact,
     })
+}
+
+/// Describes a slot's entries, if it has any. Rows that predate the stream get no [`remedy`], because
+/// another publisher has delivered them or an operator has left them out.
+pub(crate) async fn describe(
+    client: &impl Query,
+    settings: &PostgresConfig,
+    count: NotStreamedCount,
+) -> Option<Diagnostic> {
+    if count.events == 0 {
+        return None;
+    }
+    let found = Diagnostic::new(count.to_string());
+    Some(match all_predate_stream(client, settings, count).await {
+        Ok(true) => found.with_detail(
+            "their rows were already there when outbox-tailer was set up for their table",
+        ),
+        Ok(false) | Err(_) => found.with_step(remedy()),
+    })
+}
+
+/// Returns whether the audit records attribute every entry to `init`, an added table, or an adoption
+/// that split no slot. The entries themselves record no origin.
+async fn all_predate_stream(
+    client: &impl Query,
+    settings: &PostgresConfig,
+    count: NotStreamedCount,
+) -> Result<bool> {
+    // A record without a count might have added entries. Those of a start-over are counted by the `init` that follows it.
+    // Earlier releases did not record a split, which needs a row filter and is never the work of `adopt`.
+    let sql = format!(
+        "SELECT {AUDITED_COUNT},
+                bool_or(coalesce((detail->>'rows_not_streamed')::bigint > 0, true)
+                        AND (action IN ('accept-gap', 'recover', 'seal', 'start-over') OR detail ? 'split_from'))
+                OR ($2 AND bool_or(action = 'adopt-slot' AND NOT detail ? 'split_from') AND NOT bool_or(action = 'adopt'))
+         {CURRENT_RECORDS}"
+    );
+    let (audited, has_other_origin): (i64, Option<bool>) = client
+        .one(READ, &sql, &[&settings.slot, &settings.row_filter])
+        .await?;
+    // An interrupted recovery leaves entries without a record.
+    Ok(has_other_origin == Some(false) && count.events.cast_signed() <= audited)
 }
 
 /// Returns whether a slot has entries for any of these tables.

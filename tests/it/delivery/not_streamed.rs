@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::support::eventually;
-use crate::support::test_env::TestEnv;
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::unpublishable::{insert, text_outbox};
 use crate::support::worker::Worker;
 
@@ -81,6 +81,74 @@ fn the_rows_of_a_table_that_is_added_from_now_are_reported() {
     is_reported(&env, 0, false);
     wait_for_metric(&mut worker, "not_streamed_events 0.0");
     worker.stop();
+}
+
+/// Returns whether `status` and `check`, which must both count the rows, advise publishing them.
+fn advises_backfill(env: &TestEnv) -> bool {
+    let advises = |list: &Value| {
+        let found = list
+            .as_array()?
+            .iter()
+            .find(|it| it["name"] == "not_streamed")?;
+        let mut steps = found["steps"].as_array()?.iter();
+        let step = steps.find(|step| step.to_string().contains("backfill"));
+        assert!(step.is_none_or(|step| step["gives_up"] == true), "{found}");
+        Some(step.is_some())
+    };
+    let in_status = advises(&env.status()["problems"]).unwrap();
+    let in_check = eventually("`check` counts the rows", || {
+        advises(&json(env, "check")["notes"])
+    });
+    assert_eq!(in_status, in_check);
+    in_status
+}
+
+#[apply(test)]
+fn a_backfill_is_not_advised_for_rows_that_predate_the_stream() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "no worker runs");
+    env.exempt(POSITIONS, "the slot is advanced");
+    env.insert(1, 3);
+    let (slot, publication) = (env.slot.clone(), env.publication.clone());
+    env.sql(&format!(
+        "CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"
+    ));
+    env.sql(&format!(
+        "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"
+    ));
+    env.run_ok(&["init", "--adopt-slot", &slot]);
+    assert!(!advises_backfill(&env));
+    assert_eq!(env.status()["owed"]["not_streamed_events"], 3);
+    env.log_in_as_tailer();
+    assert!(!advises_backfill(&env));
+    env.log_in_as("postgres");
+
+    for (action, detail, is_advised) in [
+        ("add-table", r#"{"rows_not_streamed": 1}"#, false),
+        ("recover", r#"{"rows_not_streamed": 0}"#, false),
+        ("recover", r#"{"rows_not_streamed": 1}"#, true),
+        (
+            "adopt-slot",
+            r#"{"rows_not_streamed": 1, "split_from": "other"}"#,
+            true,
+        ),
+        ("start-over", "{}", true),
+        // This leaves more entries than the records explain.
+        ("remove-table", r#"{"rows_not_streamed": -1}"#, true),
+    ] {
+        let id: i64 = env.value(&format!(
+            "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ('{slot}', '{action}', '{detail}') RETURNING id"
+        ));
+        assert_eq!(advises_backfill(&env), is_advised, "{action} {detail}");
+        env.sql(&format!("DELETE FROM outbox_tailer.audit WHERE id = {id}"));
+    }
+
+    env.insert(2, 1);
+    env.sql(&format!(
+        "SELECT pg_replication_slot_advance('{slot}', pg_current_wal_flush_lsn())"
+    ));
+    env.run_ok(&["accept-gap", "--reason", "a test"]);
+    assert!(advises_backfill(&env));
 }
 
 #[apply(test)]

@@ -7,7 +7,7 @@ use crate::error::Destructive;
 use crate::state::rows::ownership;
 use crate::state::rows::ownership::OwnershipPhase::{Returned, Returning};
 use crate::state::tables;
-use crate::state::undelivered::{lost_topics, not_streamed};
+use crate::state::undelivered::lost_topics;
 
 pub(super) struct Alarm {
     /// The name under `problems` in JSON.
@@ -107,19 +107,8 @@ impl StatusReport<'_> {
                 None,
             );
         }
-        if let Some(owed) = server
-            .owed
-            .as_ref()
-            .filter(|owed| owed.not_streamed.events > 0)
-        {
-            let left_out = Diagnostic::new(owed.not_streamed.to_string());
-            add(
-                "not_streamed",
-                Fine,
-                None,
-                left_out.with_step(not_streamed::remedy()),
-                None,
-            );
+        if let Some(found) = &server.not_streamed {
+            add("not_streamed", Fine, None, found.clone(), None);
         }
         if let Some(found) = self.worker().and_then(|it| it.pool_failure.as_ref()) {
             let remark = found.message().to_owned();

@@ -28,6 +28,7 @@ use crate::state::slot::recovery::{self, PastRecovery};
 use crate::state::slot::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
 use crate::state::undelivered::lost_topics::TopicNotes;
+use crate::state::undelivered::not_streamed;
 use crate::state::undelivered::owed::Owed;
 use crate::worker::observe::slot::{self, IDLE_BYTES, SampledSlot, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
@@ -47,6 +48,7 @@ pub(super) struct PostgresStatus {
     pub checkpoint: Option<(SystemTime, Lsn)>,
     /// `None` if reading it failed.
     pub owed: Option<Owed>,
+    pub not_streamed: Option<Diagnostic>,
     /// The tables that match a pattern and that `init` has not added.
     pub unstreamed_tables: Vec<String>,
     /// The dropped tables that the worker has not forgotten yet.
@@ -261,6 +263,11 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
         .map(|row| (row.partitions, row.kafka_cluster))
         .unwrap_or_default();
     let checkpoint = "SELECT checkpoint_time, redo_lsn FROM pg_control_checkpoint()";
+    let owed = Owed::read(client, config).await.ok();
+    let left_out = owed
+        .as_ref()
+        .map(|owed| owed.not_streamed)
+        .unwrap_or_default();
     Ok(PostgresStatus {
         headroom: sample.headroom_bytes(config.observe.wal_budget_bytes),
         sample,
@@ -270,7 +277,8 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
             .ok(),
         is_recovering: config.recover.automatic && recovery::is_locked(client, name).await?,
         last_recovery: recovery::last_automatic(client, name).await.unwrap_or(None),
-        owed: Owed::read(client, config).await.ok(),
+        owed,
+        not_streamed: not_streamed::describe(client, &config.postgres, left_out).await,
         unstreamed_tables: config.matches.unstreamed_names(),
         dropped_tables: config.matches.dropped_names(),
         verification: verification::read(client, name)
@@ -475,6 +483,7 @@ pub(super) mod tests {
             sample,
             checkpoint,
             owed: None,
+            not_streamed: None,
             unstreamed_tables: Vec::new(),
             topic_change: None,
             dropped_tables: Vec::new(),

@@ -315,7 +315,12 @@ fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
     for reason in KeepReason::VARIANTS {
         if let Some(&rows) = status.kept.get(reason.name()) {
             let rows = counted(rows, "old row");
-            screen.line("prune", format!("keeps {rows}: {}", reason.describe()));
+            let why = match reason {
+                // Their alarm has the step, if it applies.
+                KeepReason::NotStreamed => reason.describe().cause(),
+                _ => reason.describe().to_string(),
+            };
+            screen.line("prune", format!("keeps {rows}: {why}"));
         }
     }
     if status.without_record > 0 {
@@ -491,6 +496,17 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn kept_rows_bring_no_advice_to_backfill() {
+        let mut status = PruningStatus::default();
+        status
+            .kept
+            .insert(KeepReason::NotStreamed.name().to_owned(), 2);
+        let mut screen = Screen::default();
+        show_pruning(&status, &mut screen);
+        assert_eq!(screen.text, "prune     keeps 2 old rows: never streamed\n");
+    }
 
     #[test]
     fn a_rate_is_shown_only_if_it_is_current() {

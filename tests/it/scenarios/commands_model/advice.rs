@@ -83,14 +83,15 @@ impl History<'_> {
                 "lost_topic" => true,
                 "unverified" if has_cause || has_missed => has_cause && is_late,
                 "parked" => false,
-                "not_streamed" => {
+                "not_streamed" if !problem.steps.is_empty() => {
                     self.take_first_step(&problem)?;
                     continue;
                 }
                 _ => continue,
             };
             for advice in &problem.steps {
-                if !advice.gives_up || may_give_up {
+                // `repair` gives up only the order.
+                if !advice.gives_up || may_give_up || advice.arguments() == Some("repair") {
                     self.carry_out(&problem, advice)?;
                 }
                 if !self
@@ -168,8 +169,14 @@ impl History<'_> {
         };
         let step = self.step_for(arguments);
         let step = step.ok_or_else(|| violation("the model does not know an advised command"))?;
-        if matches!(step.action, AcceptLostTopic | Release) && !advice.gives_up {
-            return Err(violation("a step gives events up without saying so"));
+        if matches!(
+            step.action,
+            AcceptLostTopic | Release | Backfill | BackfillNotStreamed | Repair
+        ) && !advice.gives_up
+        {
+            return Err(violation(
+                "a step gives up events or their order without saying so",
+            ));
         }
         self.read_topics(true)?;
         self.excuse_superseded();
