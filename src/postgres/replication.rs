@@ -318,9 +318,13 @@ impl ReplicationSession {
         Ok(content.lines().filter_map(line).collect())
     }
 
-    /// Returns this session's `wal_sender_timeout`, or `None` if it is disabled.
-    pub(crate) async fn wal_sender_timeout(&mut self) -> Result<Option<Duration>> {
-        let sql = "SELECT setting FROM pg_settings WHERE name = 'wal_sender_timeout'"; // milliseconds
+    /// Returns the configured `wal_sender_timeout`, or `None` if it is disabled.
+    ///
+    /// Without it, a walsender keeps its slot long after its client has been cut off. So this
+    /// session then gets PostgreSQL's default, unless the user's connection options have disabled it.
+    pub(crate) async fn ensure_sender_timeout(&mut self) -> Result<Option<Duration>> {
+        let sql = "SELECT setting, CASE WHEN setting = '0' AND source <> 'client' THEN pg_catalog.set_config(name, '60s', false) END
+                   FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'";
         let rows = self
             .query_with_timeout("the query for wal_sender_timeout", sql)
             .await?;

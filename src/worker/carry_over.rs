@@ -45,6 +45,8 @@ pub(super) struct CarryOver {
     /// When this worker last found that it could take over from the one that has the slot.
     pub standby_checked: Option<Instant>,
     pub slot_watch: SlotWatch,
+    /// The PID of this worker's last walsender, and the position row's epoch while it had the slot.
+    pub last_stream: Option<(i32, i64)>,
     /// The server's timeline and the row's epoch at the last search for reused ids.
     pub ids_checked: Option<(u32, i64)>,
     pub id_search: Option<AbortOnDrop<()>>,
@@ -75,6 +77,7 @@ impl CarryOver {
             fallback: Fallback::default(),
             standby_checked: None,
             slot_watch: SlotWatch::default(),
+            last_stream: None,
             ids_checked: None,
             id_search: None,
             schemas: Arc::default(),

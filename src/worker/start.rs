@@ -43,7 +43,7 @@ use steps::Steps;
 const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 const STATUS_INTERVAL_MAX: Duration = Duration::from_secs(10);
 const TICK_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// The minimum silence timeout if `wal_sender_timeout` is 0.
+/// The minimum silence timeout if the configured `wal_sender_timeout` is 0, even if the session has set its own.
 const SILENCE_UNKNOWN: Duration = Duration::from_secs(600);
 /// The silence timeout is doubled at most this many times, which is about an hour with PostgreSQL's
 /// default settings.
@@ -82,13 +82,14 @@ pub(super) async fn start(
         in_time(steps.start_replication(&row, replication, encoding.as_ref())).await?;
     if config.kafka.exactly_once {
         in_time(steps.fence(&destination.producer, &mut stream)).await?;
-        in_time(steps.read_witness(true)).await?;
+        in_time(stream.keep_alive_during(steps.read_witness(true))).await?;
     }
     in_time(steps.read_slot()).await?;
     let row = in_time(steps.read_row()).await?;
     let row = in_time(steps.check_start(Step::Take, row, None)).await?;
     let mut stream = steps.check_consistent_point(&row, stream).await?;
-    let claim = in_time(steps.acquire_position(&row, stream.walsender)).await?;
+    let acquiring = steps.acquire_position(&row, stream.walsender);
+    let claim = in_time(stream.keep_alive_during(acquiring)).await?;
     let epoch = claim.record.epoch;
     in_time(steps.retry_parked(&destination, &accepted, epoch, &mut stream)).await?;
     relay.set_quarantine(in_time(steps.read_quarantine()).await?);
@@ -122,7 +123,7 @@ pub(super) async fn start(
         // same events again.
         if carry.witness_failed {
             let record = WitnessRecord::new(slot, claim.record.clone(), false);
-            in_time(witness::write_once(config, &record)).await?;
+            in_time(stream.keep_alive_during(witness::write_once(config, &record))).await?;
         }
         if let Some(sink) = WitnessSink::new(config)? {
             sink.watch_with(&destination.producer);
@@ -143,8 +144,8 @@ pub(super) async fn start(
         &destination.producer,
         stored,
         counters.notes.clone(),
-    )
-    .await;
+    );
+    let notes = stream.keep_alive_during(notes).await;
     let position_writer =
         PositionWriter::start(sql, config, epoch, position, ownership.is_some(), notes);
     let position_writer = in_time(position_writer).await?;

@@ -360,9 +360,9 @@ impl<'a> Facts<'a> {
                 && (checkpoint.epoch, &*checkpoint.instance) == (row.epoch, last)
         };
         Err(match slot.holder.as_deref() {
-            _ if self.checkpoint.iter().any(is_own) => StartError::NotYet(format!(
-                "replication slot {name} is in use by this worker's previous connection, which the server has not closed yet (active for PID {pid})"
-            )),
+            _ if self.checkpoint.iter().any(is_own) => {
+                StartError::NotYet(held_by_previous_connection(name, pid))
+            }
             None | Some(WORKER_NAME) => StartError::InUse(format!(
                 "replication slot {name} is in use by another worker (active for PID {pid}, last claimed by {last})"
             )),
@@ -618,6 +618,12 @@ impl Slot {
             ))
         })
     }
+}
+
+pub(crate) fn held_by_previous_connection(name: &str, pid: i32) -> String {
+    format!(
+        "replication slot {name} is in use by this worker's previous connection, which the server has not closed yet (active for PID {pid})"
+    )
 }
 
 #[cfg(test)]

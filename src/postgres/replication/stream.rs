@@ -29,6 +29,7 @@ const MESSAGES_PER_TRY_READ: usize = 50;
 /// `PAUSED_BUFFER_BYTES_MAX`.
 const PAUSED_READ_BYTES: usize = 64 << 10;
 const PAUSED_BUFFER_BYTES_MAX: usize = 8 << 20;
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the server gets to close the connection at the end of a stream.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -280,6 +281,25 @@ impl ReplicationStream {
         out.put_i64(postgres_micros(SystemTime::now()));
         out.put_u8(ask_reply.into());
         self.send(&out).await
+    }
+
+    /// Runs `work`, and meanwhile sends status updates that confirm nothing, so that
+    /// `wal_sender_timeout` does not expire. The next use of the stream reports a lost connection.
+    pub(crate) async fn keep_alive_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = Box::pin(work);
+        loop {
+            if let Ok(done) = timeout(KEEPALIVE_INTERVAL, &mut work).await {
+                return done;
+            }
+            if self
+                .status(Lsn::from(0), Lsn::from(0), false)
+                .await
+                .is_err()
+                || self.read_while_paused().await.is_err()
+            {
+                return work.await;
+            }
+        }
     }
 
     /// Ends the stream cleanly with CopyDone and Terminate.

@@ -7,7 +7,7 @@ use crate::config::{Config, PostgresConfig};
 use crate::core::Diagnostic;
 use crate::core::Step;
 use crate::core::quote::{self, Command};
-use crate::core::start_check::{Server, Slot, StartError};
+use crate::core::start_check::{Server, Slot, StartError, held_by_previous_connection};
 use crate::error::{Error, ErrorKind, Refusal, with_refreshed_copy_hint, with_wrong_server_hint};
 use crate::kafka::admin::topics::{ClusterMetadata, check_cluster, fewer_partitions};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};
@@ -315,6 +315,19 @@ pub(crate) fn classify(
         StartProblem::SlotLost(what) => StartProblem::SlotLost(format!("{what}; {lost}")),
         other => other,
     }
+}
+
+/// Returns the error of a worker whose own former walsender, `pid`, still has the slot.
+pub(crate) fn previous_connection(slot: &str, pid: i32) -> Error {
+    // Both conditions keep the statement harmless if it is run late.
+    let end = Command::sql(&format!(
+        "SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name = {} AND active_pid = {pid};",
+        quote::literal(slot)
+    ));
+    Error::transient(held_by_previous_connection(slot, pid)).with_step(Step::with(
+        "if this lasts, end that connection as the worker's role or a superuser with",
+        end,
+    ))
 }
 
 /// Returns why no worker can stream from this slot.

@@ -99,6 +99,15 @@ impl<'a> Steps<'a> {
             }
             Err(why) => why,
         };
+        // The epoch alone proves nothing: another worker takes the slot before it claims the row.
+        let holder = self.slot.as_ref().and_then(|slot| slot.active_pid);
+        if matches!(why, StartError::InUse(_) | StartError::NotYet(_))
+            && let Some((pid, epoch)) = self.carry.last_stream
+            && holder == Some(pid)
+            && row.as_ref().is_some_and(|row| row.epoch == epoch)
+        {
+            return Err(diagnosis::previous_connection(self.slot_name, pid));
+        }
         match (&why, &row, replication) {
             (StartError::InUse(_), _, Some(replication)) => {
                 if !self.carry.is_checked_standby() {
@@ -339,7 +348,7 @@ impl<'a> Steps<'a> {
         Ok(())
     }
 
-    /// Returns the stream, and the server's `wal_sender_timeout`.
+    /// Returns the stream, and the configured `wal_sender_timeout`.
     pub(super) async fn start_replication(
         &mut self,
         row: &PositionRow,
@@ -366,7 +375,7 @@ impl<'a> Steps<'a> {
         if is_promoted || config.witness == WitnessConfig::None {
             self.check_reused_ids(row, start.phantom.is_some()).await;
         }
-        let sender_timeout = replication.wal_sender_timeout().await?;
+        let sender_timeout = replication.ensure_sender_timeout().await?;
         if let Some(encoding) = encoding {
             tracing::info!(
                 encoding = encoding.name(),
@@ -393,6 +402,7 @@ impl<'a> Steps<'a> {
             )
             .await?;
         self.carry.startup.stream_started(stream.walsender);
+        self.carry.last_stream = Some((stream.walsender, row.epoch));
         Ok((stream, sender_timeout))
     }
 
@@ -504,6 +514,7 @@ impl<'a> Steps<'a> {
         )
         .await?;
         let claim = startup.claimed(epoch, instance, kept);
+        self.carry.last_stream = Some((walsender, epoch));
         // A changed prefix is written to the witness record before anything is published under it,
         // so that the next worker can fence this one.
         if self.previous_prefix.is_some() {

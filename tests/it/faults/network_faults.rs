@@ -4,15 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::support::cost::RSS_LIMIT;
-use crate::support::env_number;
 use crate::support::outboxes::insert_with_payload;
 use crate::support::progress::{wait_for_more_events, wait_until_confirmed};
 use crate::support::proxied::{SQL, STREAM, kafka_through_a_proxy, postgres_through_a_proxy};
 use crate::support::proxy::Direction::{ToClient, ToServer};
 use crate::support::proxy::Fault::{Corrupt, Cut, Hold};
+use crate::support::proxy::Proxy;
 use crate::support::servers::{self, Postgres, signal_all};
 use crate::support::settings::set;
 use crate::support::test_env::{Load, TestEnv};
+use crate::support::worker::Worker;
+use crate::support::{env_number, eventually};
 
 /// Sets `wal_sender_timeout` for the worker's sessions: the time that the server waits for a silent
 /// client.
@@ -294,5 +296,93 @@ fn an_unresponsive_broker_is_reported_while_nothing_is_in_flight() {
     );
     env.insert(1, 10);
     assert_eq!(wait_until_confirmed(&mut env), 0);
+    worker.stop();
+}
+
+/// Disables `wal_sender_timeout` in the database, and logs in through a proxy without privileges.
+fn without_sender_timeout() -> (TestEnv, Proxy) {
+    let mut env = TestEnv::new();
+    env.init();
+    env.sql(&format!(
+        "ALTER DATABASE {} SET wal_sender_timeout = 0",
+        env.database
+    ));
+    env.log_in_as_tailer();
+    let proxy = postgres_through_a_proxy(&mut env);
+    (env, proxy)
+}
+
+/// Makes the worker give up its session, without the walsender noticing.
+fn abandon_walsender(env: &mut TestEnv, proxy: &Proxy, worker: &Worker) {
+    proxy.inject_fault(STREAM, Hold(ToServer));
+    proxy.inject_fault(STREAM, Hold(ToClient));
+    worker.signal("HUP");
+    env.insert(1, 1);
+}
+
+#[apply(test)]
+fn status_has_a_statement_that_ends_only_the_previous_connection() {
+    let (mut env, proxy) = without_sender_timeout();
+    wal_sender_timeout(&mut env, 0);
+    env.configure(set().observe(format!("listen = '127.0.0.1:{}'", servers::free_port())));
+    let mut worker = env.start_and_deliver(1);
+    abandon_walsender(&mut env, &proxy, &worker);
+    let logged = worker.wait_for_log("previous connection").to_string();
+    assert!(logged.contains("pg_terminate_backend"), "{logged}");
+    let end = eventually("`status` has the statement", || {
+        let command = env.status()["steps"][0]["command"].as_str()?.to_owned();
+        command
+            .contains(&format!("slot_name = '{}'", env.slot))
+            .then_some(command)
+    });
+    assert_eq!(env.client.execute(&end, &[]).unwrap(), 1);
+    proxy.heal();
+    worker.wait_for_session(2);
+    assert_eq!(env.client.execute(&end, &[]).unwrap(), 0);
+    env.wait_delivered();
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn a_dead_walsender_times_out_unless_the_url_disables_that() {
+    let [mut disabled, mut default] = [true, false].map(|is_in_url| {
+        let (mut env, proxy) = without_sender_timeout();
+        if is_in_url {
+            wal_sender_timeout(&mut env, 0);
+        }
+        let mut worker = env.start_and_deliver(1);
+        abandon_walsender(&mut env, &proxy, &worker);
+        worker.wait_for_log("previous connection");
+        (worker, proxy, env)
+    });
+    default.0.wait_for_session(2);
+    assert_eq!(disabled.0.stream_starts().len(), 1);
+    disabled.2.terminate("walsender");
+    for (worker, proxy, env) in [&mut disabled, &mut default] {
+        proxy.heal();
+        env.wait_delivered();
+        worker.stop();
+    }
+}
+
+#[apply(test)]
+#[before_release]
+fn a_start_that_waits_keeps_its_replication_connection() {
+    let mut env = TestEnv::new();
+    env.init();
+    env.start_and_deliver(1).stop();
+    wal_sender_timeout(&mut env, 6);
+    let mut other = env.connect();
+    other
+        .batch_execute("BEGIN; SELECT FROM outbox_tailer.position FOR UPDATE")
+        .unwrap();
+    let mut worker = env.start();
+    eventually("a walsender has outlived its timeout", || {
+        let is_old = "SELECT EXISTS (SELECT FROM pg_stat_replication WHERE reply_time > backend_start + interval '12 s')";
+        env.value::<bool>(is_old).then_some(())
+    });
+    drop(other);
+    worker.wait_until_streaming();
     worker.stop();
 }
