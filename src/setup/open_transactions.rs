@@ -5,21 +5,78 @@ use std::time::Duration;
 
 use tokio_postgres::Client;
 
-use crate::core::quote;
+use crate::core::quote::{self, Command};
+use crate::core::{Step, step::Role};
 use crate::error::{Error, Result};
 use crate::output::Waiter;
-use crate::postgres::Query;
+use crate::postgres::{APPLICATION_NAME, Query, apply, from_row, query::Params};
 use crate::state::context::Context;
 
+/// A shorter wait for a transaction is normal.
+const BLOCKED_AFTER: Duration = Duration::from_secs(3);
+
 /// An open or prepared transaction that has a transaction id.
+#[apply(from_row)]
+#[derive(Default)]
 pub(crate) struct OpenTransaction {
     pub description: String,
     pub prepared: bool,
     /// The SQL statement that terminates or rolls back the transaction.
     pub end: String,
+    /// A variant of `end` that spares a later transaction of the same session.
+    pub guarded_end: String,
     /// Whether this role cannot see the transaction's start time, and its transaction id does not
     /// show that it is old.
     pub hidden: bool,
+}
+
+impl OpenTransaction {
+    /// Returns the step that ends the transaction.
+    pub(crate) fn step(&self) -> Step {
+        let name = &self.description;
+        let lead = match self.prepared {
+            true => format!(
+                "have the transaction manager finish {name}; only if it has decided against a commit, connect to that database and run"
+            ),
+            false => format!(
+                "have the client of {name} finish its transaction; if that is forgotten, roll it back with"
+            ),
+        };
+        Step::with(&lead, Command::sql(&self.guarded_end)).by(Role::Superuser)
+    }
+}
+
+/// Returns the transactions `t` that meet `condition`, the oldest first. It can use `pid`, `xid` and `began`.
+async fn select(
+    client: &Client,
+    condition: &str,
+    params: Params<'_>,
+) -> Result<Vec<OpenTransaction>> {
+    // Without pg_read_all_stats, a role sees the user of another session but not its transaction's
+    // start time.
+    let sql = format!(
+        "SELECT description, pid IS NULL AS prepared, statement || ';' AS \"end\", concat(statement, guard, ';') AS guarded_end,
+                began IS NULL AND age(xid) <= 1000000 AS hidden
+         FROM (SELECT a.pid, backend_xid, xact_start,
+                      'PID ' || a.pid || coalesce(' (' || nullif(concat_ws(', ', usename, state,
+                          'open for ' || date_trunc('second', clock_timestamp() - xact_start)), '') || ')', ''),
+                      'SELECT pg_terminate_backend(' || a.pid || ')',
+                      ' FROM pg_stat_activity WHERE pid = ' || a.pid || ' AND backend_xid = ' || quote_literal(backend_xid::text)
+               FROM pg_stat_activity a WHERE a.pid <> pg_backend_pid()
+               UNION ALL
+               SELECT NULL, transaction, prepared,
+                      'prepared transaction ' || quote_literal(gid) || ' (in database ' || database || ', prepared at ' || prepared || ')',
+                      'ROLLBACK PREPARED ' || quote_literal(gid), NULL
+               FROM pg_prepared_xacts) t (pid, xid, began, description, statement, guard)
+         WHERE xid IS NOT NULL AND {condition} ORDER BY age(xid) DESC"
+    );
+    let mut found: Vec<OpenTransaction> =
+        client.rows("read pg_stat_activity", &sql, params).await?;
+    for open in &mut found {
+        open.description = quote::text(&open.description).into_owned();
+        open.end = quote::sql(&open.end);
+    }
+    Ok(found)
 }
 
 /// Returns the transactions that have been, or might have been, open for at least `open_for`. Slot
@@ -28,28 +85,36 @@ pub(crate) async fn open_transactions(
     client: &Client,
     open_for: Duration,
 ) -> Result<Vec<OpenTransaction>> {
-    // Without pg_read_all_stats, a role sees the user of another session but not its transaction's
-    // start time.
-    let sql = "SELECT 'PID ' || pid || coalesce(' (' || nullif(concat_ws(', ', usename, state,
-                      'open for ' || date_trunc('second', clock_timestamp() - xact_start)), '') || ')', ''),
-                      false, 'SELECT pg_terminate_backend(' || pid || ');', xact_start IS NULL AND $1 > 0::double precision AND age(backend_xid) <= 1000000
-               FROM pg_stat_activity
-               WHERE backend_xid IS NOT NULL AND pid <> pg_backend_pid()
-                 AND coalesce(clock_timestamp() - xact_start >= make_interval(secs => $1), true)
-               UNION ALL
-               SELECT 'prepared transaction ' || quote_literal(gid) || ' (in database ' || database || ', prepared at ' || prepared || ')',
-                      true, 'ROLLBACK PREPARED ' || quote_literal(gid) || ';', false
-               FROM pg_prepared_xacts WHERE clock_timestamp() - prepared >= make_interval(secs => $1)";
-    let rows = client
-        .rows("read pg_stat_activity", sql, &[&open_for.as_secs_f64()])
-        .await?;
-    let open = |(description, prepared, end, hidden): (String, _, String, _)| OpenTransaction {
-        description: quote::text(&description).into_owned(),
-        prepared,
-        end: quote::sql(&end),
-        hidden,
-    };
-    Ok(rows.into_iter().map(open).collect())
+    let is_old = "coalesce(clock_timestamp() - began >= make_interval(secs => $1), true)";
+    let mut found = select(client, is_old, &[&open_for.as_secs_f64()]).await?;
+    for open in &mut found {
+        open.hidden &= !open_for.is_zero();
+    }
+    Ok(found)
+}
+
+/// Returns the transactions that keep session `pid` waiting for a lock, or without one, any session
+/// of this program in this database. Slot creation waits in that way (`SnapBuildWaitSnapshot` in snapbuild.c).
+pub(crate) async fn blocking(client: &Client, pid: Option<i32>) -> Result<Vec<OpenTransaction>> {
+    let is_blocking = "NOT EXISTS (SELECT FROM pg_stat_activity own WHERE own.pid = t.pid AND own.application_name = $1)
+        AND EXISTS (WITH waits AS MATERIALIZED (
+                        SELECT transactionid, pg_blocking_pids(l.pid) AS pids FROM pg_locks l JOIN pg_stat_activity a ON a.pid = l.pid
+                        WHERE application_name = $1 AND datname = current_database() AND coalesce(l.pid = $2, true)
+                          AND waitstart <= now() - make_interval(secs => $3))
+                    SELECT FROM waits WHERE transactionid = t.xid OR t.pid = ANY (pids))";
+    select(
+        client,
+        is_blocking,
+        &[&APPLICATION_NAME, &pid, &BLOCKED_AFTER.as_secs_f64()],
+    )
+    .await
+}
+
+/// Returns the transactions that are older than most of those which a slot still retains. Every role
+/// can see transaction ids, unlike start times.
+pub(crate) async fn holding_back(client: &Client, slot: &str) -> Result<Vec<OpenTransaction>> {
+    let is_old = "age(xid) > (SELECT age(catalog_xmin) / 2 FROM pg_replication_slots WHERE slot_name = $1::text)";
+    select(client, is_old, &[&slot]).await
 }
 
 /// Returns a transaction id above those of all open transactions. A snapshot's `xmax` is only above
@@ -93,6 +158,7 @@ pub(super) async fn report_blockers(ctx: &Context<'_>, waiting: &mut Waiter) -> 
         &open.join(", ")
     };
     if waiting.has_timed_out() {
+        let blocking = blocking(ctx.client(), None).await.unwrap_or_default();
         return Err(Error::transient(format!(
             "could not create replication slot {}",
             ctx.slot_name()
@@ -101,7 +167,8 @@ pub(super) async fn report_blockers(ctx: &Context<'_>, waiting: &mut Waiter) -> 
             "gave up after {} s waiting for {what}",
             ctx.wait.as_secs()
         ))
-        .with_hint("end that transaction, or run this command again once it has ended"));
+        .with_hint("end that transaction, or run this command again once it has ended")
+        .with_steps(blocking.iter().map(OpenTransaction::step)));
     }
     if !open.is_empty() {
         waiting.note_once(&ends, || {

@@ -11,9 +11,9 @@ use super::observe::status::WorkerState;
 use super::task::back_off;
 use crate::check::{Purpose, require_privileges, require_replication};
 use crate::config::Config;
-use crate::core::Diagnostic;
 use crate::core::plural::{counted, counted_as};
 use crate::core::recovery::retry_delay;
+use crate::core::{Diagnostic, step::Role};
 use crate::error::{DECLINE_REASON, DECLINED, Error, ErrorKind, Result};
 use crate::kafka::admin::topics::MISSING_PARTITIONS;
 use crate::recovery::{AdmittedRecovery, RecoveryReport};
@@ -66,14 +66,16 @@ pub(super) async fn repair(
         Err(e) => {
             let pause = retry_delay(*failures);
             *failures += 1;
-            // The hints of transient errors are for the operator of a command.
-            let why = if e.kind == ErrorKind::Usage {
-                e.line()
+            // The hints of transient errors are for the operator of a command, except those for a superuser.
+            let (why, mut steps) = if e.kind == ErrorKind::Usage {
+                (e.line(), Vec::new())
             } else {
-                e.cause()
+                (e.cause(), e.diagnostic().steps())
             };
+            steps.retain(|step| step.role() == Some(Role::Superuser));
             let failed = Diagnostic::new("automatic recovery has failed and will be retried")
-                .with_detail(why);
+                .with_detail(why)
+                .with_steps(steps);
             tracing::warn!(ready = false, retry_ms = pause.as_millis(), "{failed}");
             status.lock().recoveries.failed += 1;
             status.set_state(WorkerState::Disconnected, failed);

@@ -455,12 +455,19 @@ impl<'a> StatusReport<'a> {
                 let cause = refusal
                     .map(|refusal| format!("; the cause was: {}", refusal.diagnostic().message()))
                     .unwrap_or_default();
+                let blocking = server.blocking.as_ref();
+                let obstacle = blocking
+                    .map(|open| {
+                        format!(
+                            ", but that waits for an open transaction: {}",
+                            open.description
+                        )
+                    })
+                    .unwrap_or_default();
                 return Ok(Headline::new(
                     Waiting,
-                    format!(
-                        "the replication slot is being recovered, and no action is needed{cause}"
-                    ),
-                    Advice::recovering(),
+                    format!("the replication slot is being recovered{obstacle}{cause}"),
+                    Advice::recovering().after_ending(blocking),
                 ));
             }
             // The worker waits to try another recovery.
@@ -570,6 +577,9 @@ impl<'a> StatusReport<'a> {
             .slot()
             .is_some_and(|slot| slot.safe_wal_bytes.is_some());
         let time_left = self.time_left(LOST_SOON_SECONDS);
+        let blocking = server.blocking.as_ref();
+        // A slot that is not being read releases no WAL when a transaction ends.
+        let cause = blocking.or(server.retaining.as_ref().filter(|_| stalled.is_none()));
         let danger = match (server.phase, sample.wal_status()) {
             (Some(Returning | Returned), _) => Some((
                 held_back().to_string(),
@@ -577,9 +587,9 @@ impl<'a> StatusReport<'a> {
             )),
             (_, Some("unreserved")) => Some((
                 "the slot has exceeded max_slot_wal_keep_size, and the next checkpoint may remove WAL that it still needs".to_owned(),
-                remedy().with_unreserved_slot(),
+                remedy().with_unreserved_slot().after_ending(cause),
             )),
-            _ => time_left.map(|left| (left, remedy().with_little_headroom(has_server_limit))),
+            _ => time_left.map(|left| (left, remedy().with_little_headroom(has_server_limit).after_ending(cause))),
         };
         if let Some((danger, advice)) = danger {
             return Headline::new(Lagging, format!("{danger}; {behind}, {activity}"), advice);
@@ -614,7 +624,7 @@ impl<'a> StatusReport<'a> {
             return Headline::new(
                 Lagging,
                 format!("{behind}, {left} of WAL unconfirmed, {activity}{lost}"),
-                remedy(),
+                remedy().after_ending(blocking),
             );
         }
         match (&server.altered, &stalled, &self.progress) {
@@ -681,6 +691,7 @@ mod tests {
 
     use super::*;
     use crate::config::{Overrides, parse};
+    use crate::setup::open_transactions::OpenTransaction;
 
     const KEEPS_UP: u64 = 2_999_000;
 
@@ -812,6 +823,25 @@ mod tests {
             assert!(steps[1].text().starts_with("start a worker"));
             assert!(runbook.ends_with("outboxslotunreserved"));
         });
+    }
+
+    #[test]
+    fn ending_a_transaction_comes_first_only_if_it_is_the_cause() {
+        let comes_first = |wal_status: &str, pid, is_blocking| {
+            let mut server = query::tests::server(KEEPS_UP, pid);
+            server.sample.slot.as_mut().unwrap().wal_status = Some(wal_status.to_owned());
+            server.retaining = Some(OpenTransaction::default());
+            server.blocking = bool::then(is_blocking, OpenTransaction::default);
+            let mut worker = sampled("streaming", 3, 90);
+            worker["slot_sample"]["seconds_until_lost"] = json!(86_400.0);
+            inspect(server, worker, Ok(SlotProgress::Advancing), |report| {
+                report.summary().advice.unwrap().steps[0] == OpenTransaction::default().step()
+            })
+        };
+        assert!(comes_first("unreserved", Some(1), false));
+        assert!(!comes_first("unreserved", None, false));
+        assert!(!comes_first("reserved", Some(1), false));
+        assert!(comes_first("reserved", Some(1), true));
     }
 
     #[test]

@@ -49,6 +49,40 @@ fn finding(env: &TestEnv, name: &str) -> String {
 }
 
 #[apply(test)]
+fn status_says_how_to_end_the_transaction_that_a_recovery_waits_for() {
+    let mut env = environment("");
+    let mut forgotten = env.connect();
+    let pid: i32 = forgotten
+        .query_one("SELECT pg_backend_pid()", &[])
+        .unwrap()
+        .get(0);
+    forgotten
+        .batch_execute("BEGIN; SELECT pg_current_xact_id()")
+        .unwrap();
+    env.sql("BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 'it''s old'");
+    env.drop_slot();
+    env.insert(1, 1);
+    let mut worker = env.start();
+    worker.wait_for_log(&format!("PID {pid}"));
+    let mut names = vec![format!("PID {pid}"), "'it''s old'".to_owned()];
+    while !names.is_empty() {
+        let status = eventually("`status` names a transaction", || {
+            let status = env.status();
+            let summary = status["summary"].as_str().unwrap();
+            assert!(!summary.contains("no action"), "{summary}");
+            let named = names.iter().position(|name| summary.contains(name))?;
+            names.remove(named);
+            Some(status)
+        });
+        assert_eq!(status["status"], "waiting");
+        env.sql(status["steps"][0]["command"].as_str().unwrap());
+    }
+    recovers(&mut worker);
+    all_arrive(&mut env);
+    worker.stop();
+}
+
+#[apply(test)]
 fn one_of_two_workers_replaces_a_dropped_slot_under_load() {
     let mut env = environment("");
     let mut workers = [env.start_streaming(), env.start()];

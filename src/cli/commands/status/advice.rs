@@ -1,6 +1,7 @@
 //! The steps and the section of the manual that follow the first line of `status`.
 
 use crate::core::{Step, quote::Command, step::Role};
+use crate::setup::open_transactions::OpenTransaction;
 
 pub(super) const CONFIGURATION: &str = "docs/configuration.md";
 pub(super) const HANDBACK: &str = "docs/commands.md#handback";
@@ -68,6 +69,14 @@ impl Advice {
             "if none are, check PostgreSQL for a batch job, or for a lagging server in synchronized_standby_slots",
         ];
         Advice::new(steps, "docs/operations.md#outboxtailerlag-outboxslotlag")
+    }
+
+    /// Begins the advice with ending the transaction that is the cause, if one is.
+    pub(super) fn after_ending(mut self, cause: Option<&OpenTransaction>) -> Self {
+        if let Some(transaction) = cause {
+            self.steps.insert(0, transaction.step());
+        }
+        self
     }
 
     /// Extends the advice for a slot that is close to its limit. Without a limit on the server,

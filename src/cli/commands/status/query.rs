@@ -18,6 +18,7 @@ use crate::postgres::{
     self, Query, query::Params, replication::ReplicationSession, time::system_time,
 };
 use crate::prune::wraparound;
+use crate::setup::open_transactions::{self, OpenTransaction};
 use crate::state::rows::ownership::OwnershipPhase;
 use crate::state::rows::pruning::PruningStatus;
 use crate::state::rows::verification::{self, VerificationStatus};
@@ -70,6 +71,10 @@ pub(super) struct PostgresStatus {
     pub refusal: Option<Error>,
     /// Whether a worker or a command is recovering the slot. Only read with `recover.automatic`.
     pub is_recovering: bool,
+    /// The oldest transaction that the recovery or the walsender is waiting for.
+    pub blocking: Option<OpenTransaction>,
+    /// The oldest transaction for which the slot retains WAL, if most of that WAL is confirmed.
+    pub retaining: Option<OpenTransaction>,
     pub last_recovery: Option<PastRecovery>,
     /// Set if the publication was altered but matches its recorded definition again. The worker
     /// verifies that automatically.
@@ -268,6 +273,17 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
         .as_ref()
         .map(|owed| owed.not_streamed)
         .unwrap_or_default();
+    let is_recovering = config.recover.automatic && recovery::is_locked(client, name).await?;
+    let oldest = |found: Result<Vec<OpenTransaction>>| found.ok()?.into_iter().next();
+    let blocking = match sample.slot.as_ref().and_then(|slot| slot.active_pid) {
+        _ if is_recovering => oldest(open_transactions::blocking(client, None).await),
+        None => None,
+        walsender => oldest(open_transactions::blocking(client, walsender).await),
+    };
+    let mut retaining = None;
+    if sample.retained_bytes().map(|bytes| bytes / 2) > sample.unconfirmed_bytes() {
+        retaining = oldest(open_transactions::holding_back(client, name).await);
+    }
     Ok(PostgresStatus {
         headroom: sample.headroom_bytes(config.observe.wal_budget_bytes),
         sample,
@@ -275,7 +291,9 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
             .one("read the last checkpoint", checkpoint, &[])
             .await
             .ok(),
-        is_recovering: config.recover.automatic && recovery::is_locked(client, name).await?,
+        is_recovering,
+        blocking,
+        retaining,
         last_recovery: recovery::last_automatic(client, name).await.unwrap_or(None),
         owed,
         not_streamed: not_streamed::describe(client, &config.postgres, left_out).await,
@@ -496,6 +514,8 @@ pub(super) mod tests {
             never_pruned: None,
             refusal: None,
             is_recovering: false,
+            blocking: None,
+            retaining: None,
             last_recovery: None,
             altered: None,
             phase: None,
