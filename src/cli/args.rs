@@ -275,8 +275,12 @@ pub struct StatusArgs {
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2")]
     pub watch: Option<u64>,
     /// Report LAGGING, with exit code 6, when the lag reaches this many seconds
-    #[arg(long, default_value_t = 60, value_name = "N")]
+    #[arg(long, default_value_t = StatusArgs::LAG_SECONDS, value_name = "N")]
     pub lag_seconds: u64,
+}
+
+impl StatusArgs {
+    pub(crate) const LAG_SECONDS: u64 = 60;
 }
 
 #[derive(Debug, Args)]

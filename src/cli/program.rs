@@ -115,7 +115,7 @@ async fn configured_command(command: Command, config: &Config) -> Result<u8> {
     match command {
         Command::Run(_) => {
             let if_forced = "unconfirmed events are published again at the next start";
-            run::run(config, stop_on_signals(if_forced)?).await?;
+            run::run(config, status::for_page, stop_on_signals(if_forced)?).await?;
         }
         Command::Init(args) => init::init(config, &args).await?,
         Command::Parked(args) => parked::parked(config, &args).await?,

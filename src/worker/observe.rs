@@ -1,7 +1,7 @@
 //! The worker's monitoring endpoints: metrics, health checks and a status page.
 //!
 //! ```text
-//! run, session ──▶ SharedStatus ──▶ /metrics  /healthz  /readyz  /  /status.json
+//! run, session ──▶ SharedStatus ──▶ /metrics  /healthz  /readyz  /  /status.json  /summary.json
 //!                                     ▲
 //!                            sampler ─┘ queries the slot every 5 s on its own connection
 //! ```
@@ -17,6 +17,7 @@ mod metrics;
 mod sampler;
 pub(crate) mod slot;
 pub(super) mod status;
+pub(crate) mod summary;
 pub(crate) mod trend;
 
 pub(crate) use status::unix_seconds;
@@ -27,12 +28,13 @@ use std::time::Duration;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use status::SharedStatus;
+use summary::Summarize;
 
 /// Starts the monitoring thread, unless `observe.listen` is off.
 ///
 /// Fails with a configuration error if the address cannot be bound. An address that is merely in
 /// use is retried in the background, because publishing matters more than metrics.
-pub(super) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
+pub(super) fn start(config: &Config, status: &SharedStatus, summarize: Summarize) -> Result<()> {
     let Some(address) = config.observe.listen.clone() else {
         return Ok(());
     };
@@ -58,7 +60,7 @@ pub(super) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
             std::thread::sleep(Duration::from_secs(1));
             bound = TcpListener::bind(&address);
         }
-        if let Err(e) = bound.and_then(|listener| http::run(listener, config, status)) {
+        if let Err(e) = bound.and_then(|listener| http::run(listener, config, status, summarize)) {
             tracing::error!(error = %e, "could not start the HTTP server; metrics and health checks are unavailable");
         }
     };

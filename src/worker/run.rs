@@ -10,6 +10,7 @@ use tokio_postgres::error::SqlState;
 use super::carry_over::CarryOver;
 use super::destination::partitions_restored;
 use super::observe::status::{SharedStatus, WorkerState};
+use super::observe::summary::Summarize;
 use super::recovery::{preconditions_met, repair};
 use super::refused::Halt;
 use super::schemas::new_version_registered;
@@ -35,16 +36,24 @@ const CERTIFICATE_RENEWED: &str = "reconnecting with the renewed Kafka client ce
 ///
 /// Fails on a configuration error before the first session, or on a refusal if `exit_on_refusal` is
 /// set.
-pub(crate) async fn run(config: &Config, stop: watch::Receiver<bool>) -> Result<()> {
+pub(crate) async fn run(
+    config: &Config,
+    summarize: Summarize,
+    stop: watch::Receiver<bool>,
+) -> Result<()> {
     announce(config);
-    run_unannounced(config, stop).await
+    run_unannounced(config, summarize, stop).await
 }
 
 /// Works like [`run`], but does not log the settings or warn of those that are unfit for production.
-pub(crate) async fn run_unannounced(config: &Config, stop: watch::Receiver<bool>) -> Result<()> {
+pub(crate) async fn run_unannounced(
+    config: &Config,
+    summarize: Summarize,
+    stop: watch::Receiver<bool>,
+) -> Result<()> {
     postgres::login::limit_retries();
     let status = SharedStatus::new(config);
-    observe::start(config, &status)?;
+    observe::start(config, &status, summarize)?;
     verifier::start(config, &status)?;
     let span_stats = status.lock().spans.clone();
     let traces = Traces::start(config, span_stats);

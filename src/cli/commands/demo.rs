@@ -18,6 +18,7 @@ use self::topic::{NAME, PARTITIONS, TOPIC};
 use self::verifier::Verifier;
 use super::init::init;
 use crate::cli::args::{DemoArgs, GlobalArgs};
+use crate::cli::commands::status;
 use crate::config::{self, Config};
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
@@ -165,7 +166,11 @@ async fn run_pipeline(
     // As in `run`, the worker stays on one thread, so its future need not be `Send`.
     let (runtime, worker_config) = (tokio::runtime::Handle::current(), config.clone());
     let worker = tokio::task::spawn_blocking(move || {
-        runtime.block_on(run_unannounced(&worker_config, worker_stopped))
+        runtime.block_on(run_unannounced(
+            &worker_config,
+            status::for_page,
+            worker_stopped,
+        ))
     });
     let (sender, committed) = mpsc::unbounded_channel();
     let (stop_producer, producer_stopped) = watch::channel(false);

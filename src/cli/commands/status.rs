@@ -12,6 +12,8 @@ mod screen;
 use std::collections::{BTreeMap, BTreeSet};
 use std::{io::IsTerminal as _, time::Duration};
 
+use futures_util::future::LocalBoxFuture;
+
 use StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Unreachable, Waiting};
 use advice::Advice;
 use query::{PostgresStatus, SlotProgress, duration};
@@ -29,6 +31,7 @@ use crate::output::{Report, bytes, print_verbatim, seconds, visible};
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning};
 use crate::state::rows::ownership::held_back;
 use crate::state::undelivered::owed::Owed;
+use crate::worker::observe::summary::Summary;
 
 /// The worker's sample of the slot is ignored if it is older than this.
 const FRESH_SECONDS: f64 = 15.0;
@@ -71,6 +74,29 @@ pub(crate) async fn status(config: &Config, args: &StatusArgs) -> Result<u8> {
         _ = tokio::signal::ctrl_c(), if args.watch.is_some() => Ok(0),
         ended = showing => ended,
     }
+}
+
+/// Returns the head of the output, for the status page of `worker`.
+pub(crate) fn for_page(config: &Config, worker: WorkerStatus) -> LocalBoxFuture<'_, Summary> {
+    Box::pin(async move {
+        let report = StatusReport::collect_in_worker(config, worker).await;
+        let Headline {
+            level,
+            line,
+            advice,
+        } = report.summary();
+        let cause = match report.publishing() {
+            Ok(_) => Diagnostic::new(line),
+            Err(failure) => failure.problem.diagnostic,
+        };
+        Summary {
+            word: level.to_string().to_uppercase(),
+            message: cause.message().to_owned(),
+            detail: cause.detail().map(str::to_owned),
+            runbook: advice.as_ref().map(|advice| advice.runbook),
+            steps: advice.map(|advice| advice.steps).unwrap_or_default(),
+        }
+    })
 }
 
 /// The overall state, which is the first word of the output.
@@ -245,7 +271,7 @@ impl<'a> StatusReport<'a> {
             .as_ref()
             .is_ok_and(|server| server.sample.slot.is_some());
         failover_risks.retain(|_| has_slot);
-        let mut report = StatusReport {
+        let report = StatusReport {
             config,
             lag_seconds_max,
             worker: own_worker(worker, &server),
@@ -259,28 +285,65 @@ impl<'a> StatusReport<'a> {
             has_deleted_topic: false,
             pass_cost,
         };
-        if let Ok(server) = &report.server
-            && (report.kafka.is_err() || report.blocked_reason(server).is_some())
+        report.investigate().await
+    }
+
+    /// Collects only what determines the level. A worker that is ready watches Kafka itself, so it
+    /// needs no further clients.
+    async fn collect_in_worker(config: &'a Config, worker: WorkerStatus) -> Self {
+        let ((server, kafka, lost_topics), missing_witness) = if worker.ready {
+            let server = Box::pin(query::postgres_in_time(config)).await;
+            let lost = server
+                .iter()
+                .flat_map(|it| it.topic_notes.lost.clone())
+                .collect();
+            ((server, Ok(ClusterMetadata::default()), lost), None)
+        } else {
+            tokio::join!(
+                Box::pin(query::servers(config)),
+                query::missing_witness(config)
+            )
+        };
+        let report = StatusReport {
+            config,
+            lag_seconds_max: StatusArgs::LAG_SECONDS as f64,
+            worker: own_worker(Ok(worker), &server),
+            server,
+            kafka,
+            worker_is_frozen: false,
+            progress: Ok(SlotProgress::Advancing),
+            failover_risks: Vec::new(),
+            missing_witness,
+            lost_topics,
+            has_deleted_topic: false,
+            pass_cost: None,
+        };
+        report.investigate().await
+    }
+
+    /// Runs the queries that only some responses call for.
+    async fn investigate(mut self) -> Self {
+        let config = self.config;
+        if let Ok(server) = &self.server
+            && (self.kafka.is_err() || self.blocked_reason(server).is_some())
         {
-            report.has_deleted_topic =
-                query::has_deleted_topic(config, server, &report.kafka, &report.lost_topics).await;
+            self.has_deleted_topic =
+                query::has_deleted_topic(config, server, &self.kafka, &self.lost_topics).await;
         }
         // Probing decodes WAL, so skip it if the worker is known to be halted, blocked or caught up.
-        let lag = report
-            .worker_slot_metrics()
-            .and_then(|slot| slot.lag_seconds);
-        let keeps_up = report.worker().is_some_and(|worker| worker.ready)
+        let lag = self.worker_slot_metrics().and_then(|slot| slot.lag_seconds);
+        let keeps_up = self.worker().is_some_and(|worker| worker.ready)
             && lag.is_some_and(|lag| lag < STALLED_AFTER.as_secs_f64());
-        if let Ok(server) = &report.server
-            && has_slot
+        if let Ok(server) = &self.server
+            && server.slot().is_some()
             && !keeps_up
             && !server.is_recovering
-            && !report.is_stopped(server)
+            && !self.is_stopped(server)
             && server.phase != Some(Draining)
         {
-            report.progress = query::probe(config, &server.sample).await;
+            self.progress = query::probe(config, &server.sample).await;
         }
-        report
+        self
     }
 
     fn server(&self) -> Option<&PostgresStatus> {

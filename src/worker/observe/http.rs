@@ -1,4 +1,4 @@
-//! Serves `/metrics`, `/healthz`, `/readyz`, the status page and `/status.json`.
+//! Serves `/metrics`, `/healthz`, `/readyz`, the status page and its two JSON documents.
 
 use std::collections::VecDeque;
 use std::net::TcpListener;
@@ -13,13 +13,14 @@ use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use serde_json::json;
+use serde_json::{Value, json};
 use socket2::SockRef;
-use tokio::task::JoinHandle;
+use tokio::{sync::mpsc, task::JoinHandle};
 
 use super::latency::LatencyHistogram;
 use super::sampler::Sampler;
 use super::status::{SharedStatus, WorkerState};
+use super::summary::{self, Summarize};
 use crate::check::lost_topic;
 use crate::check::worker::{Quantiles, StagePositions, WorkerStatus};
 use crate::config::Config;
@@ -53,6 +54,7 @@ pub(super) fn run(
     listener: TcpListener,
     config: Config,
     status: SharedStatus,
+    summarize: Summarize,
 ) -> std::io::Result<()> {
     listener.set_nonblocking(true)?;
     SockRef::from(&listener).listen(BACKLOG)?;
@@ -66,6 +68,9 @@ pub(super) fn run(
         [(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)],
         Html(include_str!("page.html")),
     );
+    let (requests, requested) = mpsc::channel(CONNECTIONS_MAX);
+    let summary_json =
+        move || async move { json_response(json!(summary::request(&requests).await)) };
     let mut router = Router::new()
         .route("/metrics", get(metrics))
         .route("/healthz", get(healthz))
@@ -73,7 +78,8 @@ pub(super) fn run(
     if sampler.config.observe.status_page {
         router = router
             .route("/", get(page))
-            .route("/status.json", get(status_json));
+            .route("/status.json", get(status_json))
+            .route("/summary.json", get(summary_json));
     }
     let router = router.with_state(sampler.clone());
     runtime.block_on(async {
@@ -81,7 +87,8 @@ pub(super) fn run(
         tokio::join!(
             accept(listener, router),
             sampler.run(),
-            sampler.refresh_findings()
+            sampler.refresh_findings(),
+            summary::serve(requested, summarize, &sampler.config, || document(&sampler))
         );
         Ok(())
     })
@@ -168,14 +175,15 @@ async fn readyz(sampler: State<Arc<Sampler>>, RawQuery(query): RawQuery) -> impl
 }
 
 async fn status_json(sampler: State<Arc<Sampler>>) -> impl IntoResponse {
+    json_response(json!(document(&sampler)))
+}
+
+fn json_response(document: Value) -> impl IntoResponse {
     let headers = [
         (header::CONTENT_TYPE, "application/json"),
         (header::CACHE_CONTROL, "no-store"),
     ];
-    (
-        headers,
-        quote::lines(&json!(document(&sampler)).to_string()).into_owned(),
-    )
+    (headers, quote::lines(&document.to_string()).into_owned())
 }
 
 fn document(sampler: &Sampler) -> WorkerStatus {

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use crate::support::eventually;
 use crate::support::proxied::kafka_through_a_proxy;
 use crate::support::servers::{self, ROOT};
+use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::unpublishable::{ODD_KEY, insert, insert_too_large, text_outbox};
 
@@ -103,7 +104,8 @@ fn the_page_shows_state_positions_and_events_and_no_payload() {
     // A position may advance between the page's request and the test's, and the worker is blocked
     // while Kafka answers slowly.
     let page = eventually("the page shows the worker's state and positions", || {
-        let page = Some(dom(&url)).filter(|page| page.contains(">Streaming<"))?;
+        let page = Some(dom(&url))
+            .filter(|page| page.contains(">FINE<") && page.contains(">Streaming<"))?;
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
         let positions = status["positions"].as_object().unwrap();
         let shown = |lsn: &Value| page.contains(&format!(">{}<", lsn.as_str().unwrap()));
@@ -210,12 +212,53 @@ fn the_page_is_incomplete_while_an_event_is_parked() {
     });
     let url = format!("http://{}/", worker.address());
     // The worker is blocked while Kafka answers slowly.
-    let page = eventually("the worker is neither catching up nor blocked", || {
-        let page = dom(&url);
-        let is_delayed = page.contains(">Catching up<") || page.contains(">Blocked<");
-        (page.contains(">live<") && !is_delayed).then_some(page)
+    eventually("the page says so", || {
+        dom(&url).contains(">INCOMPLETE<").then_some(())
     });
-    assert!(page.contains(">Incomplete<"), "{page}");
+    worker.stop();
+}
+
+#[apply(test)]
+#[unless(missing)]
+fn the_page_and_status_begin_with_the_transaction_that_retains_wal() {
+    let mut env = TestEnv::new();
+    env.sql("CREATE TABLE other (n int)");
+    let port = servers::free_port();
+    env.configure(set().observe(format!(
+        "listen = '127.0.0.1:{port}'\nwal_budget_bytes = 1000000"
+    )));
+    env.init();
+    env.log_in_as_tailer();
+    let mut forgotten = env.connect();
+    forgotten
+        .batch_execute("BEGIN; INSERT INTO other VALUES (0)")
+        .unwrap();
+    env.sql("INSERT INTO other SELECT generate_series(1, 50000)");
+    let mut worker = env.start_and_deliver(1);
+    let end = eventually("`status` begins with the transaction", || {
+        env.insert(1, 1);
+        let status = env.status();
+        let command = status["steps"][0]["command"].as_str()?.to_owned();
+        (status["status"] == "lagging" && command.contains("pg_terminate_backend"))
+            .then_some(command)
+    });
+    let address = worker.address();
+    let page = eventually("the page has the same first step", || {
+        let page = dom(&format!("http://{address}/"));
+        let (first, _) = page.split_once("<ol id=\"hint\">")?.1.split_once("</li>")?;
+        first.contains(&end).then_some(page)
+    });
+    assert!(
+        page.contains(">LAGGING<") && !page.contains("class=\"good\""),
+        "{page}"
+    );
+    // The statement spares the session's next transaction.
+    forgotten
+        .batch_execute("COMMIT; BEGIN; INSERT INTO other VALUES (0)")
+        .unwrap();
+    env.sql(&end);
+    forgotten.batch_execute("COMMIT").unwrap();
+    env.wait_delivered();
     worker.stop();
 }
 
@@ -243,7 +286,7 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
     });
     let url = format!("http://{}/", worker.address());
     let page = eventually("the page shows the refusal", || {
-        Some(dom(&url)).filter(|page| page.contains("recover</code>"))
+        Some(dom(&url)).filter(|page| page.contains(">REFUSED<"))
     });
     let page = page.split("<script").next().unwrap();
     assert!(
@@ -253,13 +296,13 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
     let text = page
         .replace("<code class=\"command\">", "`")
         .replace("</code>", "`")
-        .replace("<span class=\"step\">", "")
+        .replace("<li class=\"step\">", "")
         .replace("(as the table owner) ", "");
     assert!(page.contains("run (as the table owner) <code"), "{page}");
     for (id, field) in [("reason", "message"), ("hint", "hint")] {
         let expected = status[field].as_str().unwrap();
         assert!(
-            text.contains(&format!("<p id=\"{id}\">{expected}</")),
+            text.contains(&format!(" id=\"{id}\">{expected}</")),
             "{expected}: {page}"
         );
     }

@@ -78,10 +78,11 @@ fn without_the_status_page_no_route_names_an_event() {
     let id = insert_large(&mut env);
     wait_for_readyz(&mut worker, 503, "refused");
     assert_eq!(worker.get("/readyz").1, "refused\n");
-    let answers = ["/", "/status.json", "/healthz", "/metrics"].map(|path| worker.get(path));
+    let answers =
+        ["/", "/status.json", "/summary.json", "/healthz", "/metrics"].map(|path| worker.get(path));
     assert_eq!(
         answers.each_ref().map(|(code, _)| *code),
-        [404, 404, 200, 200]
+        [404, 404, 404, 200, 200]
     );
     assert!(answers.iter().all(|(_, body)| !body.contains(&id)));
     env.wait_refusal_recorded();

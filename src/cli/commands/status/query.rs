@@ -170,18 +170,7 @@ pub(super) async fn servers(
     BTreeSet<String>,
 ) {
     let server = async {
-        let limit = TIME_LIMIT + config.postgres.password_timeout();
-        let silent = |_| {
-            Error::transient(format!(
-                "PostgreSQL did not respond within {} s",
-                limit.as_secs()
-            ))
-        };
-        let read = postgres(config).or_else(async |e| Err(with_real_owner(config, e).await));
-        let server = timeout(limit, read)
-            .await
-            .map_err(silent)
-            .and_then(|read| read);
+        let server = postgres_in_time(config).await;
         let mut lost = BTreeSet::new();
         if let Ok(server) = &server {
             lost = server
@@ -212,6 +201,18 @@ pub(super) async fn servers(
         lost.clone_from(&server.topic_notes.lost);
     }
     (server, kafka, lost)
+}
+
+pub(super) async fn postgres_in_time(config: &Config) -> Result<PostgresStatus> {
+    let limit = TIME_LIMIT + config.postgres.password_timeout();
+    let silent = |_| {
+        Error::transient(format!(
+            "PostgreSQL did not respond within {} s",
+            limit.as_secs()
+        ))
+    };
+    let read = postgres(config).or_else(async |e| Err(with_real_owner(config, e).await));
+    timeout(limit, read).await.map_err(silent)?
 }
 
 /// Fails with a configuration error if `init` has not been run or the configuration is wrong.
