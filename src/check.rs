@@ -19,6 +19,7 @@ pub(crate) mod server;
 pub(crate) mod slot;
 pub(crate) mod tables;
 mod topics;
+mod traces;
 mod undelivered;
 pub(crate) mod worker;
 
@@ -159,16 +160,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
             "mount a writable volume there, or set TMPDIR to one",
         ));
     }
-    if config.observe.traces
-        && let Err(e) = TraceSettings::from_environment()
-    {
-        findings.push(Finding::new(
-            Warning::TraceSettings,
-            error_text(&e),
-            "usable OTEL_* variables, because observe.traces is true",
-            "correct the variable, and restart the worker",
-        ));
-    }
+    findings.extend(traces::check(config, TraceSettings::check_tls));
     if config.uses_avro() {
         findings.extend(schemas::check(config, &routed, cluster).await);
     }

@@ -2,7 +2,7 @@
 //!
 //! `parent` reads a record's trace context, and `settings` the `OTEL_*` variables. The thread in
 //! `export` takes spans from the `queue`, encodes them with `otlp`, and sends them through `client`.
-//! `stats` counts what becomes of them.
+//! `response` reads the answers, and `stats` counts what becomes of the spans.
 //!
 //! The SDK's tracer and exporter allocate dozens of times for each span, which costs more than
 //! publishing the event. So only its sampler, ids, resource and messages are used.
@@ -12,5 +12,6 @@ pub(crate) mod export;
 pub(crate) mod otlp;
 pub(crate) mod parent;
 pub(crate) mod queue;
+mod response;
 pub(crate) mod settings;
 pub(crate) mod stats;

@@ -377,6 +377,8 @@ pub(crate) enum Note {
     TopicChanged,
     /// The role cannot read the columns that determine the topic.
     TopicsUnchecked,
+    /// An `OTEL_*` variable is ignored, but spans are exported.
+    TraceSettings,
     /// The role cannot see how long some transactions have been open.
     TransactionsHidden,
     /// Verification passes read more than 50 GB a day from the outbox tables.

@@ -3,11 +3,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hyper::header::RETRY_AFTER;
 use hyper::{Request, Response};
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
-use prost::Message as _;
 
+use super::response::{Receipt, receipt, retry_after};
 use crate::config::HttpUrl;
 use crate::error::{Error, Result};
 use crate::http::{self, RequestError, TlsFiles};
@@ -24,30 +22,29 @@ pub(super) struct CollectorClient {
     pub head: Request<()>,
     /// The limit of one attempt, and the time after which no retry starts.
     pub timeout: Duration,
+    /// The earliest time for the next request, even if that has other spans.
+    pub paused_until: Instant,
 }
 
 impl CollectorClient {
-    /// Returns how many spans the collector rejected although it accepted the request.
-    pub(super) fn export(&self, body: &Bytes) -> Result<u64> {
-        let started = Instant::now();
-        let mut result = self.send_blocking(body);
-        for retry in 0..RETRIES {
-            match retry_delay(&result, retry) {
-                Some(delay) if started.elapsed() + delay < self.timeout => {
-                    std::thread::sleep(delay)
-                }
-                _ => break,
+    pub(super) fn export(&mut self, body: &Bytes) -> Result<Receipt> {
+        self.pause();
+        let deadline = Instant::now() + self.timeout;
+        let mut retry = 0;
+        loop {
+            let result = self.send_blocking(body);
+            let delay = retry_delay(&result, retry);
+            self.paused_until = Instant::now() + delay.unwrap_or_default();
+            if delay.is_none() || retry == RETRIES || self.paused_until >= deadline {
+                return receipt(&result?, self.head.headers());
             }
-            result = self.send_blocking(body);
+            self.pause();
+            retry += 1;
         }
-        let (head, body) = result?.into_parts();
-        if !head.status.is_success() {
-            let message = format!("the collector answered {}", head.status);
-            return Err(Error::transient(message));
-        }
-        let response = ExportTraceServiceResponse::decode(body).unwrap_or_default();
-        let rejected = response.partial_success.unwrap_or_default().rejected_spans;
-        Ok(rejected.try_into().unwrap_or(0))
+    }
+
+    fn pause(&self) {
+        std::thread::sleep(self.paused_until.saturating_duration_since(Instant::now()));
     }
 
     fn send_blocking(&self, body: &Bytes) -> Result<Response<Bytes>> {
@@ -77,15 +74,10 @@ impl CollectorClient {
 /// Returns how long to wait before a retry, or `None` if the result is final.
 fn retry_delay(result: &Result<Response<Bytes>>, retry: u32) -> Option<Duration> {
     let backoff = (FIRST_BACKOFF * 2_u32.pow(retry)).mul_f64(1.0 + fastrand::f64());
-    let Ok(response) = result else {
-        return Some(backoff);
-    };
-    if !matches!(response.status().as_u16(), 429 | 502..=504) {
-        return None;
+    match result {
+        Ok(response) => Some(backoff.max(retry_after(response)?)),
+        Err(_) => Some(backoff),
     }
-    let header = response.headers().get(RETRY_AFTER);
-    let seconds = header.and_then(|value| value.to_str().ok()?.parse::<u32>().ok());
-    Some(backoff.max(Duration::from_secs(seconds.unwrap_or(0).into())))
 }
 
 fn describe(error: RequestError) -> Error {
@@ -108,18 +100,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_temporary_failure_is_retried_and_no_sooner_than_the_collector_asks() {
-        let delay = |status: u16, retry_after: &str| {
-            let head = Response::builder()
-                .status(status)
-                .header(RETRY_AFTER, retry_after);
-            retry_delay(&Ok(head.body(Bytes::new()).unwrap()), 0)
-        };
-        for status in [200, 400, 401, 500] {
-            assert_eq!(delay(status, "7"), None, "{status}");
-        }
-        assert_eq!(delay(429, "7"), Some(Duration::from_secs(7)));
-        assert!(delay(503, "soon") >= Some(FIRST_BACKOFF));
+    fn the_backoff_grows_if_the_collector_asks_for_no_pause() {
+        let unavailable = Response::builder().status(503).body(Bytes::new()).unwrap();
+        assert!(retry_delay(&Ok(unavailable), 0) >= Some(FIRST_BACKOFF));
         assert!(retry_delay(&Err(Error::transient("refused")), 2) >= Some(FIRST_BACKOFF * 4));
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use opentelemetry::KeyValue;
 use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector};
+use opentelemetry_sdk::resource::TelemetryResourceDetector;
 use tokio::sync::oneshot;
 
 use super::otlp::RequestEncoder;
@@ -51,12 +51,16 @@ impl Traces {
     }
 
     fn spawn(config: &Config, settings: TraceSettings, stats: SharedSpanStats) -> Result<Self> {
-        let client = settings.client;
+        settings.check_tls()?;
+        for ignored in &settings.ignored {
+            tracing::warn!("{ignored}");
+        }
+        let mut client = settings.client;
         tracing::info!(
             collector = client.url.authority.as_str(),
             "exporting trace spans"
         );
-        let mut encoder = RequestEncoder::new(&resource(config, settings.service_name));
+        let mut encoder = RequestEncoder::new(&resource(config, settings.attributes));
         let queue = Arc::new(SpanQueue::new(settings.queue, stats.clone()));
         let (running, thread_ended) = oneshot::channel();
         let traces = Traces {
@@ -96,7 +100,7 @@ impl Traces {
 }
 
 /// Describes this process. Later attributes override earlier ones.
-fn resource(config: &Config, service_name: Option<String>) -> Resource {
+fn resource(config: &Config, attributes: Vec<KeyValue>) -> Resource {
     Resource::builder_empty()
         .with_attributes([
             KeyValue::new("service.name", "outbox-tailer"),
@@ -104,7 +108,6 @@ fn resource(config: &Config, service_name: Option<String>) -> Resource {
             KeyValue::new("service.instance.id", config.worker.instance.clone()),
         ])
         .with_detector(Box::new(TelemetryResourceDetector))
-        .with_detector(Box::new(EnvResourceDetector::new()))
-        .with_attributes(service_name.map(|name| KeyValue::new("service.name", name)))
+        .with_attributes(attributes)
         .build()
 }

@@ -55,7 +55,7 @@ impl SpanQueue {
         }
         let mut state = self.state.lock();
         state.spans.push_back(span);
-        if state.spans.len() == self.settings.batch_spans {
+        if [1, self.settings.batch_spans].contains(&state.spans.len()) {
             self.batch_ready.notify_one();
         }
     }
@@ -64,18 +64,17 @@ impl SpanQueue {
     pub(crate) fn next_batch(&self) -> Option<Vec<EndedSpan>> {
         let batch_spans = self.settings.batch_spans;
         let mut state = self.state.lock();
-        loop {
-            self.batch_ready.wait_while_for(
-                &mut state,
-                |state| state.spans.len() < batch_spans && !state.is_closed,
-                self.settings.batch_delay,
-            );
-            match state.spans.len().min(batch_spans) {
-                0 if state.is_closed => return None,
-                0 => {}
-                count => return Some(state.spans.drain(..count).collect()),
-            }
-        }
+        // The delay begins with the first span, or a delay of zero would keep an idle thread busy.
+        self.batch_ready.wait_while(&mut state, |state| {
+            state.spans.is_empty() && !state.is_closed
+        });
+        self.batch_ready.wait_while_for(
+            &mut state,
+            |state| state.spans.len() < batch_spans && !state.is_closed,
+            self.settings.batch_delay,
+        );
+        let count = state.spans.len().min(batch_spans);
+        (count > 0).then(|| state.spans.drain(..count).collect())
     }
 
     /// Makes the remaining spans due.

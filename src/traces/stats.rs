@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::response::Receipt;
 use crate::core::Diagnostic;
 use crate::error::Result;
 use crate::output::Throttle;
@@ -32,6 +33,7 @@ pub(crate) struct SpanStats {
     request_failure: Option<Diagnostic>,
     last_warning: Option<(Instant, Diagnostic)>,
     log: Throttle,
+    collector_warning_log: Throttle,
 }
 
 impl SpanStats {
@@ -57,14 +59,22 @@ impl SpanStats {
         fits
     }
 
-    /// Counts the spans of a batch, given how many the collector rejected or why the request failed.
-    pub(super) fn finish_batch(&mut self, spans: u64, result: Result<u64>) {
+    /// Counts the spans of a batch, given the collector's answer or why the request failed.
+    pub(super) fn finish_batch(&mut self, spans: u64, result: Result<Receipt>) {
+        const REJECTED: &str = "the collector rejected them";
         self.request_failure = result.as_ref().err().map(|error| error.diagnostic());
-        let dropped = result.map_or(spans, |rejected| rejected.min(spans));
+        let (dropped, message) = result.map_or((spans, None), |receipt| {
+            (receipt.rejected_spans.min(spans), receipt.message)
+        });
         self.counts.queued -= spans;
         self.counts.exported += spans - dropped;
-        if dropped > 0 {
-            self.count_dropped(dropped, "the collector rejected them");
+        match (dropped, message) {
+            (0, Some(warning)) if self.collector_warning_log.allows("") => {
+                tracing::info!("the collector accepted the trace spans, and says: {warning}");
+            }
+            (0, _) => {}
+            (_, Some(reason)) => self.count_dropped(dropped, &format!("{REJECTED}: {reason}")),
+            (_, None) => self.count_dropped(dropped, REJECTED),
         }
     }
 

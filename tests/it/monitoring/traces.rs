@@ -194,6 +194,47 @@ fn a_failing_collector_delays_no_event_shutdown_or_takeover() {
 }
 
 #[apply(test)]
+fn a_collectors_reason_is_logged_and_its_pause_holds_back_later_spans() {
+    let mut env = traced_outbox();
+    let collector = Collector::counting();
+    let login = (
+        "OTEL_EXPORTER_OTLP_HEADERS",
+        "authorization=Bearer%20S3cr3t",
+    );
+    for (answer, requests) in [(Answer::SlowDown(3000), 1), (Answer::RejectOneSpan, 3)] {
+        collector.set_answer(answer);
+        let mut worker = start_traced(&env, &collector.endpoint(), &[login]);
+        env.insert(1, 1);
+        wait_for_metric(&mut worker, "spans_dropped_total", |spans| spans == 1.0);
+        env.insert(1, 1);
+        env.wait_confirmed();
+        eventually("the requests arrive", || {
+            (collector.request_count() >= requests).then_some(())
+        });
+        worker.stop(); // would export the second span
+        assert_eq!(collector.request_count(), requests);
+        assert!(!worker.logged("token *** is over its quota").is_empty());
+    }
+}
+
+#[apply(test)]
+fn a_platforms_trace_variables_leave_the_export_on() {
+    let mut env = traced_outbox();
+    let collector = Collector::counting();
+    let variables = [
+        ("OTEL_TRACES_SAMPLER", "xray"),
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "0"),
+        ("OTEL_BSP_SCHEDULE_DELAY", "0"),
+    ];
+    let mut worker = start_traced(&env, &collector.endpoint(), &variables);
+    worker.wait_until_streaming();
+    assert_eq!(worker.logged("OTEL_TRACES_SAMPLER is ignored").len(), 1);
+    env.insert(1, 1);
+    wait_for_metric(&mut worker, "spans_exported_total", |spans| spans == 1.0);
+    worker.stop();
+}
+
+#[apply(test)]
 #[before_release]
 fn an_unusable_trace_variable_causes_only_a_warning() {
     let mut env = traced_outbox();

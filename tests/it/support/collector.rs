@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use bytes::Bytes;
 use opentelemetry_proto::tonic::collector::trace::v1::{
@@ -22,6 +23,9 @@ use super::worker::Worker;
 
 /// A valid and sampled trace context.
 pub const TRACEPARENT: &str = "00-11111111111111111111111111111111-2222222222222222-01";
+
+/// The reason for every rejection. It quotes a credential.
+const REASON: &str = "token S3cr3t is over its quota";
 
 /// Starts a worker that exports spans to `endpoint`, with `more` environment variables.
 pub fn start_traced(env: &TestEnv, endpoint: &str, more: &[(&str, &str)]) -> Worker {
@@ -42,6 +46,8 @@ pub enum Answer {
     Accept,
     /// Responds with this HTTP status.
     Reject(u16),
+    /// Asks for a pause of this many seconds.
+    SlowDown(u32),
     /// Accepts the request, but reports one of its spans as rejected.
     RejectOneSpan,
     Hang,
@@ -124,26 +130,32 @@ async fn receive(
     State(state): State<Arc<Mutex<CollectorState>>>,
     headers: HeaderMap,
     body: Bytes,
-) -> Result<Vec<u8>, StatusCode> {
+) -> Response {
     let answer = {
         let mut state = state.lock();
         state.request_count += 1;
         state.last_headers = headers;
         state.answer
     };
+    let error = RpcStatus {
+        message: REASON.to_owned(),
+    }
+    .encode_to_vec();
     match answer {
         Answer::Accept => {
             state.lock().accept(&body);
-            Ok(Vec::new())
+            StatusCode::OK.into_response()
         }
-        Answer::Reject(status) => Err(StatusCode::from_u16(status).unwrap()),
+        Answer::Reject(status) => (StatusCode::from_u16(status).unwrap(), error).into_response(),
+        Answer::SlowDown(seconds) => {
+            let pause = [("retry-after", seconds.to_string())];
+            (StatusCode::TOO_MANY_REQUESTS, pause, error).into_response()
+        }
         Answer::RejectOneSpan => {
             let mut response = ExportTraceServiceResponse::default();
-            response
-                .partial_success
-                .get_or_insert_default()
-                .rejected_spans = 1;
-            Ok(response.encode_to_vec())
+            let partial = response.partial_success.get_or_insert_default();
+            (partial.rejected_spans, partial.error_message) = (1, REASON.to_owned());
+            response.encode_to_vec().into_response()
         }
         Answer::Hang => std::future::pending().await,
     }
@@ -165,6 +177,12 @@ impl CollectorState {
             self.spans.extend(scopes.flat_map(|scope| scope.spans));
         }
     }
+}
+
+#[derive(prost::Message)]
+struct RpcStatus {
+    #[prost(string, tag = "2")]
+    message: String,
 }
 
 /// An export request whose spans stay encoded.
