@@ -26,6 +26,7 @@ pub(crate) mod worker;
 pub(crate) use finding::{Finding, Severity};
 pub(crate) use grants::Purpose;
 pub(crate) use owners::with_real_owner;
+pub(crate) use security::worker_as_owner;
 pub(crate) use topics::lost_topic;
 
 use std::{cmp::Reverse, time::Duration};
@@ -242,7 +243,12 @@ async fn try_postgres(
         Purpose::Init
     };
     let purpose = args.purpose.unwrap_or(next);
-    security::check(server, purpose).await?;
+    security::check(
+        server,
+        purpose,
+        slot.as_ref().and_then(|slot| slot.active_pid),
+    )
+    .await?;
     slot::settings(server).await?;
     slot::check_failover(server, &standbys, has_slot).await?;
     slot::open_transactions(server, Duration::from_secs(args.old_transaction), purpose).await?;

@@ -348,9 +348,10 @@ pub fn parse(
         .parse()
         .map_err(|e| validation::syntax_error(&source_name, text, &e))?;
     let mut table = layers::with_defaults(sections);
-    let by_environment = layers::apply_environment(&mut table, env)?;
-    layers::apply_flags(&mut table, flags.clone());
-    let lines = lines::Lines::new(&source_name, text, &table);
+    let mut origins = layers::Origins::new();
+    let by_environment = layers::apply_environment(&mut table, &mut origins, env)?;
+    layers::apply_flags(&mut table, &mut origins, flags.clone());
+    let lines = lines::Lines::new(&source_name, text, &table, origins);
     let mut outboxes = table
         .get("outbox")
         .and_then(toml::Value::as_array)

@@ -6,7 +6,7 @@ use tokio_postgres::Client;
 use super::finding::{Finding, Kind};
 use super::kinds::{Fault, Note, Warning};
 use super::owners::{Owners, TABLES};
-use super::server::{REPLICATION_ADVICE, Server};
+use super::server::Server;
 use crate::core::Diagnostic;
 use crate::core::Step;
 use crate::core::quote::Command;
@@ -15,6 +15,7 @@ use crate::error::Result;
 use crate::outbox::order::order_sequence_of;
 use crate::outbox::reused_ids::{NumberedTable, numbered_tables};
 use crate::postgres::catalog::descriptor::{describe, table_parameters};
+use crate::postgres::errors::allow_replication;
 use crate::postgres::{Query, query::Params};
 use crate::state::rows::ownership::{self, Ownership, OwnershipPhase};
 use crate::state::schema;
@@ -518,7 +519,7 @@ impl<'a> RolePrivileges<'a> {
             Fault::RoleReplication,
             format!("role {role} lacks the REPLICATION attribute, which GRANT cannot give"),
             needed,
-            Step::sql(&format!("ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}")),
+            Step::sql(&allow_replication(role)),
         ),
         _ => {}
     }

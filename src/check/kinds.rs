@@ -331,6 +331,8 @@ pub(crate) enum Note {
     AutomaticRecovery,
     /// CloudNativePG does not synchronize the replication slot, but `recover.automatic` is set.
     CloudnativepgSlot,
+    /// `key`, `id` or `order` lists several existing columns, but only the first is used.
+    ColumnList,
     /// Kafka 4.3.0 to 4.4.0 can lose records of `exactly_once` while a partition has no leader.
     CommitMarkers,
     /// A password or token is configured for a connection without TLS.
@@ -387,6 +389,8 @@ pub(crate) enum Note {
     VerificationOff,
     /// A certificate of the PostgreSQL server has a weak key.
     WeakKey,
+    /// The worker connects with the table owner's privileges, despite `postgres.worker_role`.
+    WorkerAsOwner,
 }
 
 #[cfg(test)]

@@ -3,13 +3,18 @@
 use tokio_postgres::config::Host;
 
 use super::kinds::Note;
+use super::owners::TABLES;
 use super::{grants::Purpose, server::Server};
+use crate::config::Config;
+use crate::core::{Diagnostic, quote};
 use crate::error::Result;
+use crate::postgres::{Query, catalog::descriptor::table_parameters};
 
 /// What OpenSSL's security level 2 requires, such as RSA with 2048 bits.
 const SECURITY_BITS_MIN: u32 = 112;
 
-pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
+/// `walsender` is the process that streams the slot.
+pub(super) async fn check(server: &Server, purpose: Purpose, walsender: Option<i32>) -> Result<()> {
     let is_superuser = "current_setting('is_superuser')::boolean";
     if purpose == Purpose::Run && server.is_true(is_superuser).await? {
         server.report(
@@ -22,9 +27,49 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
             "docs/setup.md",
         );
     }
+    if purpose == Purpose::Run
+        && let Some(note) = worker_as_owner(&server.sql.client, &server.config, walsender).await?
+    {
+        let needed = "a worker with only the privileges of postgres.worker_role";
+        server.findings.explain(Note::WorkerAsOwner, &note, needed);
+    }
     certificates(server);
     credentials(server);
     Ok(())
+}
+
+/// Describes a worker that has the privileges of an outbox table's owner, which `postgres.worker_role`
+/// lacks. The worker's role is that of `walsender`, or else the current one.
+pub(crate) async fn worker_as_owner(
+    client: &impl Query,
+    config: &Config,
+    walsender: Option<i32>,
+) -> Result<Option<Diagnostic>> {
+    let Some(intended) = &config.postgres.worker_role else {
+        return Ok(None);
+    };
+    let sql = format!(
+        "SELECT actual.rolname::text FROM {TABLES}, pg_roles actual
+         WHERE actual.rolname = coalesce((SELECT usename FROM pg_stat_activity WHERE pid = $4), current_user)
+           AND pg_has_role(actual.oid, c.relowner, 'USAGE')
+           AND NOT EXISTS (SELECT FROM pg_roles r WHERE r.rolname = $3::text AND pg_has_role(r.oid, c.relowner, 'USAGE'))
+         LIMIT 1"
+    );
+    let (schemas, tables) = table_parameters(&config.tables);
+    let actual: Option<String> = client
+        .optional(
+            "read the worker's role",
+            &sql,
+            &[&schemas, &tables, intended, &walsender],
+        )
+        .await?;
+    let worker = walsender.map_or("a worker with these settings", |_| "the running worker");
+    Ok(actual.map(|actual| {
+        let (actual, intended) = (quote::text(&actual), quote::text(intended));
+        Diagnostic::new(format!("{worker} connects as {actual}, which has the privileges of the table's owner"))
+            .with_detail(format!("postgres.worker_role grants privileges to {intended}, but does not select the login"))
+            .with_hint(format!("name {intended}, or a member of it, in the worker's postgres.url, and check that OUTBOX_TAILER_DATABASE_URL does not override that"))
+    }))
 }
 
 /// Notes where the worker accepts a certificate that psql would reject.

@@ -13,13 +13,11 @@ use crate::config::{Config, PostgresConfig, TableConfig};
 use crate::core::Step;
 use crate::core::quote::quoted_identifier;
 use crate::error::{Error, ErrorKind, Result};
+use crate::postgres::errors::allow_replication;
 use crate::postgres::{self, Endpoint, Query, SqlSession, login, tls};
 use crate::postgres::{catalog::descriptor::Descriptor, replication::ReplicationSession};
 use crate::state::slot::snapshot;
 use Platform::{Azure, CloudNativePg, CloudSql, Neon, Other, Patroni, Rds, SelfManaged, Supabase};
-
-/// REPLICATION and SUPERUSER are role attributes, so GRANT cannot give them.
-pub(super) const REPLICATION_ADVICE: &str = "requires a superuser or the managed service's admin role; on RDS and Aurora, GRANT rds_replication to the role instead";
 
 /// A connection to the primary, together with its role, database and settings.
 pub(crate) struct Server {
@@ -132,11 +130,9 @@ impl Server {
                 } else if is_needed {
                     self.report(
                         Fault::RoleReplication,
-                        error_text(&e),
+                        e.cause(),
                         "a role with REPLICATION",
-                        Step::sql(&format!(
-                            "ALTER ROLE {role} REPLICATION; -- {REPLICATION_ADVICE}"
-                        )),
+                        Step::sql(&allow_replication(role)),
                     );
                 }
                 return Ok(None);

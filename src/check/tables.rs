@@ -17,7 +17,9 @@ use crate::error::{ErrorKind, Result};
 use crate::outbox::order::order_of;
 use crate::outbox::reused_ids::numbered_tables;
 use crate::postgres::Query;
-use crate::postgres::catalog::columns::{check_columns, read_all_columns, unsuitable_types};
+use crate::postgres::catalog::columns::{
+    ambiguous_lists, check_columns, read_all_columns, unsuitable_types,
+};
 use crate::postgres::catalog::{delayed, descriptor::Descriptor};
 use crate::setup::trigger::{
     check_ownership_column, has_cutover_trigger, is_outdated, overwritten_delayed_values,
@@ -128,6 +130,10 @@ pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
         server
             .findings
             .explain(Warning::ColumnType, &problem, needed);
+    }
+    for note in ambiguous_lists(client, &server.config.tables).await? {
+        let needed = "nothing, if one column is replacing the other";
+        server.findings.explain(Note::ColumnList, &note, needed);
     }
     let are_valid = check_columns(client, &server.config.tables).await.is_ok();
     for (table, oid) in server.tables(now) {

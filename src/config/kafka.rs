@@ -178,6 +178,43 @@ impl KafkaConfig {
         if_empty(&self.sasl_password_file)
     }
 
+    /// Fails if SASL with PLAIN or SCRAM lacks a credential. librdkafka's own error would ask for
+    /// `sasl.password`, which cannot be set.
+    pub(crate) fn check_login(&self) -> Result<()> {
+        let has = |name: &str, values| {
+            let value = self.properties.get(name);
+            value.is_some_and(|value| is_listed(values, &value.to_ascii_uppercase()))
+        };
+        if !has("security.protocol", "SASL*") || !has(MECHANISM, "PLAIN SCRAM*") {
+            return Ok(());
+        }
+        let failure = Error::usage("could not authenticate to Kafka");
+        if let Some(file) = self.empty_password_file() {
+            return Err(failure
+                .because(format!(
+                    "kafka.sasl_password_file {} is empty",
+                    file.display()
+                ))
+                .with_hint("write the password into that file"));
+        }
+        let password = self.sasl_password.as_ref().map_or("", Secret::reveal);
+        if password.is_empty() && self.sasl_password_file.is_none() {
+            return Err(failure.because("no SASL password is configured").with_hint(
+                "set kafka.sasl_password_file, kafka.sasl_password or OUTBOX_TAILER_KAFKA_SASL_PASSWORD",
+            ));
+        }
+        if self
+            .properties
+            .get("sasl.username")
+            .is_none_or(String::is_empty)
+        {
+            return Err(failure
+                .because("no SASL user is configured")
+                .with_hint(r#"set "sasl.username" in [kafka.properties]"#));
+        }
+        Ok(())
+    }
+
     /// Applies the size limit to the files that librdkafka reads. The names of those properties end in `.location` or `.file`
     /// (its CONFIGURATION.md).
     pub(super) fn check_file_sizes(&self) -> Result<()> {

@@ -131,8 +131,17 @@ pub(crate) const SEARCH_DIRECTORIES: [&str; 2] = [".", "/etc/outbox-tailer"];
 
 /// A section and the name of a key in it.
 type Key = (&'static str, &'static str);
-/// The settings from the environment or from the flags.
-type Layer = BTreeMap<Key, Value>;
+/// The settings from the environment or from the flags, each with the name of its variable or flag.
+type Layer = BTreeMap<Key, (Value, String)>;
+/// The values that override the file, by their dotted path.
+pub(super) type Origins = BTreeMap<String, Origin>;
+
+/// The variable or flag that has set a value.
+#[derive(Clone)]
+pub(super) struct Origin {
+    pub name: String,
+    pub is_empty: bool,
+}
 
 /// Values from the command line, which override the environment and the file.
 #[derive(Debug, Default, Clone)]
@@ -226,6 +235,7 @@ pub(super) fn with_defaults(file: Table) -> Table {
 /// Applies the environment variables to `table`, and returns the keys that they set.
 pub(super) fn apply_environment(
     table: &mut Table,
+    origins: &mut Origins,
     env: impl Iterator<Item = (String, String)>,
 ) -> Result<Vec<String>> {
     let mut layer = Layer::new();
@@ -256,7 +266,7 @@ pub(super) fn apply_environment(
             ))?
         };
         if env_name(key) == name || !layer.contains_key(&key) {
-            layer.insert(key, value);
+            layer.insert(key, (value, name));
         }
     }
     // Each layer is flattened by itself, or one dotted key would replace all that share its first word.
@@ -266,22 +276,23 @@ pub(super) fn apply_environment(
         }
     }
     let mut names = Vec::new();
-    for ((section, key), value) in &mut layer {
+    for ((section, key), (value, _)) in &mut layer {
         join_dotted_names(key, value)?;
-        names.push(format!("{section}.{key}").trim_matches('.').to_owned());
+        names.push(dotted(section, key));
     }
-    apply_layer(table, layer);
+    apply_layer(table, origins, layer);
     Ok(names)
 }
 
-pub(super) fn apply_flags(table: &mut Table, flags: Overrides) {
+pub(super) fn apply_flags(table: &mut Table, origins: &mut Origins, flags: Overrides) {
     let text = [flags.url, flags.brokers, flags.slot, flags.publication];
     let values = text.into_iter().map(|text| text.map(Value::String));
     let values = values.chain([flags.exit_on_refusal.then_some(true.into())]);
-    let given = values
-        .zip(FLAGS)
-        .filter_map(|(value, (_, key))| Some((key, value?)));
-    apply_layer(table, given.collect());
+    let given = values.zip(FLAGS).filter_map(|(value, (name, key))| {
+        let flag = format!("--{}", name.to_lowercase().replace('_', "-"));
+        Some((key, (value?, flag)))
+    });
+    apply_layer(table, origins, given.collect());
 }
 
 /// Handles an unknown variable. It is an error if its name starts with a section name, because that
@@ -337,17 +348,17 @@ fn provides(key: &str, value: &Value, group: &str) -> bool {
         || (group == "user_file" && (has("user") || has("username")))
 }
 
-fn apply_layer(table: &mut Table, layer: Layer) {
+fn apply_layer(table: &mut Table, origins: &mut Origins, layer: Layer) {
     for (section, group) in SECRETS {
         if layer
             .iter()
-            .any(|((of, key), value)| *of == section && provides(key, value, group))
+            .any(|((of, key), (value, _))| *of == section && provides(key, value, group))
             && let Some(Value::Table(lower)) = table.get_mut(section)
         {
             lower.retain(|key, _| !is_listed(group, key));
         }
     }
-    for ((section, key), value) in layer {
+    for ((section, key), (value, name)) in layer {
         // An empty URL stays an error: the lower layer's might be another role's or another server's.
         if value.as_str() == Some("")
             && key != "url"
@@ -355,11 +366,34 @@ fn apply_layer(table: &mut Table, layer: Layer) {
         {
             continue;
         }
+        for (path, value) in leaves(dotted(section, key), &value) {
+            let (name, is_empty) = (name.clone(), value.as_str() == Some(""));
+            origins.insert(path, Origin { name, is_empty });
+        }
         match table.get_mut(section) {
             _ if section.is_empty() => merge(table, key, value),
             Some(Value::Table(keys)) => merge(keys, key, value),
             _ => {} // deserialization reports a section that is not a table
         }
+    }
+}
+
+/// Returns the path of `key` in the table at `parent`, which is empty for the root.
+pub(super) fn dotted(parent: &str, key: &str) -> String {
+    match parent {
+        "" => key.to_owned(),
+        _ => format!("{parent}.{key}"),
+    }
+}
+
+/// Returns the value at `path`, or all values inside it if it is a table, each with its own path.
+pub(super) fn leaves(path: String, value: &Value) -> Vec<(String, &Value)> {
+    match value {
+        Value::Table(table) => table
+            .iter()
+            .flat_map(|(key, value)| leaves(dotted(&path, key), value))
+            .collect(),
+        _ => vec![(path, value)],
     }
 }
 
@@ -678,5 +712,25 @@ mod tests {
         assert_eq!(settings["retention.ms"], "5");
         assert_eq!(settings["preallocate"], "true");
         assert!(error_of(&file("a = [1]"), &[]).contains("a must be a string, a number"));
+    }
+
+    #[test]
+    fn an_error_names_the_variable_that_overrides_the_file() {
+        for name in [
+            "DATABASE_URL",
+            "POSTGRES_URL",
+            "BROKERS",
+            "SLOT",
+            "OBSERVE_LISTEN",
+        ] {
+            let name = format!("{ENV_PREFIX}{name}");
+            let message = error_of(BASE, &[(&name, "")]);
+            assert!(
+                message.contains(&format!("{name}, which is set but empty")),
+                "{message}"
+            );
+            let message = error_of(BASE, &[(&name, "a b")]);
+            assert!(message.ends_with(&format!("correct {name}")), "{message}");
+        }
     }
 }

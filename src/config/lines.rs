@@ -1,4 +1,4 @@
-//! Points a configuration error to its line in the file.
+//! Points a configuration error to its line in the file, or to its variable or flag.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,13 +6,15 @@ use std::fmt;
 use toml::de::DeTable;
 use toml::{Table, Value};
 
-use super::layers::{env_name, variables};
+use super::layers::{Origin, Origins, env_name, variables};
 use crate::error::Error;
 
 /// Where the file sets the values that are in effect.
 #[derive(Default)]
 pub(super) struct Lines {
     file: String,
+    /// The values that do not come from the file.
+    pub origins: Origins,
     /// The name and the line of each section.
     sections: Vec<(String, usize)>,
     /// The section, the name and the line of each key outside `[[outbox]]`.
@@ -25,7 +27,7 @@ pub(super) struct Lines {
 
 impl Lines {
     /// `text` is the content of `file`. `merged` has the other layers applied, whose values are not the file's fault.
-    pub(super) fn new(file: &str, text: &str, merged: &Table) -> Self {
+    pub(super) fn new(file: &str, text: &str, merged: &Table, origins: Origins) -> Self {
         let (Ok(document), Ok(own)) = (DeTable::parse(text), text.parse::<Table>()) else {
             return Lines::default();
         };
@@ -33,6 +35,7 @@ impl Lines {
         let line_at = |offset| 1 + breaks.partition_point(|at| *at < offset);
         let mut lines = Lines {
             file: file.to_owned(),
+            origins,
             ..Lines::default()
         };
         for (section, content) in document.get_ref() {
@@ -63,7 +66,7 @@ impl Lines {
         lines
     }
 
-    /// Adds the line of the first key that the error names.
+    /// Adds the line of the first key that the error names. If the file has none of them, it adds a variable or flag.
     pub(super) fn at_key(&self, mut error: Error) -> Error {
         let cause = error.cause();
         let is_in_key = |c: char| c.is_alphanumeric() || "_-.".contains(c);
@@ -80,7 +83,14 @@ impl Lines {
             cause.starts_with(&unknown).then_some(line)
         });
         let Some(line) = named.min().map(|(_, line)| line).or(unknown_section) else {
-            return error;
+            return match words.iter().find_map(|word| self.origins.get(*word)) {
+                Some(Origin {
+                    name,
+                    is_empty: true,
+                }) => error.with_hint(format!("correct or remove {name}, which is set but empty")),
+                Some(Origin { name, .. }) => error.with_hint(format!("correct {name}")),
+                None => error,
+            };
         };
         if let Some(variable) = self.unexpanded.get(line) {
             let hint =

@@ -221,8 +221,7 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         |format: Format| matches!(format, Format::Text | Format::Connect(_) | Format::Java(_));
     let same_form =
         |ours: Format, theirs: Format| ours == theirs || (is_text(ours) && is_text(theirs));
-    let route = |table: &TableConfig| format!("{:?}", table.topic.clone().only([]));
-    let same_topic = route(ours) == route(theirs)
+    let same_topic = topic.route() == theirs.topic.route()
         || topic
             .fixed()
             .is_some_and(|topic| theirs.topic.may_route_to(topic)); // the record comparison verifies this
@@ -583,5 +582,27 @@ mod tests {
         assert!(compare_keys(&traced, &traced).contains(&("headers", true)));
         assert!(compare_keys(&traced, &plain).contains(&("headers", true)));
         assert!(compare_keys(&plain, &traced).contains(&("headers", false)));
+    }
+
+    #[test]
+    fn topics_differ_only_if_an_event_would_go_elsewhere() {
+        let table = |keys: &str| {
+            load(&format!(
+                "[[outbox]]\ntable = 'o'\ntopic = 'e.{{kind}}'\n{keys}"
+            ))
+            .remove(0)
+        };
+        for (keys, is_same) in [
+            ("[witness]\ntopic = 'ours'", true),
+            (
+                "on_poison = 'dead_letter'\ndead_letter_topic = 'ours'",
+                true,
+            ),
+            ("topics = ['e.order']", true),
+            ("topic_regex = 'e(.*)'\ntopic_replacement = 'f$1'", false),
+        ] {
+            let compared = compare_keys(&table(keys), &table(""));
+            assert!(compared.contains(&("topic", is_same)), "{keys}");
+        }
     }
 }

@@ -35,8 +35,8 @@ pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The property that makes a client return to the bootstrap servers when all its brokers are down.
 pub(super) const RECOVERY_STRATEGY: &str = "metadata.recovery.strategy";
 
-/// Returns the base client configuration with `[kafka.properties]` applied. Fails if the password
-/// file is unreadable or empty.
+/// Returns the base client configuration with `[kafka.properties]` applied. Fails if the login
+/// is incomplete, or the password file is unreadable.
 pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
     let mut config = ClientConfig::new();
     config
@@ -64,37 +64,14 @@ pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
     config
         .set("reconnect.backoff.ms", first_ms)
         .set("reconnect.backoff.max.ms", max_ms);
+    kafka.check_login()?;
     if let Some(password) = kafka.sasl_password()? {
-        // librdkafka would refuse to create the client, without naming the file.
-        if let Some(file) = kafka
-            .empty_password_file()
-            .filter(|_| needs_password(kafka))
-        {
-            return Err(Error::usage("could not authenticate to Kafka")
-                .because(format!(
-                    "kafka.sasl_password_file {} is empty",
-                    file.display()
-                ))
-                .with_hint("write the password into that file"));
-        }
         config.set("sasl.password", password.reveal());
     }
     // librdkafka logs a disconnect, the symptom of a wrong security.protocol, only at level Info.
     config.set_log_level(RDKafkaLogLevel::Info);
     config.extend(kafka.properties.clone());
     Ok(config)
-}
-
-/// Returns whether the login uses SASL with PLAIN or SCRAM.
-fn needs_password(kafka: &KafkaConfig) -> bool {
-    let starts = |name: &str, prefix: &str| {
-        kafka
-            .properties
-            .get(name)
-            .is_some_and(|value| value.to_ascii_uppercase().starts_with(prefix))
-    };
-    starts("security.protocol", "SASL")
-        && (starts("sasl.mechanism", "PLAIN") || starts("sasl.mechanism", "SCRAM"))
 }
 
 /// Validates `[kafka.properties]` with librdkafka, without creating a client.

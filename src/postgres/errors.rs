@@ -102,6 +102,13 @@ pub(crate) fn check_command() -> Command {
     Command::tailer("check").option("--for", COMMAND.get().map_or("init", String::as_str))
 }
 
+/// Returns the statement that gives REPLICATION to `role`, a quoted identifier. GRANT cannot give a role attribute.
+pub(crate) fn allow_replication(role: &str) -> String {
+    format!(
+        "ALTER ROLE {role} REPLICATION; -- requires a superuser or the managed service's admin role; on RDS and Aurora, GRANT rds_replication to the role instead"
+    )
+}
+
 /// Returns the general advice for a role that lacks a privilege.
 pub(crate) fn privilege_steps() -> [Step; 3] {
     [

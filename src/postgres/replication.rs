@@ -24,11 +24,12 @@ use tokio::time::timeout;
 
 use self::messages::{TextRow, data_row, restart_lsn, server_error, take_message};
 use super::endpoint::{AFTER_LOGIN, Endpoint, STREAM_OPTIONS, options};
-use super::errors::missing_password;
+use super::errors::{allow_replication, missing_password};
 use super::login::{self, Login, SessionKind};
 use super::{APPLICATION_NAME, errors::login_kind, socket::Socket};
 use crate::config::PostgresConfig;
-use crate::core::{Lsn, start_check::System};
+use crate::core::quote::{Command, quoted_identifier};
+use crate::core::{Lsn, Step, start_check::System};
 use crate::error::{Error, Result};
 
 pub(crate) use stream::ReplicationStream;
@@ -76,8 +77,16 @@ impl ReplicationSession {
                 missing_history: None,
             };
             session.authenticate(&login).await?;
-            if session.startup_message().await?.is_some() {
-                return Err(session.protocol_error(OUT_OF_ORDER));
+            match session.startup_message().await {
+                Ok(None) => {}
+                Ok(Some(_)) => return Err(session.protocol_error(OUT_OF_ORDER)),
+                // insufficient_privilege. The role has an SQL session, so it does not lack CONNECT.
+                Err(e) if e.sqlstate() == Some("42501") => {
+                    let role = login.settings.url.get_user().unwrap_or_default();
+                    let statement = Command::sql(&allow_replication(&quoted_identifier(role)));
+                    return Err(e.with_step(Step::run(statement)));
+                }
+                Err(e) => return Err(e),
             }
             let sql = format!("{AFTER_LOGIN}; SELECT pg_catalog.pg_backend_pid()");
             let rows = session

@@ -141,6 +141,7 @@ pub(crate) async fn locate(config: &Config, args: &LocateArgs) -> Result<u8> {
         };
     };
     story.limit = args.limit as usize;
+    story.has_key = args.key.is_some();
     story.attribute_to(&config.prefixes);
     if let Some(group) = args.group.clone() {
         let partitions = story

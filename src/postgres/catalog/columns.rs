@@ -144,6 +144,49 @@ pub(crate) async fn unsuitable_types(
     Ok(problems)
 }
 
+/// Describes each list of names that might be meant as a composite value, because several of its
+/// columns exist. The tables of a pattern share one description.
+pub(crate) async fn ambiguous_lists(
+    client: &impl Query,
+    tables: &[TableConfig],
+) -> Result<Vec<Diagnostic>> {
+    fn lists(table: &TableConfig) -> impl Iterator<Item = (&str, &ColumnName)> {
+        let order = table.order.as_ref().map(|order| ("order", order));
+        let all = [("key", &table.key), ("id", &table.id)]
+            .into_iter()
+            .chain(order);
+        all.filter(|(_, names)| names.0.len() > 1)
+    }
+    let mut notes = Vec::new();
+    if tables.iter().flat_map(lists).next().is_none() {
+        return Ok(notes);
+    }
+    for (table, all) in tables
+        .iter()
+        .zip(attributes::read(client, tables, false).await?)
+    {
+        let exists = |name: &&String| {
+            all.iter()
+                .any(|column| column.name == **name && !column.is_generated)
+        };
+        for (key, names) in lists(table) {
+            if let [used, unused, ..] = Vec::from_iter(names.0.iter().filter(exists))[..] {
+                let found = format!(
+                    "the {key} of table {} is only column {used:?}, although {unused:?} exists too",
+                    table.entry()
+                );
+                let note = Diagnostic::new(quote::text(&found))
+                    .with_detail(format!("a list gives alternative names for one column, and not a composite {key}"))
+                    .with_hint("if you need both values, have the application write them into one column; but a new key can reorder the events of a running stream, and a new id hides duplicates");
+                if !notes.contains(&note) {
+                    notes.push(note);
+                }
+            }
+        }
+    }
+    Ok(notes)
+}
+
 /// Returns whether a column's text can be a JSON object. That of an extension's type might be.
 fn can_hold_object(column: &Attribute) -> bool {
     match Type::from_oid(column.type_oid) {

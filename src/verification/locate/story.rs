@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 use serde_json::json;
 use uuid::Uuid;
 
-use super::target::{LocatedEvent, RecordPlace, Target};
+use super::target::{KEY_HINT, LocatedEvent, RecordPlace, Target};
 use crate::config::TableConfig;
 use crate::core::plural::counted;
 use crate::core::quote;
@@ -67,6 +67,8 @@ pub(super) struct Story {
     pub group: Option<(String, CommittedOffsets)>,
     /// The number of events to show.
     pub limit: usize,
+    /// Whether the search was for a key.
+    pub has_key: bool,
 }
 
 impl Story {
@@ -354,6 +356,9 @@ impl fmt::Display for Story {
                 f,
                 "found no row and no record: either no such event was committed, or both have been deleted"
             )?;
+            if !self.has_key {
+                writeln!(f, "{KEY_HINT}")?;
+            }
         }
         if !self.holes.is_empty() {
             let holes = self.holes.iter().take(HOLES_SHOWN);

@@ -25,6 +25,8 @@ use crate::state::slot::position;
 use crate::state::{audit, schema};
 use crate::verification::verdict::Verdict;
 
+pub(super) const KEY_HINT: &str = "if the value is a key and not an event id, pass it with --key";
+
 /// An event's id and key, as its record has them. An Avro key is as its column has it.
 pub(super) type RecordIdentity = (Option<Vec<u8>>, Option<Vec<u8>>);
 
@@ -178,7 +180,11 @@ impl Target {
             Some(_) => key.clone(),
             None => encode(table.key_form, &key_column, key),
         };
-        let id = canonical(client, &stored, &stored.id, &selection.id).await?;
+        let id = canonical(client, &stored, &stored.id, &selection.id).await;
+        let id = id.map_err(|e| match (e.kind, e.sqlstate()) {
+            (ErrorKind::Usage, None) if selection.key.is_empty() => e.with_hint(KEY_HINT),
+            _ => e,
+        })?;
         let key = canonical(client, &stored, &stored.key, &selection.key).await?;
 
         let revision = match (stored.order_source.columns(), &stored.order[..]) {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use tokio_postgres::Client;
 
+use crate::check::worker_as_owner;
 use crate::config::{Config, WitnessConfig};
 use crate::core::Diagnostic;
 use crate::core::quarantine::Quarantine;
@@ -20,7 +21,7 @@ use crate::kafka::producer::transactions::transactional_id;
 use crate::kafka::witness::{self, WitnessRecord};
 use crate::output::Throttle;
 use crate::postgres::SqlSession;
-use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
+use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitable_types};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::slot::{active_pid, read_slot};
 use crate::postgres::catalog::{delayed, row_filters};
@@ -270,6 +271,13 @@ impl<'a> Steps<'a> {
         let mut warnings = delayed::warnings(client, config).await?;
         warnings.extend(overwritten_delayed_values(client, &config.tables).await?);
         warnings.extend(unsuitable_types(client, &config.tables).await?);
+        let is_first_session = self.carry.status.lock().sessions == 0;
+        if is_first_session {
+            warnings.extend(worker_as_owner(client, config, None).await?);
+            for note in ambiguous_lists(client, &config.tables).await? {
+                tracing::info!("{note}");
+            }
+        }
         for warning in warnings {
             tracing::warn!("{warning}");
         }

@@ -69,8 +69,50 @@ fn role(env: &mut TestEnv, attributes: &str) -> String {
 #[apply(test)]
 fn a_role_without_replication_is_named() {
     let mut env = TestEnv::new();
-    role(&mut env, "NOREPLICATION");
-    env.assert_usage_error(&["init"], &["REPLICATION", "SQLSTATE 42501"]);
+    let statement = format!(
+        "ALTER ROLE \"{}\" REPLICATION;",
+        role(&mut env, "NOREPLICATION")
+    );
+    env.assert_usage_error(&["init"], &[&statement, "SQLSTATE 42501"]);
+}
+
+#[apply(test)]
+fn a_missing_sasl_password_names_its_key() {
+    let mut env = TestEnv::new();
+    env.configure(set().properties(
+        "security.protocol = 'SASL_PLAINTEXT'\nsasl.mechanism = 'PLAIN'\nsasl.username = 'u'",
+    ));
+    env.assert_usage_error(&["init", "--dry-run"], &["kafka.sasl_password_file"]);
+}
+
+#[apply(test)]
+fn a_key_in_place_of_an_event_id_leads_to_its_option() {
+    let mut env = TestEnv::new();
+    env.init();
+    env.assert_usage_error(&["locate", "42"], &["--key"]);
+    let unknown = env.run(&["locate", "00000000-0000-0000-0000-000000000042"]);
+    assert!(unknown.stdout.contains("--key"), "{unknown:#?}");
+}
+
+#[apply(test)]
+fn a_list_in_key_gets_a_note_if_several_of_its_columns_exist() {
+    const NOTE: &str = r#"is only column "order_id", although "region" exists"#;
+    let mut env = TestEnv::new();
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nkey = ['order_id', 'region']",
+        env.topic.name
+    )));
+    env.init();
+    assert!(!env.run(&["check"]).stdout.contains("column_list"));
+    env.sql("ALTER TABLE outbox_event ADD region text NOT NULL DEFAULT ''");
+    let found = env.run(&["check"]).stdout;
+    assert!(
+        found.contains("note  column_list") && found.contains(NOTE),
+        "{found}"
+    );
+    let mut worker = env.start_streaming();
+    assert_eq!(worker.wait_for_log("not a composite key")["level"], "INFO");
+    worker.stop();
 }
 
 #[apply(test)]

@@ -75,6 +75,26 @@ fn init_grants_the_worker_exactly_what_the_configuration_needs() {
 }
 
 #[apply(test)]
+fn a_worker_that_connects_as_the_owner_despite_worker_role_gets_a_note() {
+    let mut env = TestEnv::new();
+    let role = with_roles(&mut env, "LOGIN REPLICATION");
+    let owner = format!("owner_{}", env.database);
+    env.configure(set().postgres(format!("worker_role = '{role}'")));
+    env.init();
+    let is_noted = |env: &TestEnv| env.run(&["check"]).stdout.contains("note  worker_as_owner");
+    assert!(is_noted(&env));
+    // While a worker runs, its role decides, and not that of `check`.
+    for (of_worker, of_check, expected) in [(&owner, &role, true), (&role, &owner, false)] {
+        env.log_in_as(of_worker);
+        let mut worker = env.start_streaming();
+        assert_eq!(!worker.logged("postgres.worker_role").is_empty(), expected);
+        env.log_in_as(of_check);
+        assert_eq!(is_noted(&env), expected);
+        worker.stop();
+    }
+}
+
+#[apply(test)]
 #[before_release]
 fn a_later_init_grants_what_new_settings_need() {
     let mut env = crate::support::pruning::calm();
