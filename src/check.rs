@@ -9,6 +9,7 @@ mod finding;
 pub(crate) mod grants;
 pub(crate) mod hazards;
 pub(crate) mod kinds;
+pub(crate) mod offline;
 mod order;
 mod owners;
 pub(crate) mod pass_cost;
@@ -70,6 +71,9 @@ pub struct CheckArgs {
     /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
+    /// Validate only the configuration, without any connection, and print the effective settings
+    #[arg(long, conflicts_with_all = ["purpose", "column", "flag", "pending", "delivered", "old_transaction"])]
+    pub offline: bool,
     /// Do not let warnings with this name affect the exit code; can be repeated
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub accept: Vec<String>,

@@ -5,13 +5,16 @@
 //! known name.
 
 mod connection;
+pub(crate) mod effective;
 mod http_url;
 mod kafka;
 mod layers;
 mod lines;
 mod logs;
+mod masking;
 mod memory;
 mod misplaced;
+pub(crate) mod offline;
 mod outbox;
 mod patterns;
 mod postgres;
@@ -318,15 +321,7 @@ pub fn load(
     env: impl Iterator<Item = (String, String)>,
     flags: &Overrides,
 ) -> Result<Config> {
-    let config = match file {
-        Some(path) => parse(
-            Some(&text::read(path, "configuration file")?),
-            path.display().to_string(),
-            env,
-            flags,
-        ),
-        None => parse(None, "configuration".into(), env, flags),
-    }?;
+    let config = Merged::read(file, env, flags)?.validate()?;
     config
         .postgres
         .tls
@@ -343,38 +338,84 @@ pub fn parse(
     env: impl Iterator<Item = (String, String)>,
     flags: &Overrides,
 ) -> Result<Config> {
-    let text = file.unwrap_or_default();
-    let sections = text
-        .parse()
-        .map_err(|e| validation::syntax_error(&source_name, text, &e))?;
-    let mut table = layers::with_defaults(sections);
-    let mut origins = layers::Origins::new();
-    let by_environment = layers::apply_environment(&mut table, &mut origins, env)?;
-    layers::apply_flags(&mut table, &mut origins, flags.clone());
-    let lines = lines::Lines::new(&source_name, text, &table, origins);
-    let mut outboxes = table
-        .get("outbox")
-        .and_then(toml::Value::as_array)
-        .into_iter()
-        .flatten();
-    let invalid_outbox =
-        outboxes.position(|keys| outbox::OutboxKeys::deserialize(keys.clone()).is_err());
-    let sections = Sections::deserialize(table).map_err(|e| {
-        let key = validation::key_of(&e);
-        let sets_key = |name| file.is_none() || format!("{key}.").starts_with(&format!("{name}."));
-        let is_variable = by_environment.iter().any(sets_key);
-        let origin = if is_variable {
-            "environment"
-        } else {
-            &source_name
+    Merged::new(file, source_name, env, flags)?.validate()
+}
+
+/// The values of all layers, before validation.
+struct Merged {
+    table: toml::Table,
+    /// The content of the file.
+    text: Option<String>,
+    source_name: String,
+    /// The keys that variables have set.
+    by_environment: Vec<String>,
+    lines: lines::Lines,
+}
+
+impl Merged {
+    fn read(
+        file: Option<&Path>,
+        env: impl Iterator<Item = (String, String)>,
+        flags: &Overrides,
+    ) -> Result<Self> {
+        let Some(path) = file else {
+            return Self::new(None, "configuration".into(), env, flags);
         };
-        let error = validation::key_error(origin, &e, misplaced::hint);
-        match invalid_outbox.filter(|_| key.starts_with("outbox")) {
-            Some(index) => lines.at_outbox(index, error),
-            None => lines.at_key(error),
-        }
-    })?;
-    sections.validate(file.is_some(), &lines)
+        let text = text::read(path, "configuration file")?;
+        Self::new(Some(&text), path.display().to_string(), env, flags)
+    }
+
+    fn new(
+        file: Option<&str>,
+        source_name: String,
+        env: impl Iterator<Item = (String, String)>,
+        flags: &Overrides,
+    ) -> Result<Self> {
+        let text = file.unwrap_or_default();
+        let sections = text
+            .parse()
+            .map_err(|e| validation::syntax_error(&source_name, text, &e))?;
+        let mut table = layers::with_defaults(sections);
+        let mut origins = layers::Origins::new();
+        let by_environment = layers::apply_environment(&mut table, &mut origins, env)?;
+        layers::apply_flags(&mut table, &mut origins, flags.clone());
+        Ok(Merged {
+            lines: lines::Lines::new(&source_name, text, &table, origins),
+            table,
+            text: file.map(str::to_owned),
+            source_name,
+            by_environment,
+        })
+    }
+
+    fn sections(&self) -> Result<Sections> {
+        Sections::deserialize(self.table.clone()).map_err(|e| {
+            let key = validation::key_of(&e);
+            let sets_key =
+                |name| self.text.is_none() || format!("{key}.").starts_with(&format!("{name}."));
+            let origin = if self.by_environment.iter().any(sets_key) {
+                "environment"
+            } else {
+                &self.source_name
+            };
+            let error = validation::key_error(origin, &e, misplaced::hint);
+            let is_invalid =
+                |keys: &toml::Value| outbox::OutboxKeys::deserialize(keys.clone()).is_err();
+            match self.outboxes().iter().position(is_invalid) {
+                Some(index) if key.starts_with("outbox") => self.lines.at_outbox(index, error),
+                _ => self.lines.at_key(error),
+            }
+        })
+    }
+
+    fn outboxes(&self) -> &[toml::Value] {
+        let entries = self.table.get("outbox").and_then(toml::Value::as_array);
+        entries.map_or(&[], Vec::as_slice)
+    }
+
+    fn validate(&self) -> Result<Config> {
+        self.sections()?.validate(self.text.is_some(), &self.lines)
+    }
 }
 
 #[cfg(test)]

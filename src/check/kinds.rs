@@ -347,6 +347,8 @@ pub(crate) enum Note {
     MessagesUnrecoverable,
     /// Nothing has pruned the outbox for 2^31 transactions, so old rows will seem new.
     NeverPruned,
+    /// `check --offline` has skipped a command, a plugin or an absent file.
+    NotChecked,
     /// Events were left out of the stream, and are recorded in `outbox_tailer.not_streamed`.
     NotStreamed,
     /// An earlier release created the cutover trigger.

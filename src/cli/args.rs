@@ -157,7 +157,7 @@ pub enum Command {
     #[command(after_help = examples!["parked", "parked --retry", "parked --retry 42", "parked --give-up 4711 --reason 'a test'"])]
     Parked(ParkedArgs),
     /// Check the PostgreSQL and Kafka setup and suggest fixes, without changing anything
-    #[command(after_help = examples!["check", "check --for run", "check --json", "check --accept wal_unlimited"])]
+    #[command(after_help = examples!["check", "check --for run", "check --offline", "check --json", "check --accept wal_unlimited"])]
     Check(CheckArgs),
     /// Show the state of the replication slot, the stored position, Kafka and the worker
     #[command(after_help = examples!["status", "status --watch", "status --json"])]

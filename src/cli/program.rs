@@ -101,6 +101,11 @@ async fn command(cli: Cli) -> Result<u8> {
         _ => {}
     }
     let file = configuration_file(&cli, &overrides)?;
+    if let Command::Check(args) = &cli.command
+        && args.offline
+    {
+        return check::check_offline(file.as_deref(), &overrides, args);
+    }
     let config: Config = config::load(file.as_deref(), config::environment(), &overrides)?;
     match configured_command(cli.command, &config).await {
         Err(error) => Err(with_real_owner(&config, error).await),

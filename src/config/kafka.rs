@@ -41,9 +41,9 @@ pub struct KafkaConfig {
     /// The text with which every `transactional.id` begins.
     pub transactional_id_prefix: String,
     sasl_password: Option<Secret>,
-    sasl_password_file: Option<PathBuf>,
-    oauth_token_file: Option<PathBuf>,
-    oauth_token_command: Option<SecretCommand>,
+    pub(super) sasl_password_file: Option<PathBuf>,
+    pub(super) oauth_token_file: Option<PathBuf>,
+    pub(super) oauth_token_command: Option<SecretCommand>,
     /// The librdkafka properties that the operator set. They never include those that the delivery
     /// guarantees depend on.
     #[serde(deserialize_with = "scalars")]

@@ -14,6 +14,8 @@ use super::validation::{
 };
 use crate::error::{Error, Result};
 
+/// The default of `connect_timeout_ms`.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const PASSWORD_COMMAND: &str = "postgres.password_command";
 
 #[derive(Debug, Clone, Deserialize)]
@@ -21,12 +23,12 @@ const PASSWORD_COMMAND: &str = "postgres.password_command";
 pub struct PostgresConfig {
     /// The key `url`. Validation takes it, because `Debug` would print its password.
     #[serde(rename = "url")]
-    connection_string: Option<String>,
-    url_file: Option<PathBuf>,
-    user_file: Option<PathBuf>,
+    pub(super) connection_string: Option<String>,
+    pub(super) url_file: Option<PathBuf>,
+    pub(super) user_file: Option<PathBuf>,
     password: Option<Secret>,
-    password_file: Option<PathBuf>,
-    password_command: Option<SecretCommand>,
+    pub(super) password_file: Option<PathBuf>,
+    pub(super) password_command: Option<SecretCommand>,
     tls_mode: Option<TlsMode>,
     tls_ca_file: Option<PathBuf>,
     tls_certificate_file: Option<PathBuf>,
@@ -115,9 +117,7 @@ impl PostgresConfig {
         }
         self.first_database = self.url.get_dbname().map(str::to_owned);
         let timeout = self.connect_timeout_ms.take().map(Duration::from_millis);
-        self.connect_timeout = timeout
-            .or(given.connect_timeout)
-            .unwrap_or(Duration::from_secs(10));
+        self.connect_timeout = timeout.or(given.connect_timeout).unwrap_or(CONNECT_TIMEOUT);
         reject_zero(self.connect_timeout, "postgres.connect_timeout_ms")?;
         reject_zero(self.silence_timeout, "postgres.silence_timeout_ms")?;
         Ok(self)

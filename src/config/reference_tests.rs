@@ -177,3 +177,29 @@ fn a_key_that_is_set_to_its_default_changes_nothing() {
     }
     assert!(compared > 25, "{compared}");
 }
+
+#[test]
+fn the_effective_settings_have_every_default_of_the_page() {
+    let flags = super::Overrides {
+        url: Some("host=localhost user=u".into()),
+        brokers: Some("localhost".into()),
+        ..Default::default()
+    };
+    let loaded = super::offline::load(None, std::iter::empty(), &flags).unwrap();
+    // The default preset appears as the source of its values.
+    for row in rows().iter().filter(|row| row.keys != ["preset"]) {
+        if row.default.starts_with('`') && row.default.ends_with('`') {
+            let key = format!(
+                "{}.{}",
+                row.section.replace("outbox", "outbox[0]"),
+                row.keys[0]
+            );
+            let setting = loaded.settings.iter().find(|setting| setting.key == key);
+            assert_eq!(
+                format!("`{}`", setting.expect(&key).value),
+                row.default,
+                "{key}"
+            );
+        }
+    }
+}

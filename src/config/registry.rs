@@ -20,9 +20,9 @@ pub struct RegistryConfig {
     url: String,
     user: Option<String>,
     password: Option<Secret>,
-    password_file: Option<PathBuf>,
+    pub(super) password_file: Option<PathBuf>,
     token: Option<Secret>,
-    token_file: Option<PathBuf>,
+    pub(super) token_file: Option<PathBuf>,
     /// The key `headers`. Validation takes it, because `Debug` would print its values.
     #[serde(rename = "headers")]
     header_table: Option<toml::Value>,

@@ -17,8 +17,9 @@ use crate::core::quote;
 use crate::error::{Error, Result};
 
 /// libpq's `sslmode` (PostgreSQL manual, "SSL Support"), without `allow`, from the weakest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Deserialize, strum::Display)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum TlsMode {
     Disable,
     /// Uses TLS if the server supports it, without verifying the certificate.

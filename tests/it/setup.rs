@@ -6,6 +6,7 @@ mod fresh_machine;
 pub mod hazards;
 pub mod init;
 pub mod inputs;
+mod offline;
 pub mod settings;
 pub mod standbys;
 pub mod usage_errors;

@@ -1,5 +1,7 @@
 //! The `check` command, which verifies every precondition and reports all problems at once.
 
+use std::path::Path;
+
 use serde_json::json;
 use strum::VariantArray as _;
 
@@ -7,7 +9,7 @@ use crate::check::{
     self, CheckArgs, Finding, Severity,
     kinds::{Fault, Warning},
 };
-use crate::config::{Config, did_you_mean};
+use crate::config::{Config, Overrides, did_you_mean, effective::Setting, environment, offline};
 use crate::core::{plural::counted, quote};
 use crate::error::{Error, Result};
 use crate::output::print;
@@ -21,6 +23,28 @@ const UNREACHABLE: [Fault; 3] = [
 
 /// Runs all checks, prints the findings, and returns the exit code for the most severe one.
 pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
+    validate_accepted(args)?;
+    let subject = format!(
+        "replication slot {}, its publication, tables and topics",
+        config.postgres.slot
+    );
+    report(check::run(config, args).await, &[], &subject, args)
+}
+
+/// Works like [`check`] without any connection, and also prints the settings.
+pub(crate) fn check_offline(
+    file: Option<&Path>,
+    flags: &Overrides,
+    args: &CheckArgs,
+) -> Result<u8> {
+    validate_accepted(args)?;
+    let loaded = offline::load(file, environment(), flags)?;
+    let findings = check::offline::run(&loaded.config, loaded.unchecked)?;
+    let subject = "the configuration; no server was contacted";
+    report(findings, &loaded.settings, subject, args)
+}
+
+fn validate_accepted(args: &CheckArgs) -> Result<()> {
     let warnings: Vec<&str> = Warning::VARIANTS.iter().map(Into::into).collect();
     if let Some(unknown) = args
         .accept
@@ -37,7 +61,16 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         );
         return Err(Error::usage(problem).with_hint(hint));
     }
-    let mut all = check::run(config, args).await;
+    Ok(())
+}
+
+/// Prints the settings and the findings about `subject`, and returns the exit code.
+fn report(
+    mut all: Vec<Finding>,
+    settings: &[Setting],
+    subject: &str,
+    args: &CheckArgs,
+) -> Result<u8> {
     for finding in &mut all {
         // Some names are also those of faults, which cannot be accepted.
         finding.accepted = finding.severity == Severity::Warning
@@ -46,20 +79,24 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
     let (findings, notes) =
         all.split_at(all.partition_point(|finding| finding.severity > Severity::Note));
     let text = if args.json {
-        format!("{:#}\n", json!({ "findings": findings, "notes": notes }))
+        let mut object = json!({ "findings": findings, "notes": notes });
+        if args.offline {
+            object["settings"] = json!(settings);
+        }
+        format!("{object:#}\n")
     } else {
-        String::from_iter(all.iter().map(|finding| format!("{finding}\n")))
-            + &summary(findings, &config.postgres.slot)
+        let mut text = String::from_iter(settings.iter().map(|setting| format!("{setting}\n")));
+        text.extend(args.offline.then_some('\n'));
+        text.extend(all.iter().map(|finding| format!("{finding}\n")));
+        text + &summary(findings, subject)
     };
     print(&text)?;
     Ok(exit_code(findings))
 }
 
-fn summary(findings: &[Finding], slot: &str) -> String {
+fn summary(findings: &[Finding], subject: &str) -> String {
     if findings.is_empty() {
-        return format!(
-            "no problems found with replication slot {slot}, its publication, tables and topics\n"
-        );
+        return format!("no problems found with {subject}\n");
     }
     let faults = findings.iter().filter(|finding| finding.is_fault()).count();
     let counts = counted(faults, "fault") + ", " + &counted(findings.len() - faults, "warning");
