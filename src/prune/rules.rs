@@ -247,9 +247,14 @@ impl<'a> TableRules<'a> {
         let mut reasons = vec![
             when(&format!("{id} IS NULL"), KeepReason::Undelivered),
             format!(
-                "CASE {}{} END",
+                "CASE {}{} WHEN {} THEN NULL ELSE {} END",
                 self.standings.sql("true"),
-                String::from_iter(by_standing)
+                String::from_iter(by_standing),
+                Standing::Acknowledged as i32,
+                when(
+                    &self.standings.has_unpublished_entry(),
+                    KeepReason::RepeatedId
+                )
             ),
             when(&format!("NOT {}", self.is_confirmed), KeepReason::OtherSlot),
         ];

@@ -279,22 +279,43 @@ impl Standings {
             let standing = covering(Standing::NotStreamed.sql().to_string(), entries.existed());
             parts.push(format!("(SELECT {standing} {})", entries.of_row));
         }
-        if !self.withheld.is_empty() {
+        if let Some(of_row) = self.withheld_of_row() {
             let standing = covering("w.standing".into(), "age(r.xmin) >= age(w.xid)".into());
-            let withheld = escape_literal(&serde_json::json!(self.withheld).to_string());
-            parts.push(format!(
-                "(SELECT {standing} FROM jsonb_to_recordset({withheld}::jsonb -> {}) w (key text, standing integer, xid xid)
-                  WHERE w.key IS NULL OR {key} IS NULL OR w.key = {})",
-                output(&event.id),
-                output(&event.key),
-                key = event.key
-            ));
+            parts.push(format!("(SELECT {standing} {of_row})"));
         }
         if self.newest_in_doubt.is_some() {
             let (is_in_doubt, disputed) = (self.is_in_doubt(), Standing::Disputed.sql());
             parts.push(format!("CASE WHEN {is_in_doubt} THEN {disputed} END"));
         }
         format!("least({})", parts.join(", "))
+    }
+
+    /// Returns the FROM and WHERE clauses for the skipped and quarantined events `w` that row `r` can be.
+    fn withheld_of_row(&self) -> Option<String> {
+        if self.withheld.is_empty() {
+            return None;
+        }
+        let withheld = escape_literal(&serde_json::json!(self.withheld).to_string());
+        Some(format!(
+            "FROM jsonb_to_recordset({withheld}::jsonb -> {}) w (key text, standing integer, xid xid)
+             WHERE (w.key IS NULL OR {key} IS NULL OR w.key = {})",
+            output(&self.event.id),
+            output(&self.event.key),
+            key = self.event.key
+        ))
+    }
+
+    /// Returns the SQL condition that an unpublished event has the id and key of row `r`. The standings
+    /// [`Standing::DeadLetter`] and [`Standing::Polled`] hide that if the row is newer than the entry.
+    pub(crate) fn has_unpublished_entry(&self) -> String {
+        let dead_letter = Standing::DeadLetter.sql();
+        let withheld = self.withheld_of_row();
+        let withheld = withheld.map(|of_row| format!("{of_row} AND w.standing <> {dead_letter}"));
+        let not_streamed = self.not_streamed.as_ref().map(|entries| &entries.of_row);
+        // For EXISTS, the planner might read all entries once for each range of pages.
+        let has_any = |of_row| format!(" OR (SELECT count(*) {of_row}) > 0");
+        let conditions = withheld.iter().chain(not_streamed).map(has_any);
+        format!("(false{})", String::from_iter(conditions))
     }
 
     /// Returns the SQL condition that a stray entry might have named row `r`.
