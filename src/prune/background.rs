@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use tokio::time::{Instant, sleep};
 
 use super::floors::Floors;
@@ -36,13 +37,6 @@ pub(crate) async fn keep_pruning(
     retention: Duration,
     latest_session: impl Fn() -> Option<u64>,
 ) -> Result<()> {
-    let limits = PruneLimits {
-        retention,
-        rows_max: u64::MAX,
-        batch_rows: 1_000,
-        pause: Duration::from_millis(100),
-        dry_run: false,
-    };
     let interval = (retention / 20).clamp(Duration::from_secs(1), Duration::from_secs(60));
     let mut pause = interval;
     let mut done = None;
@@ -66,18 +60,8 @@ pub(crate) async fn keep_pruning(
             }
             known.1.elapsed() < patience(retention, has_failed)
         };
-        let passed = async {
-            let mut sql = connect(&config).await?;
-            let config = tables::expand(&sql.client, &config, Scope::Streamed).await?;
-            let check = KafkaCheck::Wait(&mut waits_for);
-            let report = pass(&config, &mut sql.client, &limits, check, done, &mut floors).await?;
-            if report.rows > 0 {
-                // If this fails, the report is still logged, and the next pass tries again.
-                let _ = record_deletes(&sql.client, &config.postgres.slot).await;
-            }
-            Ok::<_, Error>(report)
-        };
-        match passed.await {
+        let check = KafkaCheck::Wait(&mut waits_for);
+        match attempt(&config, retention, check, done, &mut floors).await {
             Ok(report) if report.before.is_none() => log.replace_failure(&config, None).await,
             Ok(report) => {
                 let is_done = !report.is_provisional && report.failure.is_none();
@@ -94,6 +78,45 @@ pub(crate) async fn keep_pruning(
             }
         }
     }
+}
+
+async fn attempt(
+    config: &Config,
+    retention: Duration,
+    check: KafkaCheck<'_>,
+    done: Option<i64>,
+    floors: &mut Floors,
+) -> Result<PruneReport> {
+    let limits = PruneLimits {
+        retention,
+        rows_max: u64::MAX,
+        batch_rows: 1_000,
+        pause: Duration::from_millis(100),
+        dry_run: false,
+    };
+    let mut sql = connect(config).await?;
+    let config = tables::expand(&sql.client, config, Scope::Streamed).await?;
+    let report = pass(&config, &mut sql.client, &limits, check, done, floors).await?;
+    if report.rows > 0 {
+        // If this fails, the report is still logged, and the next pass tries again.
+        let _ = record_deletes(&sql.client, &config.postgres.slot).await;
+    }
+    Ok(report)
+}
+
+/// Makes one of the worker's attempts, for tests that run no worker. `waits` says whether rows still
+/// wait for implicit passes that are behind.
+pub fn prune_as_worker(
+    config: &Config,
+    retention: Duration,
+    waits: bool,
+) -> LocalBoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let mut waits_for = |_: &str, _: i64, _: bool| waits;
+        let check = KafkaCheck::Wait(&mut waits_for);
+        let report = attempt(config, retention, check, None, &mut Floors::default()).await?;
+        report.failure.map_or(Ok(()), Err)
+    })
 }
 
 /// Logs and stores what has changed since the previous attempt.
