@@ -15,6 +15,7 @@ use crate::error::Result;
 use crate::outbox::rows::StoredTable;
 use crate::output::note;
 use crate::postgres::CouldNot;
+use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::verification::{self, VerificationMode};
 use crate::state::undelivered::unverified::{self, BATCH, Recheck, UnverifiedEvent};
@@ -47,8 +48,9 @@ pub(super) async fn compare(
     let rows = |stored: &StoredTable| {
         let rules = tables.iter().find(|rules| rules.oid == stored.oid);
         let rules = rules.filter(|rules| rules.blocks.is_empty());
-        let uncompared = rules.map_or("false".into(), TableRules::uncompared);
-        format!("{uncompared} AND NOT {}", stored.is_delayed)
+        let uncompared = rules.map_or(Condition::FALSE, TableRules::uncompared);
+        let is_delayed = Condition::new(&stored.is_delayed);
+        uncompared.and(&!is_delayed).to_string()
     };
     // Older rows than that have their records before any open transaction.
     let can_be_hidden = limits.retention < TRANSACTION_MAX;

@@ -19,6 +19,7 @@ use crate::error::Result;
 use crate::postgres::page_ranges::in_pages;
 use crate::postgres::{CouldNot, Query, SqlResult, apply, from_row};
 use crate::state::rows::acknowledged::Heap;
+use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
 use crate::state::slot::forks::full_xid;
 
@@ -62,7 +63,7 @@ pub(super) async fn prune(
 ) -> Result<()> {
     let name = &heap.name;
     let (old_events, reason) = (rules.old_events(), rules.reason());
-    let proven = &format!("({old_events} AND {reason} IS NULL)");
+    let proven = &old_events.and(&Condition::new(format!("{reason} IS NULL")));
     if rules.blocks.is_empty() && heap.is_partition() && is_expired(client, heap, limits).await? {
         let references = References::to(client, heap).await?;
         for tries in 1.. {
@@ -185,7 +186,7 @@ async fn is_expired(client: &Client, heap: &Heap, limits: &PruneLimits) -> Resul
 /// Returns the number of rows that were dropped, or `None` if the partition must be kept.
 async fn drop_partition(
     client: &mut Client,
-    proven: &str,
+    proven: &Condition,
     heap: &Heap,
     references: &References,
     limits: &PruneLimits,
@@ -294,10 +295,10 @@ struct RowPruner<'a> {
     client: &'a mut Client,
     source: RowSource,
     /// The SQL of [`TableRules::old_events`] and [`TableRules::reason`].
-    old_events: &'a str,
+    old_events: &'a Condition,
     reason: &'a str,
     /// The condition for the rows that those allow to be deleted.
-    proven: &'a str,
+    proven: &'a Condition,
     heap: &'a Heap,
     references: References,
     limits: &'a PruneLimits,
@@ -327,7 +328,7 @@ impl RowPruner<'_> {
             "SELECT facts IS NOT NULL AS is_old, facts[1] AS reason, facts[2] AS referenced_by, facts[3] = 1 AS is_delayed, count, oldest,
                     ARRAY(SELECT p.place::text FROM unnest(places) p (place) ORDER BY p.place {order}) AS places
              FROM (SELECT facts, count(*), min(xid) AS oldest, array_agg(place) FILTER (WHERE facts = '{{NULL,NULL,0}}') AS places
-                   FROM (SELECT r.ctid AS place, {} AS xid, CASE WHEN {old_events} THEN ARRAY[{reason}, {}, ({})::integer] END AS facts
+                   FROM (SELECT r.ctid AS place, {} AS xid, CASE WHEN {old_events} THEN ARRAY[{reason}, {}, {}::integer] END AS facts
                          {} AND {pages} OFFSET 0) rows
                    GROUP BY facts) groups",
             full_xid("r.xmin"),

@@ -19,6 +19,7 @@ use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::event::output;
 use crate::postgres::catalog::row_filters::{RowFilters, was_updated};
 use crate::state::rows::acknowledged::{DeliveryProof, Heap, SlotState};
+use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::standing::{Standing, Standings};
 use crate::state::rows::verification::{VerificationMode, VerificationRow, VerifiedTable};
@@ -81,11 +82,11 @@ struct SlotRules {
     list: Option<String>,
     is_awaited: bool,
     /// That the stream has included the row, as far as its partition shows.
-    is_traced: String,
+    is_traced: Condition,
     /// That the row is older than the last pass.
-    is_passed: String,
+    is_passed: Condition,
     /// That a pass has compared the row.
-    is_compared: String,
+    is_compared: Condition,
 }
 
 pub(super) struct TableRules<'a> {
@@ -98,14 +99,14 @@ pub(super) struct TableRules<'a> {
     pub absent: Option<AbsentIds>,
     /// How long it took to match the entries of unpublished and missing events with their rows.
     pub scan_time: Duration,
-    is_old: String,
-    filter: String,
+    is_old: Condition,
+    filter: Condition,
     /// That every slot has confirmed the row.
-    is_confirmed: String,
+    is_confirmed: Condition,
     standings: Standings,
     /// That an UPDATE can have made the row match a row filter that it did not match when it was
-    /// inserted. `None` if that applies to no row.
-    might_match_by_update: Option<String>,
+    /// inserted.
+    might_match_by_update: Condition,
     /// Whether only verified rows may be deleted.
     is_strict: bool,
     /// The configured slot is the first.
@@ -168,24 +169,24 @@ impl<'a> TableRules<'a> {
             let traced = Vec::from_iter(heaps.iter().filter(is_traced).map(|heap| heap.oid));
             let mut covered = present.clone();
             covered.inherit(verified, i64::MAX);
-            let is_passed = is_older("r", stream.verified_before());
+            let is_passed = precedes(stream.verified_before());
             slots.push(SlotRules {
                 list: row.map(|row| row.name.clone()),
                 is_awaited: is_strict || stream.is_awaited,
                 is_traced: is_in_heaps(&traced, &heaps),
-                is_compared: format!("({is_passed} AND {})", is_since(&covered, &heaps)),
+                is_compared: is_passed.and(&is_since(&covered, &heaps)),
                 is_passed,
             });
         }
         blocks.dedup();
         let might_match_by_update =
             if is_strict || !filters.has_other_columns(client, table, oid).await? {
-                None
+                Condition::FALSE
             } else if had_updates || was_updated(client, oid, context.counted_at).await? {
-                Some("true".to_owned())
+                Condition::TRUE
             } else {
                 let counted_since = statistics_since(client, &states[0].slot).await?;
-                counted_since.map(|xid| is_older("r", xid))
+                counted_since.map_or(Condition::FALSE, precedes)
             };
         Ok(Some(TableRules {
             table,
@@ -194,9 +195,9 @@ impl<'a> TableRules<'a> {
             blocks,
             absent: None,
             scan_time,
-            is_old: context.watermark.covers("r"),
-            filter: filters.condition(oid),
-            is_confirmed: proof.map_or("false".into(), |proof| proof.watermark.covers("r")),
+            is_old: precedes(context.watermark.xid),
+            filter: Condition::new(filters.condition(oid)),
+            is_confirmed: proof.map_or(Condition::FALSE, |proof| precedes(proof.watermark.xid)),
             standings,
             might_match_by_update,
             is_strict,
@@ -206,28 +207,22 @@ impl<'a> TableRules<'a> {
 
     /// Returns whether some rows can be deleted only if their record is found.
     pub(super) fn needs_records(&self) -> bool {
-        self.might_match_by_update.is_some() || self.slots[0].is_traced != "true"
+        self.might_match_by_update != Condition::FALSE || self.slots[0].is_traced != Condition::TRUE
     }
 
     /// Returns the condition for the rows that the command compares: those that it might delete and
     /// that no pass has settled, and those that were missing.
-    pub(super) fn uncompared(&self) -> String {
+    pub(super) fn uncompared(&self) -> Condition {
         let own = &self.slots[0];
-        format!(
-            "({} OR ({} AND {} AND (NOT {} OR {}) AND {}))",
-            self.is_listed(own, Listed::Problem),
-            self.is_old,
-            self.is_confirmed,
-            own.is_compared,
-            self.is_listed(own, Listed::Any),
-            self.standings
-                .any("true", |standing| standing == Standing::Acknowledged),
-        )
+        let is_acknowledged = self.has_standing(|standing| standing == Standing::Acknowledged);
+        let is_due = self.is_old.and(&self.is_confirmed);
+        let is_due = is_due.and(&!self.is_found(own)).and(&is_acknowledged);
+        self.is_listed(own, Listed::Problem).or(&is_due)
     }
 
     /// Returns the condition for the events that are older than the retention period.
-    pub(super) fn old_events(&self) -> String {
-        format!("({} AND {})", self.is_old, self.filter)
+    pub(super) fn old_events(&self) -> Condition {
+        self.is_old.and(&self.filter)
     }
 
     /// Returns an expression for the reason to keep one of the [`Self::old_events`], which is NULL if
@@ -236,63 +231,83 @@ impl<'a> TableRules<'a> {
         if let Some((reason, _)) = self.blocks.first() {
             return reason_sql(*reason);
         }
-        let when = |condition: &str, reason| {
-            format!("CASE WHEN {condition} THEN {} END", reason_sql(reason))
-        };
-        let id = &self.standings.event.id;
+        let lacks_id = Condition::new(format!("{} IS NULL", self.standings.event.id));
+        let mut reasons = vec![
+            when(&lacks_id, KeepReason::Undelivered),
+            self.reason_of_standing(),
+        ];
+        let mut rules = vec![(!&self.is_confirmed, KeepReason::OtherSlot)];
+        for (index, slot) in self.slots.iter().enumerate() {
+            let absent = self.absent.as_ref().filter(|_| index == 0);
+            rules.extend(self.rules_of(slot, absent));
+        }
+        rules.retain(|(condition, _)| *condition != Condition::FALSE);
+        reasons.extend(rules.iter().map(|(keeps, reason)| when(keeps, *reason)));
+        format!("coalesce({})", reasons.join(", "))
+    }
+
+    fn reason_of_standing(&self) -> String {
         let by_standing = Standing::VARIANTS.iter().filter_map(|&standing| {
             let reason = reason_sql(undelivered(standing)?);
             Some(format!(" WHEN {} THEN {reason}", standing as i32))
         });
-        let mut reasons = vec![
-            when(&format!("{id} IS NULL"), KeepReason::Undelivered),
-            format!(
-                "CASE {}{} WHEN {} THEN NULL ELSE {} END",
-                self.standings.sql("true"),
-                String::from_iter(by_standing),
-                Standing::Acknowledged as i32,
-                when(
-                    &self.standings.has_unpublished_entry(),
-                    KeepReason::RepeatedId
-                )
-            ),
-            when(&format!("NOT {}", self.is_confirmed), KeepReason::OtherSlot),
-        ];
-        let is_streamed = self.standings.any("true", |s| s != Standing::Polled);
-        for (index, slot) in self.slots.iter().enumerate() {
-            let is_listed = |listed| self.is_listed(slot, listed);
-            reasons.push(when(&is_listed(Listed::Problem), KeepReason::Unverified));
-            if slot.is_awaited {
-                let is_due = format!("NOT {} OR {}", slot.is_passed, is_listed(Listed::Unsettled));
-                reasons.push(when(&is_due, KeepReason::AwaitingVerification));
-            }
-            let mut is_found = format!("{} AND NOT {}", slot.is_compared, is_listed(Listed::Any));
-            if let Some(absent) = self.absent.as_ref().filter(|_| index == 0) {
-                reasons.push(when(&has_id(id, &absent.missing), KeepReason::Unverified));
-                if let Some(others) = &absent.others {
-                    is_found += &format!(" OR NOT {}", has_id(id, others));
-                }
-            }
-            let is_in_doubt = format!("NOT ({is_streamed} AND ({is_found}))");
-            if slot.is_traced != "true" {
-                let condition = format!("NOT {} AND {is_in_doubt}", slot.is_traced);
-                reasons.push(when(&condition, KeepReason::Partition));
-            }
-            if let Some(might_match) = &self.might_match_by_update {
-                let condition = format!("{might_match} AND {is_in_doubt}");
-                reasons.push(when(&condition, KeepReason::RowFilter));
-            }
-        }
-        format!("coalesce({})", reasons.join(", "))
+        let is_repeated = self.standings.has_unpublished_entry();
+        format!(
+            "CASE {}{} WHEN {} THEN NULL ELSE {} END",
+            self.standings.sql(Condition::TRUE.as_str()),
+            String::from_iter(by_standing),
+            Standing::Acknowledged as i32,
+            when(&is_repeated, KeepReason::RepeatedId)
+        )
     }
 
-    fn is_listed(&self, slot: &SlotRules, listed: Listed) -> String {
+    /// Returns the conditions under which a slot keeps a row that it has confirmed. The first one counts.
+    fn rules_of(
+        &self,
+        slot: &SlotRules,
+        absent: Option<&AbsentIds>,
+    ) -> [(Condition, KeepReason); 5] {
+        let id = &self.standings.event.id;
+        let has_problem = self.is_listed(slot, Listed::Problem);
+        let awaits_pass = match slot.is_awaited {
+            true => (!&slot.is_passed).or(&self.is_listed(slot, Listed::Unsettled)),
+            false => Condition::FALSE,
+        };
+        let is_missing = absent.map_or(Condition::FALSE, |absent| has_id(id, &absent.missing));
+        let mut is_found = self.is_found(slot);
+        if let Some(others) = absent.and_then(|absent| absent.others.as_ref()) {
+            is_found = is_found.or(&!has_id(id, others));
+        }
+        let is_streamed = self.has_standing(|standing| standing != Standing::Polled);
+        let lacks_record = !is_streamed.and(&is_found);
+        let is_untraced = !&slot.is_traced;
+        let might_match = &self.might_match_by_update;
+        [
+            (has_problem, KeepReason::Unverified),
+            (awaits_pass, KeepReason::AwaitingVerification),
+            (is_missing, KeepReason::Unverified),
+            (is_untraced.and(&lacks_record), KeepReason::Partition),
+            (might_match.and(&lacks_record), KeepReason::RowFilter),
+        ]
+    }
+
+    /// Returns a condition on the standing that the row has once every slot has confirmed it.
+    fn has_standing(&self, is_wanted: impl Fn(Standing) -> bool) -> Condition {
+        Condition::new(self.standings.any(Condition::TRUE.as_str(), is_wanted))
+    }
+
+    /// Returns the condition that a pass has compared the row, and has not listed it.
+    fn is_found(&self, slot: &SlotRules) -> Condition {
+        slot.is_compared.and(&!self.is_listed(slot, Listed::Any))
+    }
+
+    fn is_listed(&self, slot: &SlotRules, listed: Listed) -> Condition {
         let event = &self.standings.event;
         // Only for these entries is it harmless, or noticed, if the key of their row has changed.
         let has_key = !self.is_strict && !matches!(listed, Listed::Any);
         let key = has_key.then_some(&*event.key);
-        let rows = |list: &String| listed.rows(list, self.oid, &event.id, key);
-        slot.list.as_ref().map_or("false".into(), rows)
+        let rows = |list: &String| Condition::new(listed.rows(list, self.oid, &event.id, key));
+        slot.list.as_ref().map_or(Condition::FALSE, rows)
     }
 }
 
@@ -314,25 +329,34 @@ fn reason_sql(reason: KeepReason) -> String {
     format!("{}::integer", reason as i32)
 }
 
+fn when(condition: &Condition, reason: KeepReason) -> String {
+    format!("CASE WHEN {condition} THEN {} END", reason_sql(reason))
+}
+
 /// Reads the value of [`TableRules::reason`].
 pub(super) fn keep_reason(row: &Row, column: &str) -> Option<KeepReason> {
     let index: Option<i32> = row.get(column);
     index.map(|index| KeepReason::VARIANTS[index as usize])
 }
 
+/// Returns the condition that the row's transaction id is below `xid`.
+fn precedes(xid: i64) -> Condition {
+    Condition::new(is_older("r", xid))
+}
+
 /// Returns the condition that the row is in one of some of the table's heaps.
-fn is_in_heaps(some: &[u32], all: &[Heap]) -> String {
+fn is_in_heaps(some: &[u32], all: &[Heap]) -> Condition {
     let oids = Vec::from_iter(some.iter().map(u32::to_string)).join(",");
     let is_in = |heap: &Heap| some.contains(&heap.oid);
     match all.iter().all(is_in) {
-        true => "true".to_owned(),
-        false => format!("r.tableoid = ANY ('{{{oids}}}'::oid[])"),
+        true => Condition::TRUE,
+        false => Condition::new(format!("r.tableoid = ANY ('{{{oids}}}'::oid[])")),
     }
 }
 
 /// Returns the condition that the row is neither older than the first pass that saw its heap, nor in
 /// a backlog that was skipped.
-fn is_since(table: &VerifiedTable, all: &[Heap]) -> String {
+fn is_since(table: &VerifiedTable, all: &[Heap]) -> Condition {
     let mut by_range = BTreeMap::<(i64, Option<i64>), Vec<u32>>::new();
     for heap in table.heaps.iter().filter(|heap| heap.since != i64::MAX) {
         let earlier = heap.earlier.iter().map(|ids| (ids.start, Some(ids.end)));
@@ -341,19 +365,18 @@ fn is_since(table: &VerifiedTable, all: &[Heap]) -> String {
         }
     }
     let conditions = by_range.iter().map(|(&(since, until), oids)| {
-        let is_before_end = until.map_or("true".to_owned(), |until| is_older("r", until));
-        let (is_in, is_older) = (is_in_heaps(oids, all), is_older("r", since));
-        format!(" OR ({is_in} AND NOT {is_older} AND {is_before_end})")
+        let is_in_range = (!precedes(since)).and(&until.map_or(Condition::TRUE, precedes));
+        is_in_heaps(oids, all).and(&is_in_range)
     });
-    format!("(false{})", String::from_iter(conditions))
+    Condition::any(&Vec::from_iter(conditions))
 }
 
-fn has_id(id: &str, ids: &BTreeSet<String>) -> String {
+fn has_id(id: &str, ids: &BTreeSet<String>) -> Condition {
     if ids.is_empty() {
-        return "false".to_owned();
+        return Condition::FALSE;
     }
     // Unlike an array, a jsonb object is searched by bisection.
     let object = BTreeMap::from_iter(ids.iter().map(|id| (id, ())));
     let object = escape_literal(&serde_json::json!(object).to_string());
-    format!("({object}::jsonb ? {})", output(id))
+    Condition::new(format!("{object}::jsonb ? {}", output(id)))
 }

@@ -14,6 +14,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio_postgres::Client;
 
+use super::condition::Condition;
 use super::watermark::Watermark;
 use crate::config::TableConfig;
 use crate::core::Lsn;
@@ -98,7 +99,7 @@ pub(crate) struct Heap {
     /// The partition's key in the publication definition, or `None` for an unpartitioned table.
     leaf: Option<String>,
     /// The SQL condition, never NULL, for a row that is meant for later.
-    pub is_delayed: String,
+    pub is_delayed: Condition,
 }
 
 impl Heap {
@@ -135,7 +136,7 @@ impl Heap {
                 pages: pages.ok_or_else(missing)?.try_into().unwrap_or(u32::MAX),
                 filenode,
                 leaf: leaves.get(&oid).cloned(),
-                is_delayed: is_delayed.as_deref().unwrap_or("false").to_owned(),
+                is_delayed: is_delayed.as_ref().map_or(Condition::FALSE, Condition::new),
             })
         };
         rows.into_iter().map(heap).collect()

@@ -13,6 +13,7 @@ use postgres_protocol::escape::escape_literal;
 use strum::VariantArray;
 use tokio_postgres::Row;
 
+use super::condition::Condition;
 use super::ownership::{OwnerColumn, Ownership, OwnershipPhase};
 use crate::config::{TableConfig, qualified};
 use crate::core::{convert::Format, fork::is_random_id};
@@ -307,22 +308,22 @@ impl Standings {
 
     /// Returns the SQL condition that an unpublished event has the id and key of row `r`. The standings
     /// [`Standing::DeadLetter`] and [`Standing::Polled`] hide that if the row is newer than the entry.
-    pub(crate) fn has_unpublished_entry(&self) -> String {
+    pub(crate) fn has_unpublished_entry(&self) -> Condition {
         let dead_letter = Standing::DeadLetter.sql();
         let withheld = self.withheld_of_row();
         let withheld = withheld.map(|of_row| format!("{of_row} AND w.standing <> {dead_letter}"));
         let not_streamed = self.not_streamed.as_ref().map(|entries| &entries.of_row);
         // For EXISTS, the planner might read all entries once for each range of pages.
-        let has_any = |of_row| format!(" OR (SELECT count(*) {of_row}) > 0");
+        let has_any = |of_row| Condition::new(format!("(SELECT count(*) {of_row}) > 0"));
         let conditions = withheld.iter().chain(not_streamed).map(has_any);
-        format!("(false{})", String::from_iter(conditions))
+        Condition::any(&Vec::from_iter(conditions))
     }
 
     /// Returns the SQL condition that a stray entry might have named row `r`.
-    pub(crate) fn is_in_doubt(&self) -> String {
+    pub(crate) fn is_in_doubt(&self) -> Condition {
         match &self.newest_in_doubt {
-            Some(xid) => format!("age(r.xmin) >= age('{xid}'::xid)"),
-            None => "false".to_owned(),
+            Some(xid) => Condition::new(format!("age(r.xmin) >= age('{xid}'::xid)")),
+            None => Condition::FALSE,
         }
     }
 
