@@ -14,7 +14,7 @@ use crate::support::pruning::{
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, POSITIONS, TestEnv};
-use crate::support::worker::Worker;
+use crate::support::worker::{self, Worker};
 use crate::support::{eventually, within};
 
 /// Returns the ids of a key's rows.
@@ -663,4 +663,56 @@ fn a_row_that_was_updated_into_the_row_filter_is_kept_after_a_promotion() {
     env.client = env.connect();
     prune(&env, &[]);
     assert_eq!(stored(&mut env), before_promotion);
+}
+
+/// Prunes during a transaction that has run `first`. Once `prune` waits for one of its locks, the
+/// transaction runs `then` and commits. The server polls, because `prune` does not wait for long.
+fn prune_during(env: &mut TestEnv, first: &str, then: &str) {
+    env.sql(&format!(
+        "BEGIN; SET LOCAL statement_timeout = '180s'; {first}"
+    ));
+    let pruning = worker::spawn(&env.config, &["prune", "--retention", "0s"]);
+    env.sql(&format!(
+        "DO $$ BEGIN
+           WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted) LOOP PERFORM pg_sleep(0.005); END LOOP;
+         END $$; {then}; COMMIT"
+    ));
+    let output = worker::finish(pruning);
+    assert_eq!(output.code, Some(0), "{output:#?}");
+}
+
+#[apply(test)]
+fn a_row_that_takes_the_place_of_a_scanned_one_is_kept() {
+    let mut env = calm();
+    delivered(&mut env, 1).stop();
+    let replace = "TRUNCATE outbox_event;
+        INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (2, 1, 'E', '{}')";
+    prune_during(&mut env, "LOCK outbox_event IN SHARE MODE", replace);
+    assert_eq!(of_key(&mut env, 2).len(), 1);
+}
+
+#[apply(test)]
+fn a_partition_that_receives_a_row_after_its_scan_is_kept() {
+    let mut env = partitioned();
+    delivered(&mut env, 1).stop();
+    let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload, at)
+                  VALUES (2, 1, 'E', '{}', '2020-06-01')";
+    prune_during(&mut env, insert, "");
+    assert_eq!(of_key(&mut env, 2).len(), 1);
+}
+
+#[apply(test)]
+fn only_a_halt_over_a_possible_loss_stops_pruning() {
+    let mut env = calm();
+    delivered(&mut env, 1).stop();
+    let halt = |kind: &str| {
+        format!("UPDATE outbox_tailer.position SET refusal = jsonb_build_object('kind', '{kind}')")
+    };
+    for kind in ["gap", "identity", "publication"] {
+        env.sql(&halt(kind));
+        refused(&env, "has halted");
+    }
+    env.sql(&halt("poison"));
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty());
 }

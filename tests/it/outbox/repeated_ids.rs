@@ -95,6 +95,22 @@ fn a_row_that_was_not_streamed_stands_for_no_other_row() {
 }
 
 #[apply(test)]
+fn equal_rows_stay_listed_as_not_streamed_if_only_one_is_published() {
+    let mut env = environment(
+        "CREATE TABLE outbox_event (order_id bigint NOT NULL, revision bigint, event_type text, payload text, at timestamptz);
+         INSERT INTO outbox_event VALUES (1, 1, 'E', 'equal', '2020-01-01'), (1, 1, 'E', 'equal', '2022-01-01')",
+    );
+    env.run_ok(&["init", "--from-now", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    let first = ["--time-column", "at", "--until", "2021-01-01"];
+    env.run_ok(&[&["backfill", "--not-streamed"], &first[..]].concat());
+    assert_eq!(published(&env), ["equal"]);
+    watermark_passed(&mut env);
+    assert_eq!(prune(&env, &["--json"]).json()["kept"]["not_streamed"], 2);
+    worker.stop();
+}
+
+#[apply(test)]
 fn a_record_proves_only_the_row_with_its_topic_and_value() {
     let other = "CREATE TABLE other (LIKE outbox_event INCLUDING DEFAULTS)";
     let mut env = environment(&format!("{REVISIONS}; {other}"));
