@@ -223,7 +223,7 @@ rest() {
         skip "dependencies" "neither cargo-deny nor conda is installed"
     fi
     if has git; then
-        suite "mutation patches apply" 1 git apply --check tests/sim/mutants/*.patch
+        suite "mutation patches apply" 1 scripts/mutants.sh --check
     else
         skip "mutation patches apply" "git is not installed"
     fi
@@ -239,15 +239,19 @@ rest() {
 is_mine() { (($1 % n + 1 == k)); }
 
 long_share() {
-    local patch name mutants=() histories=$((10000 / n))
+    local patch name number=0 mutants=() histories=$((10000 / n))
     for patch in tests/sim/mutants/*.patch; do
         name=$(basename "$patch" .patch)
         if is_mine "$(cksum <<<"$name" | cut -d ' ' -f 1)"; then mutants+=("$name"); fi
     done
+    # Each of these builds the program, so the shards take turns.
+    for patch in tests/it/mutants/*.patch; do
+        if is_mine $((number++)); then mutants+=("$(basename "$patch" .patch)"); fi
+    done
     suite "fetch servers" 3 fetch
     suite "simulated histories" 5 env SEED=$((10001 + (k - 1) * histories)) SEEDS=$histories \
         cargo test --quiet --no-default-features --test sim
-    if [ ${#mutants[@]} -gt 0 ]; then suite "mutation tests" $((20 / n + 1)) scripts/mutants.sh "${mutants[@]}"; fi
+    if [ ${#mutants[@]} -gt 0 ]; then suite "mutation tests" $((60 / n + 3)) scripts/mutants.sh "${mutants[@]}"; fi
     suite "real servers, shard $shard" $((40 / n + 10)) env OUTBOX_SHARD="$shard" cargo test --test it --features "$features"
     if is_mine 0; then
         suite "torture with streamed transactions" 3 torture STREAMING=1 EXACTLY_ONCE=1 KILLS=20 PG=4 PROMOTIONS=1
