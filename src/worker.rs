@@ -8,10 +8,11 @@
 //! - `session` streams. `position_writer` stores its position, `new_topic` and `schemas` fetch what
 //!   an event waits for, and `carry_over` keeps state between sessions.
 //! - [`observe`] serves the metrics, the health checks and the status page.
-//! - `verifier` runs continuous verification.
+//! - `verifier` runs continuous verification, sooner after one of the `incidents`.
 
 mod carry_over;
 mod destination;
+mod incidents;
 mod new_topic;
 pub(crate) mod observe;
 mod parked;

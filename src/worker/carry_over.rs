@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::incidents::IncidentWatch;
 use super::observe::status::SharedStatus;
 use super::standby::SlotWatch;
 use super::task::AbortOnDrop;
@@ -22,6 +23,9 @@ const STANDBY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct CarryOver {
     pub status: SharedStatus,
+    pub incidents: IncidentWatch,
+    /// Whether the last session ended only to switch the protocol or to retry parked events.
+    pub is_routine_restart: bool,
     pub startup: Startup<Error>,
     /// The error with which the last session ended, if the broker was not accepting its oldest
     /// event.
@@ -63,6 +67,8 @@ impl CarryOver {
         span_queue: Option<Arc<SpanQueue>>,
     ) -> Self {
         CarryOver {
+            incidents: IncidentWatch::new(status.clone()),
+            is_routine_restart: false,
             status,
             startup: Startup::new(&config.postgres.slot, config.witness != WitnessConfig::None)
                 .fencing(config.kafka.exactly_once),

@@ -272,6 +272,7 @@ impl Session {
             }
             Ok(WriterEvent::ParkedRequest) => {
                 pipeline.outcome.restart("an operator requested a retry of parked events: restarting the stream to publish them first");
+                pipeline.outcome.retries_parked = true;
                 state.stop(now);
             }
             Err(error) if is_table_change(&error) => {

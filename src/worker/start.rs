@@ -55,6 +55,8 @@ pub(super) async fn start(
     config: &Config,
     carry: &mut CarryOver,
 ) -> Result<(Session, BTreeMap<String, usize>)> {
+    // If this start fails, the next one is not routine.
+    let is_routine = std::mem::take(&mut carry.is_routine_restart);
     // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby
     // worker will probably not need a producer, and a transactional.id needs the server's system
     // identifier first.
@@ -153,6 +155,10 @@ pub(super) async fn start(
         None => tracing::info!(ready = true, host, %position, epoch, timeline, "streaming"),
         Some(why) => tracing::info!(ready = false, host, %position, epoch, "trying again: {why}"),
     }
+    if !is_routine {
+        carry.incidents.count();
+    }
+    carry.incidents.observe_leaders(&leaders);
     carry.status.lock().start_session(destination.partitions());
 
     let (watched, size_limits) = (destination.watched(config), destination.size_limits());

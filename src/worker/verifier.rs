@@ -1,8 +1,8 @@
 //! Runs the passes of continuous verification in the background of the worker.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::observe::status::SharedStatus;
 use crate::config::Config;
@@ -10,13 +10,13 @@ use crate::core::plural::counted;
 use crate::core::quote;
 use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::reading::ScanTimer;
-use crate::output::Throttle;
+use crate::output::{Throttle, seconds};
 use crate::postgres;
 use crate::state::rows::verification;
 use crate::state::slot::position;
 use crate::state::tables::{self, Scope};
 use crate::verification::pass::{self, PassReport};
-use crate::verification::schedule::{self, EVENTS_PER_PASS, pause_after, pause_after_failure};
+use crate::verification::schedule::{self, EVENTS_PER_PASS, Schedule};
 
 /// How often the verifier checks the worker's state.
 const TICK: Duration = Duration::from_millis(250);
@@ -42,52 +42,59 @@ pub(crate) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
 async fn keep_verifying(config: &Config, interval: Duration, status: &SharedStatus) {
     let mut failures = Throttle::default();
     let mut session = 0;
-    let mut due = Instant::now();
+    let mut schedule = Schedule::new(interval, Instant::now());
+    let mut incidents_before_last_pass = 0;
     let mut is_first = true;
     let mut acknowledged_at_last_pass = 0;
     loop {
         sleep(TICK).await;
         let snapshot = status.snapshot();
-        if !snapshot.state.is_ready() {
+        // A worker is also ready while it retries parked events before its first session.
+        if !snapshot.state.is_ready() || snapshot.sessions == 0 {
             continue;
         }
         if snapshot.sessions != session {
             session = snapshot.sessions;
-            due = Instant::now()
-                + time_to_next_pass(config, interval)
-                    .await
-                    .unwrap_or_default();
+            let age = age_of_last_pass(config).await.unwrap_or_default();
+            schedule.resume(age, Instant::now());
         }
         let acknowledged = snapshot.counts.acknowledged;
         let is_early =
             config.verify.is_none() && acknowledged >= acknowledged_at_last_pass + EVENTS_PER_PASS;
-        if Instant::now() < due && !is_early {
+        let has_incident = snapshot.incidents != incidents_before_last_pass;
+        if !schedule.is_due(has_incident, Instant::now()) && !is_early {
             continue;
         }
         let began = Instant::now();
         acknowledged_at_last_pass = acknowledged;
         let timer = ScanTimer::default();
         let run = async |config: &Config| pass::run(config, is_first, &timer).await;
-        let pause = match tables::with_expanded(config, Scope::Streamed, run).await {
+        let stretched = match tables::with_expanded(config, Scope::Streamed, run).await {
             Ok(report) => {
                 log(&report);
                 failures.reset();
                 is_first = false;
-                pause_after(interval, began.elapsed(), timer.take())
+                incidents_before_last_pass = snapshot.incidents;
+                schedule.passed(began.elapsed(), timer.take(), Instant::now())
             }
             Err(e) => {
                 if e.kind != ErrorKind::Standby && failures.allows(&e.line()) {
                     tracing::warn!("could not verify the published events: {}", e.line());
                 }
-                pause_after_failure(interval, timer.take())
+                schedule.failed(timer.take(), Instant::now())
             }
         };
-        due = Instant::now() + pause;
+        if let Some(pause) = stretched {
+            tracing::info!(
+                "stretching the pause before the next verification pass to {}, because the last two scans of the outbox were slow",
+                seconds(pause.as_secs_f64())
+            );
+        }
     }
 }
 
-/// Continues the schedule of the last pass, whichever worker ran it. After a failover, a pass is due at once.
-async fn time_to_next_pass(config: &Config, interval: Duration) -> Result<Duration> {
+/// Returns how long ago the last pass ended, whichever worker ran it. One before a failover does not count.
+async fn age_of_last_pass(config: &Config) -> Result<Option<Duration>> {
     let sql = postgres::connect(&config.postgres).await?;
     let slot = &config.postgres.slot;
     let row = position::read(&sql.client, slot).await?;
@@ -97,9 +104,9 @@ async fn time_to_next_pass(config: &Config, interval: Duration) -> Result<Durati
         && row.timeline == stored.cursor.timeline
         && let Some(at) = stored.finished_at
     {
-        return Ok(interval.saturating_sub(at.elapsed().unwrap_or_default()));
+        return Ok(Some(at.elapsed().unwrap_or_default()));
     }
-    Ok(Duration::ZERO)
+    Ok(None)
 }
 
 fn log(report: &PassReport) {

@@ -3,4 +3,5 @@
 mod continuous;
 mod implicit;
 mod locate;
+mod schedule;
 mod verify;

@@ -56,6 +56,8 @@ pub(crate) struct Status {
     pub entries: Vec<EntryCounts>,
     pub hazards: Hazards,
     pub sessions: u64,
+    /// Grows with each incident that brings the next verification pass forward, and while one lasts.
+    pub incidents: u64,
     pub refusals: BTreeMap<&'static str, u64>,
     pub recovers_automatically: bool,
     pub recoveries: RecoveryCounts,

@@ -181,7 +181,12 @@ impl Health {
         Ok(())
     }
 
-    pub(super) fn tick(&mut self, state: &SessionState, pipeline: &Pipeline, carry: &CarryOver) {
+    pub(super) fn tick(
+        &mut self,
+        state: &SessionState,
+        pipeline: &Pipeline,
+        carry: &mut CarryOver,
+    ) {
         let mut status = carry.status.lock();
         status
             .lost_topics
@@ -206,6 +211,11 @@ impl Health {
         self.watch_position(state, pipeline);
         self.watch_kafka(state, pipeline);
         self.watch_blocked(state, pipeline);
+        let kafka = pipeline.kafka.borrow();
+        carry.incidents.observe_leaders(&kafka.leaders);
+        if kafka.fault.is_some() || self.is_stuck {
+            carry.incidents.count();
+        }
     }
 
     /// Logs when witness writes stall or resume. A stalled position row is logged elsewhere.

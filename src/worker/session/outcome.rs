@@ -33,6 +33,8 @@ pub(crate) struct SessionOutcome {
     /// The session ended on purpose, so that the next one applies an operator's skip or retry, or
     /// uses other tables or another protocol version.
     pub restart_requested: bool,
+    /// Whether that purpose is a retry of parked events.
+    pub retries_parked: bool,
     /// Whether a Kafka commit has failed for lack of an ACL, as the next one probably will.
     pub is_commit_denied: bool,
     /// An event that the broker rejected, and that the next session must quarantine.
@@ -183,6 +185,7 @@ impl SessionOutcome {
         }
         carry.startup.ended(summary);
         let error = self.error.as_ref();
+        carry.is_routine_restart = error.is_none() && (self.retries_parked || state.is_switching());
         carry.suspects_until = counters
             .last_sent
             .max(carry.suspects_until)
