@@ -252,6 +252,9 @@ async fn run_locked(
     let committed_before = wait_for_stream(client, slot, name, start.xmax).await?;
     // A record that is lost before this is missing below, and the next pass notices a later loss.
     lost_topics::check_last_records(client, config, slot).await?;
+    let topics = previous.offsets.keys().cloned().collect();
+    let recreated_topics =
+        lost_topics::with_outdated_offsets(client, slot, topics, previous.verified_before).await?;
     // A partition that is not among these is created by a transaction of a later pass.
     let tables = read_tables(config, client, &row, &previous, mode).await?;
     // `age()` counts back from one transaction id, which is fixed for the whole transaction.
@@ -289,6 +292,7 @@ async fn run_locked(
             true => RecordSpan::Whole,
             false => RecordSpan::From(previous.offsets),
         },
+        recreated_topics,
         report: PassReport::default(),
     };
     pass.recheck(is_first).await?;

@@ -50,6 +50,8 @@ pub(super) struct RecordScope {
     pub span: RecordSpan,
     /// Whether to read some records before [`RecordSpan::From`] too, in proportion to those after it.
     pub looks_back: bool,
+    /// Topics to read from their start despite [`RecordSpan::From`].
+    pub whole_topics: BTreeSet<String>,
     /// Whether retention before [`RecordSpan::From`] explains an absence too, as it does for [`RecordSpan::Whole`].
     pub judges_whole_topics: bool,
     /// Whether to read only the partitions to which the rows are routed.
@@ -272,7 +274,9 @@ impl RecordScope {
                     if !self.judges_whole_topics {
                         log.expected_from = log.from;
                     }
-                    if self.looks_back {
+                    if self.whole_topics.contains(topic) {
+                        log.from = 0;
+                    } else if self.looks_back {
                         let further = LOOK_BACK_MIN.max(LOOK_BACK_FACTOR * (log.end - log.from));
                         log.from = (log.from - further).max(0);
                     }

@@ -32,7 +32,8 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         };
         tables.push(row.table_oid(&selection.restrict(config)?.tables[0].name())?);
     }
-    let Some(VerificationRow { name, .. }) = &verification::read(client, slot).await? else {
+    let Some(VerificationRow { name, status, .. }) = &verification::read(client, slot).await?
+    else {
         return Err(Error::usage(format!(
             "continuous verification is off for replication slot {slot}"
         ))
@@ -103,8 +104,11 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         |event: &UnverifiedEvent| event.reason.as_deref() == Some("unpublishable");
     if count == events.len() as u64 && events.iter().all(is_unpublishable) {
         outln!("these rows cannot be published as they are, so correct them or the configuration");
-    } else {
-        outln!("{}", verification::repair_step().text());
+    }
+    // The counts lack the events of a pass that has not finished.
+    let uncounted = || (status.unverified_total() < count).then(verification::repair_step);
+    if let Some(step) = status.clearing_step().or_else(uncounted) {
+        outln!("{}", step.text());
     }
     outln!(
         "to let `prune` delete the rows anyway, which might be the last copies, add --release and --reason"

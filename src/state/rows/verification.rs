@@ -223,6 +223,19 @@ impl VerificationStatus {
         self.unverified_events.values().sum()
     }
 
+    /// Returns the step that unlists the events whose records Kafka has. Nothing clears a wrong order.
+    pub(crate) fn clearing_step(&self) -> Option<Step> {
+        let has = |verdict: &str| self.unverified_events.contains_key(verdict);
+        if has("missing") {
+            return Some(repair_step().followed_by("; it also clears the events that Kafka has"));
+        }
+        (has("different") || has("cannot_tell")).then(|| {
+            let lead = "to clear those that Kafka has, for example after correcting the configuration, run";
+            Step::with(lead, Command::tailer("repair"))
+                .giving_up("also publishes any missing events, after newer ones of their key")
+        })
+    }
+
     /// Describes the events that need an operator, if there are any.
     pub(crate) fn problem(&self) -> Option<Diagnostic> {
         let total = self.unverified_total();
@@ -236,7 +249,7 @@ impl VerificationStatus {
                 Vec::from_iter(by_verdict).join(", ")
             ))
             .with_step(list_step())
-            .with_steps(self.unverified_events.get("missing").map(|_| repair_step()))
+            .with_steps(self.clearing_step())
             .with_step(release_step(Command::tailer("unverified --release")))
         })
     }
@@ -469,6 +482,22 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn repair_is_advised_before_a_release_if_it_can_clear_the_events() {
+        let second_command = |verdict: &str| {
+            let status = VerificationStatus {
+                unverified_events: [(verdict.to_owned(), 1)].into(),
+                ..VerificationStatus::default()
+            };
+            status.problem().unwrap().steps()[1].command().cloned()
+        };
+        let repair = Some(Command::tailer("repair"));
+        for verdict in ["missing", "different", "cannot_tell"] {
+            assert_eq!(second_command(verdict), repair);
+        }
+        assert_ne!(second_command("out_of_order"), repair);
+    }
 
     #[test]
     fn a_skipped_backlog_keeps_the_rows_that_were_compared_before_it() {

@@ -173,6 +173,29 @@ pub(crate) async fn check_last_records(
     marks::store_last_records(client, slot, &newer).await
 }
 
+/// Returns those of the topics whose offsets from before transaction `xid` might denote other records
+/// now. Their loss is recorded or was accepted since, or a command has discarded the evidence.
+pub(crate) async fn with_outdated_offsets(
+    client: &impl Query,
+    slot: &str,
+    mut topics: BTreeSet<String>,
+    xid: i64,
+) -> Result<BTreeSet<String>> {
+    // A loss that is accepted between the two queries is in both results.
+    let lost = TopicNotes::read_all(client, slot).await?.lost;
+    let sql = format!(
+        "SELECT detail->>'topic' FROM outbox_tailer.audit
+         WHERE slot = $1 AND action IN ('accept-lost-topic', 'accept-kafka', 'drop', 'handback') AND {} >= $2",
+        full_xid("xmin")
+    );
+    let what = "read the accepted losses from outbox_tailer.audit";
+    let accepted: Vec<Option<String>> = client.rows(what, &sql, &[&slot, &xid]).await?;
+    if !accepted.contains(&None) {
+        topics.retain(|topic| lost.contains(topic) || accepted.contains(&Some(topic.clone())));
+    }
+    Ok(topics)
+}
+
 /// Returns whether events or dead letters of the table can go to the topic.
 pub(crate) fn publishes_to(table: &TableConfig, topic: &str) -> bool {
     table.topic.may_route_to(topic) || has_dead_letters(std::slice::from_ref(table), topic)

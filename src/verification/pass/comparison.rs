@@ -6,7 +6,7 @@
 //! The server counts late and can forget, so a search of the whole topic precedes the alarm even
 //! then. In both kinds of pass, that search has a time limit.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::{Instant, sleep_until, timeout};
@@ -78,6 +78,8 @@ pub(super) struct Pass<'a> {
     pub tables: &'a [PassTable],
     /// The records that the previous pass has not covered.
     pub new_records: RecordSpan,
+    /// The topics that might have been recreated or truncated, so that new records precede `new_records`.
+    pub recreated_topics: BTreeSet<String>,
     pub report: PassReport,
 }
 
@@ -91,9 +93,12 @@ impl Pass<'_> {
         if let Some(oldest) = Recheck::Repairable.oldest(client, name).await? {
             let mut spans = vec![self.new_records.clone()];
             spans.extend(searches_old_records.then(|| old_records(oldest)));
+            let rows = listed(Recheck::Repairable);
             for span in spans {
-                let rows = listed(Recheck::Repairable);
                 let summary = self.compare(&rows, span, false, |_| true).await?;
+                self.unlist(summary, Verdict::is_found).await?;
+            }
+            if let Some(summary) = self.search_recreated_topics(&rows, |_| true).await {
                 self.unlist(summary, Verdict::is_found).await?;
             }
             self.recheck_rerouted().await?;
@@ -206,17 +211,9 @@ impl Pass<'_> {
         let Pass { client, name, .. } = *self;
         let listed = Recheck::MissingSince(xid);
         let rows = |table: &StoredTable| listed.rows(name, table.oid, &table.id, &table.key);
-        let mut scope = self.scope(&rows, RecordSpan::Whole, false, |_| true);
-        scope.records.rate = Some(self.rate.max(SEARCH_RATE));
-        let late = |_| Err(Error::transient("the topics are too long"));
-        let searched = timeout(SEARCH_TIMEOUT, compare(self.config, scope)).await;
-        let summary = match searched.unwrap_or_else(late) {
-            Ok(summary) => summary,
-            Err(e) => {
-                let why = e.line();
-                tracing::warn!("could not search the whole topics for missing events: {why}");
-                return Ok(());
-            }
+        let scope = self.scope(&rows, RecordSpan::Whole, false, |_| true);
+        let Some(summary) = self.search_in_time(scope).await else {
+            return Ok(());
         };
         let found = self.unlist(summary, Verdict::is_found).await?;
         let report = &mut self.report;
@@ -226,6 +223,36 @@ impl Pass<'_> {
             .await?;
         report.first_unverified = first.pop().filter(|_| report.unverified_events > 0);
         Ok(())
+    }
+
+    /// Compares rows with all records of the recreated topics, and the recent ones of the others.
+    /// Returns `None` if there is no such topic, or as [`Self::search_in_time`] does.
+    async fn search_recreated_topics(
+        &self,
+        rows: RowCondition<'_>,
+        keep: fn(Verdict) -> bool,
+    ) -> Option<Summary> {
+        if self.recreated_topics.is_empty() {
+            return None;
+        }
+        let mut scope = self.scope(rows, self.new_records.clone(), true, keep);
+        scope.records.whole_topics = self.recreated_topics.clone();
+        self.search_in_time(scope).await
+    }
+
+    /// Runs a comparison that reads whole topics. Warns and returns `None` if it fails or takes too long.
+    async fn search_in_time(&self, mut scope: Scope<'_>) -> Option<Summary> {
+        if self.mode == Implicit {
+            scope.records.rate = Some(self.rate.max(SEARCH_RATE));
+        }
+        let late = |_| Err(Error::transient("the topics are too long"));
+        let search = Box::pin(compare(self.config, scope));
+        let searched = timeout(SEARCH_TIMEOUT, search).await.unwrap_or_else(late);
+        if let Err(e) = &searched {
+            let why = e.line();
+            tracing::warn!("could not search the whole topics for missing events: {why}");
+        }
+        searched.ok()
     }
 
     /// Confirms [`PassTable::has_original_xids`] once the statistics have caught up.
@@ -252,6 +279,17 @@ impl Pass<'_> {
         }
         if self.mode == Implicit {
             drop(summary);
+            let is_provisional = |verdict| {
+                matches!(
+                    verdict,
+                    Verdict::OpenTransaction | Verdict::NotSetUp | Verdict::Pending
+                )
+            };
+            if let Some(summary) = self.search_recreated_topics(rows, might_be_listed).await
+                && summary.count(is_provisional) == 0
+            {
+                return Ok(summary);
+            }
             return self.compare_published(rows, new_records, true).await;
         }
         let mut search = Box::pin(self.compare_published(rows, &RecordSpan::Whole, false));
@@ -292,10 +330,6 @@ impl Pass<'_> {
         span: &RecordSpan,
         looks_back: bool,
     ) -> Result<Summary> {
-        let might_be_listed = |verdict: Verdict| match verdict {
-            Verdict::Pollers | Verdict::DeadLetter => false,
-            _ => verdict.needs_operator() || !verdict.is_found(),
-        };
         let mut has_waited = false;
         loop {
             let summary = self
@@ -358,6 +392,13 @@ impl Pass<'_> {
     fn entry(&self, event: ComparedEvent) -> UnverifiedEvent {
         let oid = self.tables[event.table_index].verified.oid;
         event.into_entry(oid)
+    }
+}
+
+fn might_be_listed(verdict: Verdict) -> bool {
+    match verdict {
+        Verdict::Pollers | Verdict::DeadLetter => false,
+        _ => verdict.needs_operator() || !verdict.is_found(),
     }
 }
 

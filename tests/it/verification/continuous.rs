@@ -14,8 +14,8 @@ use crate::support::pruning::{EAGER, calm, prune, stored, watermark_passed};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
-use crate::support::topics::{delete_records, produce};
-use crate::support::verification::{next_pass, unverified_ids};
+use crate::support::topics::{delete_records, produce, recreate};
+use crate::support::verification::{miss_event, next_pass, unverified_ids};
 
 const EVERY_SECOND: &str = "interval = '1s'";
 
@@ -253,6 +253,68 @@ fn an_event_that_was_sought_in_the_wrong_topic_clears_once_it_is_found() {
         let mut worker = env.start_streaming();
         next_pass(&mut env);
         assert_eq!(next_pass(&mut env)["unverified_events"], expected);
+        worker.stop();
+    }
+}
+
+#[apply(test)]
+fn the_advised_command_clears_the_events_of_a_corrected_configuration() {
+    let mut env = calm();
+    env.init();
+    env.start_and_deliver(2).stop();
+    configure(&mut env, EVERY_SECOND);
+    env.run_ok(&["init"]);
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\nheaders = [{{ name = 'wrong', column = 'event_type' }}]\n",
+        env.topic.name
+    )));
+    let mut worker = env.start_streaming();
+    assert_eq!(
+        next_pass(&mut env)["unverified_events"],
+        json!({ "different": 2 })
+    );
+    let advice = env.status()["problems"].to_string();
+    let (before_release, _) = advice.split_once("--release").unwrap();
+    assert!(before_release.contains("outbox-tailer repair"), "{advice}");
+    worker.stop();
+
+    env.configure(set().outbox(""));
+    assert!(env.run_ok(&["unverified"]).stdout.contains("to clear"));
+    env.run_ok(&["repair"]);
+    assert!(unverified_ids(&env).is_empty());
+    assert_eq!(env.topic.count(), 2);
+}
+
+#[apply(test)]
+#[before_release]
+fn a_listed_event_is_found_below_the_old_offsets_of_a_recreated_topic() {
+    for is_accepted in [false, true] {
+        let mut env = verifying(calm());
+        env.exempt(EVENTS, "the test recreates the topic");
+        env.exempt(POSITIONS, "the test advances the position");
+        recreate(&mut env, 1);
+        env.init();
+        let missed = miss_event(&mut env);
+        env.insert(1, 3);
+        let mut worker = env.start_streaming();
+        env.topic.wait_for_count(3);
+        next_pass(&mut env);
+        next_pass(&mut env);
+        assert_eq!(unverified_ids(&env), [&*missed]);
+
+        // No pass may see the topic while it is shorter than before.
+        env.sql(&format!(
+            "SELECT pg_advisory_lock(hashtextextended('outbox-tailer verify {}', 0))",
+            env.slot
+        ));
+        recreate(&mut env, 1);
+        env.run_ok(&["backfill"]);
+        assert_eq!(env.topic.read()[0].id(), missed);
+        if is_accepted {
+            env.run_ok(&["init", "--accept-lost-topic", &env.topic.name]);
+        }
+        env.sql("SELECT pg_advisory_unlock_all()");
+        assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
         worker.stop();
     }
 }
