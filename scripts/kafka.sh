@@ -4,7 +4,7 @@
 #   kafka.sh fetch                             fetch the jars; the last line printed is their directory
 #   kafka.sh start DIR PORT [property=value..] run a broker, wait until it serves, print 127.0.0.1:PORT
 #   kafka.sh stop DIR [TERM|KILL]              stop the broker and wait until it has exited
-#   kafka.sh tool NAME ARGUMENT..              run the equivalent of kafka-NAME.sh: topics, acls, configs, transactions, console-consumer
+#   kafka.sh tool NAME ARGUMENT..              run the equivalent of kafka-NAME.sh: topics, acls, configs, transactions, get-offsets, console-consumer
 #
 # Exit codes: 1 failed, 2 usage error, 3 Kafka is unavailable on this machine (no Java 17+, Maven or registry).
 # Environment: OUTBOX_DEV_DIR; KAFKA_HEAP_OPTS (JVM options); KAFKA_CLUSTER_ID and KAFKA_FORMAT_ARGS
@@ -263,6 +263,7 @@ tool() {
     acls) class=AclCommand ;;
     configs) class=ConfigCommand ;;
     transactions) class=TransactionsCommand ;;
+    get-offsets) class=GetOffsetShell ;;
     console-consumer) class=consumer.ConsoleConsumer ;;
     *) usage ;;
   esac

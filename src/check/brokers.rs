@@ -267,7 +267,7 @@ impl KafkaCheck {
 pub(super) fn commit_markers() -> Finding {
     Finding::new(
         Note::CommitMarkers,
-        "Kafka 4.3.0 to 4.4.0 can lose records if their partition has no leader when a transaction commits; the version of these brokers is unknown",
+        "Kafka 4.3.0 to 4.4.0 can lose records if their partition has no leader when a transaction commits, and duplicate them if it has none when one is aborted; the version of these brokers is unknown",
         "brokers without the bug KAFKA-20734, or delivery = \"at_least_once\"",
         "docs/recovery.md#kafka-omitted-a-commit-marker",
     )

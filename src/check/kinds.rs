@@ -333,7 +333,7 @@ pub(crate) enum Note {
     CloudnativepgSlot,
     /// `key`, `id` or `order` lists several existing columns, but only the first is used.
     ColumnList,
-    /// Kafka 4.3.0 to 4.4.0 can lose records of `exactly_once` while a partition has no leader.
+    /// Kafka 4.3.0 to 4.4.0 can lose or duplicate `exactly_once` records of a leaderless partition.
     CommitMarkers,
     /// A password or token is configured for a connection without TLS.
     CredentialsWithoutTls,

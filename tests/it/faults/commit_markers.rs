@@ -1,12 +1,12 @@
-//! A Kafka transaction commits while its partitions have no leader. Kafka 4.3.0 to 4.4.0 then omit
-//! the commit markers (KAFKA-20734), which the manual states as a limit.
+//! A Kafka transaction ends while its partitions have no leader. Kafka 4.3.0 to 4.4.0 then omit
+//! the commit or abort markers (KAFKA-20734), which the manual states as a limit.
 
 use std::process::Command;
 use std::sync::Arc;
 
 use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, END_TXN, KafkaProxy};
-use crate::support::oracle::{self, Topic};
+use crate::support::oracle::{self, EndOffsets, Topic};
 use crate::support::proxied::{Flag, behind_proxy};
 use crate::support::pruning::{eager, prune, stored, watermark_passed};
 use crate::support::servers::{self, Kafka, LONG_SESSION, free_port};
@@ -14,9 +14,17 @@ use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::verification::verify;
 
-/// Publishes two events, and commits the second while the only replica of its topic and of the
-/// witness topic is down. Returns that broker, which runs again. The worker does not.
-fn commit_without_leaders(start: fn(&[&str]) -> Kafka) -> (TestEnv, Kafka) {
+#[derive(Clone, Copy)]
+enum Ending {
+    /// The worker commits, while the witness topic has no leader either.
+    Commit,
+    /// The worker is killed, and the coordinator aborts its transaction after the timeout.
+    Abort,
+}
+
+/// Publishes two events, and ends the transaction of the second while the only replica of its topic
+/// is down. Returns that broker, which runs again. The worker does not.
+fn end_without_leader(ending: Ending, start: fn(&[&str]) -> Kafka) -> (TestEnv, Kafka) {
     let voters = format!("controller.quorum.voters=1@127.0.0.1:{}", free_port());
     let coordinator = Arc::new(start(&[&voters, LONG_SESSION]));
     let new_env = || TestEnv::on(servers::shared_postgres(), Arc::clone(&coordinator));
@@ -27,7 +35,12 @@ fn commit_without_leaders(start: fn(&[&str]) -> Kafka) -> (TestEnv, Kafka) {
     let mut env = eager(new_env());
     env.exempt(EVENTS, "each test checks the topic once it is readable");
     env.topic = Topic::create_on(&coordinator.brokers(), "events", 2);
-    Topic::create_on(&coordinator.brokers(), "witness", 2).set("cleanup.policy", "compact");
+    let witness_broker = match ending {
+        Ending::Commit => 2,
+        Ending::Abort => 1,
+    };
+    let witness = Topic::create_on(&coordinator.brokers(), "witness", witness_broker);
+    witness.set("cleanup.policy", "compact");
     let proxy = KafkaProxy::start(&[coordinator.brokers(), leader.brokers()].join(","));
     env.brokers = proxy.brokers();
     env.configure(
@@ -52,12 +65,29 @@ fn commit_without_leaders(start: fn(&[&str]) -> Kafka) -> (TestEnv, Kafka) {
     });
     env.insert(1, 1);
     held.wait("the worker commits");
+    if let Ending::Abort = ending {
+        worker.kill();
+    }
     leader.stop("TERM");
     let has_leader = || oracle::led_by(&env.topic, leader.port).is_some();
     eventually("the topic has no leader", || (!has_leader()).then_some(()));
-    release.raise();
-    env.wait_confirmed();
-    worker.kill();
+    match ending {
+        Ending::Commit => {
+            release.raise();
+            env.wait_confirmed();
+            worker.kill();
+        }
+        Ending::Abort => {
+            let (stable, high) = (
+                EndOffsets::new(&witness),
+                EndOffsets::high_watermarks(&witness),
+            );
+            eventually("the witness topic has the abort marker", || {
+                (stable.now()? == high.now()?).then_some(())
+            });
+            release.raise();
+        }
+    }
     leader.start_again();
     (env, leader)
 }
@@ -80,9 +110,15 @@ fn abort_hanging_transactions(kafka: &Kafka) -> String {
             panic!("{table}");
         };
         if topic == "events" {
+            let end = run(
+                "get-offsets",
+                &format!("--topic-partitions {topic}:{partition}"),
+            );
+            let end: i64 = end.trim().rsplit(':').next().unwrap().parse().unwrap();
+            let count = end - offset.parse::<i64>().unwrap();
             let arguments = format!(
                 "--topic {topic} --partition {partition} --offset {offset} --isolation-level read_uncommitted \
-                 --formatter-property print.offset=true --formatter-property print.key=true --formatter-property print.headers=true --max-messages 1 --timeout-ms 60000"
+                 --formatter-property print.offset=true --formatter-property print.key=true --formatter-property print.headers=true --max-messages {count} --timeout-ms 60000"
             );
             saved += &run("console-consumer", &arguments);
         }
@@ -97,7 +133,7 @@ fn abort_hanging_transactions(kafka: &Kafka) -> String {
 #[apply(test)]
 #[before_release]
 fn kafka_4_2_completes_the_commit_when_the_leader_returns() {
-    let (mut env, _leader) = commit_without_leaders(Kafka::start_keeping_markers);
+    let (mut env, _leader) = end_without_leader(Ending::Commit, Kafka::start_keeping_markers);
     env.wait_delivered();
     env.start_and_deliver(1).stop();
     assert_eq!(env.wait_delivered().1.duplicates, 0);
@@ -107,7 +143,7 @@ fn kafka_4_2_completes_the_commit_when_the_leader_returns() {
 #[apply(test)]
 #[before_release]
 fn an_event_without_its_commit_marker_is_kept_found_and_repaired() {
-    let (mut env, leader) = commit_without_leaders(Kafka::start_in_cluster);
+    let (mut env, leader) = end_without_leader(Ending::Commit, Kafka::start_in_cluster);
     let saved = abort_hanging_transactions(&leader);
     let lost: String = env.value("SELECT event_id::text FROM outbox_event WHERE revision = 2");
     assert!(saved.contains(&lost), "{saved}");
@@ -120,5 +156,25 @@ fn an_event_without_its_commit_marker_is_kept_found_and_repaired() {
     assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 1);
     env.run_ok(&["repair"]);
     assert_eq!(env.topic.wait_for([&lost]).len(), 2);
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn kafka_4_2_completes_the_abort_when_the_leader_returns() {
+    let (mut env, _leader) = end_without_leader(Ending::Abort, Kafka::start_keeping_markers);
+    env.start_and_deliver(1).stop();
+    assert_eq!(env.wait_delivered().1.duplicates, 0);
+}
+
+/// This also fails once the tests' broker has the fix.
+#[apply(test)]
+#[before_release]
+fn an_event_without_its_abort_marker_is_duplicated_and_counted() {
+    let (mut env, _leader) = end_without_leader(Ending::Abort, Kafka::start_in_cluster);
+    let mut worker = env.start_streaming();
+    assert_eq!(env.wait_delivered().1.duplicates, 1);
+    assert_eq!(verify(&env, &[], 0)["duplicates"], 1);
+    assert!(env.run(&["check"]).stdout.contains("duplicate them"));
     worker.stop();
 }

@@ -469,8 +469,8 @@ pub const LONG_SESSION: &str = "broker.session.timeout.ms=60000";
 /// replication factor (KIP-464), which `init` requests.
 const OLDEST: (&str, &str) = ("KAFKA_OLD_VERSION", "2.4.0");
 
-/// Selects the newest broker that writes a commit marker to a partition that had no leader at the
-/// commit. Later ones omit it (KAFKA-20734), as `faults::commit_markers` shows.
+/// Selects the newest broker that writes a commit or abort marker to a partition that had no leader
+/// at that time. Later ones omit it (KAFKA-20734), as `faults::commit_markers` shows.
 const KEEPS_MARKERS: (&str, &str) = ("KAFKA_OLD_VERSION", "4.2.2");
 
 const CLUSTER_ID: (&str, &str) = ("KAFKA_CLUSTER_ID", "AAAAAAAAAAAAAAAAAAAAAA");
