@@ -48,7 +48,7 @@ pub(crate) use postgres::PostgresConfig;
 pub(crate) use registry::RegistryConfig;
 pub(crate) use secret::{TokenProvider, likely_mistake};
 pub(crate) use table::{TableConfig, qualified, split_name, stream_error};
-pub(crate) use text::{decode, read_limited};
+pub(crate) use text::{decode, read as read_text, read_limited};
 pub(crate) use tls::TlsConfig;
 pub use tls::TlsMode;
 pub(crate) use validation::{did_you_mean, is_listed, reject_if, reject_with_hint};

@@ -154,7 +154,7 @@ pub enum Command {
     Skip(SkipArgs),
     /// List, retry or discard events that were parked or dead-lettered because they could not be
     /// published
-    #[command(after_help = examples!["parked", "parked --retry", "parked --retry 42", "parked --give-up 4711 --reason 'a test'"])]
+    #[command(after_help = examples!["parked", "parked --retry", "parked --retry 42", "parked --give-up 4711 --reason 'a test'", "parked --give-up-from ids.txt --reason 'a test' --dry-run"])]
     Parked(ParkedArgs),
     /// Check the PostgreSQL and Kafka setup and suggest fixes, without changing anything
     #[command(after_help = examples!["check", "check --for run", "check --offline", "check --json", "check --accept wal_unlimited"])]
@@ -255,6 +255,14 @@ pub struct ParkedArgs {
         allow_negative_numbers = true
     )]
     pub give_up: Option<String>,
+    /// Permanently discard the parked events whose ids this file lists, one per line; needs --reason
+    #[arg(long, value_name = "FILE", requires = "reason", conflicts_with_all = ["retry", "give_up", "json"])]
+    pub give_up_from: Option<PathBuf>,
+    /// Count the events that --give-up-from would discard, and change nothing
+    // clap waives `requires` if the required option conflicts with one that is given. So this option
+    // needs its own conflicts, and `--reason` is valid with `--give-up-from`.
+    #[arg(long, requires = "give_up_from", conflicts_with_all = ["retry", "give_up", "json"])]
+    pub dry_run: bool,
     /// Reason to store in the audit record
     #[arg(long, default_value = "", requires = "give_up")]
     pub reason: String,

@@ -44,7 +44,7 @@ pub(crate) fn check_size(path: &Path) -> io::Result<()> {
 }
 
 /// Reads and decodes a text file. `what` describes the file in errors.
-pub(super) fn read(path: &Path, what: &str) -> Result<String> {
+pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
     let file = format!("{what} {}", path.display());
     let file = file.trim();
     let bytes = read_limited(path).map_err(|e| {

@@ -86,6 +86,23 @@ impl AuditAction {
             .await
     }
 
+    /// Inserts one audit record for each of the details.
+    pub(crate) async fn record_each(
+        self,
+        client: &impl Query,
+        slot: &str,
+        details: &[Value],
+    ) -> Result<()> {
+        let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT $1::text, $2::text, unnest($3::jsonb[])";
+        client
+            .write(
+                "write the audit record",
+                sql,
+                &[&slot, &self.name(), &details],
+            )
+            .await
+    }
+
     /// Returns the statement that inserts an audit record for this action.
     pub(crate) fn insert_sql(self, slot: &str, detail: Option<&Value>) -> String {
         let (slot, action) = (escape_literal(slot), self.name());

@@ -1,21 +1,28 @@
-//! `parked`: lists quarantined events, and asks the worker to retry parked events or to give one
+//! `parked`: lists quarantined events, and asks the worker to retry parked events or to give them
 //! up.
 
+mod id_file;
+
 use std::collections::{HashMap, HashSet};
+use std::path::Path;
 use std::time::Duration;
 
 use tokio_postgres::Client;
 
+use self::id_file::IdFile;
 use crate::cli::args::ParkedArgs;
 use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::core::Step;
 use crate::core::quote::Command;
-use crate::core::{plural::counted_as, quote};
+use crate::core::{
+    plural::{counted, counted_as},
+    quote,
+};
 use crate::error::{Destructive, Error, Refusal, Result};
 use crate::output::{Waiter, outln, print, seconds, visible};
-use crate::postgres::encoding::{storable, storable_json};
-use crate::postgres::{self, CouldNot};
+use crate::postgres::encoding::storable;
+use crate::postgres::{self, CouldNot, Query};
 use crate::state::audit::AuditAction;
 use crate::state::slot::position;
 use crate::state::undelivered::parked::{self, QuarantineEntry};
@@ -27,6 +34,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// parked, a refusal if it stays parked, and a transient error if no worker processes the request
 /// in time.
 pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
+    if let Some(path) = &args.give_up_from {
+        return give_up_from(config, args, path).await;
+    }
     let client = &mut postgres::connect(&config.postgres).await?.client;
     let slot = &config.postgres.slot;
     position::require(client, slot).await?;
@@ -87,7 +97,6 @@ async fn unescape(client: &Client, slot: &str, argument: &String) -> Result<Stri
 }
 
 async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) -> Result<()> {
-    let what = "give up the parked event";
     let not_parked = || {
         Error::usage(format!("event {} is not parked", quote::value(event_id))).with_step(
             Step::with("to list the parked events, run", Command::tailer("parked")),
@@ -97,17 +106,88 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
         return Err(not_parked());
     }
     let stored_id = storable(client, event_id).await?;
-    let mut transaction = client.transaction().await.could_not(what)?;
-    let mut detail = parked::request_skip(&transaction, slot, &stored_id)
+    let row_id = parked::find(client, slot, &stored_id)
         .await?
         .ok_or_else(not_parked)?;
-    let savepoint = transaction.transaction().await.could_not(what)?;
-    let key = storable_json(&savepoint, detail["key"].take()).await;
-    savepoint.rollback().await.could_not(what)?;
-    detail["key"] = key?;
-    detail["reason"] = reason.into();
+    request_skips(client, slot, &[row_id], reason, not_parked).await
+}
+
+/// Gives up all events that a file lists, or none.
+async fn give_up_from(config: &Config, args: &ParkedArgs, path: &Path) -> Result<()> {
+    if args.reason.trim().is_empty() {
+        return Err(Error::usage(
+            "--give-up-from needs a --reason that is not empty",
+        ));
+    }
+    let file = IdFile::read(path)?;
+    let client = &mut postgres::connect(&config.postgres).await?.client;
+    let slot = &config.postgres.slot;
+    position::require(client, slot).await?;
+    let quarantined = parked::list(client, slot).await?;
+    let events = file.resolve(&quarantined)?;
+    let healthy = events.iter().filter(|event| event.why.is_none()).count();
+    let counts = format!(
+        "{}: {} that could not be published, and {} behind another",
+        counted(events.len(), "event"),
+        events.len() - healthy,
+        counted_as(
+            healthy,
+            "healthy event that only waited",
+            "healthy events that only waited"
+        )
+    );
+    if args.dry_run {
+        outln!("would discard {counts}");
+        if healthy > 0 {
+            outln!(
+                "to keep the healthy events, remove those from the file whose `why` is null in `outbox-tailer parked --json`"
+            );
+        }
+        return Ok(());
+    }
+    // An earlier run that timed out has audited its events already.
+    let new = events.iter().filter(|event| !event.is_given_up);
+    let new = Vec::from_iter(new.map(|event| event.row_id));
+    let gone = || {
+        Error::usage("nothing was discarded, because an event in the file is no longer parked")
+            .with_hint("run this command again to see which one")
+    };
+    request_skips(client, slot, &new, &args.reason, gone).await?;
+    let meant = HashSet::<i64>::from_iter(events.iter().map(|event| event.row_id));
+    report_outcome(client, slot, args.wait, |event| {
+        meant.contains(&event.row_id)
+    })
+    .await?;
+    outln!("discarded {counts}");
+    Ok(())
+}
+
+/// Asks the worker to skip events, and audits each. If one has left the quarantine meanwhile, this
+/// changes nothing and fails with `gone`.
+async fn request_skips(
+    client: &mut Client,
+    slot: &str,
+    row_ids: &[i64],
+    reason: &str,
+    gone: impl Fn() -> Error,
+) -> Result<()> {
+    let what = "give up the parked event";
+    let transaction = client.transaction().await.could_not(what)?;
+    let mut details = parked::request_skips(&transaction, slot, row_ids).await?;
+    if details.len() < row_ids.len() {
+        return Err(gone());
+    }
+    // `storable` aborts the transaction if the database cannot encode a key.
+    transaction.script(what, "SAVEPOINT requested").await?;
+    for detail in &mut details {
+        if let Some(key) = detail["key"].as_str().filter(|key| !key.is_ascii()) {
+            detail["key"] = storable(&transaction, key).await?.into();
+            transaction.script(what, "ROLLBACK TO requested").await?;
+        }
+        detail["reason"] = reason.into();
+    }
     AuditAction::Skip
-        .record(&transaction, slot, &detail)
+        .record_each(&transaction, slot, &details)
         .await?;
     transaction.commit().await.could_not(what)
 }

@@ -283,10 +283,15 @@ impl ParkedStore<'_> {
 #[apply(from_row)]
 #[derive(Serialize)]
 pub(crate) struct QuarantineEntry {
+    #[serde(skip)]
+    pub row_id: i64,
     pub event_id: String,
     pub table: String,
     #[serde(skip)]
     key: Option<Vec<u8>>,
+    /// The key as [`find`] expects it in `table/id/key`.
+    #[serde(skip)]
+    escaped_key: String,
     way: String,
     /// Why the event is unpublishable, or `None` if it is parked behind an earlier event with the
     /// same key.
@@ -298,6 +303,9 @@ pub(crate) struct QuarantineEntry {
     bytes: i64,
     /// Whether an operator's request to retry or skip the event is still pending.
     asked_for: bool,
+    /// Whether that request is to skip it.
+    #[serde(skip)]
+    pub is_given_up: bool,
     #[serde(skip)]
     pub age_seconds: f64,
 }
@@ -305,6 +313,13 @@ pub(crate) struct QuarantineEntry {
 impl QuarantineEntry {
     pub(crate) fn is_parked(&self) -> bool {
         self.way == "parked"
+    }
+
+    /// Returns the names by which an operator can select the event: `id`, `table/id` and `table/id/key`.
+    pub(crate) fn names(&self) -> [String; 3] {
+        let with_table = format!("{}/{}", self.table, self.event_id);
+        let with_key = format!("{with_table}/{}", self.escaped_key);
+        [self.event_id.clone(), with_table, with_key]
     }
 
     pub(crate) fn key(&self) -> Option<String> {
@@ -329,7 +344,8 @@ const TABLE_NAME_SQL: &str = "coalesce(
 /// Returns the parked events and the dead letters that are still recorded, oldest first.
 pub(crate) async fn list(client: &Client, slot: &str) -> Result<Vec<QuarantineEntry>> {
     let sql = format!(
-        "SELECT event_id, {TABLE_NAME_SQL} AS \"table\", key, way, why, message IS NOT NULL AS kept,
+        "SELECT id AS row_id, event_id, {TABLE_NAME_SQL} AS \"table\", key, way, why, message IS NOT NULL AS kept,
+                coalesce(encode(key, 'escape'), '') AS escaped_key, wanted IS NOT DISTINCT FROM 'give_up' AS is_given_up,
                 to_char(committed_at AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS') AS committed_at, bytes,
                 wanted IS NOT NULL AS asked_for, extract(epoch FROM now() - committed_at)::float8 AS age_seconds
          FROM outbox_tailer.set_aside a WHERE slot = $1 AND way <> 'refused' ORDER BY id"
@@ -353,45 +369,54 @@ pub(crate) async fn retry(client: &impl Query, slot: &str, key: Option<&str>) ->
     client.run(REQUEST, sql, &[&slot, &key, &keys]).await
 }
 
-/// Asks the worker to skip a quarantined event and to retry the others with its key. Returns the
-/// detail for the audit record.
+/// Returns the row id of a quarantined event whose content the database stores.
 ///
 /// `event_id` can be written `table/id` or `table/id/key`. Fails with a usage error if it matches
 /// events of several tables or keys; of one key, it names the oldest.
-pub(crate) async fn request_skip(
-    client: &impl Query,
-    slot: &str,
-    event_id: &str,
-) -> Result<Option<serde_json::Value>> {
+pub(crate) async fn find(client: &impl Query, slot: &str, event_id: &str) -> Result<Option<i64>> {
     let meant = format!(
         "SELECT min(a.id), with_key FROM outbox_tailer.set_aside a,
            LATERAL (SELECT {TABLE_NAME_SQL} || '/' || a.event_id) t (name), concat(name, '/', encode(a.key, 'escape')) with_key
          WHERE a.slot = $1 AND a.message IS NOT NULL AND $2 IN (a.event_id, name, with_key) GROUP BY 2 ORDER BY 1"
     );
     let meant: Vec<(i64, String)> = client.rows(REQUEST, &meant, &[&slot, &event_id]).await?;
-    let id = match meant[..] {
-        [] => return Ok(None),
-        [(id, _)] => id,
+    match meant[..] {
+        [] => Ok(None),
+        [(id, _)] => Ok(Some(id)),
         _ => {
             let names = Vec::from_iter(meant.iter().map(|(_, name)| quote::value(name)));
             let several = format!(
                 "several parked or dead-lettered events have the id {}",
                 quote::value(event_id)
             );
-            return Err(Error::usage(several).with_hint(format!("specify {}", names.join(" or "))));
+            Err(Error::usage(several).with_hint(format!("specify {}", names.join(" or "))))
         }
-    };
-    let sql = format!("WITH given_up AS (
-                 UPDATE outbox_tailer.set_aside SET wanted = 'give_up' WHERE id = $2 RETURNING *),
-               others AS (
-                 UPDATE outbox_tailer.set_aside a SET wanted = coalesce(a.wanted, 'retry') FROM given_up g
-                 WHERE a.slot = $1 AND a.way = 'parked' AND a.table_oid = g.table_oid AND a.key = g.key AND a.id <> g.id)
-               SELECT jsonb_build_object('event_id', a.event_id, 'table', {TABLE_NAME_SQL},
-                                         'commit_lsn', a.commit_lsn::text, 'ordinal', a.ordinal, 'why', a.why), a.key
-               FROM given_up a");
-    let found = client.optional(REQUEST, &sql, &[&slot, &id]).await?;
-    Ok(found.map(|(mut detail, key): (serde_json::Value, _)| {
+    }
+}
+
+/// Asks the worker to skip quarantined events and to retry the others with their keys. Returns the
+/// detail for the audit record of each one that still exists.
+pub(crate) async fn request_skips(
+    client: &impl Query,
+    slot: &str,
+    row_ids: &[i64],
+) -> Result<Vec<serde_json::Value>> {
+    // Subqueries below OR are hashed. A join could take quadratic time with outdated statistics.
+    let is_meant = "id IN (SELECT unnest($2::bigint[]))";
+    let sql = format!(
+        "WITH requested AS (
+           UPDATE outbox_tailer.set_aside SET wanted = CASE WHEN {is_meant} THEN 'give_up' ELSE coalesce(wanted, 'retry') END
+           WHERE slot = $1 AND ({is_meant} OR way = 'parked' AND (table_oid::oid, key) IN
+             (SELECT table_oid::oid, key FROM outbox_tailer.set_aside WHERE id = ANY ($2)))
+           RETURNING id, slot, table_oid, event_id, key, commit_lsn, ordinal, why, {is_meant} AS is_meant)
+         SELECT jsonb_build_object('event_id', a.event_id, 'table', {TABLE_NAME_SQL},
+                                   'commit_lsn', a.commit_lsn::text, 'ordinal', a.ordinal, 'why', a.why), a.key
+         FROM requested a WHERE is_meant ORDER BY id"
+    );
+    let found = client.rows(REQUEST, &sql, &[&slot, &row_ids]).await?;
+    let with_key = |(mut detail, key): (serde_json::Value, _)| {
         detail["key"] = key_text(&key).into();
         detail
-    }))
+    };
+    Ok(found.into_iter().map(with_key).collect())
 }

@@ -429,3 +429,99 @@ fn an_id_with_a_newline_is_listed_differently_from_one_with_a_backslash() {
     );
     worker.stop();
 }
+
+/// Writes the file for `--give-up-from`, and returns its path.
+fn id_file(env: &TestEnv, content: impl AsRef<[u8]>) -> String {
+    let path = env.config.with_file_name("ids.txt");
+    std::fs::write(&path, content).unwrap();
+    path.to_str().unwrap().to_owned()
+}
+
+#[apply(test)]
+fn the_events_in_a_file_are_discarded_and_each_is_audited_once() {
+    let mut env = text_outbox("on_poison = 'park_key'");
+    let mut worker = env.start_streaming();
+    env.sql("INSERT INTO texts SELECT n, 'ä' || n, 'T', repeat('x', 10001) FROM generate_series(1, 2000) n");
+    insert(&mut env, "listed", "ä1", "1");
+    insert(&mut env, "follows", "ä1", "1");
+    insert_too_large(&mut env, "stays", "other");
+    wait_for_parked(&mut env, 2003);
+    worker.stop();
+
+    let ids = String::from_iter((1..=2000).map(|id| id.to_string() + "\r\n"));
+    let file = id_file(&env, format!("\u{feff}{ids}listed\r\n\r\n"));
+    let give_up = ["parked", "--give-up-from", &file, "--reason", "a test"];
+    let audited = "SELECT count(*) FROM outbox_tailer.audit WHERE action = 'skip' AND detail->>'reason' = 'a test' AND detail->>'key' LIKE 'ä%'";
+    let counts = "2001 events: 2000 that could not be published, and 1 healthy event";
+    let dry = env.run_ok(&[&give_up[..], &["--dry-run"]].concat());
+    assert!(dry.stdout.contains(counts), "{dry:#?}");
+    assert_eq!(env.value::<i64>(audited), 0);
+    for _ in 0..2 {
+        let queued = env.run(&[&give_up[..], &["--wait", "0"]].concat());
+        assert_eq!(queued.code, Some(4), "{queued:#?}");
+        assert_eq!(env.value::<i64>(audited), 2001);
+    }
+    let mut worker = env.start_streaming();
+    wait_for_parked(&mut env, 1);
+    assert_eq!(
+        env.topic.wait_for_count(1)[0].header("id").unwrap(),
+        "follows"
+    );
+
+    id_file(&env, "stays");
+    let done = env.run_ok(&[&give_up[..], &["--wait", "100"]].concat());
+    assert!(done.stdout.contains("discarded 1 event:"), "{done:#?}");
+    assert_eq!(env.topic.count(), 1);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_file_of_ids_is_read_as_it_was_saved_and_one_bad_line_changes_nothing() {
+    let mut env = text_outbox("on_poison = 'park_key'");
+    let mut worker = env.start_streaming();
+    let ids = ["a", "b c", "b c ", "d\ne", "twin", "twin", "letter", "same"];
+    for (key, id) in ids.iter().enumerate() {
+        insert_too_large(&mut env, id, &key.to_string());
+    }
+    insert(&mut env, "same", "7", "1");
+    wait_for_parked(&mut env, 9);
+    worker.stop();
+    env.sql("UPDATE outbox_tailer.set_aside SET way = 'dead letter' WHERE event_id = 'letter'");
+
+    let file = id_file(&env, "");
+    let give_up = ["parked", "--give-up-from", &file, "--reason", "a test"];
+    let utf16 = "\u{feff}a\r\nb c\r\n".encode_utf16();
+    for content in [
+        &Vec::from_iter(utf16.flat_map(u16::to_le_bytes))[..],
+        b"\r a\t\r \r'b c'",
+        b"b c\nb c \n",
+        b"\"a\"\n'd\\ne'\n",
+        b"public.texts/a\npublic.texts/twin/5\n",
+    ] {
+        id_file(&env, content);
+        let dry = env.run_ok(&[&give_up[..], &["--dry-run"]].concat());
+        assert!(dry.stdout.starts_with("would discard 2 "), "{dry:#?}");
+    }
+    for (content, says) in [
+        ("\r\n", "no event ids"),
+        ("a\r\n\r\nall", "line 3: all is not parked"),
+        ("a\ntwin", "public.texts/twin/4 or public.texts/twin/5"),
+        ("a\nsame", "ambiguous even within its key"),
+        ("a\npublic.texts/a", "repeats line 1"),
+        ("a\nletter", "is a dead letter"),
+    ] {
+        id_file(&env, content);
+        env.assert_usage_error(&give_up, &[says]);
+    }
+    id_file(&env, "a");
+    for arguments in [
+        &give_up[..3],
+        &["parked", "--give-up-from", &file, "--reason", " "],
+        &["parked", "--give-up", "a", "--dry-run"],
+        &["parked", "--retry", "--dry-run"],
+    ] {
+        assert_eq!(env.run(arguments).code, Some(2), "{arguments:?}");
+    }
+    let requests = "SELECT count(wanted) FROM outbox_tailer.set_aside";
+    assert_eq!(env.value::<i64>(requests), 0);
+}
