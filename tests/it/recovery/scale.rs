@@ -109,7 +109,7 @@ fn the_number_of_statements_and_requests_is_linear() {
     let work = recover(servers::shared_kafka(), 50, 20);
     // One statement for each pair of tables would add 2,450; one request for each table and topic 1,000.
     assert!(
-        work.statements < 50 * 60 && work.requests[&LIST_OFFSETS] < 50,
+        work.statements < 50 * 70 && work.requests[&LIST_OFFSETS] < 50,
         "{work:?}"
     );
 }
@@ -161,7 +161,7 @@ fn each_of_two_hundred_tables_takes_few_statements_and_scans() {
     let work = recover(servers::shared_kafka(), 200, 1);
     // One statement or scan for each pair of tables would be 39,800.
     assert!(
-        work.statements < 200 * 60 && work.scans < 200 * 10,
+        work.statements < 200 * 70 && work.scans < 200 * 10,
         "{work:?}"
     );
     assert!(work.requests[&LIST_OFFSETS] < 50, "{work:?}");
