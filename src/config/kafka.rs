@@ -215,6 +215,33 @@ impl KafkaConfig {
         Ok(())
     }
 
+    /// Fails where creating a client would, because librdkafka lacks the SASL mechanism. Its default
+    /// is GSSAPI (`rd_kafka_sasl_select_provider`).
+    pub(super) fn check_mechanism(&self) -> Result<()> {
+        const MECHANISMS: [&str; 5] = [
+            "PLAIN",
+            "SCRAM-SHA-1",
+            "SCRAM-SHA-256",
+            "SCRAM-SHA-512",
+            "OAUTHBEARER",
+        ];
+        let property = |name| {
+            self.properties
+                .get(name)
+                .map_or("", |value| value.trim_start())
+        };
+        let uses_sasl = property("security.protocol")
+            .to_ascii_uppercase()
+            .starts_with("SASL");
+        if uses_sasl && !MECHANISMS.contains(&property(MECHANISM)) {
+            return Err(Error::usage(format!(
+                "kafka.properties: {MECHANISM} is missing or not supported"
+            ))
+            .with_hint("set it to PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER"));
+        }
+        Ok(())
+    }
+
     /// Applies the size limit to the files that librdkafka reads. The names of those properties end in `.location` or `.file`
     /// (its CONFIGURATION.md).
     pub(super) fn check_file_sizes(&self) -> Result<()> {

@@ -1,6 +1,8 @@
 //! Decides what may be printed of a setting. A value is masked unless it is known to be harmless, so
 //! a new key or Kafka property cannot leak.
 
+use std::path::Path;
+
 use tokio_postgres::config::Host;
 use toml::Value;
 
@@ -36,7 +38,15 @@ pub(super) fn masked(path: &str, value: &Value) -> Value {
         None if is_listed("outbox[*].headers", path) => without_constants(value.clone()),
         None => is_listed(HARMLESS_KEYS, path).then(|| value.clone()),
     };
-    shown.unwrap_or_else(|| MASK.into())
+    shown
+        .filter(|_| !is_listed("*_file *.location", path) || names_a_file(value))
+        .unwrap_or_else(|| MASK.into())
+}
+
+/// Returns whether a value is certainly a path, and not the secret that belongs in the file.
+fn names_a_file(value: &Value) -> bool {
+    let is_known = |name| matches!(name, "system" | "probe") || Path::new(name).exists();
+    value.as_str().is_some_and(is_known)
 }
 
 /// Returns whether a name lacks the punctuation that a misplaced credential would bring.

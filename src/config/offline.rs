@@ -1,5 +1,6 @@
 //! Loads the configuration on a machine that might lack the files and programs that it names.
 
+use std::io::ErrorKind::{InvalidFilename, NotFound};
 use std::path::{Path, PathBuf};
 
 use super::effective::{self, Setting};
@@ -57,9 +58,12 @@ impl Unchecked {
 
     /// Returns whether the file of `key` does not exist, and lists it in that case.
     pub(crate) fn is_absent(&mut self, key: &str, file: &Path) -> bool {
-        let is_absent = matches!(file.try_exists(), Ok(false));
+        let is_absent = file
+            .metadata()
+            .is_err_and(|e| matches!(e.kind(), NotFound | InvalidFilename));
         if is_absent {
-            self.add(key, &format!("{} does not exist", file.display()));
+            // The value might be a misplaced secret.
+            self.add(key, "its file does not exist");
         }
         is_absent
     }
@@ -100,6 +104,7 @@ fn check_postgres(postgres: &mut PostgresConfig, unchecked: &mut Unchecked) -> R
 }
 
 fn check_kafka(kafka: &mut KafkaConfig, unchecked: &mut Unchecked) -> Result<()> {
+    kafka.check_mechanism()?;
     kafka.check_login()?;
     unchecked.read(
         "kafka.sasl_password_file",

@@ -119,6 +119,12 @@ fn an_absent_file_is_reported_as_not_checked() {
     assert_eq!(output.code, Some(0), "{output:#?}");
     let notes = output.stdout.matches("note  not_checked").count();
     assert_eq!(notes, text.matches("/absent").count() + 1, "{output:#?}");
+
+    // A secret can be mistaken for the name of its file, even if it is too long for one.
+    for secret in ["S3cr3t".to_owned(), "S3cr3t".repeat(1000)] {
+        let output = offline(&text.replace("/absent", &secret), &variables, &[]);
+        assert!(!format!("{output:?}").contains("S3cr3t"), "{output:#?}");
+    }
 }
 
 #[apply(test)]
@@ -132,6 +138,16 @@ fn the_exit_code_says_whether_the_configuration_is_valid() {
         ("postgres.password_file = '/'", 2, "could not read"),
         ("kafka.properties.lingerms = 5", 2, "lingerms"),
         (sasl, 2, "kafka.sasl_password"),
+        (
+            sasl.replace("PLAIN", "SCRAM-512").as_str(),
+            2,
+            "not supported",
+        ),
+        (
+            "kafka.properties.security.protocol = 'sasl_ssl'",
+            2,
+            "sasl.mechanism is missing",
+        ),
         (
             "kafka.properties.plugin.library.paths = '/absent'",
             0,
