@@ -256,7 +256,7 @@ pub struct ParkedArgs {
     )]
     pub give_up: Option<String>,
     /// Permanently discard the parked events whose ids this file lists, one per line; needs --reason
-    #[arg(long, value_name = "FILE", requires = "reason", conflicts_with_all = ["retry", "give_up", "json"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["retry", "give_up", "json"])]
     pub give_up_from: Option<PathBuf>,
     /// Count the events that --give-up-from would discard, and change nothing
     // clap waives `requires` if the required option conflicts with one that is given. So this option

@@ -140,7 +140,7 @@ async fn give_up_from(config: &Config, args: &ParkedArgs, path: &Path) -> Result
         outln!("would discard {counts}");
         if healthy > 0 {
             outln!(
-                "to keep the healthy events, remove those from the file whose `why` is null in `outbox-tailer parked --json`"
+                "a waiting event counts as healthy until the worker has tried it; to have it tried, remove it from the file (its `why` is null in `outbox-tailer parked --json`)"
             );
         }
         return Ok(());

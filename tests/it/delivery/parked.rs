@@ -514,9 +514,9 @@ fn a_file_of_ids_is_read_as_it_was_saved_and_one_bad_line_changes_nothing() {
         env.assert_usage_error(&give_up, &[says]);
     }
     id_file(&env, "a");
+    env.assert_usage_error(&give_up[..3], &["needs a --reason"]);
     for arguments in [
-        &give_up[..3],
-        &["parked", "--give-up-from", &file, "--reason", " "],
+        &["parked", "--give-up-from", &file, "--reason", " "][..],
         &["parked", "--give-up", "a", "--dry-run"],
         &["parked", "--retry", "--dry-run"],
     ] {
