@@ -55,7 +55,7 @@ impl OrderSequence {
     /// Returns the advice for a column that exceeds its sequence, which follows that to set `order`.
     pub(crate) fn caution(&self) -> Step {
         Step::new(format!(
-            "name column {} there only if it increases with each event of a key, which ids that are taken in blocks do not",
+            "name column {} there only if it increases with each event of a key, which ids that are taken in blocks do not; without such a column, see docs/recovery.md#the-application-assigns-the-ids",
             self.column
         ))
     }

@@ -143,7 +143,12 @@ fn ids_that_exceed_their_sequence_order_nothing() {
     let mut env = environment(servers::shared_postgres(), ", n bigserial UNIQUE");
     // Two processes have taken a block of ids each.
     insert_numbered(&mut env, &[(1, 1), (2, 51), (3, 2), (4, 52), (5, 3)]);
-    env.assert_usage_error(&["backfill", "--dry-run"], &[EXCEEDED]);
+    env.assert_usage_error(
+        &["backfill", "--dry-run"],
+        &[EXCEEDED, "without such a column"],
+    );
+    let oldest: String = env.value("SELECT id::text FROM outbox_event WHERE n = 1");
+    env.run_ok(&["backfill", "--dry-run", "--id", &oldest]);
     drop_slot(&mut env);
     env.assert_usage_error(&["recover"], &[EXCEEDED, "--order-by transaction-id"]);
     turn_on(&mut env, "");
