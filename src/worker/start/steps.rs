@@ -273,7 +273,9 @@ impl<'a> Steps<'a> {
         warnings.extend(unsuitable_types(client, &config.tables).await?);
         let is_first_session = self.carry.status.lock().sessions == 0;
         if is_first_session {
-            warnings.extend(worker_as_owner(client, config, None).await?);
+            if let Some(note) = worker_as_owner(client, config, None).await? {
+                tracing::info!("{note}");
+            }
             for note in ambiguous_lists(client, &config.tables).await? {
                 tracing::info!("{note}");
             }

@@ -87,7 +87,8 @@ fn a_worker_that_connects_as_the_owner_despite_worker_role_gets_a_note() {
     for (of_worker, of_check, expected) in [(&owner, &role, true), (&role, &owner, false)] {
         env.log_in_as(of_worker);
         let mut worker = env.start_streaming();
-        assert_eq!(!worker.logged("postgres.worker_role").is_empty(), expected);
+        let lines = worker.logged("postgres.worker_role");
+        assert_eq!(lines.iter().any(|line| line["level"] == "INFO"), expected);
         env.log_in_as(of_check);
         assert_eq!(is_noted(&env), expected);
         worker.stop();
