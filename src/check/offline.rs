@@ -3,11 +3,11 @@
 use super::{finding::Finding, kinds::Note, traces};
 use crate::config::{Config, offline::Unchecked};
 use crate::error::Result;
-use crate::kafka::client::check_each_property;
+use crate::kafka::client::check_properties;
 
 /// Fails if librdkafka rejects a property. Returns the findings, the most severe first.
 pub(crate) fn run(config: &Config, mut unchecked: Unchecked) -> Result<Vec<Finding>> {
-    check_each_property(&config.kafka)?;
+    check_properties(&config.kafka)?;
     let mut findings = traces::check(config, |settings| {
         let files = settings.files.iter();
         let absent = files.filter(|(name, file)| unchecked.is_absent(name, file));

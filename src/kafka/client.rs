@@ -74,14 +74,8 @@ pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
     Ok(config)
 }
 
-/// Validates the login and `[kafka.properties]`, without creating a client.
-pub(crate) fn check_properties(kafka: &KafkaConfig) -> Result<()> {
-    check_each_property(kafka)?;
-    with_properties(kafka).map(drop)
-}
-
 /// Has librdkafka validate the name and the value of each property. Reads no password.
-pub(crate) fn check_each_property(kafka: &KafkaConfig) -> Result<()> {
+pub(crate) fn check_properties(kafka: &KafkaConfig) -> Result<()> {
     ClientConfig::from_iter(kafka.properties.clone())
         .create_native_config()
         .map(drop)

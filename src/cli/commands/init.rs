@@ -31,6 +31,11 @@ pub(crate) async fn init(config: &Config, args: &InitOptions) -> Result<()> {
 
 async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     crate::kafka::check_properties(&config.kafka)?;
+    config.kafka.sasl_password()?;
+    // A database administrator can review the statements without a login to Kafka.
+    if !args.dry_run {
+        config.kafka.check_login()?;
+    }
     let mut suitable = config.clone();
     let mut ctx = Context::open(config, &[], args.dry_run, args.wait).await?;
     let mut left_out = Vec::new();
