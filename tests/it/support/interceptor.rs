@@ -40,6 +40,7 @@ impl Interceptor {
 
     async fn serve(self, listener: std::net::TcpListener) {
         let listener = TcpListener::from_std(listener).unwrap();
+        #[expect(deprecated, reason = "a test needs no post-quantum algorithms")]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut roots = RootCertStore::empty();
         roots
