@@ -82,7 +82,8 @@ fn a_missing_sasl_password_names_its_key() {
     env.configure(set().properties(
         "security.protocol = 'SASL_PLAINTEXT'\nsasl.mechanism = 'PLAIN'\nsasl.username = 'u'",
     ));
-    env.assert_usage_error(&["init", "--dry-run"], &["kafka.sasl_password_file"]);
+    env.assert_usage_error(&["init"], &["kafka.sasl_password_file"]);
+    env.run_ok(&["init", "--dry-run"]);
 }
 
 #[apply(test)]
