@@ -83,7 +83,17 @@ impl History<'_> {
                 "lost_topic" => true,
                 "unverified" if has_cause || has_missed => has_cause && is_late,
                 "parked" => false,
-                "not_streamed" if !problem.steps.is_empty() => {
+                // `status` has no step for rows that predate the stream, but pruning keeps them.
+                "not_streamed" if problem.steps.is_empty() => {
+                    let of_the_manual = Advice {
+                        text: "publish them, which repeats those that Kafka has".into(),
+                        command: Some("outbox-tailer backfill --not-streamed".into()),
+                        gives_up: true,
+                    };
+                    self.carry_out(&problem, &of_the_manual)?;
+                    continue;
+                }
+                "not_streamed" => {
                     self.take_first_step(&problem)?;
                     continue;
                 }
