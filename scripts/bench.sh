@@ -10,6 +10,8 @@ if [ -z "${OUTBOX_TAILER_PROGRAM:-}" ]; then
     OUTBOX_TAILER_PROGRAM=$(realpath "${CARGO_TARGET_DIR:-target}/release/outbox-tailer")
     export OUTBOX_TAILER_PROGRAM
 fi
+# The single broker gets the heap of the cluster's brokers, so that garbage collection does not set its p99.
+export KAFKA_HEAP_OPTS='-Xms1g -Xmx1g -XX:+UseSerialGC'
 # The harness shares the tests' build, which saves compiling librdkafka a third time. Only the crates that
 # generate the load and read the topics and spans are optimized, because they compete with the contenders for CPU time.
 optimized=()

@@ -39,7 +39,7 @@ use std::cell::OnceCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use backlog::{Backlog, Workload};
 use connect::ConnectWorker;
@@ -239,12 +239,15 @@ impl Run<'_> {
     /// Runs the experiments that share one large table and its topic.
     fn stored_events(&mut self) {
         let (plan, site) = (self.plan, self.site);
-        if !plan.wants("stored/tls/small") && !plan.wants("stored/tls/large") {
+        let wants = |size: &str| {
+            plan.wants(&format!("stored/tls/{size}")) || plan.wants(&format!("verify/tls/{size}"))
+        };
+        if !wants("small") && !wants("large") {
             return;
         }
         let mut stored = Stored::new(site);
         for (size, rows) in [("small", plan.events), ("large", plan.events * 10)] {
-            if size == "large" && !plan.wants("stored/tls/large") {
+            if size == "large" && !wants(size) {
                 return;
             }
             let grown = self.attempt(&format!("stored/tls/{size}/load"), || stored.grow(rows));
@@ -256,6 +259,12 @@ impl Run<'_> {
                 if plan.wants(&path) {
                     self.add(&[self.attempt(&path, || stored.measure(measure))]);
                 }
+            }
+            if contenders::baseline().is_some() {
+                let entries = [repeated(Tls, Tailer), repeated(Tls, Baseline)];
+                self.rounds("verify", size, &entries, |entry| {
+                    stored.measure(|stored| stored.verify(entry.contender))
+                });
             }
         }
         for (name, measure) in [
@@ -385,6 +394,7 @@ fn check() -> ExitCode {
         short_rounds: 1,
         events: 20_000,
         spare_rate_per_s: 300,
+        warm_up_limit: Duration::ZERO,
         only: [
             "drain/tls/single/outbox-tailer",
             "drain/tls/single/discarding-reader",

@@ -50,6 +50,10 @@ pub enum Contender {
     TailerTopics,
     /// The worker with `delivery = "exactly_once"`.
     TailerOnce,
+    /// The worker with `sender = "builtin"`.
+    Builtin,
+    /// The worker with `sender = "builtin"` and `delivery = "exactly_once"`.
+    BuiltinOnce,
     /// The worker with `prefix` instead of `table`, for a backlog of logical messages.
     TailerMessages,
     /// The worker with `payload_format = "avro"`.
@@ -64,6 +68,10 @@ pub enum Contender {
 }
 
 impl Contender {
+    pub fn is_exactly_once(self) -> bool {
+        matches!(self, Contender::TailerOnce | Contender::BuiltinOnce)
+    }
+
     pub fn name(self) -> &'static str {
         match self {
             Contender::Floor => "pg_recvlogical",
@@ -71,6 +79,8 @@ impl Contender {
             Contender::TailerScraped => "outbox-tailer-scraped",
             Contender::TailerTopics => "outbox-tailer-topics",
             Contender::TailerOnce => "outbox-tailer-exactly-once",
+            Contender::Builtin => "outbox-tailer-builtin",
+            Contender::BuiltinOnce => "outbox-tailer-builtin-exactly-once",
             Contender::TailerUnstreamed => "outbox-tailer-unstreamed",
             Contender::TailerVerifying => "outbox-tailer-verifying",
             Contender::TailerMessages => "outbox-tailer-messages",
@@ -197,8 +207,13 @@ impl Job<'_> {
         let tls_mode = self.transport.sslmode();
         let only = |wanted, text| if contender == wanted { text } else { "" };
         let streaming = only(Contender::TailerUnstreamed, "streaming = false");
-        let delivery = only(Contender::TailerOnce, "delivery = 'exactly_once'");
-        let producers = match contender {
+        let delivery = if contender.is_exactly_once() {
+            "delivery = 'exactly_once'"
+        } else {
+            ""
+        };
+        let sender = match contender {
+            Contender::Builtin | Contender::BuiltinOnce => "sender = 'builtin'",
             Contender::TailerUnpooled => "producers = 1",
             Contender::TailerPool => "producers = 8",
             _ => "",
@@ -232,7 +247,7 @@ tls_mode = {tls_mode:?}
 [kafka]
 brokers = {brokers:?}
 {delivery}
-{producers}
+{sender}
 {verify}
 [observe]
 listen = '127.0.0.1:0'
@@ -318,7 +333,7 @@ pub fn baseline() -> Option<OsString> {
     std::env::var_os("BASELINE").filter(|path| !path.is_empty())
 }
 
-fn program(contender: Contender, config: &Path, arguments: &[&str]) -> Command {
+pub fn program(contender: Contender, config: &Path, arguments: &[&str]) -> Command {
     let command = worker::program(config, arguments);
     let Some(path) = baseline().filter(|_| contender == Contender::Baseline) else {
         return command;

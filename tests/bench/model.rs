@@ -17,7 +17,8 @@ pub const PARTITIONS: [i32; 3] = [6, 80, 300];
 pub const ROUND_TRIPS_MS: [u64; 2] = [2, 20];
 /// The partitions and the round trip with which `exactly_once` is measured.
 pub const EXACTLY_ONCE: (i32, u64) = (6, 20);
-/// While a broker waits for its followers, it reads no further request from the connection.
+/// While a broker waits for its followers, it reads no further request from the connection. It
+/// waits for all partitions of a request at once.
 const REPLICATION: Duration = Duration::from_millis(3);
 const ADD_PARTITIONS_TO_TXN: i16 = 24;
 
@@ -82,7 +83,7 @@ impl ProxiedLane {
         let waits = round.events.iter().map(|e| e.appended - e.committed);
         let mean_ms = waits.sum::<i64>() as f64 / 1e3 / round.events.len() as f64;
         round.figure.round_trips = Some(mean_ms / round_trip_ms as f64);
-        if self.lane.contender == Contender::TailerOnce {
+        if self.lane.contender.is_exactly_once() {
             count_transactions(&mut round, &self.exchanges.lock().unwrap());
         }
         round.figure

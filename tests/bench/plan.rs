@@ -7,7 +7,8 @@
 //! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional |
 //! | `ROUNDS=n` | sets the rounds of the runs whose results are close to each other |
 //! | `SPARE_RATE=n` | sets the events per second at which the cluster should leave the processors time to spare |
-//! | `BASELINE=path` | also measures another build of the program |
+//! | `WARM_UP=n` | sets the seconds after which a warm-up starts no further step, and the longest step of a steady load |
+//! | `BASELINE=path` | also measures another build of the program, or a script that sets variables and `exec`s it |
 //! | `ALL=1` | adds Unix sockets, a veth pair, a distant broker, 100 topics, scraped metrics and heavier loads |
 //!
 //! The progress output shows the CPU time that the host gave to other guests as `stolen`. Repeat a
@@ -32,6 +33,8 @@ pub struct Plan {
     /// The number of events in a backlog of small events. The other sizes are proportional to it.
     pub events: u64,
     pub spare_rate_per_s: u64,
+    /// The time after which a warm-up starts no further step.
+    pub warm_up_limit: Duration,
     /// Path prefixes that select runs, such as `drain/tls/single/outbox-tailer`. `*` matches any
     /// one segment.
     pub only: Vec<String>,
@@ -77,9 +80,18 @@ impl Plan {
             text(name).map(|v: String| v.parse::<u64>().unwrap_or_else(|_| panic!("{name}={v}")))
         };
         let quick = number("QUICK").is_some_and(|n| n != 0);
-        let given = ["QUICK", "ALL", "EVENTS", "ROUNDS", "SPARE_RATE", "ONLY"]
-            .into_iter()
-            .filter_map(|name| Some(format!(" {name}='{}'", text(name)?)));
+        let given = [
+            "QUICK",
+            "ALL",
+            "EVENTS",
+            "ROUNDS",
+            "SPARE_RATE",
+            "WARM_UP",
+            "ONLY",
+        ]
+        .into_iter()
+        .filter_map(|name| Some(format!(" {name}='{}'", text(name)?)));
+        let warm_up_s = number("WARM_UP").unwrap_or(if quick { 0 } else { 15 * 60 });
         Plan {
             quick,
             all: number("ALL").is_some_and(|n| n != 0),
@@ -87,6 +99,7 @@ impl Plan {
             short_rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 5 }),
             events: number("EVENTS").unwrap_or(if quick { 100_000 } else { 1_000_000 }),
             spare_rate_per_s: number("SPARE_RATE").unwrap_or(300),
+            warm_up_limit: Duration::from_secs(warm_up_s),
             only: text("ONLY")
                 .unwrap_or_default()
                 .split([' ', ','])
@@ -103,9 +116,9 @@ impl Plan {
         if self.quick { 1 } else { seconds }
     }
 
-    /// Returns the time after which a warm-up starts no further step.
-    pub fn warm_up_limit(&self) -> Duration {
-        Duration::from_secs(if self.quick { 0 } else { 15 * 60 })
+    /// Returns the length of a warm-up step that usually lasts `seconds`.
+    pub fn warm_up_step_s(&self, seconds: u64) -> u64 {
+        self.warm_up_limit.as_secs().clamp(1, seconds)
     }
 
     pub fn wants(&self, path: &str) -> bool {
@@ -120,8 +133,8 @@ impl Plan {
     /// by far more than the noise.
     pub fn drains(&self) -> Vec<(Workload, Vec<Entry>)> {
         use Contender::{
-            Baseline, Debezium, Discard, Floor, Tailer, TailerOnce, TailerScraped, TailerTopics,
-            TailerTracing, TailerUnstreamed,
+            Baseline, Builtin, Debezium, Discard, Floor, Tailer, TailerOnce, TailerScraped,
+            TailerTopics, TailerTracing, TailerUnstreamed,
         };
         use Transport::{Remote, Tcp, Tls, Unix, Veth};
         let events = self.events;
@@ -129,17 +142,18 @@ impl Plan {
             repeated(Tcp, Tailer),
             repeated(Tls, Baseline),
             repeated(Tls, TailerOnce),
+            repeated(Tls, Builtin),
             repeated(Tls, Tailer),
             repeated(Tls, Debezium),
         ];
-        let mut batched = vec![once(Tls, Baseline), once(Tls, Tailer), once(Tls, Debezium)];
+        let mut batched =
+            Vec::from([Baseline, Builtin, Tailer, Debezium].map(|one| repeated(Tls, one)));
         if self.all {
             single.push(repeated(Tls, Discard));
-            let kinds = [repeated as fn(_, _) -> _, once];
-            for (entries, entry) in [&mut single, &mut batched].into_iter().zip(kinds) {
-                entries.extend([entry(Tls, TailerScraped), entry(Tls, Floor)]);
+            for entries in [&mut single, &mut batched] {
+                entries.extend([repeated(Tls, TailerScraped), repeated(Tls, Floor)]);
                 for transport in [Unix, Veth] {
-                    entries.extend([entry(transport, Floor), entry(transport, Tailer)]);
+                    entries.extend([repeated(transport, Floor), repeated(transport, Tailer)]);
                 }
             }
         }
@@ -160,7 +174,12 @@ impl Plan {
             (Workload::batched("batched", events), batched),
             (
                 large,
-                vec![once(Tls, Baseline), once(Tls, Tailer), once(Tls, Debezium)],
+                vec![
+                    once(Tls, Baseline),
+                    once(Tls, Builtin),
+                    once(Tls, Tailer),
+                    once(Tls, Debezium),
+                ],
             ),
             (
                 one,

@@ -20,7 +20,7 @@ const TABLES: [(&str, &str, Table); 14] = [
     ),
     (
         "model",
-        "partitions per broker | round trip, ms | outbox-tailer | Java producer",
+        "partitions per broker | round trip, ms | outbox-tailer | outbox-tailer-builtin | Java producer",
         model,
     ),
     ("transactions", "measurement | result", transactions),
@@ -168,13 +168,17 @@ fn model(results: &Results<'_>) -> Vec<String> {
     results.rows("model", |f| {
         let workload = f.workload.strip_suffix("_ms")?;
         let (partitions, round_trip_ms) = workload.split_once("_partitions_")?;
-        let java = results.get(&format!("model/tls/{}/java-producer", f.workload));
+        let round_trips = |contender: &str| {
+            let other = results.get(&format!("model/tls/{}/{contender}", f.workload));
+            cell(other.and_then(|other| other.round_trips), 1)
+        };
         (f.contender == "outbox-tailer").then(|| {
             vec![
                 partitions.to_owned(),
                 round_trip_ms.to_owned(),
                 cell(f.round_trips, 1),
-                cell(java.and_then(|java| java.round_trips), 1),
+                round_trips("outbox-tailer-builtin"),
+                round_trips("java-producer"),
             ]
         })
     })

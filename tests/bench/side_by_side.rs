@@ -4,8 +4,8 @@
 use crate::Run;
 use crate::backlog::{self, Backlog, Workload};
 use crate::contenders::Contender::{
-    self, Bare, Baseline, Debezium, JavaProducer, Poller, Tailer, TailerOnce, TailerPool,
-    TailerUnpooled,
+    self, Bare, Baseline, Builtin, BuiltinOnce, Debezium, JavaProducer, Poller, Tailer, TailerOnce,
+    TailerPool, TailerUnpooled,
 };
 use crate::contenders::Transport::{Remote, Tls};
 use crate::drain;
@@ -44,7 +44,7 @@ impl Run<'_> {
             };
             let workloads = [LIGHT.rate_per_s, self.plan.spare_rate_per_s]
                 .map(|rate| (rate, format!("{partitions}_partitions_{rate}_per_s")));
-            let entries = over_tls(&[Tailer, Debezium, Baseline, TailerOnce]);
+            let entries = over_tls(&[Tailer, Builtin, Debezium, Baseline, TailerOnce, BuiltinOnce]);
             let selected = workloads
                 .iter()
                 .flat_map(|(_, name)| self.select("cluster", name, &entries));
@@ -78,13 +78,15 @@ impl Run<'_> {
         let everyone = [
             Bare,
             Tailer,
+            Builtin,
             Baseline,
             TailerUnpooled,
             TailerOnce,
+            BuiltinOnce,
             Poller,
             Debezium,
         ];
-        let streams = [Bare, Tailer, Debezium];
+        let streams = [Bare, Tailer, Builtin, Debezium];
         let mut loads = vec![(LIGHT, &everyone[..]), (OLTP, &streams)];
         loads.extend(plan.all.then_some((HEAVY, &streams[..])));
         for (load, contenders) in loads {
@@ -102,12 +104,12 @@ impl Run<'_> {
 
     pub(crate) fn model(&mut self) {
         let (plan, site) = (self.plan, self.site);
-        let step_s = plan.seconds(MODEL_WARM_UP_STEP_S);
+        let step_s = plan.warm_up_step_s(MODEL_WARM_UP_STEP_S);
         for partitions in model::PARTITIONS {
             let workloads = model::ROUND_TRIPS_MS.map(|round_trip_ms| {
-                let mut contenders = vec![Tailer, JavaProducer];
+                let mut contenders = vec![Tailer, Builtin, Baseline, JavaProducer];
                 if (partitions, round_trip_ms) == model::EXACTLY_ONCE {
-                    contenders.push(TailerOnce);
+                    contenders.extend([TailerOnce, BuiltinOnce]);
                 }
                 let workload = model::workload(partitions, round_trip_ms);
                 let entries = self.select("model", &workload, &over_tls(&contenders));
@@ -199,7 +201,7 @@ impl Run<'_> {
         if lanes.is_empty() {
             return;
         }
-        let seconds = self.plan.seconds(WARM_UP_STEP_S);
+        let seconds = self.plan.warm_up_step_s(WARM_UP_STEP_S);
         self.warm_up(experiment, workload, || {
             with_compiler_share(pids, || lane::load(lanes, seconds))
         });

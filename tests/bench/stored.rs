@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use crate::arrivals;
 use crate::backlog::Workload;
-use crate::contenders::{Contender, Running};
+use crate::contenders::{self, Contender, Running};
 use crate::figures::Figure;
 use crate::processes;
 use crate::site::BenchEnv;
 use crate::steady::Bench;
-use crate::support::{within, worker};
+use crate::support::within;
 
 pub type Reader = fn(&mut Stored<'_>) -> Figure;
 
@@ -19,7 +19,7 @@ pub type Reader = fn(&mut Stored<'_>) -> Figure;
 pub const READERS: [(&str, Reader); 3] = [
     ("copy", |stored| stored.copy()),
     ("consumer", |stored| stored.consume()),
-    ("verify", |stored| stored.command(&["verify"])),
+    ("verify", |stored| stored.verify(Contender::Tailer)),
 ];
 
 /// The number of new events in the pass whose cost is measured.
@@ -67,7 +67,7 @@ impl<'a> Stored<'a> {
         let id = format!("00000000-0000-0000-0000-{:012x}", self.rows / 2);
         Figure {
             events: self.rows,
-            ..self.command(&["locate", "--id", &id])
+            ..self.command(Contender::Tailer, &["locate", "--id", &id])
         }
     }
 
@@ -165,13 +165,17 @@ impl<'a> Stored<'a> {
     }
 
     /// Runs a reader, and adds its duration and rate to its result.
-    pub fn measure(&mut self, reader: Reader) -> Figure {
+    pub fn measure(&mut self, reader: impl FnOnce(&mut Self) -> Figure) -> Figure {
         let began = Instant::now();
         let mut figure = reader(self);
         let seconds = *figure.seconds.get_or_insert(began.elapsed().as_secs_f64());
         figure.events = self.rows;
         figure.events_per_s = Some(self.rows as f64 / seconds);
         figure
+    }
+
+    pub fn verify(&mut self, contender: Contender) -> Figure {
+        self.command(contender, &["verify"])
     }
 
     fn copy(&mut self) -> Figure {
@@ -191,10 +195,11 @@ impl<'a> Stored<'a> {
     }
 
     /// Runs a command of the program, which must succeed.
-    fn command(&mut self, arguments: &[&str]) -> Figure {
+    fn command(&mut self, contender: Contender, arguments: &[&str]) -> Figure {
         let (config, folder) = self.configure();
         let began = Instant::now();
-        let mut process = Running::start(worker::program(&config, arguments), &folder);
+        let command = contenders::program(contender, &config, arguments);
+        let mut process = Running::start(command, &folder);
         let mut figure = Figure {
             rss_peak_bytes: process.watch(),
             seconds: Some(began.elapsed().as_secs_f64()),

@@ -2,6 +2,9 @@
 //! reported, but does not fail the benchmark.
 
 use self::Limit::{AtLeast, AtMost, Below};
+use crate::contenders::Contender::{
+    self, Builtin, BuiltinOnce, Debezium, JavaProducer, Tailer, TailerOnce,
+};
 use crate::figures::Figure;
 use crate::latency::LIGHT;
 use crate::model;
@@ -28,6 +31,16 @@ pub fn lines(figures: &[Figure]) -> Vec<String> {
     targets.one_broker();
     targets.formats();
     targets.traces();
+    targets.verify();
+    for figure in figures.iter().filter(|f| f.failed.is_none()) {
+        if figure.contender == Builtin.name() {
+            targets.builtin(figure);
+        } else if figure.contender == BuiltinOnce.name()
+            && matches!(cluster_load(figure), Some((72, _)))
+        {
+            targets.compare(figure, "p50", |f| f.p50_ms, TailerOnce, AtMost(1.0 / 3.0));
+        }
+    }
     targets.lines
 }
 
@@ -117,6 +130,59 @@ impl Targets<'_> {
             let what = format!("rate with {spans:.2} exported spans/event, × that without traces");
             self.add(&path, &what, ratio, AtLeast(0.8));
         }
+    }
+
+    fn verify(&mut self) {
+        for path in ["verify/tls/small", "verify/tls/large"] {
+            let rate = self.ratio(path, "baseline", |f| f.events_per_s);
+            self.add(path, "rate, × the baseline's", rate, AtLeast(NOISE.0));
+        }
+    }
+
+    /// Adds the targets for one at-least-once result of the builtin sender.
+    fn builtin(&mut self, own: &Figure) {
+        let (lower, upper) = NOISE;
+        match (own.experiment.as_str(), cluster_load(own)) {
+            ("cluster", Some((_, rate))) if rate == LIGHT.rate_per_s => {
+                self.compare(own, "p50", |f| f.p50_ms, Debezium, AtMost(1.0));
+                let what = "requests/event";
+                self.compare(own, what, |f| f.requests_per_event, Debezium, AtMost(1.5));
+            }
+            ("latency", _) | ("cluster", Some((18, _))) => {
+                self.compare(own, "p50", |f| f.p50_ms, Debezium, AtMost(0.7));
+                self.compare(own, "p50", |f| f.p50_ms, Tailer, AtMost(upper));
+            }
+            ("model", _) => {
+                for other in [Tailer, JavaProducer] {
+                    self.compare(own, "round trips", |f| f.round_trips, other, AtMost(1.3));
+                }
+            }
+            ("drain", _) => {
+                self.compare(own, "rate", |f| f.events_per_s, Tailer, AtLeast(lower));
+                self.compare(own, "memory", megabytes, Tailer, AtMost(upper));
+                if own.workload == "batched" {
+                    self.compare(own, "CPU time", |f| f.cpu_us_per_event, Tailer, AtMost(0.8));
+                }
+            }
+            _ => {}
+        }
+        self.compare(own, "p99", |f| f.p99_ms, Debezium, AtMost(upper));
+    }
+
+    /// Adds a target for a figure of `own`, divided by that of `other` in the same rounds.
+    fn compare(
+        &mut self,
+        own: &Figure,
+        what: &str,
+        get: fn(&Figure) -> Option<f64>,
+        other: Contender,
+        limit: Limit,
+    ) {
+        let path = format!("{}/{}/{}", own.experiment, own.transport, own.workload);
+        let theirs = self.number(&path, other.name(), get);
+        let ratio = get(own).zip(theirs).map(|(ours, theirs)| ours / theirs);
+        let what = format!("{what}, × that of {}", other.name());
+        self.add(&own.key(), &what, ratio, limit);
     }
 
     fn number(&self, path: &str, contender: &str, get: fn(&Figure) -> Option<f64>) -> Option<f64> {

@@ -31,7 +31,7 @@ impl Run<'_> {
                 return self.add(&[figure]);
             };
             let is_warm = share < WARM_SHARE;
-            if is_warm || began.elapsed() >= self.plan.warm_up_limit() {
+            if is_warm || began.elapsed() >= self.plan.warm_up_limit {
                 println!(
                     "{} after {} s: the JIT compilers take {:.1} % of the machine",
                     if is_warm { "warm" } else { "NOT WARM" },
