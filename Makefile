@@ -14,7 +14,7 @@ help:
 	@echo 'make sim [SEEDS=n] [SEED=first]      simulate n histories; TRACE=1 prints each step'
 	@echo 'make fuzz [TARGET=t] [SECONDS=n]     fuzz the parsers with libFuzzer, one minute per target by default'
 	@echo 'make torture [KILLS=n] [PG=n] [BROKER=n] [REQUESTS=n] [PROMOTIONS=n] [COPIED_SLOTS=n] [REGISTRY=n]'
-	@echo '             [POISON=n] [EXACTLY_ONCE=1] [STREAMING=1] [MESSAGES=1] [AVRO=1] [SEED=n]'
+	@echo '             [POISON=n] [EXACTLY_ONCE=1] [STREAMING=1] [MESSAGES=1] [AVRO=1] [SENDER=builtin] [SEED=n]'
 	@echo '                                     kill the worker and the servers under load, and check that no event is lost'
 	@echo 'make torture SOAK=minutes            check that one worker does not grow while its servers keep failing'
 	@echo 'make torture ROWS=n | BACKLOG=n [AS_MB=n]'
@@ -58,7 +58,7 @@ fuzz:
 
 torture:
 	@KILLS='$(KILLS)' PG='$(PG)' BROKER='$(BROKER)' REQUESTS='$(REQUESTS)' PROMOTIONS='$(PROMOTIONS)' POISON='$(POISON)' EXACTLY_ONCE='$(EXACTLY_ONCE)' SEED='$(SEED)' \
-		REGISTRY='$(REGISTRY)' STREAMING='$(STREAMING)' MESSAGES='$(MESSAGES)' AVRO='$(AVRO)' \
+		REGISTRY='$(REGISTRY)' STREAMING='$(STREAMING)' MESSAGES='$(MESSAGES)' AVRO='$(AVRO)' SENDER='$(SENDER)' \
 		COPIED_SLOTS='$(COPIED_SLOTS)' SOAK='$(SOAK)' ROWS='$(ROWS)' BACKLOG='$(BACKLOG)' AS_MB='$(AS_MB)' scripts/torture.sh
 
 bench:

@@ -265,6 +265,9 @@ long_share() {
         suite "the fuzz targets of the core still compile" 2 \
             cargo check --quiet --locked --manifest-path fuzz/.package/Cargo.toml --target-dir target/fuzz
     fi
+    local builtin=(SENDER=builtin KILLS=12 PG=2 BROKER=4 REQUESTS=2)
+    if is_mine 4; then suite "torture with the built-in sender" 4 torture "${builtin[@]}"; fi
+    if is_mine 5; then suite "torture with the built-in sender, exactly once" 4 torture "${builtin[@]}" EXACTLY_ONCE=1; fi
 }
 
 features=$(scripts/cargo-features.sh),real-servers

@@ -7,6 +7,7 @@
 #   POISON=n                             one in n events is initially unpublishable, and its key is parked
 #   STREAMING=1                          PostgreSQL streams some transactions (logical_decoding_work_mem = 64kB)
 #   MESSAGES=1 AVRO=1                    logical messages, or Avro, in every round; 0 for none; by default in mixed rounds
+#   SENDER=builtin                       use the built-in sender, also with SOAK, ROWS or BACKLOG
 #   SEED=n                               repeat the random choices of an earlier run
 #   SOAK=n                               instead, check for n minutes of faults that one worker does not grow
 #   ROWS=n                               instead, measure memory for one transaction of n rows

@@ -18,6 +18,7 @@ pub mod patterns;
 pub mod pool;
 pub mod quarantine;
 pub mod record_bytes;
+pub mod senders;
 pub mod sharding;
 pub mod topics;
 pub mod transactions;

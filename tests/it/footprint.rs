@@ -91,15 +91,15 @@ impl Cluster {
             let (cluster, ports) = (Arc::clone(&shared), ports.clone());
             let leader = cluster.leader.load(Relaxed);
             match request.api_key {
-                METADATA => Action::Rewrite(Box::new(move |response| {
-                    rewrite_metadata(response, &ports, leader)
+                METADATA => Action::Rewrite(Box::new(move |response, version| {
+                    rewrite_metadata(response, version, &ports, leader)
                 })),
-                FETCH => Action::Rewrite(Box::new(move |response| {
+                FETCH => Action::Rewrite(Box::new(move |response, _| {
                     let bytes = response.len() as u64;
                     cluster.fetched_bytes.fetch_add(bytes, Relaxed);
                     response.to_vec()
                 })),
-                _ if request.batch.is_some() && request.port != ports[leader as usize - 1] => {
+                _ if !request.batches.is_empty() && request.port != ports[leader as usize - 1] => {
                     Action::Reject(NOT_LEADER_OR_FOLLOWER)
                 }
                 _ => Action::Forward,

@@ -7,6 +7,9 @@
 //! tests. Variants, large volumes and other server versions are
 //! marked `#[before_release]`. They run with `OUTBOX_SHARD=k/n`, or when a filter names them.
 //!
+//! The tests in [`both_senders`] have a second trial, which the filter `::builtin` selects.
+//! `OUTBOX_PART=builtin` selects those of the default tests, and `OUTBOX_PART=builtin-long` the others.
+//!
 //! Every test that runs a worker ends with the same checks, except for any that its injected fault
 //! makes meaningless:
 //!
@@ -27,12 +30,14 @@
 extern crate macro_rules_attribute;
 
 /// A test that `#[apply(test)]` has registered.
+#[derive(Clone, Copy)]
 struct Test {
     /// The module path, such as `it::group`.
     module: &'static str,
     name: &'static str,
     run: fn(),
     before_release: bool,
+    sender: Sender,
     /// A function, with its name, that returns why the test cannot run on this machine.
     unless: Option<(&'static str, Missing)>,
 }
@@ -59,6 +64,7 @@ macro_rules! test {
                 name: stringify!($name),
                 run: $name,
                 before_release: $before_release,
+                sender: $crate::support::sender::Sender::Librdkafka,
                 unless: test!(unless $($missing)?),
             }
         }
@@ -71,6 +77,7 @@ macro_rules! test {
 mod support;
 
 mod avro;
+mod both_senders;
 mod compat;
 mod delivery;
 mod deployment;
@@ -101,9 +108,37 @@ use std::time::{Duration, Instant};
 use libtest_mimic::{Arguments, Completion, Trial};
 use sha2::{Digest as _, Sha256};
 
+use support::sender::Sender;
+
 impl Test {
+    /// Returns the registered tests and their second trials.
+    fn all() -> &'static [Test] {
+        let registered = || inventory::iter::<Test>.into_iter().copied();
+        both_senders::assert_entries_match(&Vec::from_iter(
+            registered().map(|test| test.full_name()),
+        ));
+        let second = registered()
+            .filter(|test| both_senders::includes(&test.full_name()))
+            .map(|test| Test {
+                sender: Sender::Builtin,
+                ..test
+            });
+        Vec::from_iter(registered().chain(second)).leak()
+    }
+
     fn full_name(&self) -> String {
-        format!("{}::{}", self.module.split_once("::").unwrap().1, self.name)
+        let module = self.module.split_once("::").unwrap().1;
+        let suffix = if self.is_second() { "::builtin" } else { "" };
+        format!("{module}::{}{suffix}", self.name)
+    }
+
+    fn is_second(&self) -> bool {
+        self.sender == Sender::Builtin
+    }
+
+    /// Returns whether it runs in the shards, and not by default.
+    fn is_long(&self) -> bool {
+        self.before_release || self.is_second() && !both_senders::ESSENTIAL.contains(&self.name)
     }
 
     /// Returns whether the name matches one of the alternatives in a filter such as `a|b`.
@@ -126,7 +161,7 @@ impl Test {
             .is_some_and(|(name, _)| name.ends_with("::no_release"));
         let hash = Sha256::digest(if needs_release { "releases" } else { &name });
         let hash = u32::from_be_bytes(*hash.first_chunk().unwrap());
-        self.before_release && (hash % n + 1 == k || name.ends_with("_in_many_histories"))
+        self.is_long() && (hash % n + 1 == k || name.ends_with("_in_many_histories"))
     }
 }
 
@@ -143,25 +178,30 @@ fn main() {
     arguments.test_threads.get_or_insert((3 * cores).min(9));
     let shard = std::env::var("OUTBOX_SHARD").ok();
     let filter = arguments.filter.take();
-    let (runs_essential, runs_rest) = match std::env::var("OUTBOX_PART").as_deref() {
-        Ok("essential") => (true, false),
-        Ok("rest") => (false, true),
-        Ok(other) => panic!("OUTBOX_PART is essential or rest, not {other}"),
-        Err(_) => (true, true),
-    };
+    let part = std::env::var("OUTBOX_PART").ok();
     let essential = essential::names();
     for name in &essential {
         let mut tests = inventory::iter::<Test>.into_iter();
         let exists = tests.any(|test| test.name == *name && !test.before_release);
         assert!(exists, "the essential test {name} is no default test");
     }
+    let is_in_part = |test: &Test| match part.as_deref() {
+        None => !test.is_long(),
+        Some("essential") => !test.is_long() && essential.contains(&test.name),
+        Some("rest") => !test.is_long() && !essential.contains(&test.name),
+        Some("builtin") => test.is_second() && !test.before_release,
+        Some("builtin-long") => test.is_second() && test.before_release,
+        Some(other) => {
+            panic!("OUTBOX_PART is essential, rest, builtin or builtin-long, not {other}")
+        }
+    };
+    let runs_essential = matches!(part.as_deref(), None | Some("essential"));
     let is_default_run = shard.is_none() && filter.is_none() && runs_essential;
     let is_selected = |test: &&'static Test| match (&filter, &shard) {
         _ if arguments.is_filtered_out(&trial(test, true)) => false,
         (Some(filter), _) => test.matches(filter, arguments.exact),
         (None, Some(shard)) => test.is_in_shard(shard),
-        (None, None) if essential.contains(&test.name) => runs_essential,
-        (None, None) => runs_rest && !test.before_release,
+        (None, None) => is_in_part(test),
     };
     let missing = support::servers::missing();
     let no_conda = support::servers::no_conda();
@@ -177,7 +217,7 @@ fn main() {
         })
     };
     let (mut trials, mut skipped) = (Vec::new(), Vec::new());
-    for test in inventory::iter::<Test>.into_iter().filter(is_selected) {
+    for test in Test::all().iter().filter(is_selected) {
         match obstacle(test).filter(|_| !arguments.list) {
             None => trials.push(trial(test, true)),
             Some(reason) => skipped.push((test.full_name(), reason)),
@@ -246,7 +286,7 @@ fn trial(test: &'static Test, is_parallel: bool) -> Trial {
     Trial::ignorable_test(test.full_name(), move || {
         let began = Instant::now();
         support::timeouts::take_timed_out(); // clears the flag of the previous test
-        let output = catch_unwind(test.run);
+        let output = test.sender.run(|| catch_unwind(test.run));
         support::servers::end_lease();
         DURATIONS
             .lock()

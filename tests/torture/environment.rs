@@ -18,6 +18,7 @@ use crate::support::collector::{Collector, start_traced};
 use crate::support::eventually;
 use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::{self, Message};
+use crate::support::sender::is_builtin;
 use crate::support::servers::{Kafka, Postgres};
 use crate::support::test_env::{Invariant, TestEnv};
 use crate::support::verification::ConcurrentRuns;
@@ -184,7 +185,7 @@ impl<'a> TortureEnv<'a> {
                 &[Invariant::PositionBehindTopic],
                 "committed records become visible after a short delay",
             );
-        } else {
+        } else if !is_builtin() {
             // The topic has too few partitions to get a pool by default.
             env.settings.kafka = "producers = 3".to_owned();
         }

@@ -32,6 +32,7 @@
 //!   events are retried, including while the worker is being killed.
 //! - `EXACTLY_ONCE=1` uses Kafka transactions, and fails the run on any duplicate among the
 //!   committed records.
+//! - `SENDER=builtin` sets `kafka.sender`, for every kind of run.
 //! - `STREAMING=1` sets `logical_decoding_work_mem = 64kB` and makes some transactions exceed it,
 //!   with a buffer so small that the worker also falls back.
 //! - `MESSAGES=1` writes half of the events as logical messages, with the same keys and in the same
@@ -69,6 +70,7 @@ use std::time::Duration;
 
 use environment::{FaultKind, TortureEnv};
 use results::Results;
+use support::sender::Sender;
 use support::servers::{self, Kafka};
 
 /// The options of a run, read from environment variables.
@@ -84,6 +86,8 @@ struct Plan {
     poison: Option<u32>,
     /// `EXACTLY_ONCE`: events are published in Kafka transactions, and no duplicates are allowed.
     exactly_once: bool,
+    /// `SENDER`: the value of `kafka.sender`.
+    sender: Sender,
     /// `STREAMING`: `logical_decoding_work_mem` is 64 kB, and some transactions exceed it.
     is_streamed: bool,
     /// `MESSAGES`: half of the events are logical messages. By default, only in mixed rounds.
@@ -126,6 +130,11 @@ impl Plan {
             seed: number("SEED").unwrap_or_else(|| fastrand::u64(..)),
             poison: number("POISON").map(|one_of| one_of.try_into().expect("POISON is small")),
             exactly_once: number("EXACTLY_ONCE").is_some_and(|n| n != 0),
+            sender: match std::env::var("SENDER").unwrap_or_default().as_str() {
+                "" | "librdkafka" => Sender::Librdkafka,
+                "builtin" => Sender::Builtin,
+                other => panic!("SENDER is builtin or librdkafka, not {other}"),
+            },
             is_streamed: number("STREAMING").is_some_and(|n| n != 0),
             has_messages: number("MESSAGES").map(|n| n != 0),
             is_avro: number("AVRO").map(|n| n != 0),
@@ -186,14 +195,15 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let mut figures = Results::default();
-    let kept = catch_unwind(AssertUnwindSafe(|| {
+    let run = || {
         match (plan.rows, plan.backlog) {
             (Some(rows), _) => rows::one_transaction(rows),
             (None, Some(rows)) => rows::backlog(rows),
             (None, None) => return torture(&plan, &mut figures),
         };
         true
-    }));
+    };
+    let kept = plan.sender.run(|| catch_unwind(AssertUnwindSafe(run)));
     servers::stop_shared();
     if kept.unwrap_or(false) {
         ExitCode::SUCCESS

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use crate::support::eventually;
 use crate::support::kafka_proxy::{
-    Action, DUPLICATE_SEQUENCE_NUMBER, END_TXN, KafkaProxy, PRODUCE, RETRIABLE, UNKNOWN_PRODUCER_ID,
+    Action, DUPLICATE_SEQUENCE_NUMBER, END_TXN, KafkaProxy, Outcome, PRODUCE, RETRIABLE,
+    UNKNOWN_PRODUCER_ID,
 };
 
 /// Returns properties with which brokers forget a producer between two of its batches.
@@ -55,14 +56,15 @@ pub fn inject_each(proxy: &KafkaProxy, exactly_once: bool, mut random: fastrand:
     let state = Arc::new(Mutex::new((faults, random)));
     let shared = Arc::clone(&state);
     proxy.set_rule(move |request| {
-        let (fault, delay) = {
+        let (fault, delay, batch) = {
             let (faults, random) = &mut *shared.lock().unwrap();
             let due =
                 faults.pop_if(|(api_key, _)| *api_key == request.api_key && random.u8(..8) == 0);
             let Some((_, fault)) = due else {
                 return Action::Forward;
             };
-            (fault, Duration::from_millis(random.u64(20..400)))
+            let batch = random.usize(..request.batches.len().max(1));
+            (fault, Duration::from_millis(random.u64(20..400)), batch)
         };
         match fault {
             Fault::Delay => {
@@ -76,9 +78,11 @@ pub fn inject_each(proxy: &KafkaProxy, exactly_once: bool, mut random: fastrand:
             },
             Fault::Reject(code) => {
                 sleep(delay / 4); // gives a second batch time to follow
-                Action::Reject(code)
+                request.fail_one(batch, Outcome::Rejected(code))
             }
-            Fault::FailAfterAppend(code) => Action::FailAfterAppend(code),
+            Fault::FailAfterAppend(code) => {
+                request.fail_one(batch, Outcome::FailedAfterAppend(code))
+            }
         }
     });
     eventually("every fault has hit a request", || {

@@ -8,6 +8,7 @@ use crate::support::eventually;
 use crate::support::findings::{findings, names};
 use crate::support::kafka_proxy::{Action, KafkaProxy, POLICY_VIOLATION};
 use crate::support::oracle::Topic;
+use crate::support::sender::Sender;
 use crate::support::servers::{self, Kafka, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
@@ -69,7 +70,7 @@ fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
     let mut worker = env.start_and_deliver(5);
     let topic = env.topic.name.clone();
     let rejected = AtomicUsize::new(0);
-    proxy.set_rule(move |request| match request.batch_for(&topic) {
+    proxy.set_batch_rule(move |request| match request.batch_for(&topic) {
         Some(_) if rejected.fetch_add(1, Ordering::Relaxed) < 3 => Action::Reject(POLICY_VIOLATION),
         _ => Action::Forward,
     });
@@ -84,7 +85,7 @@ fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
     let topic = env.topic.name.clone();
     let partition = outbox_tailer::core::router::partition(b"2", 6);
     assert_ne!(partition, outbox_tailer::core::router::partition(b"1", 6));
-    proxy.set_rule(move |request| match request.batch_for(&topic) {
+    proxy.set_batch_rule(move |request| match request.batch_for(&topic) {
         Some(batch) if batch.partition == partition => Action::Reject(POLICY_VIOLATION),
         _ => Action::Forward,
     });
@@ -116,8 +117,9 @@ fn a_broker_that_closes_the_connection_or_has_no_transaction_topic_is_named() {
         "transaction.state.log.replication.factor=3",
     ];
     let kafka = Arc::new(Kafka::start(&limits));
+    let sender = Sender::current();
     std::thread::scope(|scope| {
-        scope.spawn(|| no_transaction_topic(Arc::clone(&kafka)));
+        scope.spawn(|| sender.run(|| no_transaction_topic(Arc::clone(&kafka))));
         let mut env = observed(TestEnv::on(servers::shared_postgres(), Arc::clone(&kafka)));
         configure_on_poison(&mut env, "park_key");
         env.init();
@@ -301,7 +303,7 @@ fn batches_shrink_until_a_topic_with_an_unknown_limit_takes_them() {
     let topic = env.topic.name.clone();
     let requests = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&requests);
-    proxy.set_rule(move |request| {
+    proxy.set_batch_rule(move |request| {
         let Some(batch) = request.batch_for(&topic) else {
             return Action::Forward;
         };

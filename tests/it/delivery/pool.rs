@@ -28,9 +28,9 @@ impl Senders {
         let senders = Senders::default();
         let seen = senders.clone();
         proxy.set_rule(move |request| {
-            if let Some(batch) = request
-                .batch
-                .as_ref()
+            for batch in request
+                .batches
+                .iter()
                 .filter(|batch| batch.topic != WITNESS)
             {
                 let mut seen = seen.0.lock().unwrap();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::support::eventually;
-use crate::support::kafka_proxy::{Action, KafkaProxy};
+use crate::support::kafka_proxy::{API_VERSIONS, Action, KafkaProxy};
 use crate::support::servers::{self, Kafka, no_oldest_kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
@@ -326,7 +326,7 @@ fn quota_throttling_is_distinguished_from_an_outage() {
     worker.kill();
 }
 
-/// The proxy announces a pause, and holds ListOffsets requests until it is over. It passes metadata
+/// The proxy announces a pause, and holds each sender's probes until it is over. It passes metadata
 /// requests, which in a cluster can go to another broker.
 #[apply(test)]
 fn a_connection_that_a_quota_has_paused_stays_open() {
@@ -359,7 +359,7 @@ fn a_connection_that_a_quota_has_paused_stays_open() {
         let first = seen.lock().unwrap().first().copied();
         if let Some((paused, since)) = first
             && request.connection == paused
-            && request.api_key == LIST_OFFSETS
+            && [LIST_OFFSETS, API_VERSIONS].contains(&request.api_key)
             && since.elapsed() > NOTICED_AFTER
         {
             std::thread::sleep(PAUSE.saturating_sub(since.elapsed()));

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::support::oracle::{self, VISIBLE_LATER};
 use crate::support::progress::{wait_for_more_events, wait_until_confirmed};
 use crate::support::proxy::Proxy;
+use crate::support::sender::is_builtin;
 use crate::support::servers::{self, Kafka, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{Invariant, Load, TestEnv};
@@ -46,8 +47,10 @@ fn leaders_killed_frozen_and_restarted_in_turn_lose_and_duplicate_nothing() {
         &[Invariant::PositionBehindTopic],
         "a resumed or new leader may report a stale end offset",
     );
-    // Makes librdkafka log its epoch bumps.
-    env.configure(set().properties("debug = 'eos'"));
+    // Makes librdkafka log its epoch bumps. The built-in sender has none.
+    if !is_builtin() {
+        env.configure(set().properties("debug = 'eos'"));
+    }
     let mut worker = env.start_with(&["--log", "debug"]);
     worker.wait_until_streaming();
     let load = Load::start(&env, 3, Duration::from_millis(2));

@@ -45,10 +45,10 @@ impl TwoBrokers {
                 Action::DropResponse
             } else if request.api_key == METADATA {
                 let listed = ports[..if is_first { 1 } else { 2 }].to_vec();
-                Action::Rewrite(Box::new(move |response| {
-                    rewrite_metadata(response, &listed, if is_first { 1 } else { 2 })
+                Action::Rewrite(Box::new(move |response, version| {
+                    rewrite_metadata(response, version, &listed, if is_first { 1 } else { 2 })
                 }))
-            } else if request.batch.is_some() && !is_first && has_fenced {
+            } else if !request.batches.is_empty() && !is_first && has_fenced {
                 let producer = request.batch_for(&topic).map(|batch| batch.producer_id);
                 shared.misled.lock().unwrap().extend(producer);
                 while !shared.has_ended.is_raised() {

@@ -15,6 +15,7 @@ use crate::support::kafka_proxy::{
 };
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::proxied::{Flag, WITNESS, behind_proxy};
+use crate::support::sender::is_builtin;
 use crate::support::servers::{self, Kafka};
 use crate::support::test_env::{EVENTS, Load, TestEnv, unique};
 use crate::support::worker::Worker;
@@ -39,7 +40,7 @@ fn reject_first_of_two_batches(
     let bumped = Flag::default();
     let topic = env.topic.name.clone();
     let flags = (held.clone(), release.clone(), bumped.clone());
-    proxy.set_rule(move |request| {
+    proxy.set_batch_rule(move |request| {
         match request
             .batch_for(&topic)
             .map(|batch| batch.partition == partition(b"1", 6))
@@ -59,7 +60,10 @@ fn reject_first_of_two_batches(
     if let Some(key) = other_key {
         env.insert(key, 1);
         bumped.wait("the other partition's batch is rejected");
-        wait_for_in_flight(worker, 5);
+        // The built-in sender ends the session instead.
+        if !is_builtin() {
+            wait_for_in_flight(worker, 5);
+        }
     }
     release.raise();
 }
@@ -133,7 +137,7 @@ fn under_load_no_batch_is_sent_before_the_previous_one_of_its_partition_is_answe
         let topic = env.topic.name.clone();
         let merged = Arc::new(AtomicU32::new(0));
         let counter = Arc::clone(&merged);
-        proxy.set_rule(move |request| {
+        proxy.set_batch_rule(move |request| {
             counter.fetch_add(
                 request
                     .batch_for(&topic)

@@ -19,7 +19,7 @@ fn assert_waiting_events_share_a_transaction(env: TestEnv, events_per_commit: i6
     let (mut env, proxy) = behind_proxy(env, true);
     env.note_bytes = 500;
     let mut worker = env.start_streaming();
-    env.insert_many(1, 100); // the first record of each partition is sent alone
+    env.insert_many(1, 100); // librdkafka gets the first record of each partition alone
     env.wait_confirmed();
 
     // The number of batches in each Kafka transaction, of which the last is open.
@@ -27,7 +27,7 @@ fn assert_waiting_events_share_a_transaction(env: TestEnv, events_per_commit: i6
     let (held, release) = (Flag::default(), Flag::default());
     let shared = (batches.clone(), held.clone(), release.clone());
     let topic = env.topic.name.clone();
-    proxy.set_rule(move |request| {
+    proxy.set_batch_rule(move |request| {
         let (batches, held, release) = &shared;
         if request.batch_for(WITNESS).is_some() && held.raise() {
             release.wait("the test releases the commit");

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use serde_json::Value;
 
 use crate::support::eventually;
 use crate::support::oracle::{Message, Topic};
+use crate::support::sender::is_builtin;
 use crate::support::servers::{self, Kafka, Postgres, ROOT};
 use crate::support::timeouts::run_parallel;
 use crate::support::worker::{self, Worker};
@@ -67,8 +68,15 @@ fn every_connector_becomes_a_configuration_that_publishes_the_same() {
         CASES.iter().map(|(name, _)| *name).collect::<Vec<_>>()
     );
 
-    let postgres = servers::shared_postgres();
-    let kafka = servers::shared_kafka();
+    // The connectors fix the names of the databases and topics, so the trials cannot share servers.
+    let (postgres, kafka) = if is_builtin() {
+        (
+            Arc::new(Postgres::start(&["max_replication_slots=64"])),
+            Arc::new(Kafka::start(&[])),
+        )
+    } else {
+        (servers::shared_postgres(), servers::shared_kafka())
+    };
     let left = Mutex::new(CASES.iter().zip(&there));
     let differ = Mutex::new(Vec::new());
     let some = || {

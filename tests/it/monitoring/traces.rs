@@ -280,7 +280,7 @@ fn only_a_committed_kafka_transaction_has_successful_spans() {
     proxy.set_rule(move |request| {
         if request.batch_for(&topic).is_some() {
             sent.store(true, Ordering::SeqCst);
-        } else if request.batch.is_some() {
+        } else if !request.batches.is_empty() {
             return Action::Reject(NOT_ENOUGH_REPLICAS);
         }
         Action::Forward

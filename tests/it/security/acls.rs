@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::support::findings::{findings, report_with_kafka};
 use crate::support::oracle::{Topic, VISIBLE_LATER};
 use crate::support::progress::wait_until_confirmed;
+use crate::support::sender::is_builtin;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, TestEnv};
 use crate::support::users::{CREATE, DESCRIBE, DESCRIBE_CONFIGS, READ, SecuredKafka, WRITE};
@@ -24,7 +25,7 @@ fn guarded_broker() -> Arc<SecuredKafka> {
     }
     let started = Arc::new(SecuredKafka::start(
         &[
-            "careful", "blind", "plain", "halved", "once", "new", "mute", "first",
+            "careful", "blind", "plain", "halved", "once", "again", "new", "mute", "first",
         ],
         &[],
     ));
@@ -81,15 +82,13 @@ fn the_documented_acls_suffice_for_every_command() {
 #[before_release]
 fn with_exactly_once_check_reports_a_missing_transactional_id_acl() {
     let broker = guarded_broker();
-    let mut env = env(&broker, "once", &[]);
+    // Each trial needs a user who has no such ACL yet.
+    let user = if is_builtin() { "again" } else { "once" };
+    let mut env = env(&broker, user, &[]);
     env.settings.kafka.push_str("\ndelivery = 'exactly_once'");
     env.write_config();
-    broker.allow(
-        "once",
-        &env.topic.name,
-        &[WRITE, DESCRIBE, DESCRIBE_CONFIGS],
-    );
-    broker.allow("once", &witness(&env), &[READ, WRITE, DESCRIBE, CREATE]);
+    broker.allow(user, &env.topic.name, &[WRITE, DESCRIBE, DESCRIBE_CONFIGS]);
+    broker.allow(user, &witness(&env), &[READ, WRITE, DESCRIBE, CREATE]);
     let denied = || {
         let found = env.run(&["check", "--json"]).stdout;
         assert!(
@@ -101,7 +100,7 @@ fn with_exactly_once_check_reports_a_missing_transactional_id_acl() {
     eventually("the fault is found before `init`", || {
         denied().then_some(())
     });
-    broker.allow_transactions("once", "outbox-tailer");
+    broker.allow_transactions(user, "outbox-tailer");
     eventually("the finding is gone", || (!denied()).then_some(()));
     init(&env);
     let mut worker = env.start_and_deliver(10);
@@ -138,10 +137,17 @@ fn with_exactly_once_a_missing_write_acl_is_named_and_the_worker_stays_unready()
             (!worker.logged(&grant).is_empty()).then_some(())
         });
         let attempts = worker.logged("session ended").len();
+        let of_events = format!("--operation Write --topic {}", topics[0]);
+        let blamed = worker.logged(&of_events).len();
         eventually("two more attempts, neither of which is ready", || {
             assert_eq!(worker.get("/readyz").0, 503);
             (worker.logged("session ended").len() >= attempts + 2).then_some(())
         });
+        if *topic == topics[1] {
+            // A denied witness fails the commit, and no event.
+            assert_eq!(worker.logged(&of_events).len(), blamed);
+            assert!(worker.halts().is_empty(), "{:#?}", worker.halts());
+        }
         for command in ["status", "check"] {
             eventually("the command names the ACL", || {
                 env.run(&[command]).stdout.contains(&grant).then_some(())

@@ -8,6 +8,11 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use openssl::pkcs12::Pkcs12;
+use openssl::pkey::PKey;
+use openssl::symm::Cipher;
+use openssl::x509::X509;
+
 use crate::support::findings::{findings, report_with_kafka};
 use crate::support::oracle::Topic;
 use crate::support::pages::recipe;
@@ -219,6 +224,54 @@ fn client_certificate_authentication_works() {
     assert_all_clients_authenticate(&mut env);
 }
 
+#[apply(test)]
+fn an_encrypted_key_and_a_pkcs12_keystore_work() {
+    let broker = authenticating_broker();
+    let [ca, certificate, key] =
+        ["ca.crt", "client.crt", "client.key"].map(|name| broker.folder.join(name));
+    let key = PKey::private_key_from_pem(&std::fs::read(key).unwrap()).unwrap();
+    let parsed = X509::from_pem(&std::fs::read(&certificate).unwrap()).unwrap();
+    let [encrypted, store] = [(); 2].map(|()| broker.folder.join(unique()));
+    let pem = key.private_key_to_pem_pkcs8_passphrase(Cipher::aes_256_cbc(), b"S3cr3t");
+    std::fs::write(&encrypted, pem.unwrap()).unwrap();
+    let archive = Pkcs12::builder().pkey(&key).cert(&parsed).build2("S3cr3t");
+    std::fs::write(&store, archive.unwrap().to_der().unwrap()).unwrap();
+    for identity in [
+        format!(
+            "'ssl.certificate.location' = {certificate:?}\n'ssl.key.location' = {encrypted:?}\n'ssl.key.password' = 'S3cr3t'"
+        ),
+        format!("'ssl.keystore.location' = {store:?}\n'ssl.keystore.password' = 'S3cr3t'"),
+    ] {
+        let properties = format!("'ssl.ca.location' = {ca:?}\n{identity}");
+        let mut env = broker.env(broker.certificate, "SSL", &properties);
+        env.write_config();
+        env.init();
+        env.start_and_deliver(1).stop();
+    }
+}
+
+#[apply(test)]
+fn a_worker_accepts_a_wrong_host_name_only_if_the_check_is_off() {
+    let broker = authenticating_broker();
+    let [ca, certificate, key] =
+        ["ca.crt", "client.crt", "client.key"].map(|name| broker.folder.join(name));
+    let properties = format!(
+        "'ssl.ca.location' = {ca:?}\n'ssl.certificate.location' = {certificate:?}\n'ssl.key.location' = {key:?}"
+    );
+    let mut env = broker.env(broker.certificate, "SSL", &properties);
+    env.write_config();
+    env.init();
+    env.brokers = format!("localhost:{}", broker.certificate);
+    env.write_config();
+    let mut worker = env.start();
+    worker.wait_for_log("lacks that host name");
+    assert!(worker.stream_starts().is_empty());
+    drop(worker);
+    env.settings.properties += "\n'ssl.endpoint.identification.algorithm' = 'none'";
+    env.write_config();
+    env.start_and_deliver(1).stop();
+}
+
 /// `make dist` runs this with the OpenSSL that the packages embed.
 #[apply(test)]
 fn a_host_that_is_only_the_common_name_is_accepted_before_openssl_4_1() {
@@ -339,7 +392,8 @@ fn the_suggested_command_exports_a_pkcs12_trust_store() {
 #[apply(test)]
 fn the_worker_reconnects_once_a_renewed_certificate_matches_its_key() {
     let broker = authenticating_broker();
-    let used = |kind: &str| broker.folder.join(format!("used.{kind}"));
+    let stem = unique();
+    let used = |kind: &str| broker.folder.join(format!("{stem}.{kind}"));
     let install = |name: &str, kind: &str| {
         std::fs::copy(broker.folder.join(format!("{name}.{kind}")), used(kind)).unwrap();
     };

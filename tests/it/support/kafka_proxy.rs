@@ -3,9 +3,9 @@
 //! It works in front of any plaintext broker or cluster: it replaces the brokers' addresses in responses with its own.
 //! Like a broker, it handles the requests of one connection in order. Formats are those of Kafka's protocol guide.
 
-use std::collections::HashSet;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, mpsc};
 use std::thread;
@@ -38,12 +38,15 @@ pub const RETRIABLE: [i16; 11] = [2, 3, 5, 6, 7, 9, 13, 19, 20, 56, 89];
 
 pub struct Request {
     pub api_key: i16,
+    pub version: i16,
     /// The proxy's port at which the request has arrived.
     pub port: u16,
     /// The client's port, which identifies its connection.
     pub connection: u16,
-    /// librdkafka sends one batch in each Produce request. The Java producer's are not parsed.
-    pub batch: Option<Batch>,
+    /// The batches of a Produce request. librdkafka sends one. The Java producer's are not parsed.
+    pub batches: Vec<Batch>,
+    /// Where the topics of a Produce request begin.
+    topics_at: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -52,14 +55,40 @@ pub struct Batch {
     pub partition: i32,
     pub producer_id: i64,
     pub producer_epoch: i16,
+    sequence: i32,
     pub records: i32,
+    /// The compression type in the batch's attributes.
+    pub codec: u8,
+    /// Where the request has the partition's entry.
+    entry: Range<usize>,
+}
+
+impl Batch {
+    fn shares_partition(&self, other: &Batch) -> bool {
+        self.partition == other.partition && self.topic == other.topic
+    }
 }
 
 impl Request {
-    /// Returns the batch if this is a Produce request for the topic.
+    /// Returns the first batch for the topic. [`KafkaProxy::set_batch_rule`] sees each one.
     pub fn batch_for(&self, topic: &str) -> Option<&Batch> {
-        self.batch.as_ref().filter(|batch| batch.topic == topic)
+        self.batches.iter().find(|batch| batch.topic == topic)
     }
+
+    /// Returns the action that fails the batch at `index`, and forwards the others.
+    pub fn fail_one(&self, index: usize, outcome: Outcome) -> Action {
+        let mut outcomes = vec![Outcome::Forwarded; self.batches.len()];
+        outcomes[index] = outcome;
+        Action::PerBatch(outcomes)
+    }
+}
+
+/// What happens to one batch of a Produce request; see the [`Action`]s of similar names.
+#[derive(Clone, Copy)]
+pub enum Outcome {
+    Forwarded,
+    Rejected(i16),
+    FailedAfterAppend(i16),
 }
 
 /// What the proxy does with one request. To delay a request, block in the rule.
@@ -69,12 +98,14 @@ pub enum Action {
     EditRequest(fn(&mut [u8])),
     /// Forwards the request, and changes the response, which includes its length.
     EditResponse(fn(&mut [u8])),
-    /// Forwards the request, and replaces the response, which includes its length.
+    /// Forwards the request, and replaces the response, given with its length and its version.
     Rewrite(Box<Rewrite>),
     /// Answers a Produce request with this error code; the broker never sees it.
     Reject(i16),
     /// Forwards a Produce request, and answers with this error code whatever the broker has done.
     FailAfterAppend(i16),
+    /// Has an outcome for each batch of a Produce request.
+    PerBatch(Vec<Outcome>),
     /// Forwards the request, and closes the connection instead of answering.
     DropResponse,
     /// Closes the client's connection, forwards the request once `until` has returned, and then calls `then`.
@@ -84,7 +115,9 @@ pub enum Action {
     },
 }
 
-type Rewrite = dyn FnOnce(&[u8]) -> Vec<u8>;
+/// The proxy's port and the client's.
+type Connection = (u16, u16);
+type Rewrite = dyn FnOnce(&[u8], i16) -> Vec<u8>;
 type Rule = dyn Fn(&Request) -> Action + Send + Sync;
 type Observer = dyn Fn(i16, Instant) + Send + Sync;
 
@@ -95,8 +128,28 @@ struct Shared {
     observer: OnceLock<Box<Observer>>,
     round_trip_micros: AtomicU64,
     overlaps: AtomicU64,
+    /// The batches that wait for an answer, each with its open connection.
+    unanswered: Mutex<Vec<(Connection, Batch)>>,
     connections: AtomicU64,
     connections_max: AtomicU64,
+}
+
+impl Shared {
+    fn note_arrival(&self, connection: Connection, batch: &Batch) {
+        let producer = |batch: &Batch| (batch.producer_id, batch.producer_epoch);
+        let mut unanswered = self.unanswered.lock().unwrap();
+        let overlaps = unanswered.iter().any(|(other, earlier)| {
+            let follows = producer(earlier) == producer(batch) && earlier.sequence < batch.sequence;
+            earlier.shares_partition(batch) && (*other == connection || follows)
+        });
+        self.overlaps.fetch_add(overlaps.into(), Ordering::Relaxed);
+        unanswered.push((connection, batch.clone()));
+    }
+
+    fn forget(&self, connection: Connection, is_over: impl Fn(&Batch) -> bool) {
+        let mut unanswered = self.unanswered.lock().unwrap();
+        unanswered.retain(|(other, batch)| *other != connection || !is_over(batch));
+    }
 }
 
 #[derive(Clone)]
@@ -115,6 +168,7 @@ impl KafkaProxy {
             observer: OnceLock::new(),
             round_trip_micros: AtomicU64::new(0),
             overlaps: AtomicU64::new(0),
+            unanswered: Mutex::default(),
             connections: AtomicU64::new(0),
             connections_max: AtomicU64::new(u64::MAX),
         });
@@ -153,6 +207,30 @@ impl KafkaProxy {
         *self.0.rule.write().unwrap() = Arc::new(rule);
     }
 
+    /// Sets a rule that sees each batch as a request of its own, and can fail it alone. Any other
+    /// action applies to the whole request.
+    pub fn set_batch_rule(&self, rule: impl Fn(&Request) -> Action + Send + Sync + 'static) {
+        self.set_rule(move |request| {
+            if request.batches.len() < 2 {
+                return rule(request);
+            }
+            let mut outcomes = Vec::new();
+            for batch in &request.batches {
+                let alone = Request {
+                    batches: vec![batch.clone()],
+                    ..*request
+                };
+                outcomes.push(match rule(&alone) {
+                    Action::Forward => Outcome::Forwarded,
+                    Action::Reject(code) => Outcome::Rejected(code),
+                    Action::FailAfterAppend(code) => Outcome::FailedAfterAppend(code),
+                    other => return other,
+                });
+            }
+            Action::PerBatch(outcomes)
+        });
+    }
+
     /// Calls `observer` with each request's API key and time of arrival, just before its response is sent.
     pub fn observe(&self, observer: impl Fn(i16, Instant) + Send + Sync + 'static) {
         assert!(self.0.observer.set(Box::new(observer)).is_ok());
@@ -170,37 +248,33 @@ impl KafkaProxy {
         self.0.connections_max.store(most, Ordering::Relaxed);
     }
 
-    /// Returns how often a batch arrived while an earlier one for its partition was unanswered on the same connection.
+    /// Returns how often a batch arrived while an earlier one for its partition was unanswered, on the
+    /// same connection or from the same producer and epoch. A batch that is merely sent again on
+    /// another connection does not count.
     pub fn overlaps(&self) -> u64 {
         self.0.overlaps.load(Ordering::Relaxed)
     }
 }
 
 fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Result<()> {
-    let mut broker = TcpStream::connect(("127.0.0.1", broker))?;
+    let broker = TcpStream::connect(("127.0.0.1", broker))?;
     client.set_nodelay(true)?;
     broker.set_nodelay(true)?;
-    let unanswered = Arc::new(Mutex::new(HashSet::new()));
     let (arrived, requests) = mpsc::channel();
-    let mut reader = client.try_clone()?;
+    let reader = client.try_clone()?;
     let ports = (client.local_addr()?.port(), client.peer_addr()?.port());
     let counter = Arc::clone(shared);
-    let pending = Arc::clone(&unanswered);
     thread::spawn(move || {
-        while let Ok(frame) = read_frame(&mut reader) {
+        while let Ok(frame) = read_frame(&reader) {
             let request = parse(&frame, ports);
-            if let Some(batch) = &request.batch
-                && !pending
-                    .lock()
-                    .unwrap()
-                    .insert((batch.topic.clone(), batch.partition))
-            {
-                counter.overlaps.fetch_add(1, Ordering::Relaxed);
+            for batch in &request.batches {
+                counter.note_arrival(ports, batch);
             }
             if arrived.send((Instant::now(), frame, request)).is_err() {
-                return;
+                break;
             }
         }
+        counter.forget(ports, |_| true);
     });
     for (at, mut frame, request) in requests {
         let due = at + Duration::from_micros(shared.round_trip_micros.load(Ordering::Relaxed));
@@ -210,18 +284,9 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
         if let Action::EditRequest(edit) = &action {
             edit(&mut frame);
         }
-        let mut forward = || {
-            broker
-                .write_all(&frame)
-                .and_then(|()| read_frame(&mut broker))
-        };
-        let failure = |code| {
-            error_response(
-                &frame,
-                request.batch.as_ref().expect("a Produce request"),
-                code,
-            )
-        };
+        let forward = || exchange(&broker, &frame);
+        let produce = |outcomes: &[Outcome]| produce(&broker, &frame, &request, outcomes);
+        let fail_all = |outcome: Outcome| produce(&vec![outcome; request.batches.len()]);
         let mut response = match action {
             Action::Forward | Action::EditRequest(_) => forward()?,
             Action::EditResponse(edit) => {
@@ -229,9 +294,10 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
                 edit(&mut response);
                 response
             }
-            Action::Rewrite(rewrite) => rewrite(&forward()?),
-            Action::Reject(code) => failure(code),
-            Action::FailAfterAppend(code) => forward().map(|_| failure(code))?,
+            Action::Rewrite(rewrite) => rewrite(&forward()?, request.version),
+            Action::Reject(code) => fail_all(Outcome::Rejected(code))?,
+            Action::FailAfterAppend(code) => fail_all(Outcome::FailedAfterAppend(code))?,
+            Action::PerBatch(outcomes) => produce(&outcomes)?,
             Action::DropResponse => return forward().map(drop),
             Action::Orphan { until, then } => {
                 client.shutdown(Shutdown::Both)?;
@@ -242,11 +308,8 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
         if WITH_ADDRESSES.contains(&request.api_key) {
             replace_addresses(&mut response, &shared.ports);
         }
-        if let Some(batch) = request.batch {
-            unanswered
-                .lock()
-                .unwrap()
-                .remove(&(batch.topic, batch.partition));
+        for batch in &request.batches {
+            shared.forget(ports, |other| other.shares_partition(batch));
         }
         if let Some(observer) = shared.observer.get() {
             observer(request.api_key, at);
@@ -256,8 +319,13 @@ fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Resul
     Ok(())
 }
 
+fn exchange(mut broker: &TcpStream, request: &[u8]) -> io::Result<Vec<u8>> {
+    broker.write_all(request)?;
+    read_frame(broker)
+}
+
 /// Reads one message, with its length.
-fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+fn read_frame(mut stream: &TcpStream) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
     let mut frame = length.to_vec();
@@ -302,21 +370,32 @@ impl<'a> Fields<'a> {
         let length = self.varint().saturating_sub(1);
         self.bytes(length)
     }
+
+    fn skip_tagged(&mut self) {
+        for _ in 0..self.varint() {
+            self.varint(); // tag
+            let length = self.varint();
+            self.bytes(length);
+        }
+    }
 }
 
-fn parse(frame: &[u8], (port, connection): (u16, u16)) -> Request {
+fn parse(frame: &[u8], (port, connection): Connection) -> Request {
     let mut fields = Fields(&frame[4..]);
     let api_key = i16::from_be_bytes(fields.array());
     let version = i16::from_be_bytes(fields.array());
     // The correlation id and the length of the client id precede it.
     let is_from_java = fields.0[6..].starts_with(JAVA_CLIENT_ID.as_bytes());
+    let mut request = Request {
+        api_key,
+        version,
+        port,
+        connection,
+        batches: Vec::new(),
+        topics_at: 0,
+    };
     if api_key != PRODUCE || is_from_java {
-        return Request {
-            api_key,
-            port,
-            connection,
-            batch: None,
-        };
+        return request;
     }
     assert!(
         (9..=12).contains(&version),
@@ -326,32 +405,35 @@ fn parse(frame: &[u8], (port, connection): (u16, u16)) -> Request {
     let client_id = i16::from_be_bytes(fields.array());
     fields.bytes(client_id.max(0) as usize + 1); // and no tagged fields
     fields.compact(); // transactional id
-    fields.bytes(2 + 4 + 1); // acks, timeout, one topic
-    let topic = String::from_utf8(fields.compact().to_vec()).unwrap();
-    fields.bytes(1); // one partition
-    let partition = i32::from_be_bytes(fields.array());
-    let mut header = Fields(&fields.compact()[43..]);
-    let producer_id = i64::from_be_bytes(header.array());
-    let producer_epoch = i16::from_be_bytes(header.array());
-    header.bytes(4); // base sequence
-    let records = i32::from_be_bytes(header.array());
-    Request {
-        api_key,
-        port,
-        connection,
-        batch: Some(Batch {
-            topic,
-            partition,
-            producer_id,
-            producer_epoch,
-            records,
-        }),
+    fields.bytes(2 + 4); // acks, timeout
+    request.topics_at = frame.len() - fields.0.len();
+    for _ in 1..fields.varint() {
+        let topic = str::from_utf8(fields.compact()).unwrap();
+        for _ in 1..fields.varint() {
+            let start = frame.len() - fields.0.len();
+            let partition = i32::from_be_bytes(fields.array());
+            let batch = fields.compact();
+            fields.skip_tagged();
+            let mut header = Fields(&batch[43..]);
+            request.batches.push(Batch {
+                topic: topic.to_owned(),
+                partition,
+                producer_id: i64::from_be_bytes(header.array()),
+                producer_epoch: i16::from_be_bytes(header.array()),
+                sequence: i32::from_be_bytes(header.array()),
+                records: i32::from_be_bytes(header.array()),
+                codec: batch[22] & 7,
+                entry: start..frame.len() - fields.0.len(),
+            });
+        }
+        fields.skip_tagged();
     }
+    request
 }
 
-/// Makes a Metadata response (version 12 or later) list a broker at each of these ports, numbered
+/// Makes a Metadata response (version 9 or later) list a broker at each of these ports, numbered
 /// from 1, and name `leader` as the controller and the leader of every partition.
-pub fn rewrite_metadata(response: &[u8], ports: &[u16], leader: i32) -> Vec<u8> {
+pub fn rewrite_metadata(response: &[u8], version: i16, ports: &[u16], leader: i32) -> Vec<u8> {
     let (header, rest) = response[4..].split_at(4 + 1 + 4); // correlation id, no tagged fields, throttle time
     let mut fields = Fields(rest);
     for _ in 1..fields.varint() {
@@ -379,7 +461,8 @@ pub fn rewrite_metadata(response: &[u8], ports: &[u16], leader: i32) -> Vec<u8> 
     for _ in 1..fields.varint() {
         fields.bytes(2); // error code
         fields.compact(); // name
-        fields.bytes(16 + 1); // id, whether it is internal
+        fields.bytes(if version < 10 { 0 } else { 16 }); // id
+        fields.bytes(1); // whether it is internal
         for _ in 1..fields.varint() {
             fields.bytes(2 + 4); // error code, partition
             replace_broker_id(&mut fields);
@@ -392,25 +475,104 @@ pub fn rewrite_metadata(response: &[u8], ports: &[u16], leader: i32) -> Vec<u8> 
         }
         fields.bytes(4 + 1); // authorized operations, no tagged fields
     }
-    [&u32::try_from(body.len()).unwrap().to_be_bytes()[..], &body].concat()
+    with_length(&body)
 }
 
-fn error_response(request: &[u8], batch: &Batch, code: i16) -> Vec<u8> {
-    let name_length = u8::try_from(batch.topic.len() + 1)
-        .ok()
-        .filter(|n| *n < 0x80)
-        .expect("a short name");
-    let body = [
-        &request[8..12], // correlation id
-        &[0, 2, name_length],
-        batch.topic.as_bytes(),
-        &[2],
-        &batch.partition.to_be_bytes(),
-        &code.to_be_bytes(),
-        &[0xff; 24],   // no base offset, append time or log start offset
-        &[1, 0, 0, 0], // no record errors, message or tagged fields
-        &[0; 5],       // no throttle time or tagged fields
-    ]
-    .concat();
-    [&u32::try_from(body.len()).unwrap().to_be_bytes()[..], &body].concat()
+fn with_length(body: &[u8]) -> Vec<u8> {
+    [&u32::try_from(body.len()).unwrap().to_be_bytes()[..], body].concat()
+}
+
+/// A topic, and the bytes for one of its partitions in a Produce request or response.
+type Entry<'a> = (&'a str, Vec<u8>);
+
+/// Forwards the batches that are not rejected, and returns the response for all of them.
+fn produce(
+    broker: &TcpStream,
+    frame: &[u8],
+    request: &Request,
+    outcomes: &[Outcome],
+) -> io::Result<Vec<u8>> {
+    assert!(!request.batches.is_empty(), "not a Produce request");
+    let batches = || request.batches.iter().zip(outcomes);
+    let forwarded: Vec<Entry<'_>> = batches()
+        .filter(|(_, outcome)| !matches!(outcome, Outcome::Rejected(_)))
+        .map(|(batch, _)| (batch.topic.as_str(), frame[batch.entry.clone()].to_vec()))
+        .collect();
+    let header = [&frame[8..12], &[0]].concat(); // correlation id, no tagged fields
+    let response = if forwarded.is_empty() {
+        encode_entries(&header, &[], &[0; 5]) // no throttle time or tagged fields
+    } else {
+        exchange(
+            broker,
+            &encode_entries(&frame[4..request.topics_at], &forwarded, &[0]),
+        )?
+    };
+    let mut fields = Fields(&response[4 + header.len()..]);
+    let mut answers = read_answers(&mut fields);
+    for (batch, outcome) in batches() {
+        if let Outcome::Rejected(code) | Outcome::FailedAfterAppend(code) = outcome {
+            let partition = batch.partition.to_be_bytes();
+            answers
+                .retain(|(topic, bytes)| *topic != batch.topic || !bytes.starts_with(&partition));
+            let failure = [
+                &partition[..],
+                &code.to_be_bytes(),
+                &[0xff; 24], // no base offset, append time or log start offset
+                &[1, 0, 0],  // no record errors, message or tagged fields
+            ]
+            .concat();
+            answers.push((batch.topic.as_str(), failure));
+        }
+    }
+    answers.sort();
+    Ok(encode_entries(&header, &answers, fields.0))
+}
+
+fn read_answers<'a>(fields: &mut Fields<'a>) -> Vec<Entry<'a>> {
+    let mut answers = Vec::new();
+    for _ in 1..fields.varint() {
+        let topic = str::from_utf8(fields.compact()).unwrap();
+        for _ in 1..fields.varint() {
+            let start = fields.0;
+            fields.bytes(4 + 2 + 24); // partition, error code, offsets and time
+            for _ in 1..fields.varint() {
+                fields.bytes(4); // index of the record
+                fields.compact(); // its error message
+                fields.skip_tagged();
+            }
+            fields.compact(); // error message
+            fields.skip_tagged();
+            answers.push((topic, start[..start.len() - fields.0.len()].to_vec()));
+        }
+        fields.skip_tagged();
+    }
+    answers
+}
+
+/// Encodes a Produce request or response. The entries of a topic must be adjacent.
+fn encode_entries(before: &[u8], entries: &[Entry<'_>], after: &[u8]) -> Vec<u8> {
+    let topics = Vec::from_iter(entries.chunk_by(|a, b| a.0 == b.0));
+    let mut body = before.to_vec();
+    push_compact_length(&mut body, topics.len());
+    for partitions in topics {
+        let name = partitions[0].0;
+        push_compact_length(&mut body, name.len());
+        body.extend(name.as_bytes());
+        push_compact_length(&mut body, partitions.len());
+        for (_, bytes) in partitions {
+            body.extend(bytes);
+        }
+        body.push(0); // no tagged fields
+    }
+    body.extend(after);
+    with_length(&body)
+}
+
+fn push_compact_length(body: &mut Vec<u8>, length: usize) {
+    let mut rest = length + 1;
+    while rest >= 0x80 {
+        body.push(rest as u8 | 0x80);
+        rest >>= 7;
+    }
+    body.push(rest as u8);
 }

@@ -29,6 +29,7 @@ pub mod released;
 pub mod reused_ids;
 pub mod routed;
 pub mod security;
+pub mod sender;
 pub mod servers;
 pub mod settings;
 pub mod skips;

@@ -5,6 +5,8 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use super::sender::Sender;
+
 thread_local! {
     static TIMED_OUT: Cell<bool> = const { Cell::new(false) };
 }
@@ -12,8 +14,16 @@ thread_local! {
 /// Runs each job in its own thread. Propagates the first failure, including whether it was a
 /// timeout.
 pub fn run_parallel<T: Send>(jobs: impl IntoIterator<Item = impl FnOnce() -> T + Send>) -> Vec<T> {
+    let sender = Sender::current();
     let output = std::thread::scope(|scope| {
-        let begin = |job| scope.spawn(|| (catch_unwind(AssertUnwindSafe(job)), take_timed_out()));
+        let begin = |job| {
+            scope.spawn(move || {
+                (
+                    sender.run(|| catch_unwind(AssertUnwindSafe(job))),
+                    take_timed_out(),
+                )
+            })
+        };
         let threads: Vec<_> = jobs.into_iter().map(begin).collect();
         threads
             .into_iter()

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::poll;
+use super::sender::is_builtin;
 use super::timeouts::fail_timed_out;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_outbox-tailer");
@@ -163,6 +164,9 @@ pub fn program(config: &Path, arguments: &[&str]) -> Command {
         .arg(config)
         .args(arguments)
         .stdin(Stdio::null());
+    if is_builtin() {
+        command.env("OUTBOX_TAILER_KAFKA_SENDER", "builtin");
+    }
     command
 }
 
@@ -324,6 +328,10 @@ impl Worker {
         self.wait_until("streaming", |worker| {
             (worker.stream_starts().len() >= n).then_some(())
         });
+        let first = &self.stream_starts()[0];
+        if is_builtin() && first["message"] == "streaming" {
+            assert_eq!(first["sender"], "builtin", "{first}");
+        }
     }
 
     /// Returns the log lines that report the start or the resumption of streaming.

@@ -98,8 +98,8 @@ fn a_change_of_leaders_brings_the_next_pass_forward() {
         proxy.set_rule(|request| {
             let ports = [request.port; 2];
             match request.api_key {
-                METADATA => Action::Rewrite(Box::new(move |response| {
-                    rewrite_metadata(response, &ports, 2)
+                METADATA => Action::Rewrite(Box::new(move |response, version| {
+                    rewrite_metadata(response, version, &ports, 2)
                 })),
                 _ => Action::Forward,
             }

@@ -101,7 +101,7 @@ fn the_command_prune_begins_to_read_at_its_oldest_row() {
     proxy.set_rule(move |request| {
         let counter = Arc::clone(&counter);
         match request.api_key {
-            FETCH => Action::Rewrite(Box::new(move |response| {
+            FETCH => Action::Rewrite(Box::new(move |response, _| {
                 counter.fetch_add(response.len(), Ordering::Relaxed);
                 response.to_vec()
             })),

@@ -1,0 +1,240 @@
+//! Where the two senders meet, and what only the built-in one does. [`crate::both_senders`] selects
+//! the tests of what they have in common.
+
+use std::collections::HashSet;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use serde_json::Value;
+
+use crate::support::kafka_proxy::{
+    API_VERSIONS, Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, Outcome, UNKNOWN_PRODUCER_ID,
+};
+use crate::support::oracle::Message;
+use crate::support::progress::wait_until_confirmed;
+use crate::support::proxied::{Flag, behind_proxy};
+use crate::support::released::{self, missing as no_release};
+use crate::support::sender::Sender;
+use crate::support::settings::set;
+use crate::support::test_env::{OUTBOX, TestEnv};
+use crate::support::worker::{Worker, with_program};
+use crate::support::{eventually, servers};
+
+fn start_builtin(env: &TestEnv) -> Worker {
+    Sender::Builtin.run(|| env.start_streaming())
+}
+
+fn witness(env: &TestEnv) -> String {
+    format!("witness.{}", env.database)
+}
+
+/// Returns an environment in which only a successor ends an open transaction.
+fn with_long_transactions() -> (TestEnv, KafkaProxy) {
+    let mut env = TestEnv::new();
+    env.settings.properties = "'transaction.timeout.ms' = 900000".to_owned();
+    env.settings.witness = format!("topic = '{}'", witness(&env));
+    behind_proxy(env, true)
+}
+
+/// Hands over to the built-in sender and back. Each predecessor is killed when its events are
+/// appended but not committed, and its witness record arrives after the takeover.
+fn take_turns((mut env, proxy): (TestEnv, KafkaProxy), start_other: &dyn Fn(&TestEnv) -> Worker) {
+    let mut worker = start_other(&env);
+    env.insert_many(1, 20);
+    env.wait_confirmed();
+    let successors: [&dyn Fn(&TestEnv) -> Worker; 2] = [&start_builtin, start_other];
+    for (batch, start) in (2..).zip(successors) {
+        let [sent, held, release] = <[Flag; 3]>::default();
+        let flags = (held.clone(), release.clone());
+        let (topic, witness) = (env.topic.name.clone(), witness(&env));
+        proxy.set_rule(move |request| {
+            let (held, release) = &flags;
+            if request.batch_for(&topic).is_some() {
+                sent.raise();
+            } else if request.batch_for(&witness).is_some() && sent.is_raised() && held.raise() {
+                release.wait("the successor streams");
+            }
+            Action::Forward
+        });
+        env.insert_many(batch, 20);
+        held.wait("a transaction is open");
+        worker.kill();
+        worker = start(&env);
+        release.raise();
+        env.wait_confirmed();
+        assert_eq!(env.wait_delivered().1.duplicates, 0);
+    }
+    worker.stop();
+}
+
+#[apply(test)]
+fn each_sender_aborts_the_open_transaction_of_the_other() {
+    take_turns(with_long_transactions(), &TestEnv::start_streaming);
+}
+
+#[apply(test)]
+#[before_release]
+#[unless(no_release)]
+fn the_builtin_sender_and_bc2948ad_abort_each_others_open_transaction() {
+    let release = released::program("bc2948ad").unwrap();
+    let start = |env: &TestEnv| with_program(release.clone(), || env.start_streaming());
+    take_turns(
+        with_program(release.clone(), with_long_transactions),
+        &start,
+    );
+}
+
+/// Publishes fixed rows, and asserts that a batch has the codec with this number.
+fn publish_with(sender: Sender, codec: &str, number: u8) -> Vec<Message> {
+    let (postgres, kafka) = (servers::shared_postgres(), servers::shared_kafka());
+    let mut env = TestEnv::with(postgres, kafka, OUTBOX, &[("retention.ms", "-1")]);
+    env.sql("ALTER TABLE outbox_event ADD created timestamptz, ADD tag text");
+    env.settings.properties = format!("'compression.type' = '{codec}'");
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{}'\ntimestamp_column = 'created'
+         headers = [{{ name = 'tag', column = 'tag' }}, {{ column = 'payload', spread = true }}]\n",
+        env.topic.name
+    );
+    let (mut env, proxy) = behind_proxy(env, false);
+    let has_codec = Flag::default();
+    let (seen, topic) = (has_codec.clone(), env.topic.name.clone());
+    proxy.set_batch_rule(move |request| {
+        if request
+            .batch_for(&topic)
+            .is_some_and(|batch| batch.codec == number)
+        {
+            seen.raise();
+        }
+        Action::Forward
+    });
+    // Timestamps also go backwards within a batch, and one record exceeds a codec's block.
+    env.sql(
+        "INSERT INTO outbox_event
+         SELECT md5(n::text)::uuid, n % 20, n, 'Paid',
+                jsonb_build_object('tag', repeat('é', CASE n WHEN 100 THEN 70000 ELSE n END)),
+                to_timestamp(1600000000 + n % 7 * 10000000), (ARRAY['', 'a'])[n % 3]
+         FROM generate_series(1, 200) n",
+    );
+    let mut worker = sender.run(|| env.start_streaming());
+    let (mut messages, _) = env.wait_delivered();
+    worker.stop();
+    assert!(has_codec.is_raised(), "no batch has the codec {codec}");
+    messages.sort_by_key(|message| (message.partition, message.offset));
+    messages
+}
+
+#[apply(test)]
+fn both_senders_publish_the_same_records_with_every_codec() {
+    let expected = publish_with(Sender::Librdkafka, "none", 0);
+    let tags = expected[0].headers.iter().filter(|(name, _)| name == "tag");
+    assert_eq!(tags.count(), 2);
+    for (number, codec) in (0..).zip(["none", "gzip", "snappy", "lz4", "zstd"]) {
+        let found = publish_with(Sender::Builtin, codec, number);
+        assert_eq!(found.len(), expected.len(), "{codec}");
+        for (found, expected) in found.iter().zip(&expected) {
+            assert_eq!(found, expected, "{codec}");
+        }
+    }
+}
+
+#[apply(test)]
+fn a_request_carries_several_partitions_and_one_of_them_can_fail_alone() {
+    for exactly_once in [false, true] {
+        let (mut env, proxy) = behind_proxy(TestEnv::new(), exactly_once);
+        let mut worker = start_builtin(&env);
+        let status: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
+        assert_eq!(status["sender"], "builtin");
+        let combined = Flag::default();
+        let seen = combined.clone();
+        proxy.set_rule(move |request| {
+            if request.batches.len() > 1 && seen.raise() {
+                request.fail_one(1, Outcome::Rejected(NOT_LEADER_OR_FOLLOWER))
+            } else {
+                Action::Forward
+            }
+        });
+        proxy.set_round_trip(Duration::from_millis(20)); // lets batches wait together
+        env.insert_many(1, 500);
+        assert_eq!(wait_until_confirmed(&mut env), 0);
+        assert!(combined.is_raised());
+        assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
+        worker.stop();
+    }
+}
+
+#[apply(test)]
+fn an_idle_worker_is_not_ready_while_only_the_senders_connections_are_stuck() {
+    let mut env = TestEnv::new();
+    env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
+    let (mut env, proxy) = behind_proxy(env, false);
+    let [stuck, release] = <[Flag; 2]>::default();
+    let flags = (stuck.clone(), release.clone());
+    let senders = Mutex::new(HashSet::new());
+    proxy.set_rule(move |request| {
+        let (stuck, release) = &flags;
+        // librdkafka asks with a later version.
+        if request.api_key == API_VERSIONS && request.version <= 2 {
+            senders.lock().unwrap().insert(request.connection);
+        }
+        let is_senders = senders.lock().unwrap().contains(&request.connection);
+        if is_senders && stuck.is_raised() {
+            release.wait("the test releases the connections");
+        }
+        Action::Forward
+    });
+    let mut worker = Sender::Builtin.run(|| env.start_and_deliver(1));
+    let mut wait_for = |code: u16| {
+        eventually(&format!("/readyz answers {code}"), || {
+            (worker.get("/readyz").0 == code).then_some(())
+        });
+    };
+    wait_for(200);
+    stuck.raise();
+    wait_for(503);
+    let status = env.run(&["status"]);
+    assert!(
+        status.code != Some(0) && !status.stdout.starts_with("FINE"),
+        "{status:#?}"
+    );
+    release.raise();
+    wait_for(200);
+    env.insert(1, 1);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn an_unknown_producer_id_ends_the_session_and_loses_nothing() {
+    for exactly_once in [false, true] {
+        let (mut env, proxy) = behind_proxy(TestEnv::new(), exactly_once);
+        let mut worker = Sender::Builtin.run(|| env.start_and_deliver(1));
+        let (topic, answered) = (env.topic.name.clone(), Flag::default());
+        proxy.set_rule(move |request| match request.batch_for(&topic) {
+            Some(_) if answered.raise() => Action::Reject(UNKNOWN_PRODUCER_ID),
+            _ => Action::Forward,
+        });
+        env.insert(1, 3);
+        worker.wait_for_log("session ended");
+        assert_eq!(wait_until_confirmed(&mut env), 0);
+        assert!(worker.halts().is_empty());
+        worker.stop();
+    }
+}
+
+#[apply(test)]
+fn settings_that_only_librdkafka_implements_are_refused() {
+    let mut env = TestEnv::new();
+    env.init();
+    env.configure(set().kafka("sender = 'builtin'\nproducers = 2"));
+    env.assert_usage_error(&["run"], &["producers", "librdkafka"]);
+    for (property, value) in [
+        ("ssl.engine.location", "/absent"),
+        ("plugin.library.paths", "/absent"),
+        ("sasl.oauthbearer.method", "oidc"),
+        ("enable.sasl.oauthbearer.unsecure.jwt", "true"),
+    ] {
+        let line = format!("'{property}' = '{value}'");
+        env.configure(set().kafka("sender = 'builtin'").properties(line));
+        env.assert_usage_error(&["run"], &[property, "librdkafka"]);
+    }
+}
