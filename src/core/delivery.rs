@@ -5,6 +5,7 @@
 //! - `driver` publishes events from any source, and `relay` feeds it from the WAL.
 //! - `session_state` decides what a streaming session does next.
 //! - `window` limits the records in flight, and `batches` keeps one batch unresolved in each partition.
+//! - `sender` decides on the requests of the built-in sender, which takes the place of `batches`.
 //! - `quarantine` tracks parked and dead-lettered events.
 //! - `published` describes the last event of a Kafka transaction.
 
@@ -17,6 +18,8 @@ pub mod progress;
 pub mod published;
 pub mod quarantine;
 pub mod relay;
+#[doc(hidden)]
+pub mod sender;
 pub mod session_state;
 #[doc(hidden)]
 pub mod window;

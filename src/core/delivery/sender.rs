@@ -1,0 +1,280 @@
+//! The decisions of the built-in sender, which puts a broker's ready partitions into one Produce request.
+//!
+//! It cannot leave a gap in a partition:
+//!
+//! - A partition has one unresolved batch; [`crate::core::batches`] explains why.
+//! - A record is numbered when it is queued, and a batch cannot change once it has been sent.
+//! - Only the partition's own answer, without an error and with an offset, resolves a batch.
+//! - The first permanent error closes the sender. It never takes a new epoch.
+//!
+//! The caller has at most one request outstanding with each broker, one with the coordinator, and one
+//! for metadata. It collects [`Sender::outcomes`] after every call.
+//!
+//! This file decides on Produce requests. `queues` holds the batches, `leaders` decides on metadata,
+//! `transaction` on the coordinator's requests, and `codes` on retries.
+
+#[doc(hidden)]
+pub mod codes;
+#[doc(hidden)]
+pub mod leaders;
+#[doc(hidden)]
+pub mod queues;
+#[doc(hidden)]
+pub mod transaction;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use self::codes::{Code, NONE, Retry};
+use self::leaders::Refreshes;
+use self::queues::{Batch, Entry, NO_LEADER, Queues, Turn};
+use self::transaction::{Completion, Identity, Transaction};
+use crate::core::delivery::batches::is_acknowledgement;
+
+/// An upper bound on what a request spends on a batch, besides its bytes and its topic's name.
+const BATCH_OVERHEAD_BYTES: usize = 16;
+
+#[derive(Debug, Clone, Copy)]
+pub struct Limits {
+    pub batch_records: usize,
+    pub batch_bytes: usize,
+    /// The most that a request holds, unless it has only one batch.
+    pub request_bytes: usize,
+    /// How long a batch that is not full waits for more records.
+    pub linger: Duration,
+    pub backoff: Backoff,
+    /// How often the metadata of all topics is fetched.
+    pub metadata_age: Duration,
+    /// How long a batch waits for a topic that does not exist.
+    pub missing_topic: Duration,
+    /// The sequence number of each partition's first record. Only a simulation needs another than 0.
+    pub first_sequence: i32,
+}
+
+/// A pause that doubles with each failure.
+#[derive(Debug, Clone, Copy)]
+pub struct Backoff {
+    pub first: Duration,
+    pub max: Duration,
+}
+
+impl Backoff {
+    pub fn after(self, failures: u32) -> Duration {
+        let Some(doublings) = failures.checked_sub(1) else {
+            return Duration::ZERO;
+        };
+        let pause = self.first.saturating_mul(2_u32.saturating_pow(doublings));
+        pause.min(self.max)
+    }
+}
+
+/// What to send next. Any other call of the sender can change that.
+#[derive(Debug, PartialEq)]
+pub enum Next<T> {
+    Now(T),
+    At(Duration),
+    Nothing,
+}
+
+pub struct Request<R> {
+    pub broker: i32,
+    pub identity: Identity,
+    /// One batch for each partition, longest waiting first.
+    pub batches: Vec<Arc<Batch<R>>>,
+}
+
+/// A broker's answer to a Produce request.
+#[derive(Debug, Default)]
+pub struct Answer<'a> {
+    /// The error code and the offset, by topic and partition.
+    pub partitions: BTreeMap<(&'a str, i32), (Code, i64)>,
+    /// How long the broker reads no further request, because of a quota (KIP-219).
+    pub throttle: Duration,
+}
+
+pub enum Outcome<R> {
+    /// The batch was appended at this offset.
+    Acknowledged(Arc<Batch<R>>, i64),
+    Failed(Arc<Batch<R>>, Failure),
+    /// The result of [`Sender::fence`], [`Sender::commit`] or [`Sender::abort`]. A commit can also
+    /// end with the failure of its witness record.
+    Completed(Result<Completion, Code>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Failure {
+    Broker(Code),
+    /// The coordinator rejects the producer, whatever it sends.
+    Coordinator(Code),
+    /// The answer omits the partition, or has neither an error nor an offset.
+    NoOffset,
+    /// The record exceeds the client's own limit, and was not sent.
+    TooLarge,
+}
+
+/// The state of one producer epoch. `R` holds the records of a batch.
+pub struct Sender<R> {
+    pub outcomes: Vec<Outcome<R>>,
+    /// How many batches had to be sent again.
+    pub retries: u64,
+    limits: Limits,
+    queues: Queues<R>,
+    refreshes: Refreshes,
+    transaction: Transaction,
+    throttled_until: BTreeMap<i32, Duration>,
+    is_closed: bool,
+}
+
+impl<R: Default> Sender<R> {
+    /// Creates a sender. With a `witness_topic`, it publishes in Kafka transactions.
+    pub fn new(limits: Limits, witness_topic: Option<&str>) -> Self {
+        let mut queues = Queues::new(limits);
+        let witness = witness_topic.map(|topic| queues.index(topic, 0));
+        Sender {
+            outcomes: Vec::new(),
+            retries: 0,
+            limits,
+            queues,
+            refreshes: Refreshes::default(),
+            transaction: Transaction::new(witness),
+            throttled_until: BTreeMap::new(),
+            is_closed: false,
+        }
+    }
+
+    /// Lowers the size limit of one topic's batches.
+    pub fn limit_topic(&mut self, topic: &str, bytes: usize) {
+        let topic = self.queues.topic(topic);
+        topic.batch_bytes = topic.batch_bytes.min(bytes);
+    }
+
+    /// Queues a record, and returns the records of its batch, to which the caller appends it.
+    pub fn push(&mut self, topic: &str, partition: i32, entry: Entry) -> &mut R {
+        let index = self.queues.index(topic, partition);
+        self.queues.push(index, entry)
+    }
+
+    /// Returns the next request for a broker. Pass it to [`Sender::answered`] or [`Sender::lost`].
+    pub fn next_request(&mut self, broker: i32, now: Duration) -> Next<Request<R>> {
+        let Some(identity) = self.transaction.identity.filter(|_| !self.is_closed) else {
+            return Next::Nothing;
+        };
+        let waiting = self.queues.waiting_for(broker);
+        let mut ready = Vec::from_iter(waiting.filter(|index| self.may_send(*index)));
+        let Some(due) = ready.iter().map(|index| self.queues.due(*index)).min() else {
+            return Next::Nothing;
+        };
+        let due = due.max(self.throttled_until(broker));
+        if due > now {
+            return Next::At(due);
+        }
+        // Batches that still linger go along. Those that back off do not.
+        ready.retain(|index| self.queues.partitions[*index].retry_at <= now);
+        let (mut batches, mut bytes) = (Vec::new(), 0);
+        for index in ready {
+            let partition = &mut self.queues.partitions[index];
+            let front = partition.front();
+            if front.turn == Turn::Never {
+                self.fail(index, Failure::TooLarge); // it is the oldest, so the request is empty
+                return Next::Nothing;
+            }
+            bytes += front.bytes + front.topic.len() + BATCH_OVERHEAD_BYTES;
+            if bytes > self.limits.request_bytes && !batches.is_empty() {
+                break;
+            }
+            partition.is_in_flight = true;
+            batches.push(partition.seal());
+        }
+        Next::Now(Request {
+            broker,
+            identity,
+            batches,
+        })
+    }
+
+    fn may_send(&self, index: usize) -> bool {
+        let partition = &self.queues.partitions[index];
+        let has_turn = partition.front().turn == Turn::Any || self.queues.oldest() == Some(index);
+        has_turn && !partition.is_in_flight && self.transaction.covers(index)
+    }
+
+    /// Applies an answer. Its acknowledgements are reported first, and then its failures, oldest first.
+    pub fn answered(&mut self, request: Request<R>, answer: &Answer<'_>, now: Duration) {
+        self.throttled_until
+            .insert(request.broker, now + answer.throttle);
+        let mut failures = Vec::new();
+        for batch in request.batches {
+            let index = batch.index;
+            self.queues.partitions[index].is_in_flight = false;
+            match answer.partitions.get(&(&*batch.topic, batch.partition)) {
+                Some(&(NONE, offset)) if is_acknowledgement(offset) => {
+                    self.queues.resolve(index, now);
+                    self.outcomes.push(Outcome::Acknowledged(batch, offset));
+                }
+                None | Some((NONE, _)) => failures.push((index, Failure::NoOffset)),
+                Some(&(code, _)) => match codes::of_produce(code) {
+                    Retry::Never => failures.push((index, Failure::Broker(code))),
+                    Retry::Here => self.retry(index, now),
+                    Retry::Elsewhere => {
+                        self.doubt_leader(index, request.broker);
+                        self.retry(index, now);
+                    }
+                },
+            }
+        }
+        for (index, why) in failures {
+            self.fail(index, why);
+        }
+    }
+
+    /// Takes back a request that got no answer. The broker might still append its batches.
+    pub fn lost(&mut self, request: Request<R>, now: Duration) {
+        for batch in request.batches {
+            let partition = &mut self.queues.partitions[batch.index];
+            (partition.is_in_flight, partition.is_in_doubt) = (false, true);
+            self.retry(batch.index, now);
+        }
+    }
+
+    /// Returns whether a partition of an outstanding request has another leader by now. A broker that
+    /// is frozen or fenced would never answer.
+    pub fn is_misdirected(&self, request: &Request<R>) -> bool {
+        request.batches.iter().any(|batch| {
+            let leader = self.queues.partitions[batch.index].leader;
+            leader != request.broker && leader != NO_LEADER
+        })
+    }
+
+    fn retry(&mut self, index: usize, now: Duration) {
+        let partition = &mut self.queues.partitions[index];
+        partition.failures = partition.failures.saturating_add(1);
+        partition.retry_at = now + self.limits.backoff.after(partition.failures);
+        self.retries += 1;
+    }
+
+    fn fail(&mut self, index: usize, why: Failure) {
+        let batch = self.queues.partitions[index].seal();
+        self.outcomes.push(Outcome::Failed(batch, why));
+        self.close();
+    }
+
+    /// Stops sending for good. Only [`Sender::abort`] can still cause a request.
+    pub fn close(&mut self) {
+        self.is_closed = true;
+    }
+
+    pub fn throttled_until(&self, broker: i32) -> Duration {
+        *self.throttled_until.get(&broker).unwrap_or(&Duration::ZERO)
+    }
+
+    pub fn has_unresolved(&self, topic: &str) -> bool {
+        let mut waiting = self.queues.waiting();
+        waiting.any(|index| &*self.queues.partitions[index].front().topic == topic)
+    }
+
+    /// Returns the number of records that are not acknowledged.
+    pub fn records(&self) -> usize {
+        self.queues.records
+    }
+}
