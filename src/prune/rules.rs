@@ -179,15 +179,14 @@ impl<'a> TableRules<'a> {
             });
         }
         blocks.dedup();
-        let might_match_by_update =
-            if is_strict || !filters.has_other_columns(client, table, oid).await? {
-                Condition::FALSE
-            } else if had_updates || was_updated(client, oid, context.counted_at).await? {
-                Condition::TRUE
-            } else {
-                let counted_since = statistics_since(client, &states[0].slot).await?;
-                counted_since.map_or(Condition::FALSE, precedes)
-            };
+        let might_match_by_update = if !filters.has_other_columns(client, table, oid).await? {
+            Condition::FALSE
+        } else if had_updates || was_updated(client, oid, context.counted_at).await? {
+            Condition::TRUE
+        } else {
+            let counted_since = statistics_since(client, &states[0].slot).await?;
+            counted_since.map_or(Condition::FALSE, precedes)
+        };
         Ok(Some(TableRules {
             table,
             oid,

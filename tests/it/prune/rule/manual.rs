@@ -143,8 +143,8 @@ fn slot_allows(index: usize, row: &Row, situation: &Situation) -> bool {
         situation.filter,
         Filter::OtherColumnWithUpdates | Filter::OtherColumnAfterCrash
     );
-    let needs_record = row.partition.is_some_and(|partition| partition.had_rows)
-        || (might_match_by_update && !is_explicit);
+    let needs_record =
+        row.partition.is_some_and(|partition| partition.had_rows) || might_match_by_update;
     let has_record = matches!(slot.passes, ImplicitDone | ExplicitDone)
         && verdict == Present
         && row.standing != Standing::Polled;
