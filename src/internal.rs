@@ -6,6 +6,7 @@ pub use crate::error::{ErrorKind, Result};
 pub use crate::kafka::producer::transactions::transactional_id;
 pub use crate::kafka::registry::avro::compile as compile_avro;
 pub use crate::kafka::registry::{RegistryClient, RegistryError, RegistryErrorKind};
+pub use crate::kafka::sender::messages::read_kafka_answer;
 pub use crate::kafka::witness::{WitnessRecord, WitnessSink, WitnessWriter, newer_record};
 pub use crate::outbox::topic::{ReadStart, read_topic};
 pub use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff};

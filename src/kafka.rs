@@ -1,6 +1,6 @@
 //! The Kafka clients.
 //!
-//! - [`producer`]: the delivery path.
+//! - [`producer`]: the delivery path. [`sender`]: sends its records if `kafka.sender` is `"builtin"`.
 //! - [`witness`]: the copy of the position that is stored outside the database.
 //! - [`admin`]: metadata and administration.
 //! - [`reading`]: consumers and offsets.
@@ -13,6 +13,7 @@ pub(crate) mod client;
 pub(crate) mod producer;
 pub(crate) mod reading;
 pub(crate) mod registry;
+pub(crate) mod sender;
 pub(crate) mod witness;
 pub(crate) mod workarounds;
 

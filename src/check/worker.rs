@@ -135,6 +135,8 @@ pub(crate) struct WorkerStatus {
     pub database: String,
     pub slot: String,
     pub publication: String,
+    /// The value of `kafka.sender`.
+    pub sender: Option<String>,
     pub state: WorkerState,
     /// Why the worker is in that state: the keys `reason`, `message`, `detail`, `hint` and `commands`.
     #[serde(flatten)]

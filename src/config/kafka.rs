@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use super::misplaced::move_hint;
 use super::secret::{Secret, SecretCommand, TokenProvider, TokenSource, if_empty, read_secret};
+use super::sender::{SenderKind, check_builtin};
 use super::text::check_size;
 use super::validation::{
     is_host_name, is_listed, reject_if, reject_with_hint, usage_error, within,
@@ -36,6 +37,7 @@ pub struct KafkaConfig {
     #[serde(deserialize_with = "comma_separated")]
     pub brokers: String,
     delivery: Delivery,
+    pub sender: SenderKind,
     #[serde(default)]
     pub partitioner: Partitioner,
     /// The text with which every `transactional.id` begins.
@@ -267,6 +269,9 @@ impl KafkaConfig {
         )?;
         let schemes = check_brokers(&self.brokers)?;
         self.properties = within("kafka.properties", canonical(self.properties))?;
+        if self.sender == SenderKind::Builtin {
+            check_builtin(&self.properties, self.producers)?;
+        }
         if let Some(NewTopics {
             partitions,
             replication_factor,
@@ -462,6 +467,15 @@ fn canonical(given: Properties) -> Result<Properties> {
     Ok(properties)
 }
 
+/// Returns the protocol prefix, the host and the port of a broker's address.
+pub(crate) fn split_broker(broker: &str) -> (&str, &str, &str) {
+    let (scheme, address) = broker.split_once("://").unwrap_or(("", broker));
+    match address.rsplit_once(':') {
+        Some((host, port)) if !host.contains(':') || host.ends_with(']') => (scheme, host, port),
+        _ => (scheme, address, "9092"),
+    }
+}
+
 /// Validates the broker addresses, because librdkafka would keep waiting for an invalid one.
 /// Returns their protocol prefixes, such as `SSL`.
 fn check_brokers(brokers: &str) -> Result<Vec<String>> {
@@ -471,14 +485,10 @@ fn check_brokers(brokers: &str) -> Result<Vec<String>> {
         .map(str::trim)
         .filter(|broker| !broker.is_empty())
     {
-        let (scheme, address) = broker.split_once("://").unwrap_or(("", broker));
+        let (scheme, host, port) = split_broker(broker);
         if !scheme.is_empty() {
             schemes.push(scheme.to_uppercase());
         }
-        let (host, port) = match address.rsplit_once(':') {
-            Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, port),
-            _ => (address, "9092"),
-        };
         // Do not print the value, which might contain a password.
         reject_with_hint(
             !is_host_name(host) || port.parse::<u16>().is_err(),

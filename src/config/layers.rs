@@ -26,6 +26,7 @@ silence_timeout_ms = 30_000
 [kafka]
 brokers = ""
 delivery = "at_least_once"
+sender = "librdkafka"
 transactional_id_prefix = "outbox-tailer"
 properties = {}
 topics_max = 1000
@@ -94,7 +95,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     ("verify", "interval", "rate"),
     (
         "kafka",
-        "brokers delivery partitioner transactional_id_prefix sasl_password sasl_password_file oauth_token_file",
+        "brokers delivery sender partitioner transactional_id_prefix sasl_password sasl_password_file oauth_token_file",
         "oauth_token_command properties producers topics_max new_topics",
     ),
 ];

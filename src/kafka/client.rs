@@ -31,6 +31,8 @@ use crate::error::{Error, Result};
 
 /// The timeout of one request to the brokers.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a client waits before it repeats a rejected login.
+pub(super) const REJECTED_LOGIN_PAUSE: Duration = Duration::from_secs(8);
 
 /// The property that makes a client return to the bootstrap servers when all its brokers are down.
 pub(super) const RECOVERY_STRATEGY: &str = "metadata.recovery.strategy";
@@ -57,13 +59,14 @@ pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
     // most a quarter. A client that bootstraps again forgets its backoff, so turn that off.
     let (first_ms, max_ms) = if is_login_rejected() {
         config.set(RECOVERY_STRATEGY, "none");
-        ("8000", "8000")
+        let pause_ms = REJECTED_LOGIN_PAUSE.as_millis();
+        (pause_ms, pause_ms)
     } else {
-        ("50", "2000")
+        (50, 2000)
     };
     config
-        .set("reconnect.backoff.ms", first_ms)
-        .set("reconnect.backoff.max.ms", max_ms);
+        .set("reconnect.backoff.ms", first_ms.to_string())
+        .set("reconnect.backoff.max.ms", max_ms.to_string());
     kafka.check_login()?;
     if let Some(password) = kafka.sasl_password()? {
         config.set("sasl.password", password.reveal());

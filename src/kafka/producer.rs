@@ -38,6 +38,7 @@ use self::batcher::Batcher;
 use self::connections::Connections;
 use self::polled::PolledProducer;
 use self::pool::Pool;
+use super::sender::Sender;
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 use crate::core::session_state::Report;
@@ -64,6 +65,9 @@ pub(super) const FIXED_PROPERTIES: [(&str, &str); 5] = [
 pub(crate) struct Producer {
     /// The first librdkafka producer. It also runs the transactions, metadata requests and probes.
     pub(super) client: Arc<PolledProducer>,
+    /// The built-in sender. If there is one, it takes the records and the transactions, and the pool and
+    /// the batcher stay empty.
+    pub(super) sender: Option<Sender>,
     pub(super) pool: Pool,
     pub(super) connections: Arc<Mutex<Connections>>,
     pub(super) config: ClientConfig,
@@ -87,7 +91,10 @@ impl Producer {
     /// Queues a copy of a record for [`Producer::dispatch`]. Its outcome arrives as a report.
     pub(crate) fn send(&self, seq: Seq, record: &Record<'_>) {
         let is_oversized = record.batch_bytes > self.batch_limit(record.topic);
-        self.batcher.lock().push(seq, record, is_oversized);
+        match &self.sender {
+            Some(sender) => sender.push(seq, record, is_oversized),
+            None => self.batcher.lock().push(seq, record, is_oversized),
+        }
     }
 
     pub(super) fn batch_limit(&self, topic: &str) -> usize {
@@ -97,9 +104,12 @@ impl Producer {
             .unwrap_or(&self.alone_over_bytes)
     }
 
-    /// Passes queued records to librdkafka. Call it after [`Producer::send`] and [`Producer::take_reports`], before
+    /// Sends queued records. Call it after [`Producer::send`] and [`Producer::take_reports`], before
     /// waiting for anything. `more_follow`: the caller is about to send more records and to call this again.
     pub(crate) fn dispatch(&self, more_follow: bool) {
+        if let Some(sender) = &self.sender {
+            return sender.dispatch();
+        }
         self.batcher
             .lock()
             .dispatch(&self.client, &self.pool, more_follow);
@@ -107,10 +117,12 @@ impl Producer {
 
     /// Chooses who polls librdkafka. If `enabled`, the caller does, by calling
     /// [`Producer::take_reports`] often. Otherwise a background thread polls, and the caller waits
-    /// on [`Producer::reported`].
-    pub(crate) fn set_caller_polls(&self, enabled: bool) {
+    /// on [`Producer::reported`]. Returns whether the caller polls; the built-in sender never needs that.
+    pub(crate) fn set_caller_polls(&self, enabled: bool) -> bool {
+        let enabled = enabled && self.sender.is_none();
         self.clients()
             .for_each(|client| client.set_caller_polls(enabled));
+        enabled
     }
 
     /// Waits until there are delivery reports, or a lingering batch is due for
@@ -130,7 +142,7 @@ impl Producer {
             let before = into.len();
             self.clients().for_each(|client| client.poll_as_caller());
             self.client.queue().take(into);
-            if into.len() == before {
+            if into.len() == before || self.sender.is_some() {
                 return;
             }
             let batches = &mut self.batcher.lock().batches;
@@ -147,6 +159,9 @@ impl Producer {
     /// because librdkafka waits for all its threads, and one can be stuck in a DNS lookup. Such a
     /// thread sends nothing meanwhile.
     pub(crate) fn purge(&self) {
+        if let Some(sender) = &self.sender {
+            return sender.close();
+        }
         self.batcher.lock().batches.close();
         let (done, purged) = mpsc::channel::<()>();
         for client in self.clients().cloned() {

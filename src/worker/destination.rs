@@ -41,11 +41,13 @@ pub(crate) async fn partitions_restored(kafka: &KafkaConfig, refusal: &Error) {
 pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> PendingProducer {
     let config = config.clone();
     spawn(async move {
-        let (producer, cluster) = Producer::connect(&config, transactional_id.clone()).await?;
+        let connect =
+            || Producer::connect_with(config.kafka.sender, &config, transactional_id.clone());
+        let (producer, cluster) = connect().await?;
         let topic = cluster.topics.keys().next().cloned();
         let topic = topic.or_else(|| config.witness.topic().map(str::to_owned));
         if producer.should_bootstrap_again(topic).await? {
-            return Producer::connect(&config, transactional_id).await;
+            return connect().await;
         }
         Ok((producer, cluster))
     })

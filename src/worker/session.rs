@@ -180,8 +180,8 @@ impl Session {
             }
             // A lagging session is awake anyway, and polling for reports costs less than a wakeup
             // for each.
-            let polls_reports = behind && !health.is_stuck && !state.is_committing();
-            pipeline.producer.set_caller_polls(polls_reports);
+            let is_awake = behind && !health.is_stuck && !state.is_committing();
+            let polls_reports = pipeline.producer.set_caller_polls(is_awake);
             health.report(state, pipeline, carry, behind);
             // The first ready arm wins, so those that a backlog keeps ready come last.
             // 1. A stop, so that no load can delay it.

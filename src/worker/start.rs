@@ -151,9 +151,14 @@ pub(super) async fn start(
     let position_writer =
         PositionWriter::start(sql, config, epoch, position, ownership.is_some(), notes);
     let position_writer = in_time(position_writer).await?;
+    let sender = config.kafka.sender;
     match &carry.blocked_reason {
-        None => tracing::info!(ready = true, host, %position, epoch, timeline, "streaming"),
-        Some(why) => tracing::info!(ready = false, host, %position, epoch, "trying again: {why}"),
+        None => {
+            tracing::info!(ready = true, host, %position, epoch, timeline, %sender, "streaming")
+        }
+        Some(why) => {
+            tracing::info!(ready = false, host, %position, epoch, %sender, "trying again: {why}")
+        }
     }
     if !is_routine {
         carry.incidents.count();

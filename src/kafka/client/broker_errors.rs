@@ -1,5 +1,5 @@
 //! Collects librdkafka's connection errors and reduces them to one cause, with a hint for the
-//! operator.
+//! operator. The built-in sender's failures get the same words.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -69,6 +69,50 @@ pub(crate) enum ConnectionFailureKind {
     Unreachable,
     Timeout,
 }
+
+/// What a client has observed of a failed connection.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(in crate::kafka) enum Symptom {
+    /// The broker has closed a connection that worked.
+    Closed,
+    /// The broker has closed a new connection.
+    HangsUp,
+    OtherProtocol,
+    /// The broker lacks a request that the built-in sender needs.
+    Unsupported,
+    NoCredentials,
+    LoginRejected,
+    CertificateRejected,
+    CertificateUnverified,
+    Tls,
+    Unresolved,
+    Refused,
+    Silent,
+}
+
+impl Symptom {
+    /// Recognizes the text of an OpenSSL error.
+    pub(in crate::kafka) fn of_tls(reason: &str) -> Option<Self> {
+        let mentions = |texts: &[&str]| texts.iter().any(|text| reason.contains(text));
+        // An alert comes from the peer (RFC 8446, 6.2).
+        if mentions(&[
+            "alert certificate",
+            "alert bad certificate",
+            "alert unknown ca",
+        ]) {
+            Some(Symptom::CertificateRejected)
+        } else if mentions(&["certificate verify failed"]) {
+            Some(Symptom::CertificateUnverified)
+        } else if mentions(&NOT_TLS) {
+            Some(Symptom::OtherProtocol)
+        } else {
+            (!mentions(&["imed out"]) && mentions(&["SSL", "certificate"])).then_some(Symptom::Tls)
+        }
+    }
+}
+
+/// What OpenSSL says about a peer that does not speak TLS.
+const NOT_TLS: [&str; 2] = ["wrong version number", "packet length too long"];
 
 /// When a broker last rejected the login of any client of this process.
 static LAST_REJECTION: Mutex<Option<Instant>> = Mutex::new(None);
@@ -257,8 +301,14 @@ impl BrokerErrors {
             .brokers
             .values()
             .filter_map(|broker| broker.throttle.as_ref());
-        if let Some(ms @ 1..) = throttles.map(|throttle| throttle.max).max() {
-            *self.throttle.lock() = Some((Instant::now(), Duration::from_millis(ms as u64)));
+        let ms = throttles.map(|throttle| throttle.max).fold(0, i64::max);
+        self.throttled(Duration::from_millis(ms as u64));
+    }
+
+    /// Records the pause that a broker has announced, if there is one.
+    pub(in crate::kafka) fn throttled(&self, pause: Duration) {
+        if !pause.is_zero() {
+            *self.throttle.lock() = Some((Instant::now(), pause));
         }
     }
 
@@ -315,82 +365,106 @@ impl BrokerErrors {
             .any(|given| given.trim().ends_with(address));
         let is_advertised =
             !is_bootstrap && !id.is_empty() && id.bytes().all(|b| b.is_ascii_digit());
-        let (kind, problem, hint) = if !is_timeout && expects_another_protocol(reason, state) {
+        let symptom = if !is_timeout && expects_another_protocol(reason, state) {
             // Warnings are enabled only after the brokers have answered, so the protocol is known
             // to be right.
             if self.warns.load(Ordering::Relaxed) && error.contains("in state UP") {
+                Symptom::Closed
+            } else if hangs_up(reason, state) {
+                Symptom::HangsUp
+            } else {
+                Symptom::OtherProtocol
+            }
+        } else if broker.is_empty() {
+            Symptom::NoCredentials
+        } else if !is_timeout && mentions(&["SASL", "uthentication"]) {
+            Symptom::LoginRejected
+        } else if let Some(symptom) = Symptom::of_tls(reason) {
+            symptom
+        } else if mentions(&["resolve"]) {
+            Symptom::Unresolved
+        } else if mentions(&["refused", "No route", "unreachable"]) {
+            Symptom::Refused
+        } else {
+            Symptom::Silent
+        };
+        self.describe(symptom, address, is_advertised, reason)
+    }
+
+    /// Describes a failed connection to `address`, which `is_advertised` if only the metadata names it.
+    pub(in crate::kafka) fn describe(
+        &self,
+        symptom: Symptom,
+        address: &str,
+        is_advertised: bool,
+        reason: &str,
+    ) -> ConnectionFailure {
+        let correct =
+            "correct security.protocol in [kafka.properties], or the port in kafka.brokers";
+        let other_protocol = format!("the listener at {address} expects another protocol");
+        let (kind, problem, hint) = match symptom {
+            Symptom::Closed => {
                 return Protocol.with(
                     format!("broker {address} closed the connection"),
                     "check the broker's log, and whether a request exceeds its socket.request.max.bytes",
                 );
             }
-            let correct =
-                "correct security.protocol in [kafka.properties], or the port in kafka.brokers";
-            let problem = format!("the listener at {address} expects another protocol");
-            if !hangs_up(reason, state) {
-                return Protocol.with(format!("{problem} ({reason})"), correct);
+            Symptom::HangsUp => {
+                let problem =
+                    format!("{other_protocol}, or accepts no further connection ({reason})");
+                return Protocol
+                    .with(problem, correct)
+                    .or(format!("if those are right, {RAISE_CONNECTION_LIMIT}"));
             }
-            let problem = format!("{problem}, or accepts no further connection ({reason})");
-            return Protocol
-                .with(problem, correct)
-                .or(format!("if those are right, {RAISE_CONNECTION_LIMIT}"));
-        } else if broker.is_empty() {
-            (
+            Symptom::OtherProtocol => (Protocol, other_protocol, correct),
+            Symptom::Unsupported => (
+                Protocol,
+                format!("the built-in sender cannot use broker {address}"),
+                "set kafka.sender to \"librdkafka\"",
+            ),
+            Symptom::NoCredentials => (
                 Login,
                 "could not authenticate".to_owned(),
                 "correct sasl.* in [kafka.properties], or the OAuth token source",
-            )
-        } else if !is_timeout && mentions(&["SASL", "uthentication"]) {
-            (
+            ),
+            Symptom::LoginRejected => (
                 Login,
                 format!("broker {address} rejected the login"),
                 "correct sasl.* in [kafka.properties], and the password or token",
-            )
-        } else if mentions(&[
-            "alert certificate",
-            "alert bad certificate",
-            "alert unknown ca",
-        ]) {
-            // An alert comes from the peer (RFC 8446, 6.2).
-            (
+            ),
+            Symptom::CertificateRejected => (
                 Tls,
                 format!("broker {address} rejected the client certificate"),
                 "correct ssl.* in [kafka.properties]; ssl.certificate.location must name a certificate that has not expired, from a CA that the broker trusts",
-            )
-        } else if mentions(&["certificate verify failed"]) {
-            return unverified_certificate(address, reason);
-        } else if !is_timeout && mentions(&["SSL", "certificate"]) {
-            (
+            ),
+            Symptom::CertificateUnverified => return unverified_certificate(address, reason),
+            Symptom::Tls => (
                 Tls,
                 format!("could not establish a TLS connection to {address}"),
                 "correct security.protocol and ssl.* in [kafka.properties], or see the broker's log",
-            )
-        } else if is_advertised {
-            (
+            ),
+            _ if is_advertised => (
                 Advertised,
                 format!(
                     "the cluster advertises broker address {address} (advertised.listeners), which is unreachable"
                 ),
                 "start that broker, or set its advertised.listeners to an address that is reachable from this host",
-            )
-        } else if mentions(&["resolve"]) {
-            (
+            ),
+            Symptom::Unresolved => (
                 Dns,
                 format!("could not resolve the host name in {address}"),
                 "correct kafka.brokers",
-            )
-        } else if mentions(&["refused", "No route", "unreachable"]) {
-            (
+            ),
+            Symptom::Refused => (
                 Unreachable,
                 format!("could not connect to {address}"),
                 "start the brokers, or correct kafka.brokers",
-            )
-        } else {
-            (
+            ),
+            Symptom::Silent => (
                 Timeout,
                 format!("broker {address} did not respond in time"),
                 TIMEOUT_HINT,
-            )
+            ),
         };
         let password_mistake = self.password_mistake.filter(|_| kind == Login);
         kind.with(
@@ -422,13 +496,12 @@ fn expects_another_protocol(reason: &str, state: &str) -> bool {
         "handshake failed: Broker: Request not valid in current SASL state",
         "connecting to a SSL listener",
         "ApiVersion",
-        "wrong version number",
-        "packet length too long",
         "Invalid response size",
         "parsing failed",
         "unexpected eof while reading",
     ];
-    hangs_up(reason, state) || other_protocol.iter().any(|text| reason.contains(text))
+    let mut texts = other_protocol.iter().chain(&NOT_TLS);
+    hangs_up(reason, state) || texts.any(|text| reason.contains(text))
 }
 
 /// Returns whether the broker has closed a new connection. It does that if it requires SASL or TLS, or

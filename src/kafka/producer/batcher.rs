@@ -9,10 +9,9 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
-use super::delivery_errors::too_large;
 use super::polled::PolledProducer;
 use super::pool::Pool;
-use super::rejections::TimestampAge;
+use super::rejections::{FailedRecord, TimestampAge};
 use crate::core::batches::{BatchLimits, Batches, PartitionBatch, Queued};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
@@ -209,7 +208,11 @@ fn enqueue(producer: &PolledProducer, batch: PartitionBatch<OwnedRecord>) -> Sen
         producer
             .send(message)
             .map_err(|(error, message)| match error.rdkafka_error_code() {
-                Some(RDKafkaErrorCode::MessageSizeTooLarge) => (seq, too_large(&message)),
+                Some(RDKafkaErrorCode::MessageSizeTooLarge) => {
+                    let headers = message.headers.as_ref();
+                    let record = FailedRecord::new(&batch.topic, key, payload, headers);
+                    (seq, record.too_large())
+                }
                 _ => (seq, producer.not_accepted(&batch.topic, &error)),
             })?;
     }

@@ -6,10 +6,8 @@ use std::sync::OnceLock;
 use parking_lot::Mutex;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{Headers as _, Message};
-use rdkafka::producer::BaseRecord;
 
-use super::rejections::{Rejection, TimestampAge};
+use super::rejections::{FailedRecord, Rejection, TimestampAge};
 use crate::config::KafkaConfig;
 use crate::core::quote::Command;
 use crate::core::session_state::DeliveryError;
@@ -35,7 +33,7 @@ pub(in crate::kafka) struct RejectionContext {
 
 impl RejectionContext {
     /// Keeps a diagnostic for [`Producer::diagnose`](crate::kafka::Producer::diagnose), and returns its text.
-    fn remember(&self, why: Diagnostic) -> String {
+    pub(in crate::kafka) fn remember(&self, why: Diagnostic) -> String {
         let text = why.to_string();
         self.diagnostics.lock().insert(text.clone(), why);
         text
@@ -73,14 +71,11 @@ impl RejectionContext {
 
     pub(in crate::kafka) fn describe(
         &self,
-        error: &KafkaError,
-        message: &impl Message,
+        code: RDKafkaErrorCode,
+        record: &FailedRecord<'_>,
         age: TimestampAge,
     ) -> DeliveryError {
-        let topic = message.topic();
-        let code = error
-            .rdkafka_error_code()
-            .unwrap_or(RDKafkaErrorCode::Unknown);
+        let topic = record.topic;
         let settings = self.topics.get(topic).cloned().unwrap_or_default();
         let (problem, usual_name, limit) = match age {
             TimestampAge::Old => ("too old", TimestampLimit::PAST, settings.past_limit),
@@ -128,24 +123,14 @@ impl RejectionContext {
             Rejection::Missing => self.remember(missing(topic, code)),
             Rejection::Transient => self.remember(undelivered(topic, code)),
         };
-        rejection.into_error(message, reason)
+        rejection.into_error(record, reason)
     }
 }
 
-/// Describes a record that exceeds librdkafka's `message.max.bytes`.
-pub(in crate::kafka) fn too_large(message: &BaseRecord<'_, [u8], [u8], usize>) -> DeliveryError {
-    let text =
-        |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
-    let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
-    let headers = || message.headers.iter().flat_map(|headers| headers.iter());
-    let header_bytes: usize = headers()
-        .map(|header| header.key.len() + length(header.value))
-        .sum();
-    DeliveryError::TooLarge {
-        event_id: text(headers().next().and_then(|header| header.value)),
-        key: text(message.key),
-        bytes: length(message.key) + length(message.payload) + header_bytes,
-    }
+pub(in crate::kafka) fn without_offset(topic: &str, partition: i32) -> String {
+    format!(
+        "a record for topic {topic}, partition {partition}, was reported as delivered without an offset; it might not have been written and will be sent again"
+    )
 }
 
 fn missing(topic: &str, code: RDKafkaErrorCode) -> Diagnostic {

@@ -1,9 +1,10 @@
 //! Diagnoses the producer's client: outages, deleted topics and lost brokers. The probes use that
-//! client's own connections, because another client might see a healthy cluster.
+//! client's own connections, because another client might see a healthy cluster. The built-in sender
+//! probes its connections itself, and its findings are added here.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -23,6 +24,7 @@ use crate::error::{Error, Result};
 use crate::kafka::admin::metadata::{self, find_topic, probe_leaders};
 use crate::kafka::client::broker_errors::ConnectionFailure;
 use crate::kafka::client::{RECOVERY_STRATEGY, REQUEST_TIMEOUT};
+use crate::kafka::sender::Shared;
 use crate::kafka::workarounds::broker_loss::client_lost;
 use crate::output::Throttle;
 
@@ -62,7 +64,11 @@ pub(crate) struct KafkaHealth {
 }
 
 impl KafkaHealth {
-    fn probe(client: &PolledProducer, topics: BTreeMap<String, bool>) -> Self {
+    fn probe(
+        client: &PolledProducer,
+        builtin: &Weak<Shared>,
+        topics: BTreeMap<String, bool>,
+    ) -> Self {
         let errors = &client.context().broker_errors;
         let mut health = KafkaHealth::default();
         let unreachable = |health, cause: ConnectionFailure| KafkaHealth {
@@ -108,7 +114,10 @@ impl KafkaHealth {
                 }
             }
         }
-        health
+        match builtin.upgrade().and_then(|sender| sender.fault()) {
+            Some(cause) => unreachable(health, cause),
+            None => health,
+        }
     }
 
     /// Returns whether two probes found the same fault. All outages count as the same, because
@@ -119,12 +128,17 @@ impl KafkaHealth {
 }
 
 impl Producer {
+    fn builtin(&self) -> Option<&Arc<Shared>> {
+        self.sender.as_ref().map(|sender| &sender.shared)
+    }
+
     /// Probes the brokers and topics periodically for as long as the producer lives. Nothing else
     /// detects a broker that freezes while no record is in flight.
     pub(crate) fn watch(&self, topics: &WatchedTopics) -> watch::Receiver<KafkaHealth> {
         tokio::spawn(connections::watch(Arc::downgrade(&self.connections)));
         let (sender, receiver) = watch::channel(KafkaHealth::default());
         let (client, topics) = (Arc::downgrade(&self.client), topics.clone());
+        let builtin = self.builtin().map(Arc::downgrade).unwrap_or_default();
         tokio::spawn(async move {
             let mut outage: Option<(Instant, Throttle)> = None;
             loop {
@@ -136,8 +150,8 @@ impl Producer {
                 let Some(client) = client.upgrade() else {
                     return;
                 };
-                let topics = topics.0.lock().clone();
-                let probe = spawn_blocking(move || KafkaHealth::probe(&client, topics));
+                let (topics, builtin) = (topics.0.lock().clone(), builtin.clone());
+                let probe = spawn_blocking(move || KafkaHealth::probe(&client, &builtin, topics));
                 let health = probe.await.unwrap_or_default();
                 match (&health.fault, &mut outage) {
                     (None, _) => outage = None,
@@ -170,7 +184,7 @@ impl Producer {
         if self.clients().any(is_lost) {
             return Err(client_lost());
         }
-        Ok(())
+        self.builtin().map_or(Ok(()), |sender| sender.check())
     }
 
     /// Returns why the pool must be given up, if a broker has long been accepting only some clients.
@@ -180,8 +194,16 @@ impl Producer {
         is_fatal.then(|| connections.failure.clone())?
     }
 
+    /// Returns what holds up the built-in sender, if there is one and it knows.
+    pub(crate) fn obstacle(&self) -> Option<ConnectionFailure> {
+        self.builtin()?.obstacle()
+    }
+
     /// Describes a write that Kafka has not acknowledged, with the cause if it is known.
     pub(crate) fn explain_wait(&self, message: impl Into<String>) -> Diagnostic {
+        if let Some(cause) = self.obstacle() {
+            return cause.explain(message);
+        }
         if let Some(failure) = &self.connections.lock().failure {
             let waiting = Diagnostic::new(message).with_detail(failure.cause());
             return waiting.with_steps(failure.steps());
@@ -199,7 +221,11 @@ impl Producer {
     /// (`rd_kafka_topic_partition_cnt_update`).
     pub(crate) fn check_topics(&self, health: &KafkaHealth) -> Result<()> {
         for topic in health.deleted.iter().chain(&health.missing) {
-            if self.batcher.lock().batches.has_unresolved(topic) {
+            let is_awaited = match &self.sender {
+                Some(sender) => sender.has_unresolved(topic),
+                None => self.batcher.lock().batches.has_unresolved(topic),
+            };
+            if is_awaited {
                 return Err(Error::transient(format!(
                     "topic {topic} does not exist and might have been deleted"
                 )));
@@ -209,7 +235,8 @@ impl Producer {
     }
 
     /// Finds out in the background whether the client follows a fenced broker, which would never
-    /// acknowledge a record. [`Producer::check`] then fails.
+    /// acknowledge a record. [`Producer::check`] then fails. The built-in sender leaves such a broker by
+    /// itself: see [`crate::core::sender::leaders`].
     pub(crate) fn suspect_fenced_broker(&self, topic: Option<String>) {
         // Each client has its own metadata.
         let others = self.pool.others.iter();
@@ -266,6 +293,9 @@ impl Producer {
 
     /// Returns the totals of the clients' latest statistics, which are a few seconds old.
     pub(crate) fn statistics(&self) -> ProducerStatistics {
+        if let Some(sender) = self.builtin() {
+            return sender.statistics();
+        }
         let others = self.pool.others.iter().map(|client| client.statistics());
         others.fold(self.client.statistics(), ProducerStatistics::plus)
     }

@@ -13,8 +13,8 @@ use rdkafka::message::Message as _;
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
 use tokio::sync::Notify;
 
-use super::delivery_errors::RejectionContext;
-use super::rejections::TimestampAge;
+use super::delivery_errors::{RejectionContext, without_offset};
+use super::rejections::{FailedRecord, TimestampAge};
 use super::statistics::ProducerStatistics;
 use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
@@ -181,9 +181,14 @@ pub(crate) struct ReportQueue {
 
 impl ReportQueue {
     pub(in crate::kafka) fn push(&self, report: Report) {
+        self.extend([report]);
+    }
+
+    pub(in crate::kafka) fn extend(&self, new: impl IntoIterator<Item = Report>) {
         let mut reports = self.reports.lock();
-        reports.push(report);
-        if reports.len() == 1 {
+        let was_empty = reports.is_empty();
+        reports.extend(new);
+        if was_empty {
             self.ready.notify_one();
         }
     }
@@ -225,13 +230,8 @@ impl ProducerContext for ProducerCallbacks {
         if let Ok(message) = result
             && !is_acknowledgement(message.offset())
         {
-            queue.without_offset.get_or_init(|| {
-                format!(
-                    "a record for topic {}, partition {}, was reported as delivered without an offset; it might not have been written and will be sent again",
-                    message.topic(),
-                    message.partition()
-                )
-            });
+            let describe = || without_offset(message.topic(), message.partition());
+            queue.without_offset.get_or_init(describe);
         }
         if opaque == NO_EVENT {
             return;
@@ -251,7 +251,12 @@ impl ProducerContext for ProducerCallbacks {
             (Ok(_), Some(why)) => queue.push(failed(DeliveryError::Other(why.clone()))),
             (Err((error, message)), _) => {
                 let rejections = queue.rejections();
-                let report = failed(rejections.describe(error, message, age));
+                let (key, value) = (message.key(), message.payload());
+                let record = FailedRecord::new(message.topic(), key, value, message.headers());
+                let code = error
+                    .rdkafka_error_code()
+                    .unwrap_or(RDKafkaErrorCode::Unknown);
+                let report = failed(rejections.describe(code, &record, age));
                 let denied_topic = self.broker_errors.denied_topic.get();
                 match (error.rdkafka_error_code(), denied_topic) {
                     (Some(RDKafkaErrorCode::PurgeQueue), Some(topic)) => {

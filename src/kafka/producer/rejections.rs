@@ -3,11 +3,55 @@
 use std::time::UNIX_EPOCH;
 
 use rdkafka::error::RDKafkaErrorCode as Code;
-use rdkafka::message::{Headers, Message};
+use rdkafka::message::Headers;
 use strum::FromRepr;
 
 use crate::core::progress::Seq;
 use crate::core::session_state::DeliveryError;
+
+/// What the report of a failed delivery says about its record.
+pub(in crate::kafka) struct FailedRecord<'a> {
+    pub topic: &'a str,
+    /// The value of the first header.
+    pub id: &'a [u8],
+    pub key: Option<&'a [u8]>,
+    /// The size of the key and the value.
+    pub bytes: usize,
+    pub header_bytes: usize,
+}
+
+impl<'a> FailedRecord<'a> {
+    /// Describes one of librdkafka's messages.
+    pub(super) fn new(
+        topic: &'a str,
+        key: Option<&'a [u8]>,
+        value: Option<&[u8]>,
+        headers: Option<&'a impl Headers>,
+    ) -> Self {
+        let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
+        let headers = || headers.into_iter().flat_map(Headers::iter);
+        FailedRecord {
+            topic,
+            id: headers().next().and_then(|id| id.value).unwrap_or_default(),
+            key,
+            bytes: length(key) + length(value),
+            header_bytes: headers().map(|it| it.key.len() + length(it.value)).sum(),
+        }
+    }
+
+    /// Returns the error of a record that exceeds the client's `message.max.bytes`.
+    pub(in crate::kafka) fn too_large(&self) -> DeliveryError {
+        DeliveryError::TooLarge {
+            event_id: text(self.id),
+            key: text(self.key.unwrap_or_default()),
+            bytes: self.bytes + self.header_bytes,
+        }
+    }
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
 
 #[derive(Clone, Copy, PartialEq)]
 pub(in crate::kafka) enum Rejection {
@@ -68,20 +112,15 @@ impl Rejection {
     /// quarantine; after any other, it is sent again.
     pub(in crate::kafka) fn into_error(
         self,
-        message: &impl Message,
+        record: &FailedRecord<'_>,
         reason: String,
     ) -> DeliveryError {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         match self {
             Self::Size | Self::Record | Self::Timestamp => DeliveryError::Rejected {
                 size: self == Self::Size,
-                event_id: message
-                    .headers()
-                    .and_then(|headers| headers.iter().next()?.value.map(text))
-                    .unwrap_or_default(),
-                key: message.key().map(text),
-                bytes: message.payload().map_or(0, <[u8]>::len)
-                    + message.key().map_or(0, <[u8]>::len),
+                event_id: text(record.id),
+                key: record.key.map(text),
+                bytes: record.bytes,
                 reason,
             },
             Self::Clock | Self::Authorization | Self::Settings | Self::Policy => {

@@ -13,7 +13,7 @@ use super::polled::PolledProducer;
 use super::pool::{Leaders, Pool};
 use super::statistics;
 use super::{FIXED_PROPERTIES, Producer};
-use crate::config::{Config, KafkaConfig};
+use crate::config::{Config, KafkaConfig, SenderKind};
 use crate::core::Step;
 use crate::core::batches::BatchLimits;
 use crate::core::router::TopicMetadata;
@@ -23,6 +23,7 @@ use crate::kafka::admin::topics::{ClusterMetadata, DEFAULT_LIMIT_BYTES, TopicDes
 use crate::kafka::admin::{metadata, tools};
 use crate::kafka::client::{REQUEST_TIMEOUT, with_properties};
 use crate::kafka::reading::offsets::HIGH_WATERMARK;
+use crate::kafka::sender::Sender;
 use crate::kafka::workarounds::broker_loss::STATISTICS_INTERVAL_MS;
 use crate::kafka::workarounds::end_txn;
 
@@ -95,6 +96,14 @@ impl TopicSizeLimits {
 }
 
 impl Producer {
+    /// Creates a producer that sends with librdkafka, as all but the streaming session's do.
+    pub(crate) async fn connect(
+        settings: &Config,
+        transactional_id: Option<String>,
+    ) -> Result<(Self, ClusterMetadata)> {
+        Self::connect_with(SenderKind::Librdkafka, settings, transactional_id).await
+    }
+
     /// Creates the producer, and fetches the cluster id and the metadata of the configured topics.
     ///
     /// The client is created first, with Kafka's default size limits, because librdkafka needs half
@@ -102,12 +111,17 @@ impl Producer {
     /// later). It is recreated if the topics have other limits.
     ///
     /// With a `transactional.id`, nothing can be sent before [`Producer::fence`].
-    pub(crate) async fn connect(
+    pub(crate) async fn connect_with(
+        kind: SenderKind,
         settings: &Config,
         transactional_id: Option<String>,
     ) -> Result<(Self, ClusterMetadata)> {
         let kafka = &settings.kafka;
-        let config_for = |limits| producer_config(settings, limits, transactional_id.as_deref());
+        let sending = |limits| producer_config(settings, limits, transactional_id.as_deref());
+        let config_for = |limits| match kind {
+            SenderKind::Librdkafka => sending(limits),
+            SenderKind::Builtin => observer_config(kafka),
+        };
         let assumed = config_for(TopicSizeLimits::DEFAULT)?;
         let mut client = PolledProducer::start(&assumed, kafka)?;
         let cluster = Cluster::through(&client)
@@ -125,16 +139,25 @@ impl Producer {
         if config.config_map() != assumed.config_map() {
             client = PolledProducer::start(&config, kafka)?;
         }
-        let batcher = Batcher::new(
-            batch_limits(&config, brokers, kafka),
-            transactional_id.is_some(),
+        let sending = sending(limits)?;
+        let (batches, max_message_bytes) = (
+            batch_limits(&sending, brokers, kafka),
+            client_limit_bytes(&sending),
         );
+        let sender = match kind {
+            SenderKind::Librdkafka => None,
+            SenderKind::Builtin => {
+                Some(Sender::start(sending, batches, &client, cluster.cluster.clone()).await?)
+            }
+        };
+        let batcher = Batcher::new(batches, transactional_id.is_some());
         let producer = Producer {
             client,
+            sender,
             pool: Pool::default(),
             connections: Arc::default(),
             batcher: batcher.into(),
-            max_message_bytes: client_limit_bytes(&config),
+            max_message_bytes,
             alone_over_bytes: limits.smallest,
             knows_limits: limits.are_known,
             topic_limits: BTreeMap::new(),
@@ -147,6 +170,10 @@ impl Producer {
     /// Spreads the partitions of these topics over the [pool](super::pool). Call it before their first
     /// record is sent. Without it, one librdkafka producer sends everything.
     pub(crate) fn spread(&mut self, topics: &Leaders) {
+        if let Some(sender) = &self.sender {
+            sender.prepare(topics);
+            return self.assign_connections([]);
+        }
         let before = self.pool.others.len();
         self.pool.deal(topics, &self.client, &self.config);
         self.assign_connections(topics.keys());
@@ -169,6 +196,9 @@ impl Producer {
 
     /// Takes note of the partitions' current leaders.
     pub(crate) fn follow_leaders(&mut self, topics: &Leaders) {
+        if let Some(sender) = &self.sender {
+            return sender.compare_leaders(topics);
+        }
         let changed = self.pool.follow(topics);
         if !changed.is_empty() {
             self.assign_connections(changed);
@@ -236,7 +266,10 @@ impl Producer {
     /// Lowers the size limit of one topic's batches. A larger record is sent alone.
     pub(crate) fn limit_batches(&mut self, topic: &str, bytes: usize) {
         if bytes < self.batch_limit(topic) {
-            self.batcher.get_mut().batches.limit_topic(topic, bytes);
+            match &self.sender {
+                Some(sender) => sender.limit_batches(topic, bytes),
+                None => self.batcher.get_mut().batches.limit_topic(topic, bytes),
+            }
             self.topic_limits.insert(topic.to_owned(), bytes);
         }
     }
@@ -288,6 +321,14 @@ fn property(kafka: &KafkaConfig, name: &str) -> Option<usize> {
 fn client_limit_bytes(config: &ClientConfig) -> usize {
     let limit = config.get("message.max.bytes").and_then(|n| n.parse().ok());
     limit.unwrap_or(CLIENT_LIMIT_BYTES)
+}
+
+/// Returns the configuration of the client that watches topics and offsets beside the built-in sender.
+fn observer_config(kafka: &KafkaConfig) -> Result<ClientConfig> {
+    let mut config = with_properties(kafka)?;
+    config.set(HIGH_WATERMARK.0, HIGH_WATERMARK.1);
+    statistics::enable(&mut config, STATISTICS_INTERVAL_MS);
+    Ok(config)
 }
 
 fn producer_config(

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rdkafka::error::RDKafkaErrorCode::{
-    Fenced, InvalidProducerEpoch, MessageSizeTooLarge, OperationTimedOut, ProducerFenced,
+    self, Fenced, InvalidProducerEpoch, MessageSizeTooLarge, OperationTimedOut, ProducerFenced,
     TopicAuthorizationFailed, TransactionalIdAuthorizationFailed,
 };
 use rdkafka::error::{KafkaError, KafkaResult};
@@ -28,6 +28,11 @@ pub(crate) const TRANSACTION_MAX: Duration = Duration::from_millis(200);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest time for which an unreachable broker delays the end of a session.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(in crate::kafka) const FENCE_FAILED: &str =
+    "could not fence the previous transactional Kafka producer";
+pub(in crate::kafka) const COMMIT_FAILED: &str = "could not commit the Kafka transaction";
+pub(in crate::kafka) const ABORT_FAILED: &str = "could not abort the Kafka transaction";
 
 /// Returns the `transactional.id` for a replication slot, which lets a new worker fence the
 /// previous one. A physical copy of the database has the same id, but its worker fences only after
@@ -51,9 +56,11 @@ pub(crate) enum CommitOutcome {
     NeedsNewEpoch,
 }
 
-/// A Kafka commit, or another transaction call, that is running on a blocking thread. Dropping it
-/// cancels further retries.
-pub(crate) struct PendingCommit<T = CommitOutcome>(oneshot::Receiver<Result<T>>);
+/// A Kafka commit, or another transaction call, that is in progress. Dropping it cancels librdkafka's
+/// retries.
+pub(crate) struct PendingCommit<T = CommitOutcome>(
+    pub(in crate::kafka) oneshot::Receiver<Result<T>>,
+);
 
 /// Returns whether the call's [`PendingCommit`] was dropped.
 type IsCancelled<'a> = &'a dyn Fn() -> bool;
@@ -70,10 +77,12 @@ impl<T> PendingCommit<T> {
 impl Producer {
     /// Fences any other producer with this `transactional.id`, and begins the first transaction.
     pub(crate) async fn fence(&self) -> Result<()> {
+        if let Some(sender) = &self.sender {
+            return sender.fence().done().await.map(drop);
+        }
         self.in_thread(|producer, is_cancelled| {
-            let failure = "could not fence the previous transactional Kafka producer";
             let initialize = || producer.inner.init_transactions(CALL_TIMEOUT);
-            retry(is_cancelled, initialize).map_err(|e| failed(failure, &e))?;
+            retry(is_cancelled, initialize).map_err(|e| failed(FENCE_FAILED, &e))?;
             begin(producer)
         })
         .done()
@@ -83,6 +92,9 @@ impl Producer {
     /// Writes the witness record and commits the transaction. Every event in it must have been acknowledged, and nothing
     /// may be sent meanwhile.
     pub(crate) fn commit(&self, witness: Option<EncodedWitness>) -> PendingCommit {
+        if let (Some(sender), Some(witness)) = (&self.sender, &witness) {
+            return sender.commit(witness);
+        }
         self.batcher.lock().is_opening = true;
         let retry_backoff = end_txn::retry_backoff(&self.config);
         self.in_thread(move |producer, is_cancelled| {
@@ -109,7 +121,7 @@ impl Producer {
                 (Some(TopicAuthorizationFailed), Some(witness)) => {
                     Error::transient(witness_denied(&producer.kafka, &witness.topic))
                 }
-                _ => failed("could not commit the Kafka transaction", &e),
+                _ => failed(COMMIT_FAILED, &e),
             })?;
             let ended = Instant::now();
             if producer.has_sent.swap(false, Ordering::Relaxed) {
@@ -127,10 +139,14 @@ impl Producer {
     /// Aborts the open transaction, so that it does not block `read_committed` consumers. If that
     /// fails, the next worker aborts it, or the broker does after `transaction.timeout.ms`.
     pub(crate) async fn abort(&self) {
-        let mut abort = self.in_thread(|producer, _| {
-            let aborted = producer.inner.abort_transaction(ABORT_TIMEOUT);
-            aborted.map_err(|e| failed("could not abort the Kafka transaction", &e))
-        });
+        let mut abort = match &self.sender {
+            Some(sender) => sender.abort(),
+            None => self.in_thread(|producer, _| {
+                let aborted = producer.inner.abort_transaction(ABORT_TIMEOUT);
+                aborted.map_err(|e| failed(ABORT_FAILED, &e))?;
+                Ok(CommitOutcome::NeedsNewEpoch)
+            }),
+        };
         if let Ok(Err(e)) = tokio::time::timeout(ABORT_TIMEOUT, abort.done()).await {
             tracing::debug!("{}", e.line());
         }
@@ -197,7 +213,16 @@ fn retry(is_cancelled: IsCancelled, call: impl Fn() -> KafkaResult<()>) -> Kafka
 }
 
 fn failed(what: &str, e: &KafkaError) -> Error {
-    match e.rdkafka_error_code() {
+    describe(what, e.rdkafka_error_code(), e)
+}
+
+/// Describes a transaction call of the built-in sender that a broker has rejected.
+pub(in crate::kafka) fn rejected(what: &str, code: RDKafkaErrorCode) -> Error {
+    describe(what, Some(code), &code)
+}
+
+fn describe(what: &str, code: Option<RDKafkaErrorCode>, e: &dyn std::fmt::Display) -> Error {
+    match code {
         Some(TransactionalIdAuthorizationFailed) => Error::transient(what)
             .because("this Kafka user is not authorized to use the transactional.id")
             .with_hint("grant the Write and Describe ACLs on the TransactionalId prefix in kafka.transactional_id_prefix (by default outbox-tailer), or set that key to a prefix that is allowed")

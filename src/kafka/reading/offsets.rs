@@ -10,6 +10,7 @@ pub(crate) mod last_records;
 pub(in crate::kafka) mod list;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::ops::Range;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -173,15 +174,24 @@ impl AcknowledgedOffsets {
     /// Records the offset of a delivery report. The reports of one partition arrive in offset
     /// order.
     pub(in crate::kafka) fn acknowledged(&self, topic: &str, partition: i32, offset: i64) {
-        if offset < 0 || partition < 0 {
+        self.acknowledged_batch(topic, partition, offset..offset + 1);
+    }
+
+    pub(in crate::kafka) fn acknowledged_batch(
+        &self,
+        topic: &str,
+        partition: i32,
+        offsets: Range<i64>,
+    ) {
+        if offsets.start < 0 || partition < 0 {
             return;
         }
         let mut topics = self.0.lock();
         let topic = topics.get(topic);
-        if offset < topic.partition(partition).acknowledged {
+        if offsets.start < topic.partition(partition).acknowledged {
             topic.record_loss();
         }
-        topic.partition(partition).acknowledged = offset + 1;
+        topic.partition(partition).acknowledged = offsets.end;
         topic.has_acknowledgements = true;
     }
 

@@ -217,6 +217,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
             .into(),
         slot: postgres.slot.clone(),
         publication: postgres.publication.clone(),
+        sender: Some(sampler.config.kafka.sender.to_string()),
         state: status.state,
         diagnostic: status.reason.clone(),
         ready: status.state.is_ready(),

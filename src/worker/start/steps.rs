@@ -459,7 +459,10 @@ impl<'a> Steps<'a> {
                 .is_some()
             {
                 let silent = Diagnostic::new("Kafka's transaction coordinator is not answering");
-                self.report_blocked(silent.with_hint(COORDINATOR_HINT));
+                self.report_blocked(match producer.obstacle() {
+                    Some(cause) => cause.explain(silent),
+                    None => silent.with_hint(COORDINATOR_HINT),
+                });
             }
         }
     }

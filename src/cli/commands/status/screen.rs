@@ -352,12 +352,14 @@ fn show_verification(status: &VerificationStatus, screen: &mut Screen) {
 
 fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     let state = worker.state.to_string().replace('_', " ");
+    let sender = worker.sender.as_ref().map(|it| format!(", sender {it}"));
     screen.line(
         "worker",
         format!(
-            "{}, {state} for {}",
+            "{}, {state} for {}{}",
             worker.instance,
-            seconds(worker.since_seconds)
+            seconds(worker.since_seconds),
+            sender.unwrap_or_default()
         ),
     );
     if !screen.headline.contains(worker.diagnostic.message()) {

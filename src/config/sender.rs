@@ -1,0 +1,114 @@
+//! `kafka.sender`, and the properties that the built-in sender accepts.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+
+use super::validation::{is_listed, reject_with_hint};
+use crate::error::Result;
+
+/// The properties that the built-in sender implements. Its one request in flight is within any
+/// `max.in.flight`, and the size of the queue limits the window.
+const IMPLEMENTED: &str = "
+    batch.num.messages batch.size broker.address.family client.id compression.level compression.type
+    enable.ssl.certificate.verification linger.ms max.in.flight.requests.per.connection message.max.bytes
+    metadata.max.age.ms queue.buffering.max.kbytes queue.buffering.max.messages reconnect.backoff.max.ms
+    reconnect.backoff.ms request.timeout.ms retry.backoff.max.ms retry.backoff.ms sasl.mechanism
+    sasl.username security.protocol socket.connection.setup.timeout.ms socket.keepalive.enable
+    socket.nagle.disable socket.receive.buffer.bytes socket.send.buffer.bytes socket.timeout.ms
+    ssl.ca.location ssl.ca.pem ssl.certificate.location ssl.certificate.pem ssl.cipher.suites
+    ssl.crl.location ssl.curves.list ssl.endpoint.identification.algorithm ssl.key.* ssl.keystore.*
+    ssl.sigalgs.list topic.metadata.propagation.max.ms topic.metadata.refresh.interval.ms
+    transaction.timeout.ms";
+
+/// The properties of consumers, and those that change neither how events are sent nor how they are
+/// secured. The sender's connections are never idle for long, and it caches no address.
+const OF_OTHER_CLIENTS: &str = "
+    auto.commit.* auto.offset.reset check.crcs client.rack consume.* coordinator.query.interval.ms
+    enable.auto.* enable.partition.eof fetch.* group.* heartbeat.interval.ms isolation.level
+    max.partition.fetch.bytes max.poll.* offset.store.* partition.assignment.strategy queued.*
+    receive.message.max.bytes session.timeout.ms share.*
+
+    broker.address.ttl client.software.* connections.max.idle.ms debug enable.metrics.push
+    enable.random.seed log.* log_level message.copy.max.bytes statistics.interval.ms
+    sticky.partitioning.linger.ms topic.metadata.refresh.fast.* topic.metadata.refresh.sparse";
+
+/// The properties of which it implements only the default.
+const DEFAULTS: [(&str, &str); 5] = [
+    ("api.version.request", "true"),
+    ("client.dns.lookup", "use_all_dns_ips"),
+    ("enable.sasl.oauthbearer.unsecure.jwt", "false"),
+    ("metadata.recovery.strategy", "rebootstrap"),
+    ("sasl.oauthbearer.method", "default"),
+];
+
+/// What sends the records of a streaming session.
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize, strum::Display)]
+#[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
+pub enum SenderKind {
+    Librdkafka,
+    Builtin,
+}
+
+/// Fails if the built-in sender would have to ignore a setting.
+pub(super) fn check_builtin(
+    properties: &BTreeMap<String, String>,
+    producers: Option<usize>,
+) -> Result<()> {
+    const OTHER: &str = "or set kafka.sender to \"librdkafka\"";
+    reject_with_hint(
+        producers > Some(1),
+        "kafka.producers is above 1, but the built-in sender has no pool",
+        format!("remove kafka.producers, {OTHER}"),
+    )?;
+    let is = |name, value| (properties.get(name)).is_some_and(|it| it.eq_ignore_ascii_case(value));
+    let is_implemented = |name: &str| match DEFAULTS.iter().find(|(known, _)| *known == name) {
+        Some(&(name, default)) => is(name, default),
+        None if name == "compression.level" => !is("compression.type", "lz4"),
+        None => is_listed(IMPLEMENTED, name) || is_listed(OF_OTHER_CLIENTS, name),
+    };
+    let names = properties.keys().map(String::as_str);
+    let missing = Vec::from_iter(names.filter(|name| !is_implemented(name))).join(", ");
+    reject_with_hint(
+        !missing.is_empty(),
+        format!("kafka.properties: {missing}: not implemented by the built-in sender"),
+        format!("correct [kafka.properties], {OTHER}"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{BASE, error_of, with};
+
+    const BUILTIN: [(&str, &str); 1] = [("OUTBOX_TAILER_KAFKA_SENDER", "builtin")];
+
+    #[test]
+    fn what_the_builtin_sender_would_ignore_is_an_error_that_names_the_other_one() {
+        for (setting, name) in [
+            ("producers = 2", "kafka.producers"),
+            ("properties.'ssl.providers' = 'fips'", "ssl.providers"),
+            ("properties.'api.version.request' = false", "api.version"),
+            (
+                "properties = { 'compression.codec' = 'LZ4', 'compression.level' = 9 }",
+                "compression.level",
+            ),
+        ] {
+            let file = format!("{BASE}{setting}\n");
+            assert!(with(&file, &[]).is_ok(), "{setting}");
+            let error = error_of(&file, &BUILTIN);
+            assert!(
+                error.contains(name) && error.contains("\"librdkafka\""),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn aliases_defaults_and_the_properties_of_consumers_stay_legal() {
+        let file = format!(
+            "{BASE}producers = 1\n[kafka.properties]\n'max.in.flight' = 2\n'fetch.max.bytes' = 9000000\n'api.version.request' = true\n"
+        );
+        with(&file, &BUILTIN).unwrap();
+    }
+}

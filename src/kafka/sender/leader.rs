@@ -1,0 +1,89 @@
+//! The task that sends one broker's batches.
+//!
+//! It has one request in flight. A broker serves one request of a connection at a time, so a second
+//! would only wait there, where it cannot grow.
+
+use std::sync::Arc;
+
+use kafka_protocol::messages::ProduceRequest;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+
+use super::link::Link;
+use super::messages::{by_topic, produced};
+use super::records::Records;
+use super::settings::Settings;
+use super::shared::{Peer, Shared, State};
+use crate::core::sender::{Next, Request};
+
+const ALL_REPLICAS: i16 = -1;
+/// More than this is compressed on another thread, because the session shares this one.
+const INLINE_COMPRESSION_BYTES: usize = 16 << 10;
+
+pub(super) async fn run(shared: Arc<Shared>, broker: i32) {
+    let peer = Peer::Leader(broker);
+    let mut link = Link::new(&shared, peer);
+    let needed_address = |state: &mut State, _| match state.addresses.get(&broker) {
+        Some(address) if state.decisions.needs(broker) => Next::Now(address.clone()),
+        _ => {
+            state.outages.remove(&peer);
+            Next::Nothing
+        }
+    };
+    loop {
+        if !shared.state.lock().decisions.needs(broker) {
+            link = Link::new(&shared, peer);
+        }
+        link.connect(shared.wait(needed_address).await).await;
+        let next = link.idle(|state, now| state.decisions.next_request(broker, now));
+        if let Some(request) = next.await {
+            send(&shared, &mut link, request).await;
+        }
+    }
+}
+
+async fn send(shared: &Shared, link: &mut Link<'_>, request: Request<Records>) {
+    let settings = &shared.settings;
+    let message = encode(&request, settings).await;
+    let sent = shared.now();
+    let is_in_vain = |state: &State| state.decisions.is_misdirected(&request);
+    let Some(response) = link
+        .call(&message, settings.request_timeout, is_in_vain)
+        .await
+    else {
+        return shared.decide(|decisions, now| decisions.lost(request, now));
+    };
+    let answer = produced(&response);
+    shared.errors.throttled(answer.throttle);
+    shared.update(|state, now| {
+        state.round_trips.insert(request.broker, now - sent);
+        state.decisions.answered(request, &answer, now);
+    });
+}
+
+async fn encode(request: &Request<Records>, settings: &Settings) -> ProduceRequest {
+    let (format, identity) = (settings.format, request.identity);
+    let pending = request.batches.iter().map(|it| it.records.pending_bytes());
+    if format.codec.is_some() && pending.sum::<usize>() > INLINE_COMPRESSION_BYTES {
+        let batches = request.batches.clone();
+        let compress = move || {
+            for batch in batches {
+                batch.records.encode(format, identity, batch.sequence);
+            }
+        };
+        let _ = tokio::task::spawn_blocking(compress).await;
+    }
+    let partitions = request.batches.iter().map(|batch| {
+        let records = batch.records.encode(format, identity, batch.sequence);
+        let data = PartitionProduceData::default().with_index(batch.partition);
+        (&*batch.topic, data.with_records(Some(records)))
+    });
+    let topics = by_topic(partitions).map(|(name, partitions)| {
+        let topic = TopicProduceData::default().with_name(name);
+        topic.with_partition_data(partitions)
+    });
+    ProduceRequest::default()
+        .with_transactional_id(settings.transactional_id.clone())
+        .with_acks(ALL_REPLICAS)
+        .with_timeout_ms(settings.replication_timeout_ms)
+        .with_topic_data(topics.collect())
+}

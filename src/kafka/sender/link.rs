@@ -1,0 +1,192 @@
+//! A task's connection over time: it backs off, probes an idle connection, and records each failure.
+
+use std::time::Duration;
+
+use kafka_protocol::messages::ApiVersionsRequest;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::connection::{Broken, Connection, within};
+use super::messages::Api;
+use super::settings::Address;
+use super::shared::{Outage, Peer, Shared, State};
+use crate::core::sender::{Backoff, Next};
+use crate::kafka::client::broker_errors::Symptom;
+use crate::kafka::client::{REJECTED_LOGIN_PAUSE, REQUEST_TIMEOUT};
+
+/// A firewall can forget an idle connection without closing it, and a broker can freeze.
+pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
+/// How often a request without an answer is checked for being in vain.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest text from a broker that a message repeats.
+const REASON_CHARACTERS: usize = 500;
+
+pub(super) struct Link<'a> {
+    shared: &'a Shared,
+    peer: Peer,
+    open: Option<(Address, Connection<'a>)>,
+    /// The failures since the last answer, and how many of them were timeouts.
+    failures: u32,
+    timeouts: u32,
+    connect_at: Instant,
+    /// How many brokers [`Link::connect_to_any`] has tried.
+    turn: usize,
+}
+
+impl<'a> Link<'a> {
+    pub(super) fn new(shared: &'a Shared, peer: Peer) -> Self {
+        Link {
+            shared,
+            peer,
+            open: None,
+            failures: 0,
+            timeouts: 0,
+            connect_at: Instant::now(),
+            turn: 0,
+        }
+    }
+
+    pub(super) fn address(&self) -> Option<&Address> {
+        self.open.as_ref().map(|(address, _)| address)
+    }
+
+    pub(super) fn close(&mut self) {
+        self.open = None;
+    }
+
+    /// Returns a timeout that starts short, so that a silent broker is soon noticed, and grows for a slow one.
+    pub(super) fn patience(&self) -> Duration {
+        let timeouts = Backoff {
+            first: REQUEST_TIMEOUT,
+            max: self.shared.settings.setup_timeout,
+        };
+        timeouts.after(self.timeouts.saturating_add(1))
+    }
+
+    /// Makes one attempt to connect, after the backoff, unless it is connected to that address.
+    pub(super) async fn connect(&mut self, address: Address) -> Option<()> {
+        if self.address() == Some(&address) {
+            return Some(());
+        }
+        self.close();
+        sleep_until(self.connect_at).await;
+        let limit = self.patience();
+        let opening = Box::pin(Connection::open(&address, &self.shared.settings, limit));
+        match within(limit, opening).await {
+            Ok(connection) => self.open = Some((address, connection)),
+            Err(why) => return self.failed(&address, why),
+        }
+        if let Some(outage) = self.shared.state.lock().outages.get_mut(&self.peer) {
+            outage.down_since = None;
+        }
+        Some(())
+    }
+
+    /// Tries the next of the listed brokers and the bootstrap servers, unless it is connected.
+    pub(super) async fn connect_to_any(&mut self) -> Option<()> {
+        if self.open.is_some() {
+            return Some(());
+        }
+        let address = {
+            let state = self.shared.state.lock();
+            let listed = state.listed.iter().filter_map(|id| state.addresses.get(id));
+            let all = Vec::from_iter(listed.chain(&self.shared.settings.bootstrap));
+            all[self.turn % all.len()].clone()
+        };
+        self.turn += 1;
+        self.connect(address).await
+    }
+
+    /// Sends a request. Closes the connection if it gets no answer within `limit`, or `is_in_vain` by then.
+    pub(super) async fn call<R: Api>(
+        &mut self,
+        request: &R,
+        limit: Duration,
+        is_in_vain: impl Fn(&State) -> bool,
+    ) -> Option<R::Response> {
+        let (shared, (address, mut connection)) = (self.shared, self.open.take()?);
+        let given_up = async move {
+            loop {
+                sleep(REVIEW_INTERVAL).await;
+                if is_in_vain(&shared.state.lock()) {
+                    return Broken(Symptom::Silent, "another broker has taken over".to_owned());
+                }
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = within(limit, connection.call(request)) => result,
+            why = given_up => Err(why),
+        };
+        match result {
+            Ok(response) => {
+                self.open = Some((address, connection));
+                (self.failures, self.timeouts) = (0, 0);
+                shared.state.lock().outages.remove(&self.peer);
+                Some(response)
+            }
+            Err(why) => {
+                shared.state.lock().request_errors += 1;
+                self.failed(&address, why)
+            }
+        }
+    }
+
+    /// Waits for work on an open connection. Returns `None` if the broker has closed it, and after a probe.
+    pub(super) async fn idle<T>(
+        &mut self,
+        next: impl FnMut(&mut State, Duration) -> Next<T>,
+    ) -> Option<T> {
+        let (shared, (_, connection)) = (self.shared, self.open.as_mut()?);
+        // A quota keeps the broker from reading the probe.
+        let throttled_until = match self.peer {
+            Peer::Leader(broker) => shared.state.lock().decisions.throttled_until(broker),
+            _ => Duration::ZERO,
+        };
+        let is_closed = tokio::select! {
+            biased;
+            work = shared.wait(next) => return Some(work),
+            () = connection.closed() => true,
+            () = sleep(throttled_until.saturating_sub(shared.now()) + IDLE_AFTER) => false,
+        };
+        if is_closed {
+            self.close();
+            self.back_off();
+        } else {
+            let probe = ApiVersionsRequest::default();
+            self.call(&probe, self.patience(), |_| false).await;
+        }
+        None
+    }
+
+    fn back_off(&mut self) {
+        self.failures = self.failures.saturating_add(1);
+        let pause = self.shared.settings.reconnect.after(self.failures);
+        self.connect_at = Instant::now() + pause.mul_f64(0.8 + fastrand::f64() * 0.4);
+    }
+
+    /// Records a failure, and returns `None`.
+    fn failed<T>(&mut self, address: &Address, Broken(symptom, reason): Broken) -> Option<T> {
+        self.back_off();
+        match symptom {
+            Symptom::Silent => self.timeouts = self.timeouts.saturating_add(1),
+            Symptom::LoginRejected => self.connect_at = Instant::now() + REJECTED_LOGIN_PAUSE,
+            _ => {}
+        }
+        let reason = String::from_iter(reason.chars().take(REASON_CHARACTERS));
+        let name = address.to_string();
+        tracing::debug!(peer = ?self.peer, address = name, reason, "a Kafka connection failed");
+        let is_advertised = !self.shared.settings.bootstrap.contains(address);
+        let cause = (self.shared.errors).describe(symptom, &name, is_advertised, &reason);
+        self.shared.update(|state, now| {
+            let earlier = state.outages.get(&self.peer).and_then(|it| it.down_since);
+            let down_since = earlier.or(Some(now));
+            state
+                .outages
+                .insert(self.peer, Outage { cause, down_since });
+            if let Peer::Leader(broker) = self.peer {
+                state.decisions.unreachable(broker);
+            }
+        });
+        None
+    }
+}

@@ -1,0 +1,190 @@
+//! The state that a session shares with its sender's tasks, and what it says about their health.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+use super::records::Records;
+use super::reports::{Caller, report};
+use super::settings::{Address, Settings};
+use crate::core::sender::{Next, Sender};
+use crate::error::{Error, Result};
+use crate::kafka::client::broker_errors::{BrokerErrors, ConnectionFailure};
+use crate::kafka::producer::polled::ReportQueue;
+use crate::kafka::producer::statistics::ProducerStatistics;
+
+/// How long a connection must be down to make the worker unready. Leaders move sooner.
+const FAULT_AFTER: Duration = Duration::from_secs(3);
+
+pub(super) type Decisions = Sender<Records>;
+
+/// The purpose of a connection. If several fail, the earliest variant is reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Peer {
+    Leader(i32),
+    Coordinator,
+    Metadata,
+}
+
+/// Why a connection has failed. It is kept until a request is answered.
+pub(super) struct Outage {
+    pub cause: ConnectionFailure,
+    /// `None` once the connection is open again.
+    pub down_since: Option<Duration>,
+}
+
+pub(super) struct State {
+    pub decisions: Decisions,
+    /// When the first record since the last dispatch was queued.
+    pub pushed_at: Option<Duration>,
+    pub caller: Option<Caller>,
+    /// The address of each broker that is listed or needed.
+    pub addresses: BTreeMap<i32, Address>,
+    /// The brokers of the last Metadata answer.
+    pub listed: BTreeSet<i32>,
+    pub outages: BTreeMap<Peer, Outage>,
+    pub is_other_cluster: bool,
+    pub request_errors: u64,
+    /// How long each broker's last Produce request took.
+    pub round_trips: BTreeMap<i32, Duration>,
+}
+
+impl State {
+    fn outages(&self) -> impl Iterator<Item = (&Peer, &Outage)> {
+        self.outages.iter().filter(|(peer, _)| match peer {
+            Peer::Leader(broker) => self.decisions.needs(*broker),
+            Peer::Coordinator | Peer::Metadata => true,
+        })
+    }
+}
+
+pub(crate) struct Shared {
+    pub(super) settings: Settings,
+    pub(super) state: Mutex<State>,
+    /// Words the failures, and remembers a quota.
+    pub(super) errors: BrokerErrors,
+    queue: Arc<ReportQueue>,
+    changed: Notify,
+    began: Instant,
+}
+
+impl Shared {
+    pub(super) fn new(settings: Settings, queue: Arc<ReportQueue>) -> Self {
+        let witness = settings.kafka.witness_topic.as_deref();
+        let witness = witness.filter(|_| settings.transactional_id.is_some());
+        let state = State {
+            decisions: Sender::new(settings.limits, witness),
+            pushed_at: None,
+            caller: None,
+            addresses: BTreeMap::new(),
+            listed: BTreeSet::new(),
+            outages: BTreeMap::new(),
+            is_other_cluster: false,
+            request_errors: 0,
+            round_trips: BTreeMap::new(),
+        };
+        Shared {
+            errors: BrokerErrors::new(&settings.kafka),
+            settings,
+            state: state.into(),
+            queue,
+            changed: Notify::new(),
+            began: Instant::now(),
+        }
+    }
+
+    /// Returns the time on the clock of the decisions.
+    pub(super) fn now(&self) -> Duration {
+        self.began.elapsed()
+    }
+
+    pub(super) fn wake(&self) {
+        self.changed.notify_waiters();
+    }
+
+    /// Changes the state, and wakes the tasks.
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut State, Duration) -> T) -> T {
+        let result = self.with_reports(change);
+        self.wake();
+        result
+    }
+
+    pub(super) fn decide<T>(&self, change: impl FnOnce(&mut Decisions, Duration) -> T) -> T {
+        self.update(|state, now| change(&mut state.decisions, now))
+    }
+
+    /// Waits until `next` has something to do. Cancel-safe.
+    pub(super) async fn wait<T>(&self, mut next: impl FnMut(&mut State, Duration) -> Next<T>) -> T {
+        loop {
+            let changed = self.changed.notified();
+            let due = match self.with_reports(&mut next) {
+                Next::Now(work) => return work,
+                Next::At(due) => Some(due),
+                Next::Nothing => None,
+            };
+            match due {
+                Some(due) => _ = timeout_at(self.began + due, changed).await,
+                None => changed.await,
+            }
+        }
+    }
+
+    /// Reports the outcomes of a change before the lock is released, which keeps them in order.
+    fn with_reports<T>(&self, change: impl FnOnce(&mut State, Duration) -> T) -> T {
+        let state = &mut *self.state.lock();
+        let result = change(state, self.now());
+        for outcome in state.decisions.outcomes.drain(..) {
+            report(
+                outcome,
+                &self.queue,
+                &mut state.caller,
+                &self.settings.kafka,
+            );
+        }
+        result
+    }
+
+    /// Returns why a connection that the next event would need is down.
+    pub(crate) fn fault(&self) -> Option<ConnectionFailure> {
+        let state = self.state.lock();
+        let (_, outage) = state.outages().find(|(peer, outage)| {
+            let is_needed = **peer != Peer::Metadata || state.listed.is_empty();
+            is_needed && (outage.down_since).is_some_and(|since| since + FAULT_AFTER <= self.now())
+        })?;
+        Some(outage.cause.clone())
+    }
+
+    /// Returns the likely reason why a request is not answered, if one is known.
+    pub(crate) fn obstacle(&self) -> Option<ConnectionFailure> {
+        let state = self.state.lock();
+        let outage = state.outages().next().map(|(_, it)| it.cause.clone());
+        outage.or_else(|| self.errors.throttling())
+    }
+
+    /// Fails if the sender has stopped for a reason that no delivery report gives.
+    pub(crate) fn check(&self) -> Result<()> {
+        match self.state.lock().is_other_cluster {
+            true => Err(Error::transient(
+                "a broker belongs to another Kafka cluster than at the start of the stream",
+            )),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn statistics(&self) -> ProducerStatistics {
+        let state = self.state.lock();
+        let current = (state.round_trips.iter()).filter(|(id, _)| state.decisions.needs(**id));
+        let slowest = current.map(|(_, took)| took.as_micros() as i64).max();
+        ProducerStatistics {
+            queue_messages: state.decisions.records() as u64,
+            request_errors: state.request_errors,
+            retries: state.decisions.retries,
+            round_trip_micros: slowest.unwrap_or(0),
+            ..ProducerStatistics::default()
+        }
+    }
+}

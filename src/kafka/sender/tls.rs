@@ -1,0 +1,145 @@
+//! TLS to the brokers, with the properties and the defaults of librdkafka (`rd_kafka_ssl_set_certs`).
+
+use std::path::Path;
+
+use openssl::error::ErrorStack;
+use openssl::pkcs12::Pkcs12;
+use openssl::pkey::PKey;
+use openssl::ssl::{Ssl, SslContext, SslContextBuilder, SslMethod, SslMode, SslVerifyMode};
+use openssl::x509::X509;
+use openssl::x509::verify::X509VerifyFlags;
+
+use crate::config::read_limited;
+use crate::config::tls::load_cas;
+use crate::error::{Error, Result};
+
+/// Returns the value of a property, which is empty if it is not set.
+type Properties<'a> = &'a dyn Fn(&str) -> String;
+type Applied = Result<(), Box<dyn std::error::Error>>;
+type Apply = fn(&mut SslContextBuilder, &str, Properties<'_>) -> Applied;
+
+/// How each property changes the context. A later certificate or key replaces an earlier one.
+const PROPERTIES: [(&str, Apply); 11] = [
+    ("ssl.cipher.suites", |context, list, _| {
+        Ok(context.set_cipher_list(list)?)
+    }),
+    ("ssl.curves.list", |context, list, _| {
+        Ok(context.set_groups_list(list)?)
+    }),
+    ("ssl.sigalgs.list", |context, list, _| {
+        Ok(context.set_sigalgs_list(list)?)
+    }),
+    ("ssl.ca.location", |context, path, _| {
+        match Path::new(path) {
+            _ if path == "probe" => Ok(()),
+            folder if folder.is_dir() => Ok(context.load_verify_locations(None, Some(folder))?),
+            file => Ok(context.set_ca_file(file)?),
+        }
+    }),
+    ("ssl.ca.pem", |context, pem, _| {
+        Ok(trust(context, X509::stack_from_pem(pem.as_bytes())?)?)
+    }),
+    ("ssl.crl.location", |context, path, _| {
+        context.set_ca_file(path)?;
+        Ok(context
+            .cert_store_mut()
+            .set_flags(X509VerifyFlags::CRL_CHECK)?)
+    }),
+    ("ssl.certificate.location", |context, path, _| {
+        Ok(context.set_certificate_chain_file(path)?)
+    }),
+    ("ssl.certificate.pem", |context, pem, _| {
+        set_chain(context, X509::stack_from_pem(pem.as_bytes())?)
+    }),
+    ("ssl.key.location", |context, path, all| {
+        set_key(context, &read_limited(path.as_ref())?, all)
+    }),
+    ("ssl.key.pem", |context, pem, all| {
+        set_key(context, pem.as_bytes(), all)
+    }),
+    ("ssl.keystore.location", |context, path, all| {
+        let store = Pkcs12::from_der(&read_limited(path.as_ref())?)?;
+        let store = store.parse2(&all("ssl.keystore.password"))?;
+        let issuers = store.ca.into_iter().flatten();
+        set_chain(context, store.cert.into_iter().chain(issuers).collect())?;
+        let key = store.pkey.ok_or("it has no private key")?;
+        Ok(context.set_private_key(&key)?)
+    }),
+];
+
+pub(super) struct Tls {
+    context: SslContext,
+    checks_host: bool,
+}
+
+impl Tls {
+    /// Blocks. librdkafka has just accepted the same files, so an error is likely to pass.
+    pub(super) fn new(properties: Properties<'_>) -> Result<Self> {
+        let failed = |e| Error::transient("could not initialize OpenSSL").with_source(e);
+        let mut context = SslContext::builder(SslMethod::tls_client()).map_err(failed)?;
+        // A write that would block is repeated from a buffer that may have moved (SSL_CTX_set_mode(3)).
+        context.set_mode(SslMode::ACCEPT_MOVING_WRITE_BUFFER | SslMode::ENABLE_PARTIAL_WRITE);
+        for (name, apply) in PROPERTIES {
+            let value = properties(name);
+            if !value.is_empty() {
+                apply(&mut context, &value, properties).map_err(|e| {
+                    Error::transient(format!("kafka.properties: could not use {name}")).because(e)
+                })?;
+            }
+        }
+        if properties("enable.ssl.certificate.verification") != "false" {
+            context.set_verify(SslVerifyMode::PEER);
+            let has_file = !matches!(&*properties("ssl.ca.location"), "" | "probe");
+            if !has_file && properties("ssl.ca.pem").is_empty() {
+                let system = load_cas(None, "ssl.ca.location in [kafka.properties]")?;
+                trust(&mut context, system).map_err(failed)?;
+            }
+        }
+        Ok(Tls {
+            context: context.build(),
+            checks_host: properties("ssl.endpoint.identification.algorithm") != "none",
+        })
+    }
+
+    /// Prepares a connection to a host name that has been resolved, or to an IP address.
+    pub(super) fn session(&self, host: &str) -> Result<Ssl, ErrorStack> {
+        let mut session = Ssl::new(&self.context)?;
+        // A certificate has neither a final dot nor a zone.
+        let host = host
+            .strip_suffix('.')
+            .filter(|name| !name.is_empty())
+            .unwrap_or(host);
+        let address = host.split_once('%').map_or(host, |(address, _)| address);
+        match address.parse() {
+            Ok(address) if self.checks_host => session.param_mut().set_ip(address)?,
+            Ok(_) => {} // SNI carries no addresses (RFC 6066)
+            Err(_) => {
+                session.set_hostname(host)?;
+                if self.checks_host {
+                    session.param_mut().set_host(host)?;
+                }
+            }
+        }
+        Ok(session)
+    }
+}
+
+fn trust(context: &mut SslContextBuilder, authorities: Vec<X509>) -> Result<(), ErrorStack> {
+    let store = context.cert_store_mut();
+    authorities
+        .into_iter()
+        .try_for_each(|it| store.add_cert(it))
+}
+
+fn set_chain(context: &mut SslContextBuilder, chain: Vec<X509>) -> Applied {
+    let mut chain = chain.into_iter();
+    let own = chain.next().ok_or("it has no certificate")?;
+    context.set_certificate(&own)?;
+    Ok(chain.try_for_each(|issuer| context.add_extra_chain_cert(issuer))?)
+}
+
+fn set_key(context: &mut SslContextBuilder, pem: &[u8], properties: Properties<'_>) -> Applied {
+    let password = properties("ssl.key.password");
+    let key = PKey::private_key_from_pem_passphrase(pem, password.as_bytes())?;
+    Ok(context.set_private_key(&key)?)
+}
