@@ -11,6 +11,7 @@
 //! - [`recovery`]: reissued ids, and a `recover` at the end of each history.
 //! - [`world`]: the scheduler, external changes, and the invariants at each step and at the end.
 //! - [`world::automatic`]: slots that are lost repeatedly, and workers that recover by themselves.
+//! - [`sender`]: a separate simulation of the built-in sender.
 //!
 //! ```text
 //! make sim SEEDS=1000000 SEED=1      run many histories
@@ -20,6 +21,7 @@
 mod broker;
 mod quarantine;
 mod recovery;
+mod sender;
 mod server;
 mod streaming;
 mod transactions;

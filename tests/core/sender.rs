@@ -1,0 +1,173 @@
+//! The decisions of the built-in sender that its simulation does not judge.
+
+use std::time::Duration;
+
+use outbox_tailer::core::sender::codes::{
+    Code, NONE, NOT_ENOUGH_REPLICAS, UNKNOWN_TOPIC_OR_PARTITION,
+};
+use outbox_tailer::core::sender::queues::{Entry, Turn};
+use outbox_tailer::core::sender::transaction::Identity;
+use outbox_tailer::core::sender::{
+    Answer, Backoff, Failure, Limits, Next, Outcome, Request, Sender,
+};
+
+const BROKER: i32 = 1;
+const LIMITS: Limits = Limits {
+    batch_records: 2,
+    batch_bytes: 1000,
+    request_bytes: 250,
+    linger: ms(5),
+    backoff: Backoff {
+        first: ms(100),
+        max: ms(1000),
+    },
+    metadata_age: ms(300_000),
+    missing_topic: ms(30_000),
+    first_sequence: 0,
+};
+
+const fn ms(count: u64) -> Duration {
+    Duration::from_millis(count)
+}
+
+/// Returns a sender whose topic `t` has three partitions on one broker.
+fn sender() -> Sender<()> {
+    let mut sender = Sender::new(LIMITS, None);
+    sender.initialized(
+        Ok(Identity {
+            producer_id: 1,
+            epoch: 0,
+        }),
+        ms(0),
+    );
+    sender.prepare("t", 3);
+    lead(&mut sender, BROKER, 7);
+    sender
+}
+
+fn lead(sender: &mut Sender<()>, broker: i32, epoch: i32) {
+    let leaders = (0..3).map(|id| (id, (broker, epoch))).collect();
+    sender.looked_up(&[("t", Ok(leaders))], ms(0));
+}
+
+fn push(sender: &mut Sender<()>, partition: i32, seq: u64, turn: Turn) {
+    sender.push(
+        "t",
+        partition,
+        Entry {
+            seq,
+            bytes: 100,
+            turn,
+            since: ms(0),
+        },
+    );
+}
+
+#[track_caller]
+fn sends(sender: &mut Sender<()>, at: u64, seqs: &[u64]) -> Request<()> {
+    let Next::Now(request) = sender.next_request(BROKER, ms(at)) else {
+        panic!("no request is ready");
+    };
+    assert_eq!(
+        Vec::from_iter(request.batches.iter().flat_map(|it| it.seqs.clone())),
+        seqs
+    );
+    request
+}
+
+fn waits(sender: &mut Sender<()>, at: u64, until: u64) -> bool {
+    matches!(sender.next_request(BROKER, ms(at)), Next::At(due) if due == ms(until))
+}
+
+fn exchange(sender: &mut Sender<()>, at: u64, seqs: &[u64], code: Code) {
+    let request = sends(sender, at, seqs);
+    let answer = Answer {
+        partitions: (0..3).map(|id| (("t", id), (code, 0))).collect(),
+        throttle: ms(0),
+    };
+    sender.answered(request, &answer, ms(at));
+}
+
+fn failure(sender: &Sender<()>) -> Option<(u64, Failure)> {
+    sender.outcomes.iter().find_map(|outcome| match outcome {
+        Outcome::Failed(batch, why) => Some((batch.seqs[0], *why)),
+        _ => None,
+    })
+}
+
+#[test]
+fn a_batch_lingers_until_it_is_full() {
+    let sender = &mut sender();
+    push(sender, 0, 1, Turn::Any);
+    assert!(waits(sender, 0, 5));
+    push(sender, 0, 2, Turn::Any);
+    sends(sender, 0, &[1, 2]);
+}
+
+#[test]
+fn a_request_combines_the_longest_waiting_partitions() {
+    let sender = &mut sender();
+    for (seq, partition) in [(1, 2), (2, 0), (3, 1)] {
+        push(sender, partition, seq, Turn::Any);
+    }
+    exchange(sender, 5, &[1, 2], NONE);
+    push(sender, 0, 4, Turn::Any);
+    sends(sender, 5, &[3, 4]);
+}
+
+#[test]
+fn a_partition_backs_off_alone() {
+    let sender = &mut sender();
+    push(sender, 0, 1, Turn::Any);
+    exchange(sender, 5, &[1], NOT_ENOUGH_REPLICAS);
+    push(sender, 1, 2, Turn::Any);
+    exchange(sender, 5, &[2], NONE);
+    assert!(waits(sender, 5, 105));
+    exchange(sender, 105, &[1], NOT_ENOUGH_REPLICAS);
+    assert!(waits(sender, 105, 305));
+}
+
+#[test]
+fn a_topic_can_have_smaller_batches() {
+    let sender = &mut sender();
+    sender.limit_topic("t", 199);
+    push(sender, 0, 1, Turn::Any);
+    push(sender, 0, 2, Turn::Any);
+    sends(sender, 0, &[1]);
+}
+
+#[test]
+fn a_record_over_the_clients_limit_fails_unsent_after_the_earlier_ones() {
+    let sender = &mut sender();
+    push(sender, 0, 1, Turn::Any);
+    push(sender, 1, 2, Turn::Never);
+    exchange(sender, 5, &[1], NONE);
+    assert_eq!(failure(sender), None);
+    assert!(matches!(sender.next_request(BROKER, ms(5)), Next::Nothing));
+    assert_eq!(failure(sender), Some((2, Failure::TooLarge)));
+}
+
+#[test]
+fn a_missing_topic_fails_its_oldest_record_after_a_while() {
+    let sender = &mut sender();
+    push(sender, 1, 1, Turn::Any);
+    push(sender, 0, 2, Turn::Any);
+    for at in [1000, 30_999, 31_000] {
+        assert_eq!(failure(sender), None);
+        sender.looked_up(&[("t", Err(UNKNOWN_TOPIC_OR_PARTITION))], ms(at));
+    }
+    assert_eq!(
+        failure(sender),
+        Some((1, Failure::Broker(UNKNOWN_TOPIC_OR_PARTITION)))
+    );
+}
+
+#[test]
+fn an_older_leader_epoch_counts_only_once_the_leader_has_failed() {
+    let sender = &mut sender();
+    lead(sender, 2, 0);
+    assert!(!sender.needs(2));
+    sender.unreachable(BROKER);
+    lead(sender, 2, 0);
+    assert!(sender.needs(2));
+}
