@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 command=${1:-run} target=${2:-} seconds=${3:-60}
-core=(decode record relay streaming logical convert) worker=(members avro config documents stream)
+core=(decode record relay streaming logical convert) worker=(members avro config documents stream answers)
 targets=("${core[@]}" "${worker[@]}")
 if [ -n "$target" ]; then
     if [[ " ${targets[*]} " != *" $target "* ]]; then echo "TARGET must be one of: ${targets[*]}"; exit 2; fi

@@ -17,7 +17,10 @@
 //! | `config` | any file and environment give either a configuration or a one-line error that identifies the location and contains no password |
 //! | `documents` | witness records and publication definitions round-trip, the greater witness record wins, and every definition change is detected |
 //! | `stream` | the result does not depend on how the byte stream is split |
+//! | `answers` | the built-in sender reads any answer from a broker without a panic |
 
+#[cfg(feature = "worker")]
+mod answers;
 #[cfg(feature = "worker")]
 mod avro;
 #[cfg(feature = "worker")]
@@ -59,6 +62,8 @@ const TARGETS: &[Target] = &[
     ("documents", documents::check, seeds::documents),
     #[cfg(feature = "worker")]
     ("stream", stream::check, seeds::streams),
+    #[cfg(feature = "worker")]
+    ("answers", answers::check, answers::seeds),
 ];
 
 #[test]
