@@ -55,7 +55,7 @@ pub(crate) struct Sender {
 
 impl Sender {
     /// Starts a sender that acts as librdkafka would with `config`, and reports to the queue of `client`.
-    /// It sends only to the `cluster` with this id.
+    /// It stops if its metadata names another `cluster`.
     pub(super) async fn start(
         config: ClientConfig,
         batches: BatchLimits,

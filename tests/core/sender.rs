@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_tailer::core::sender::codes::{
     Code, NONE, NOT_ENOUGH_REPLICAS, UNKNOWN_TOPIC_OR_PARTITION,
 };
-use outbox_tailer::core::sender::queues::{Entry, Turn};
+use outbox_tailer::core::sender::queues::{Entry, NO_LEADER, Turn};
 use outbox_tailer::core::sender::transaction::Identity;
 use outbox_tailer::core::sender::{
     Answer, Backoff, Failure, Limits, Next, Outcome, Request, Sender,
@@ -170,4 +170,38 @@ fn an_older_leader_epoch_counts_only_once_the_leader_has_failed() {
     sender.unreachable(BROKER);
     lead(sender, 2, 0);
     assert!(sender.needs(2));
+}
+
+#[test]
+fn a_partition_without_a_leader_accepts_the_epoch_of_a_recreated_topic() {
+    let sender = &mut sender();
+    lead(sender, NO_LEADER, 8);
+    lead(sender, 2, 0);
+    assert!(sender.needs(2));
+}
+
+#[test]
+fn the_lookups_of_one_topic_do_not_hide_the_stall_of_another() {
+    let sender = &mut sender();
+    let other = [("other", Ok([(0, (2, 0))].into()))];
+    sender.prepare("other", 1);
+    push(sender, 0, 1, Turn::Any);
+    sends(sender, 5, &[1]);
+    sender.looked_up(&other, ms(3000));
+    sender.unreachable(2);
+    let both = vec!["t".into(), "other".into()];
+    assert_eq!(sender.next_lookup(ms(4000)), Next::Now(both));
+}
+
+#[test]
+fn a_producer_id_that_arrives_after_an_abort_opens_no_transaction() {
+    let mut sender = Sender::<()>::new(LIMITS, Some("witness"));
+    sender.fence();
+    sender.abort();
+    let identity = Identity {
+        producer_id: 1,
+        epoch: 0,
+    };
+    sender.initialized(Ok(identity), ms(0));
+    assert_eq!(sender.outcomes.len(), 1);
 }

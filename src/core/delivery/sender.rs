@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::codes::{Code, NONE, Retry};
+use self::codes::{Code, NONE, REQUEST_TIMED_OUT, Retry};
 use self::leaders::Refreshes;
 use self::queues::{Batch, Entry, NO_LEADER, Queues, Turn};
 use self::transaction::{Completion, Identity, Transaction};
@@ -215,7 +215,11 @@ impl<R: Default> Sender<R> {
                 None | Some((NONE, _)) => failures.push((index, Failure::NoOffset)),
                 Some(&(code, _)) => match codes::of_produce(code) {
                     Retry::Never => failures.push((index, Failure::Broker(code))),
-                    Retry::Here => self.retry(index, now),
+                    Retry::Here => {
+                        // A proxy that has given up waiting might still pass the batch on.
+                        self.queues.partitions[index].is_in_doubt |= code == REQUEST_TIMED_OUT;
+                        self.retry(index, now);
+                    }
                     Retry::Elsewhere => {
                         self.doubt_leader(index, request.broker);
                         self.retry(index, now);

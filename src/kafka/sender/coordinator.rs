@@ -22,6 +22,7 @@ const TRANSACTION: i8 = 1;
 
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut link = Link::new(&shared, Peer::Coordinator);
+    let mut search = Link::new(&shared, Peer::Search);
     let mut searches = 0_u32;
     let is_needed = || shared.state.lock().decisions.needs_coordinator();
     loop {
@@ -33,7 +34,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         needed.await;
         sleep(shared.settings.limits.backoff.after(searches)).await;
         searches = searches.saturating_add(1);
-        let Some(broker) = find(&shared, &mut link).await else {
+        let Some(broker) = find(&shared, &mut search, &mut link).await else {
             continue;
         };
         while link.address().is_some() && is_needed() {
@@ -50,15 +51,16 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Connects to the coordinator, and returns its id. Without transactions, any broker will do.
-async fn find(shared: &Shared, link: &mut Link<'_>) -> Option<Option<i32>> {
+async fn find(shared: &Shared, search: &mut Link<'_>, link: &mut Link<'_>) -> Option<Option<i32>> {
     let Some(id) = &shared.settings.transactional_id else {
         return link.connect_to_any().await.map(|()| None);
     };
     let request = FindCoordinatorRequest::default()
         .with_key(id.0.clone())
         .with_key_type(TRANSACTION);
-    link.connect_to_any().await?;
-    let found = link.call(&request, link.patience(), |_| false).await?;
+    search.connect_to_any().await?;
+    let found = search.call(&request, search.patience(), |_| false).await?;
+    search.close();
     let code = match (found.error_code, Address::new(&found.host, found.port)) {
         (NONE, Some(address)) => {
             return link.connect(address).await.map(|()| Some(found.node_id.0));

@@ -18,6 +18,8 @@ use crate::core::sender::queues::NO_LEADER;
 
 /// The size of the largest answer. It is enough for an error message about every record of a request.
 pub(super) const ANSWER_BYTES_MAX: usize = 8 << 20;
+/// The longest pause that one answer can impose. A broker enforces a longer one itself.
+const THROTTLE_MS_MAX: i32 = 300_000;
 
 /// The trait `Request` of `kafka-protocol` needs the broker's half of that crate.
 pub(super) trait Api: Encodable + HeaderVersion + Sync {
@@ -103,7 +105,7 @@ pub(super) fn decode<R: Api>(
 
 pub(super) fn produced(response: &ProduceResponse) -> Answer<'_> {
     let mut answer = Answer {
-        throttle: Duration::from_millis(response.throttle_time_ms.try_into().unwrap_or(0)),
+        throttle: Duration::from_millis(response.throttle_time_ms.clamp(0, THROTTLE_MS_MAX) as u64),
         ..Answer::default()
     };
     for topic in &response.responses {

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::records::Records;
 use crate::config::KafkaConfig;
-use crate::core::sender::codes::{Code, TOPIC_AUTHORIZATION_FAILED};
+use crate::core::sender::codes::{Code, DUPLICATE_SEQUENCE_NUMBER, TOPIC_AUTHORIZATION_FAILED};
 use crate::core::sender::queues::Batch;
 use crate::core::sender::transaction::{Completion, WITNESS};
 use crate::core::sender::{Failure, Outcome};
@@ -86,8 +86,10 @@ fn describe(
         Failure::Coordinator(code) => {
             rejections.describe(named(code), &first, TimestampAge::Current)
         }
+        Failure::NoOffset | Failure::Broker(DUPLICATE_SEQUENCE_NUMBER) => {
+            DeliveryError::Other(without_offset(&batch.topic, batch.partition))
+        }
         Failure::Broker(code) => rejections.describe(named(code), &first, age),
-        Failure::NoOffset => DeliveryError::Other(without_offset(&batch.topic, batch.partition)),
         Failure::TooLarge => first.too_large(),
     }
 }

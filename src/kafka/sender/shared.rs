@@ -27,6 +27,8 @@ pub(super) type Decisions = Sender<Records>;
 pub(super) enum Peer {
     Leader(i32),
     Coordinator,
+    /// Any broker that is asked for the coordinator.
+    Search,
     Metadata,
 }
 
@@ -57,7 +59,7 @@ impl State {
     fn outages(&self) -> impl Iterator<Item = (&Peer, &Outage)> {
         self.outages.iter().filter(|(peer, _)| match peer {
             Peer::Leader(broker) => self.decisions.needs(*broker),
-            Peer::Coordinator | Peer::Metadata => true,
+            Peer::Coordinator | Peer::Search | Peer::Metadata => true,
         })
     }
 }

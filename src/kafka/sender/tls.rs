@@ -143,3 +143,80 @@ fn set_key(context: &mut SslContextBuilder, pem: &[u8], properties: Properties<'
     let key = PKey::private_key_from_pem_passphrase(pem, password.as_bytes())?;
     Ok(context.set_private_key(&key)?)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixStream;
+
+    use openssl::asn1::Asn1Time;
+    use openssl::hash::MessageDigest;
+    use openssl::pkey::Private;
+    use openssl::ssl::{NameType, SslAcceptor};
+    use openssl::x509::X509Name;
+    use openssl::x509::extension::SubjectAlternativeName;
+
+    use super::*;
+
+    /// Returns a self-signed certificate for `broker.test` and 127.0.0.1.
+    fn identity() -> Result<(X509, PKey<Private>), ErrorStack> {
+        let key = PKey::generate_ed25519()?;
+        let mut name = X509Name::builder()?;
+        name.append_entry_by_text("CN", "broker")?;
+        let name = name.build();
+        let mut new = X509::builder()?;
+        new.set_version(2)?;
+        new.set_subject_name(&name)?;
+        new.set_issuer_name(&name)?;
+        new.set_pubkey(&key)?;
+        new.set_not_before(&*Asn1Time::from_unix(0)?)?;
+        new.set_not_after(&*Asn1Time::days_from_now(1)?)?;
+        let mut hosts = SubjectAlternativeName::new();
+        hosts.dns("broker.test").ip("127.0.0.1");
+        new.append_extension(hosts.build(&new.x509v3_context(None, None))?)?;
+        new.sign(&key, MessageDigest::null())?;
+        Ok((new.build(), key))
+    }
+
+    /// Returns the name that the server is told, or `None` if the client rejects the server.
+    fn handshake(host: &str, is_trusted: bool, (name, value): (&str, &str)) -> Option<String> {
+        let (certificate, key) = identity().unwrap();
+        let mut server = SslAcceptor::mozilla_modern_v5(SslMethod::tls()).unwrap();
+        server.set_certificate(&certificate).unwrap();
+        server.set_private_key(&key).unwrap();
+        let authority = match is_trusted {
+            true => certificate,
+            false => identity().unwrap().0,
+        };
+        let tls = Tls::new(&|asked| match asked {
+            "ssl.ca.pem" => String::from_utf8(authority.to_pem().unwrap()).unwrap(),
+            _ if asked == name => value.to_owned(),
+            _ => String::new(),
+        });
+        let (near, far) = UnixStream::pair().unwrap();
+        let accepting = std::thread::spawn(move || server.build().accept(far));
+        let _client = tls.unwrap().session(host).unwrap().connect(near).ok()?;
+        let accepted = accepting.join().unwrap().unwrap();
+        let told = accepted.ssl().servername(NameType::HOST_NAME);
+        Some(told.unwrap_or_default().to_owned())
+    }
+
+    #[test]
+    fn the_chain_and_the_host_are_checked_unless_that_is_turned_off() {
+        let defaults = ("", "");
+        let any_host = ("ssl.endpoint.identification.algorithm", "none");
+        let unchecked = ("enable.ssl.certificate.verification", "false");
+        for (host, is_trusted, property, expected) in [
+            ("broker.test.", true, defaults, Some("broker.test")),
+            ("127.0.0.1", true, defaults, Some("")),
+            ("other.test", true, defaults, None),
+            ("127.0.0.2", true, defaults, None),
+            ("broker.test", false, defaults, None),
+            ("other.test", true, any_host, Some("other.test")),
+            ("broker.test", false, any_host, None),
+            ("other.test", false, unchecked, Some("other.test")),
+        ] {
+            let told = handshake(host, is_trusted, property);
+            assert_eq!(told.as_deref(), expected, "{host} {property:?}");
+        }
+    }
+}

@@ -25,8 +25,12 @@ pub(super) struct Refreshes {
     last: Duration,
     /// When all topics were last looked up.
     last_of_all: Duration,
+    /// When the topics of the waiting batches were last looked up.
+    last_of_waiting: Duration,
     /// How many answers in a row have changed nothing.
     fruitless: u32,
+    /// Where the next request continues, so that the topics take turns.
+    next_topic: usize,
 }
 
 impl<R: Default> Sender<R> {
@@ -79,25 +83,28 @@ impl<R: Default> Sender<R> {
         if allowed > now {
             return Next::At(allowed);
         }
-        if self.queues.stale.is_empty() {
-            let expiry = self.refreshes.last_of_all + self.limits.metadata_age;
-            let oldest = self.queues.oldest_by_leader();
-            let due = oldest.fold(expiry, |due, index| due.min(self.stalls_at(index)));
-            if due > now {
-                return Next::At(due);
-            }
-            let topics = if expiry <= now {
-                self.refreshes.last_of_all = now;
-                Vec::from_iter(0..self.queues.topics.len())
-            } else {
-                let waiting = self.queues.waiting();
-                Vec::from_iter(waiting.map(|index| self.queues.partitions[index].topic))
-            };
+        let expiry = self.refreshes.last_of_all + self.limits.metadata_age;
+        let oldest = self.queues.oldest_by_leader();
+        let due = oldest.fold(expiry, |due, index| due.min(self.stalls_at(index)));
+        if expiry <= now {
+            self.refreshes.last_of_all = now;
+            self.queues.stale.extend(0..self.queues.topics.len());
+        } else if due <= now {
+            self.refreshes.last_of_waiting = now;
+            let waiting = self.queues.waiting();
+            let topics = Vec::from_iter(waiting.map(|index| self.queues.partitions[index].topic));
             self.queues.stale.extend(topics);
+        } else if self.queues.stale.is_empty() {
+            return Next::At(due);
         }
-        let wanted = self.queues.stale.iter().take(TOPICS_PER_REQUEST);
-        let names = wanted.map(|topic| self.queues.topics[*topic].name.clone());
-        Next::Now(names.collect())
+        let (stale, first) = (&self.queues.stale, self.refreshes.next_topic);
+        let wanted = stale.range(first..).chain(stale.range(..first));
+        let mut names = Vec::new();
+        for &topic in wanted.take(TOPICS_PER_REQUEST) {
+            names.push(self.queues.topics[topic].name.clone());
+            self.refreshes.next_topic = topic + 1;
+        }
+        Next::Now(names)
     }
 
     fn stalls_at(&self, index: usize) -> Duration {
@@ -107,7 +114,7 @@ impl<R: Default> Sender<R> {
         }
         let expected = (partition.waiting_since + self.limits.linger)
             .max(self.throttled_until(partition.leader));
-        expected.max(self.refreshes.last) + STALLED_AFTER
+        expected.max(self.refreshes.last_of_waiting) + STALLED_AFTER
     }
 
     /// Applies a Metadata answer, and returns whether a partition has got a new leader.
@@ -139,7 +146,7 @@ impl<R: Default> Sender<R> {
             let partition = &mut self.queues.partitions[index];
             let error = match leaders.as_ref().map(|found| found.get(&partition.id)) {
                 Ok(Some(&(leader, epoch))) => {
-                    if epoch >= partition.leader_epoch {
+                    if epoch >= partition.leader_epoch || partition.leader == NO_LEADER {
                         partition.leader_epoch = epoch;
                         is_news |= leader != partition.leader && leader != NO_LEADER;
                         self.queues.set_leader(index, leader);

@@ -196,6 +196,7 @@ impl<R: Default> Sender<R> {
 
     pub fn initialized(&mut self, answer: Result<Identity, Code>, now: Duration) {
         match answer {
+            _ if self.transaction.phase == Phase::Finished => {}
             Ok(identity) => {
                 self.transaction.identity = Some(identity);
                 self.begin();
