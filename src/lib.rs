@@ -1,6 +1,6 @@
 //! `outbox-tailer` publishes the rows of a PostgreSQL outbox table to Kafka. It reads them from the
 //! WAL through a logical replication slot. `docs/architecture.md` explains the design, and
-//! `docs/glossary.md` its terms.
+//! `docs/how-it-works.md` its terms.
 //!
 //! ```text
 //! slot ──CopyData──▶ pgoutput message ──▶ outbox event ──▶ record ──▶ Kafka

@@ -111,7 +111,7 @@ types kubectl
 
 echo "== Kubernetes takes the Helm chart"
 chart=packaging/helm/outbox-tailer helm_options=()
-sed -n '/^```yaml$/,/^```$/{/^```$/q;/^```/!p}' "$root/docs/helm.md" >values.yaml
+cp "$root/examples/helm-values.yaml" values.yaml
 helm lint --strict "$chart" --values values.yaml
 define_resource ServiceMonitor
 define_resource PrometheusRule

@@ -1,8 +1,27 @@
-//! What a healthy installation costs its servers, as in the table of `docs/testing.md`. These
+//! What a healthy installation costs its servers. These
 //! tests count pages, scans, bytes and rows, and measure no times.
 //!
 //! The installations have the tutorial's production settings, with a short retention. A worker
 //! records one watermark when it starts and then none, so no row grows old until the test restarts it.
+//!
+//! They count what the tutorial's production setup costs, with each kind of verification and with a scheduled `prune`. They repeat the count with ten times the old rows and records.
+//!
+//! | counted | limit | measured |
+//! |---|---|---|
+//! | pages of an outbox that one statement of a pass or of `prune` reads | one range of 8 MiB, at both sizes | up to 1,031 pages |
+//! | scans of the table in a pass, even if it fails | one | one |
+//! | bytes fetched from Kafka by a pass or a `prune` that finds everything | the same at both sizes, within a factor of two | for 300 kB of events: 0.8 to 1.0 MB by passes, 0.4 to 0.6 MB by `prune` |
+//! | pages of an outbox that `check` or a standby worker reads after a cutover, without `delayed` | the same at both sizes | none |
+//! | reads of each page by the worker's search for rows to prune, in one retention period without kept rows or restarts | 4 | 2.4, with six searches of 3,600 pages |
+//! | expired rows left after a CLUSTER, a reuse of pages, or the release of a kept row | none | none |
+//! | `TMPDIR` of the first pass after a cutover | the same at both sizes | none |
+//! | bytes fetched from Kafka after a restart with an unverified event | the same at both sizes, within a factor of two | within the limit |
+//! | dead rows in the worker's tables besides the position row, with 50 active partitions | 2 a second | 0.8 |
+//! | pages of those tables read for each position write, after eight hours of an open snapshot | 100 | about 40, at ten writes a second |
+//! | alarms, and rows left unpruned | none | none |
+//!
+//! The first and the last limit also hold after a new column, a GRANT, batched updates, a change of leaders, and another producer's transactions.
+//! A search reads whole ranges, and a retention of days has about 40 searches. So the pages of a table below about 160 MiB can be read more than four times.
 
 mod cut_over;
 mod own_tables;

@@ -184,10 +184,6 @@ fn prepare_section(
             stage.sql(WRITE);
         }
         (TUTORIAL, "4. Start the worker") => stage.sql(WRITE),
-        ("docs/frameworks.md", "Recipes") => stage.reset(crate::support::frameworks::TABLES),
-        ("docs/frameworks.md", "MassTransit" | "Spring Modulith") => {
-            stage.sql("DROP PUBLICATION outbox_tailer");
-        }
         ("docs/setup.md", "Setup") => {
             stage.reset(TABLE);
             stage.sql("ALTER SYSTEM RESET max_slot_wal_keep_size"); // the runbook's example changed it

@@ -1,6 +1,6 @@
 //! Checks the manual against the command-line definition, and checks the links between its pages.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory, Parser};
@@ -43,15 +43,27 @@ fn row(arg: &Arg) -> String {
     format!("| `{}` | {default} | {meaning} |\n", typed.trim()).replace("|  |", "| |")
 }
 
-/// Formats an option table. Options whose row is in `seen` share the last row.
-fn table<'a>(args: impl Iterator<Item = &'a Arg>, seen: &mut BTreeSet<String>) -> String {
-    let args = args.filter(|arg| !["help", "version"].contains(&arg.get_id().as_str()));
-    let (new, repeated): (Vec<_>, Vec<_>) = args.partition(|arg| seen.insert(row(arg)));
-    let mut table = format!("{HEAD}{}", new.into_iter().map(row).collect::<String>());
-    let names = repeated.iter().filter_map(|arg| arg.get_long());
-    let names: Vec<String> = names.map(|name| format!("`--{name}`")).collect();
-    if !names.is_empty() {
-        table += &format!("| {} | | As above |\n", names.join(", "));
+/// Formats a command's option table. `seen` has the command that first showed each row, to which
+/// a repeated option refers.
+fn table<'a>(
+    command: &str,
+    args: impl Iterator<Item = &'a Arg>,
+    seen: &mut BTreeMap<String, String>,
+) -> String {
+    let mut table = HEAD.to_owned();
+    let mut repeated: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for arg in args.filter(|arg| !["help", "version"].contains(&arg.get_id().as_str())) {
+        let first = seen.entry(row(arg)).or_insert_with(|| command.to_owned());
+        if first.as_str() == command {
+            table += &row(arg);
+        } else if let Some(name) = arg.get_long() {
+            let names = repeated.entry(first.clone()).or_default();
+            names.push(format!("`--{name}`"));
+        }
+    }
+    for (first, names) in repeated {
+        let names = names.join(", ");
+        table += &format!("| {names} | | As for [`{first}`](#{first}) |\n");
     }
     table
 }
@@ -98,7 +110,7 @@ fn commands_page_lists_every_command_and_option() {
         names.into_iter().chain(others).collect(),
         "the sections of {COMMANDS}"
     );
-    let mut seen = BTreeSet::new();
+    let mut seen = BTreeMap::new();
     for section in &mut sections {
         let title = section.split('\n').next().unwrap().to_owned();
         if title == "Global options" {
@@ -106,6 +118,7 @@ fn commands_page_lists_every_command_and_option() {
                 section,
                 None,
                 &table(
+                    &title,
                     program.get_arguments().filter(|arg| arg.is_global_set()),
                     &mut seen,
                 ),
@@ -113,7 +126,7 @@ fn commands_page_lists_every_command_and_option() {
         } else if let Some(command) = commands.iter().find(|command| command.get_name() == title) {
             let about = format!("{}.", command.get_about().unwrap());
             let own = command.get_arguments().filter(|arg| !arg.is_global_set());
-            *section = corrected(section, Some(about), &table(own, &mut seen));
+            *section = corrected(section, Some(about), &table(&title, own, &mut seen));
         }
         assert!(!section.is_empty());
     }
@@ -207,6 +220,12 @@ fn links_and_file_paths_in_the_manual_resolve() {
             }
         }
     }
+}
+
+#[test]
+fn the_cloudnative_pg_example_is_valid_yaml() {
+    let text = read("examples/cloudnative-pg.yaml");
+    serde_saphyr::from_str::<serde_json::Value>(&text).unwrap();
 }
 
 /// Splits a command line into words, honouring quotes as a shell does.
@@ -305,7 +324,7 @@ fn the_tests_that_are_named_for_the_promises_exist() {
         .iter()
         .filter_map(|file| std::fs::read_to_string(file).ok());
     let sources: String = sources.collect();
-    let promises = crate::files::section_text("docs/testing.md", "## The test of each promise");
+    let promises = crate::files::section_text("CONTRIBUTING.md", "## The test of each promise");
     let names = code(&promises);
     let tests = Vec::from_iter(names.iter().filter(|name| name.matches('_').count() > 2));
     assert!(tests.len() >= 8, "{tests:?}");

@@ -1,6 +1,6 @@
 //! Encodes plain JSON as Avro in Confluent's wire format, and decodes it again. A record is a zero
 //! byte, the schema id as four big-endian bytes, and the datum in the binary encoding of the Avro
-//! specification. `docs/avro.md` states how JSON maps to each Avro type.
+//! specification. `docs/configuration.md` states how JSON maps to each Avro type.
 //!
 //! - `types` describes a schema, `node` adds lookup tables to it, and `schema` is the interface.
 //! - `encode` writes records, arrays, maps and unions in one pass over the text. `scalar` writes the

@@ -147,7 +147,7 @@ fn the_tutorial_leads_to_production_on_hosts_and_then_with_the_chart() {
     let mut config = json!(config.parse::<toml::Table>().unwrap());
     config.as_object_mut().unwrap().remove("postgres");
     config["observe"].as_object_mut().unwrap().remove("listen");
-    let continuation: Value = serde_saphyr::from_str(&yaml_blocks("docs/helm.md")[1]).unwrap();
+    let continuation: Value = serde_saphyr::from_str(&yaml_blocks("docs/helm.md")[0]).unwrap();
     let mut values = example();
     values["defaults"]["host"] = json!(stage.localize("pg1:5432,pg2:5432"));
     values["defaults"]["config"] = json!({});

@@ -1,4 +1,4 @@
-//! Runs the recipes of `docs/frameworks.md` on each framework's table, and compares the records with
+//! Runs the recipes of `examples/frameworks` on each framework's table, and compares the records with
 //! those that the framework's own relay would send. The comments name the source files that the
 //! tables, rows and records were derived from.
 
@@ -25,7 +25,7 @@ type Record = (
     Vec<(String, Option<Vec<u8>>)>,
 );
 
-/// A heading of the page, and a function that returns an INSERT and its records. The function takes
+/// A framework's name, and a function that returns an INSERT and its records. The function takes
 /// the topic and a digit that makes the ids unique.
 type Recipe = (&'static str, fn(&str, u32) -> (String, Vec<Record>));
 
@@ -153,11 +153,16 @@ fn spring_modulith(topic: &str, n: u32) -> (String, Vec<Record>) {
     )
 }
 
-/// Returns the text between `start` and `end` under a recipe's heading, if there is one.
-fn printed(heading: &str, start: &str, end: &str) -> Option<String> {
-    let page = std::fs::read_to_string(format!("{ROOT}/docs/frameworks.md")).unwrap();
-    let (_, rest) = page.split_once(&format!("\n### {heading}\n")).unwrap();
-    let (_, rest) = rest.split("\n### ").next()?.split_once(start)?;
+/// Returns the file of a framework's recipe that has this extension, if there is one.
+fn recipe_file(framework: &str, extension: &str) -> Option<String> {
+    let name = framework.to_lowercase().replace(' ', "-");
+    std::fs::read_to_string(format!("{ROOT}/examples/frameworks/{name}.{extension}")).ok()
+}
+
+/// Returns the text between `start` and `end` in a recipe, if there is one.
+fn printed(framework: &str, start: &str, end: &str) -> Option<String> {
+    let recipe = recipe_file(framework, "toml")?;
+    let (_, rest) = recipe.split_once(start)?;
     Some(rest.split_once(end)?.0.to_owned())
 }
 
@@ -193,14 +198,15 @@ impl RecipeEnv {
         env.publication = "outbox_tailer".to_owned(); // the default
         let names = Vec::from_iter((0..recipes.len()).map(|at| format!("{}_{at}", env.database)));
         for ((name, _), topic) in recipes.iter().zip(&names) {
-            let toml = printed(name, "```toml\n", "```").unwrap();
+            let file = recipe_file(name, "toml").unwrap();
+            let (_comments, toml) = file.split_once("\n\n").unwrap();
             let toml = toml.replace(r#"topics = ["orders"]"#, &format!("topics = ['{topic}']"));
             let (sections, outbox) = toml.split_at(toml.find("[[outbox]]").unwrap());
             let (postgres, kafka) = sections.split_once("[kafka]").unwrap_or((sections, ""));
             env.settings.postgres += postgres.trim_start_matches("[postgres]");
             env.settings.kafka += kafka;
             env.settings.outbox += outbox;
-            env.sql(&printed(name, "```sql\n", "```").unwrap_or_default());
+            env.sql(&recipe_file(name, "sql").unwrap_or_default());
         }
         env.write_config();
         let topics = Topic::create_all(&env.brokers, &names, 1, &[]);

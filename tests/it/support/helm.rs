@@ -6,7 +6,6 @@ use std::process::{Command, Stdio};
 use serde_json::Value;
 
 use super::eventually;
-use super::pages::yaml_blocks;
 use super::servers::{self, ROOT};
 use super::worker::{self, Worker};
 
@@ -39,7 +38,7 @@ pub fn render(values: &Value) -> Result<Vec<Value>, String> {
 
 /// Returns the values of the manual's example.
 pub fn example() -> Value {
-    serde_saphyr::from_str(&yaml_blocks("docs/helm.md")[0]).unwrap()
+    serde_saphyr::from_str(include_str!("../../../examples/helm-values.yaml")).unwrap()
 }
 
 pub fn object<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {

@@ -1,4 +1,4 @@
-//! Each kind of consumer in "A lost topic" of docs/operations.md ends with the right state.
+//! Each kind of consumer in "Republished events" of docs/consumers.md ends with the right state.
 //!
 //! A consumer is a function from one key's records to the revisions that its state consists of.
 
@@ -136,7 +136,7 @@ fn each_kind_of_consumer_has_the_right_state_after_an_interrupted_backfill() {
         assert_eq!(by_rebuilding(records, on..off), Vec::from_iter(1..=last));
         assert_eq!(by_rebuilding(records, on..usize::MAX), [5]);
     }
-    let manual = std::fs::read_to_string(format!("{ROOT}/docs/operations.md")).unwrap();
+    let manual = std::fs::read_to_string(format!("{ROOT}/docs/consumers.md")).unwrap();
     assert!(manual.contains("turn the rule off"));
     worker.stop();
 }

@@ -1,0 +1,1 @@
+CREATE PUBLICATION outbox_tailer FOR TABLE "OutboxMessage" WHERE ("OutboxId" IS NOT NULL) WITH (publish = 'insert');
