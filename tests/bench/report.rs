@@ -24,11 +24,7 @@ const TABLES: [(&str, &str, Table); 14] = [
         model,
     ),
     ("transactions", "measurement | result", transactions),
-    (
-        "pool",
-        "workload | partitions | producers | events/s | peak MB",
-        pool,
-    ),
+    ("pool", "workload | partitions | producers | peak MB", pool),
     (
         "drain",
         "workload | connection | contender | events/s | × outbox-tailer over TLS | CPU µs/event | walsender µs/event | peak MB",
@@ -36,7 +32,7 @@ const TABLES: [(&str, &str, Table); 14] = [
     ),
     (
         "formats",
-        "workload | source and format | events/s | × rows as text | CPU µs/event | walsender µs/event | peak MB",
+        "workload | source and format | × rows as text",
         formats,
     ),
     (
@@ -189,16 +185,10 @@ fn pool(results: &Results<'_>) -> Vec<String> {
         let (partitions, producers) = match f.contender.as_str() {
             "outbox-tailer-pool" => ("300, 5 ms away", "8"),
             "outbox-tailer-one-producer" => ("6", "1"),
-            _ => ("6", "3"),
+            _ => return None, // the table of throughput has the default
         };
         let names = [&f.workload, partitions, producers].map(str::to_owned);
-        Some(
-            [
-                &names[..],
-                &[cell(f.events_per_s, 0), megabytes(f.rss_peak_bytes)],
-            ]
-            .concat(),
-        )
+        Some([&names[..], &[megabytes(f.rss_peak_bytes)]].concat())
     })
 }
 
@@ -241,16 +231,12 @@ fn formats(results: &Results<'_>) -> Vec<String> {
         let name = match f.contender.as_str() {
             "outbox-tailer-messages" => "logical messages as text",
             "outbox-tailer-avro" => "rows as Avro",
-            _ => "rows as text",
+            _ => return None,
         };
         Some(vec![
             f.workload.clone(),
             name.to_owned(),
-            cell(f.events_per_s, 0),
             cell(format_ratio(results.0, f), 2),
-            cell(f.cpu_us_per_event, 1),
-            cell(f.walsender_cpu_us_per_event, 1),
-            megabytes(f.rss_peak_bytes),
         ])
     })
 }

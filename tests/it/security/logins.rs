@@ -499,6 +499,14 @@ fn tokens_from_a_command_are_refreshed_before_they_expire() {
     });
     assert_eq!(wait_until_confirmed(&mut env), 0);
     assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
+    // Without reauthentication, a request would fail, and its retry on a new connection would succeed.
+    if crate::support::sender::is_builtin() {
+        let (_, metrics) = worker.get("/metrics");
+        let mut errors = metrics
+            .lines()
+            .filter(|it| it.contains("kafka_request_errors"));
+        assert!(errors.any(|line| line.ends_with(" 0")), "{metrics}");
+    }
     worker.stop();
     assert!(
         !format!("{:?}", worker.log()).contains("eyJ"),
