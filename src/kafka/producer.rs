@@ -6,14 +6,15 @@
 //! - `pool`: spreads the partitions over several librdkafka producers.
 //! - `polled`: librdkafka's producer, and the callback that turns its answers into reports.
 //! - `rejections`: classifies failed deliveries. `delivery_errors`: their wording.
-//! - [`transactions`]: Kafka transactions. [`previous_prefix`]: fences the producers that had another
-//!   `transactional.id`.
+//! - [`transactions`]: Kafka transactions. [`commits`]: their results.
+//! - [`previous_prefix`]: fences the producers that had another `transactional.id`.
 //! - `setup`: the configuration and size limits.
 //! - `connections`: keeps every client's connections in use, and finds those that fail.
 //! - `health`, [`statistics`]: probe the client. `fenced`: detects a broker that is cut off from the
 //!   controller.
 
 pub(super) mod batcher;
+pub(crate) mod commits;
 pub(super) mod connections;
 pub(super) mod delivery_errors;
 pub(super) mod fenced;

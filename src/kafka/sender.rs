@@ -32,11 +32,11 @@ use tokio::task::JoinSet;
 use self::settings::Settings;
 use self::shared::Decisions;
 pub(super) use self::shared::Shared;
-use super::producer::polled::PolledProducer;
-use super::producer::pool::Leaders;
-use super::producer::transactions::{
+use super::producer::commits::{
     ABORT_FAILED, COMMIT_FAILED, EncodedWitness, FENCE_FAILED, PendingCommit,
 };
+use super::producer::polled::PolledProducer;
+use super::producer::pool::Leaders;
 use crate::core::batches::BatchLimits;
 use crate::core::progress::Seq;
 use crate::core::router::Record;

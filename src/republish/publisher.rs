@@ -22,9 +22,8 @@ use crate::core::window::WindowLimits;
 use crate::core::{Sources, UnpublishableEvent, quote};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::admin::tools;
-use crate::kafka::producer::transactions::{
-    CommitOutcome, EncodedWitness, TRANSACTION_MAX, transactional_id,
-};
+use crate::kafka::producer::commits::{CommitOutcome, EncodedWitness};
+use crate::kafka::producer::transactions::{TRANSACTION_MAX, transactional_id};
 use crate::kafka::reading::offsets::OffsetMark;
 use crate::kafka::{self, ClusterMetadata, Producer};
 use crate::outbox::rows::{StoredTable, unpublishable};

@@ -17,7 +17,7 @@ use crate::core::hazards::Hazard;
 use crate::core::pgoutput::texts;
 use crate::core::{Lsn, Sources};
 use crate::error::{Cause, Error, ErrorKind, Refusal, Result};
-use crate::kafka::producer::transactions::EncodedWitness;
+use crate::kafka::producer::commits::EncodedWitness;
 use crate::kafka::{self, witness};
 use crate::postgres::replication::ReplicationStream;
 use crate::postgres::time::postgres_micros;

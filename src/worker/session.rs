@@ -36,7 +36,7 @@ use super::position_writer::{PositionWriter, Request, WriterEvent};
 use crate::core::session_state::{SessionAction, SessionState, SessionTimeout};
 use crate::error::{Error, Result};
 use crate::kafka::admin::tools;
-use crate::kafka::producer::transactions::CommitOutcome;
+use crate::kafka::producer::commits::CommitOutcome;
 use crate::kafka::witness::WitnessWriter;
 use health::{Health, unacknowledged_for};
 use outcome::{SessionOutcome, is_refusal};

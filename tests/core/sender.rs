@@ -31,7 +31,7 @@ const fn ms(count: u64) -> Duration {
 }
 
 /// Returns a sender whose topic `t` has three partitions on one broker.
-fn sender() -> Sender<()> {
+fn unused_sender() -> Sender<()> {
     let mut sender = Sender::new(LIMITS, None);
     sender.initialized(
         Ok(Identity {
@@ -42,6 +42,16 @@ fn sender() -> Sender<()> {
     );
     sender.prepare("t", 3);
     lead(&mut sender, BROKER, 7);
+    sender
+}
+
+/// Returns such a sender after the first record of each partition.
+fn sender() -> Sender<()> {
+    let mut sender = unused_sender();
+    for partition in 0..3 {
+        push(&mut sender, partition, 0, Turn::Any);
+        exchange(&mut sender, 0, &[0], NONE);
+    }
     sender
 }
 
@@ -93,6 +103,14 @@ fn failure(sender: &Sender<()>) -> Option<(u64, Failure)> {
         Outcome::Failed(batch, why) => Some((batch.seqs[0], *why)),
         _ => None,
     })
+}
+
+#[test]
+fn the_first_record_of_a_partition_has_its_own_batch() {
+    let sender = &mut unused_sender();
+    (1..=3).for_each(|seq| push(sender, 0, seq, Turn::Any));
+    exchange(sender, 0, &[1], NONE);
+    sends(sender, 0, &[2, 3]);
 }
 
 #[test]

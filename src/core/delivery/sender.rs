@@ -11,12 +11,15 @@
 //! for metadata. It collects [`Sender::outcomes`] after every call.
 //!
 //! This file decides on Produce requests. `queues` holds the batches, `leaders` decides on metadata,
-//! `transaction` on the coordinator's requests, and `codes` on retries.
+//! `coordinator` on the requests of a `transaction`, and `codes` on retries.
 
 #[doc(hidden)]
 pub mod codes;
+mod coordinator;
 #[doc(hidden)]
 pub mod leaders;
+#[doc(hidden)]
+pub mod limits;
 #[doc(hidden)]
 pub mod queues;
 #[doc(hidden)]
@@ -27,47 +30,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use self::codes::{Code, NONE, REQUEST_TIMED_OUT, Retry};
-use self::leaders::Refreshes;
+pub use self::limits::{Backoff, Limits};
 use self::queues::{Batch, Entry, NO_LEADER, Queues, Turn};
 use self::transaction::{Completion, Identity, Transaction};
 use crate::core::delivery::batches::is_acknowledgement;
 
 /// An upper bound on what a request spends on a batch, besides its bytes and its topic's name.
 const BATCH_OVERHEAD_BYTES: usize = 16;
-
-#[derive(Debug, Clone, Copy)]
-pub struct Limits {
-    pub batch_records: usize,
-    pub batch_bytes: usize,
-    /// The most that a request holds, unless it has only one batch.
-    pub request_bytes: usize,
-    /// How long a batch that is not full waits for more records.
-    pub linger: Duration,
-    pub backoff: Backoff,
-    /// How often the metadata of all topics is fetched.
-    pub metadata_age: Duration,
-    /// How long a batch waits for a topic that does not exist.
-    pub missing_topic: Duration,
-    /// The sequence number of each partition's first record. Only a simulation needs another than 0.
-    pub first_sequence: i32,
-}
-
-/// A pause that doubles with each failure.
-#[derive(Debug, Clone, Copy)]
-pub struct Backoff {
-    pub first: Duration,
-    pub max: Duration,
-}
-
-impl Backoff {
-    pub fn after(self, failures: u32) -> Duration {
-        let Some(doublings) = failures.checked_sub(1) else {
-            return Duration::ZERO;
-        };
-        let pause = self.first.saturating_mul(2_u32.saturating_pow(doublings));
-        pause.min(self.max)
-    }
-}
 
 /// What to send next. Any other call of the sender can change that.
 #[derive(Debug, PartialEq)]
@@ -111,6 +80,21 @@ pub enum Failure {
     NoOffset,
     /// The record exceeds the client's own limit, and was not sent.
     TooLarge,
+}
+
+/// The past Metadata requests, from which the next one follows.
+#[derive(Default)]
+struct Refreshes {
+    /// When the last answer arrived.
+    last: Duration,
+    /// When all topics were last looked up.
+    last_of_all: Duration,
+    /// When the topics of the waiting batches were last looked up.
+    last_of_waiting: Duration,
+    /// How many answers in a row have changed nothing.
+    fruitless: u32,
+    /// Where the next request continues, so that the topics take turns.
+    next_topic: usize,
 }
 
 /// The state of one producer epoch. `R` holds the records of a batch.

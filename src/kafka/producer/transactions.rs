@@ -6,18 +6,18 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use rdkafka::error::RDKafkaErrorCode::{
-    self, Fenced, InvalidProducerEpoch, MessageSizeTooLarge, OperationTimedOut, ProducerFenced,
-    TopicAuthorizationFailed, TransactionalIdAuthorizationFailed,
-};
+use rdkafka::error::RDKafkaErrorCode::{OperationTimedOut, TopicAuthorizationFailed};
 use rdkafka::error::{KafkaError, KafkaResult};
 use rdkafka::producer::{BaseRecord, Producer as _};
 use tokio::sync::oneshot;
 
 use super::Producer;
+use super::commits::{
+    ABORT_FAILED, COMMIT_FAILED, CommitOutcome, EncodedWitness, FENCE_FAILED, PendingCommit, failed,
+};
 use super::delivery_errors::witness_denied;
 use super::polled::{NO_EVENT, PolledProducer};
-use crate::error::{Cause, Error, Refusal, Result};
+use crate::error::{Cause, Error, Result};
 use crate::kafka::workarounds::end_txn;
 
 /// How long a Kafka transaction stays open while more events are waiting. Each commit pauses
@@ -28,11 +28,6 @@ pub(crate) const TRANSACTION_MAX: Duration = Duration::from_millis(200);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest time for which an unreachable broker delays the end of a session.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
-
-pub(in crate::kafka) const FENCE_FAILED: &str =
-    "could not fence the previous transactional Kafka producer";
-pub(in crate::kafka) const COMMIT_FAILED: &str = "could not commit the Kafka transaction";
-pub(in crate::kafka) const ABORT_FAILED: &str = "could not abort the Kafka transaction";
 
 /// Returns the `transactional.id` for a replication slot, which lets a new worker fence the
 /// previous one. A physical copy of the database has the same id, but its worker fences only after
@@ -46,33 +41,8 @@ pub(in crate::kafka) fn is_denied(e: &Error) -> bool {
     e.typed_cause() == Some(&Cause::TransactionalIdDenied)
 }
 
-/// The state of the producer after a successful Kafka commit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[must_use]
-pub(crate) enum CommitOutcome {
-    /// The next transaction is open.
-    Continued,
-    /// A copy of the EndTxn request may still arrive, so the client must be replaced: see `kafka::workarounds::end_txn`.
-    NeedsNewEpoch,
-}
-
-/// A Kafka commit, or another transaction call, that is in progress. Dropping it cancels librdkafka's
-/// retries.
-pub(crate) struct PendingCommit<T = CommitOutcome>(
-    pub(in crate::kafka) oneshot::Receiver<Result<T>>,
-);
-
 /// Returns whether the call's [`PendingCommit`] was dropped.
 type IsCancelled<'a> = &'a dyn Fn() -> bool;
-
-impl<T> PendingCommit<T> {
-    /// Waits for the result. After an error, it is unknown whether the transaction was committed.
-    /// Cancel-safe.
-    pub(crate) async fn done(&mut self) -> Result<T> {
-        let ended = |_| Error::bug("the Kafka transaction task ended without a result");
-        (&mut self.0).await.map_err(ended)?
-    }
-}
 
 impl Producer {
     /// Fences any other producer with this `transactional.id`, and begins the first transaction.
@@ -165,13 +135,6 @@ impl Producer {
     }
 }
 
-/// A serialized witness record, with its topic and key.
-pub(crate) struct EncodedWitness {
-    pub topic: String,
-    pub key: String,
-    pub value: Vec<u8>,
-}
-
 /// Polls `condition` until it holds or the commit is cancelled. The `rdkafka` crate's flush is
 /// avoided because it waits for the next event, which another thread may have taken; that costs 0.1
 /// s each time.
@@ -210,30 +173,4 @@ fn retry(is_cancelled: IsCancelled, call: impl Fn() -> KafkaResult<()>) -> Kafka
         }
     }
     Ok(())
-}
-
-fn failed(what: &str, e: &KafkaError) -> Error {
-    describe(what, e.rdkafka_error_code(), e)
-}
-
-/// Describes a transaction call of the built-in sender that a broker has rejected.
-pub(in crate::kafka) fn rejected(what: &str, code: RDKafkaErrorCode) -> Error {
-    describe(what, Some(code), &code)
-}
-
-fn describe(what: &str, code: Option<RDKafkaErrorCode>, e: &dyn std::fmt::Display) -> Error {
-    match code {
-        Some(TransactionalIdAuthorizationFailed) => Error::transient(what)
-            .because("this Kafka user is not authorized to use the transactional.id")
-            .with_hint("grant the Write and Describe ACLs on the TransactionalId prefix in kafka.transactional_id_prefix (by default outbox-tailer), or set that key to a prefix that is allowed")
-            .with_cause(Cause::TransactionalIdDenied),
-        // A commit begins only after all of its events are acknowledged.
-        Some(MessageSizeTooLarge) => Error::refusal(Refusal::Kafka, what)
-            .because("the witness record, which lists the events that one PostgreSQL transaction has parked or dead-lettered, is too large")
-            .with_hint("raise max.message.bytes of the witness topic and message.max.bytes in [kafka.properties], then restart the worker"),
-        Some(ProducerFenced | InvalidProducerEpoch | Fenced) => Error::transient(format!(
-            "{what}: another producer has taken over the transactional.id, or the transaction exceeded transaction.timeout.ms"
-        )),
-        _ => Error::transient(what).because(e),
-    }
 }

@@ -12,10 +12,10 @@ use crate::core::sender::transaction::{Completion, WITNESS};
 use crate::core::sender::{Failure, Outcome};
 use crate::core::session_state::{DeliveryError, Report};
 use crate::error::{Error, Result};
+use crate::kafka::producer::commits::{CommitOutcome, rejected};
 use crate::kafka::producer::delivery_errors::{without_offset, witness_denied};
 use crate::kafka::producer::polled::ReportQueue;
 use crate::kafka::producer::rejections::TimestampAge;
-use crate::kafka::producer::transactions::{CommitOutcome, rejected};
 
 /// Who waits for a transaction call, and how its error message begins.
 pub(super) type Caller = (&'static str, oneshot::Sender<Result<CommitOutcome>>);

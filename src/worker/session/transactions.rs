@@ -5,7 +5,7 @@ use crate::core::Relay;
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result};
 use crate::kafka::Producer;
-use crate::kafka::producer::transactions::{CommitOutcome, EncodedWitness, PendingCommit};
+use crate::kafka::producer::commits::{CommitOutcome, EncodedWitness, PendingCommit};
 use crate::kafka::witness::WitnessRecord;
 
 #[derive(Default)]

@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::support::kafka_proxy::{
     API_VERSIONS, Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, Outcome, UNKNOWN_PRODUCER_ID,
 };
-use crate::support::oracle::Message;
+use crate::support::oracle::{Message, Topic};
 use crate::support::progress::wait_until_confirmed;
 use crate::support::proxied::{Flag, behind_proxy};
 use crate::support::released::{self, missing as no_release};
@@ -18,7 +18,7 @@ use crate::support::sender::Sender;
 use crate::support::settings::set;
 use crate::support::test_env::{OUTBOX, TestEnv};
 use crate::support::worker::{Worker, with_program};
-use crate::support::{eventually, servers};
+use crate::support::{eventually, servers, topics};
 
 fn start_builtin(env: &TestEnv) -> Worker {
     Sender::Builtin.run(|| env.start_streaming())
@@ -237,4 +237,23 @@ fn settings_that_only_librdkafka_implements_are_refused() {
         env.configure(set().kafka("sender = 'builtin'").properties(line));
         env.assert_usage_error(&["run"], &[property, "librdkafka"]);
     }
+}
+
+#[apply(test)]
+#[before_release]
+fn a_witness_topic_that_is_deleted_under_a_transaction_is_named() {
+    let mut env = TestEnv::new();
+    let compacted = [("cleanup.policy", "compact")];
+    let topic = Topic::create(&env.kafka.brokers(), &witness(&env), 1, &compacted);
+    env.settings.witness = format!("topic = '{}'", topic.name);
+    env.settings.properties = "'topic.metadata.propagation.max.ms' = 1000".to_owned();
+    let (mut env, _proxy) = behind_proxy(env, true);
+    let mut worker = Sender::Builtin.run(|| env.start_and_deliver(1));
+    env.wait_confirmed();
+    topics::delete(&topic);
+    env.insert(1, 1);
+    worker.wait_for_log(&format!("witness topic {} does not exist", topic.name));
+    env.run_ok(&["init"]);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    worker.stop();
 }

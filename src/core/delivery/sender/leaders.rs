@@ -19,20 +19,6 @@ const TOPICS_PER_REQUEST: usize = 100;
 /// The leader and the leader epoch of each partition, or else the topic's error.
 pub type TopicLeaders = Result<BTreeMap<i32, (i32, i32)>, Code>;
 
-#[derive(Default)]
-pub(super) struct Refreshes {
-    /// When the last answer arrived.
-    last: Duration,
-    /// When all topics were last looked up.
-    last_of_all: Duration,
-    /// When the topics of the waiting batches were last looked up.
-    last_of_waiting: Duration,
-    /// How many answers in a row have changed nothing.
-    fruitless: u32,
-    /// Where the next request continues, so that the topics take turns.
-    next_topic: usize,
-}
-
 impl<R: Default> Sender<R> {
     /// Looks up the leaders of a topic's first partitions, so that no record has to wait for that.
     pub fn prepare(&mut self, topic: &str, partitions: i32) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Limits;
+use super::limits::Limits;
 use crate::core::delivery::progress::Seq;
 
 pub const NO_LEADER: i32 = -1;
@@ -43,6 +43,8 @@ pub struct Batch<R> {
     pub(super) index: usize,
     pub(super) bytes: usize,
     pub(super) turn: Turn,
+    /// Whether it takes no second record.
+    is_single: bool,
     since: Duration,
 }
 
@@ -63,6 +65,7 @@ pub(super) struct Partition<R> {
     pub leader: i32,
     pub leader_epoch: i32,
     next_sequence: i32,
+    is_used: bool,
     /// The batch that has been sent. It precedes those in `unsent`.
     unresolved: Option<Arc<Batch<R>>>,
     unsent: VecDeque<Batch<R>>,
@@ -177,8 +180,12 @@ impl<R: Default> Queues<R> {
             leader.waiting.insert(entry.seq, index);
             partition.waiting_since = entry.since;
         }
+        // The driver blames a partition's first record if its batch is rejected (`Window::was_alone`).
+        let is_first = !std::mem::replace(&mut partition.is_used, true);
+        let is_single = is_first || entry.turn != Turn::Any;
         let fits = |last: &Batch<R>| {
-            (last.turn, entry.turn) == (Turn::Any, Turn::Any)
+            !is_single
+                && !last.is_single
                 && last.seqs.len() < self.limits.batch_records
                 && last.bytes + entry.bytes <= topic.batch_bytes
         };
@@ -192,6 +199,7 @@ impl<R: Default> Queues<R> {
                 index,
                 bytes: 0,
                 turn: entry.turn,
+                is_single,
                 since: entry.since,
             });
         }
@@ -237,7 +245,7 @@ impl<R: Default> Queues<R> {
         let batch = partition.front();
         let can_grow = partition.unresolved.is_none()
             && partition.unsent.len() == 1
-            && batch.turn == Turn::Any
+            && !batch.is_single
             && batch.seqs.len() < self.limits.batch_records;
         match can_grow {
             true => batch.since + self.limits.linger,
