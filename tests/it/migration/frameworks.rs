@@ -128,7 +128,8 @@ fn kafka_flow(topic: &str, n: u32) -> (String, Vec<Record>) {
         format!(
             r#"INSERT INTO outbox.outbox (sequence_id, topic_name, partition, message_key, message_headers, message_body) VALUES
                ({n}1, '{topic}', NULL, '7', '{{"Message-Type":"U2hvcC5QYWlk","raw":"\u002B/8="}}', '{{}}'),
-               ({n}2, '{topic}', 5, NULL, NULL, '\x00')"#
+               ({n}2, '{topic}', 5, NULL, NULL, '\x00');
+               SELECT setval('outbox.outbox_sequence_id_seq', {n}2)"#
         ),
         vec![keyed, record(None, "\0", &[("id", &format!("{n}2"))])],
     )
