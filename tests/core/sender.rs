@@ -6,7 +6,7 @@ use outbox_tailer::core::sender::codes::{
     Code, NONE, NOT_ENOUGH_REPLICAS, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use outbox_tailer::core::sender::queues::{Entry, NO_LEADER, Turn};
-use outbox_tailer::core::sender::transaction::Identity;
+use outbox_tailer::core::sender::transaction::{Call, Identity, WITNESS};
 use outbox_tailer::core::sender::{
     Answer, Backoff, Failure, Limits, Next, Outcome, Request, Sender,
 };
@@ -209,6 +209,32 @@ fn the_lookups_of_one_topic_do_not_hide_the_stall_of_another() {
     sender.unreachable(2);
     let both = vec!["t".into(), "other".into()];
     assert_eq!(sender.next_lookup(ms(4000)), Next::Now(both));
+}
+
+#[test]
+fn a_commit_without_an_answer_prompts_lookups() {
+    let mut sender = Sender::<()>::new(LIMITS, Some("t"));
+    let identity = Identity {
+        producer_id: 1,
+        epoch: 0,
+    };
+    sender.fence();
+    sender.initialized(Ok(identity), ms(0));
+    lead(&mut sender, BROKER, 7);
+    sender.commit(1, ms(1000));
+    sender.next_call(ms(1000));
+    sender.added(&[(("t", 0), NONE)].into(), ms(1000));
+    exchange(&mut sender, 1000, &[WITNESS], NONE);
+    let commits = true;
+    let end = Call::End { identity, commits };
+    assert_eq!(sender.next_call(ms(1000)), Next::Now(end));
+    for due in [4000, 7000] {
+        assert_eq!(sender.next_lookup(ms(due - 1)), Next::At(ms(due)));
+        assert_eq!(sender.next_lookup(ms(due)), Next::Now(vec!["t".into()]));
+        lead(&mut sender, BROKER, 7);
+    }
+    sender.ended(NONE, ms(7000));
+    assert_eq!(sender.next_lookup(ms(7000)), Next::At(LIMITS.metadata_age));
 }
 
 #[test]

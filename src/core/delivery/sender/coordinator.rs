@@ -36,6 +36,7 @@ impl<R: Default> Sender<R> {
         let is_open = self.transaction.phase == Phase::Open && !self.is_closed;
         let witness = self.transaction.witness.filter(|_| is_open)?;
         self.transaction.phase = Phase::Witnessing;
+        self.transaction.commit_began = now;
         let entry = Entry {
             seq: WITNESS,
             bytes: witness_bytes,

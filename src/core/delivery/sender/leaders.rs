@@ -11,7 +11,7 @@ use super::codes::{self, Code, Retry, UNKNOWN_TOPIC_OR_PARTITION};
 use super::queues::{NO_EPOCH, NO_LEADER};
 use super::{Failure, Next, Sender};
 
-/// How long a batch waits before its leader is looked up again.
+/// How long a batch or a commit waits before the brokers are looked up again.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
 /// Keeps an answer within the size limit.
 const TOPICS_PER_REQUEST: usize = 100;
@@ -71,13 +71,17 @@ impl<R: Default> Sender<R> {
         }
         let expiry = self.refreshes.last_of_all + self.limits.metadata_age;
         let oldest = self.queues.oldest_by_leader();
-        let due = oldest.fold(expiry, |due, index| due.min(self.stalls_at(index)));
+        let stalls = oldest.map(|index| self.stalls_at(index));
+        // No batch waits during EndTxn, and only metadata shows that the coordinator has left the cluster.
+        let committing = self.transaction.committing();
+        let commit_stall = committing.map(|_| self.overdue_at(self.transaction.commit_began));
+        let due = stalls.chain(commit_stall).fold(expiry, Duration::min);
         if expiry <= now {
             self.refreshes.last_of_all = now;
             self.queues.stale.extend(0..self.queues.topics.len());
         } else if due <= now {
             self.refreshes.last_of_waiting = now;
-            let waiting = self.queues.waiting();
+            let waiting = self.queues.waiting().chain(committing);
             let topics = Vec::from_iter(waiting.map(|index| self.queues.partitions[index].topic));
             self.queues.stale.extend(topics);
         } else if self.queues.stale.is_empty() {
@@ -100,6 +104,10 @@ impl<R: Default> Sender<R> {
         }
         let expected = (partition.waiting_since + self.limits.linger)
             .max(self.throttled_until(partition.leader));
+        self.overdue_at(expected)
+    }
+
+    fn overdue_at(&self, expected: Duration) -> Duration {
         expected.max(self.refreshes.last_of_waiting) + STALLED_AFTER
     }
 

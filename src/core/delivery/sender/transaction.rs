@@ -59,6 +59,8 @@ pub(super) struct Transaction {
     /// Whether the coordinator has rejected the witness partition, so that it must not hold up events.
     pub is_witness_rejected: bool,
     pub phase: Phase,
+    /// When the last commit began.
+    pub commit_began: Duration,
     /// The partitions of the open transaction, and those of the outstanding request.
     pub added: BTreeSet<usize>,
     pub adding: Vec<usize>,
@@ -73,6 +75,12 @@ impl Transaction {
             phase: witness.map_or(Phase::Initializing, |_| Phase::Unfenced),
             ..Transaction::default()
         }
+    }
+
+    /// Returns the witness partition while a commit is in progress.
+    pub(super) fn committing(&self) -> Option<usize> {
+        let is_committing = matches!(self.phase, Phase::Witnessing | Phase::Committing { .. });
+        self.witness.filter(|_| is_committing)
     }
 
     /// Returns whether a batch may be sent to this partition.
