@@ -72,7 +72,7 @@ pub(super) fn check_builtin(
     let missing = Vec::from_iter(names.filter(|name| !is_implemented(name))).join(", ");
     reject_with_hint(
         !missing.is_empty(),
-        format!("kafka.properties: {missing}: not implemented by the built-in sender"),
+        format!("kafka.properties: {missing}: unknown, or not implemented by the built-in sender"),
         format!("correct [kafka.properties], {OTHER}"),
     )
 }
