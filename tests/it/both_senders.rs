@@ -14,6 +14,8 @@ const SELECTED: &[&str] = &[
     "delivery::quarantine::an_event_that_only_the_broker_rejects",
     "delivery::record_bytes::batches_stay_below",
     "delivery::record_bytes::the_timestamp_is",
+    "delivery::senders::a_partition_that_is_lost",
+    "delivery::senders::a_witness_topic_that_is_deleted",
     "delivery::topics::a_topic_that_is_deleted",
     "delivery::topics::events_are_routed",
     "delivery::transactions::a_large_backlog",

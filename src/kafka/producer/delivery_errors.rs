@@ -133,7 +133,7 @@ pub(in crate::kafka) fn without_offset(topic: &str, partition: i32) -> String {
     )
 }
 
-fn missing(topic: &str, code: RDKafkaErrorCode) -> Diagnostic {
+pub(super) fn missing(topic: &str, code: RDKafkaErrorCode) -> Diagnostic {
     let message = format!(
         "topic {topic} or one of its partitions does not exist and might have been deleted"
     );

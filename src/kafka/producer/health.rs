@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use super::Producer;
-use super::delivery_errors::unacknowledged;
+use super::delivery_errors::{missing, unacknowledged};
 use super::polled::PolledProducer;
 use super::pool::Leaders;
 use super::statistics::ProducerStatistics;
@@ -57,7 +57,7 @@ pub(crate) struct KafkaHealth {
     /// The partition count of each topic whose metadata was received.
     pub partitions: Vec<(String, i32)>,
     pub leaders: Leaders,
-    /// Deleted topics that are not needed until the next event is routed to them.
+    /// Deleted topics that are not needed until the next event is routed to them, or is committed.
     pub deleted: Vec<String>,
     /// Required topics that do not exist.
     pub missing: Vec<String>,
@@ -114,10 +114,16 @@ impl KafkaHealth {
                 }
             }
         }
-        match builtin.upgrade().and_then(|sender| sender.fault()) {
-            Some(cause) => unreachable(health, cause),
-            None => health,
+        health.deleted.extend(deleted_witness(client));
+        if let Some(sender) = builtin.upgrade() {
+            // While no coordinator is found, the failure of the connection to the former one is no cause.
+            if let Some(rejection) = sender.rejection() {
+                health.fault.get_or_insert(rejection);
+            } else if let Some(cause) = sender.fault() {
+                return unreachable(health, cause);
+            }
         }
+        health
     }
 
     /// Returns whether two probes found the same fault. All outages count as the same, because
@@ -215,20 +221,21 @@ impl Producer {
         }
     }
 
-    /// Returns a transient error if a batch waits for a topic that does not exist; the topic must
-    /// then be resolved or created again. librdkafka would keep the batch forever: pausing a
+    /// Returns a transient error if the waiting events need a topic or a partition that does not exist;
+    /// the topic must then be resolved or created again. librdkafka would keep the batch forever: pausing a
     /// partition marks it as desired, so it outlives its topic
     /// (`rd_kafka_topic_partition_cnt_update`).
     pub(crate) fn check_topics(&self, health: &KafkaHealth) -> Result<()> {
-        for topic in health.deleted.iter().chain(&health.missing) {
+        let shrunk = health.partitions.iter().filter_map(|(topic, count)| {
+            ((*count as usize) < self.pool.bindings(topic).len()).then_some(topic)
+        });
+        for topic in health.deleted.iter().chain(&health.missing).chain(shrunk) {
             let is_awaited = match &self.sender {
                 Some(sender) => sender.has_unresolved(topic),
                 None => self.batcher.lock().batches.has_unresolved(topic),
             };
-            if is_awaited {
-                return Err(Error::transient(format!(
-                    "topic {topic} does not exist and might have been deleted"
-                )));
+            if is_awaited || transactional_witness(&self.client) == Some(topic) {
+                return Err(Error::transient(missing(topic, UnknownTopicOrPartition)));
             }
         }
         Ok(())
@@ -309,6 +316,18 @@ impl Producer {
             .cloned()
             .unwrap_or_else(|| line.into())
     }
+}
+
+/// Returns the topic to which each of the client's Kafka transactions writes its witness record.
+fn transactional_witness(client: &PolledProducer) -> Option<&String> {
+    let kafka = &client.kafka;
+    kafka.witness_topic.as_ref().filter(|_| kafka.exactly_once)
+}
+
+fn deleted_witness(client: &PolledProducer) -> Option<String> {
+    let topic = transactional_witness(client)?;
+    let metadata = metadata::fetch(client, Some(topic), WATCH_TIMEOUT).ok()?;
+    matches!(find_topic(&metadata, topic), Err(UnknownTopicOrPartition)).then(|| topic.clone())
 }
 
 fn is_stranded(client: &PolledProducer) -> bool {

@@ -63,12 +63,16 @@ async fn find(shared: &Shared, search: &mut Link<'_>, link: &mut Link<'_>) -> Op
     search.close();
     let code = match (found.error_code, Address::new(&found.host, found.port)) {
         (NONE, Some(address)) => {
+            shared.update(|state, now| state.note_answer(NONE, now));
             return link.connect(address).await.map(|()| Some(found.node_id.0));
         }
         (NONE, None) => COORDINATOR_NOT_AVAILABLE,
         (code, _) => code,
     };
-    shared.decide(|decisions, now| decisions.call_failed(code, now));
+    shared.update(|state, now| {
+        state.note_answer(code, now);
+        state.decisions.call_failed(code, now);
+    });
     None
 }
 
@@ -96,8 +100,12 @@ async fn send(
                 NONE => Err(COORDINATOR_NOT_AVAILABLE), // a negative id would turn idempotence off
                 code => Err(code),
             };
-            shared.decide(|decisions, now| decisions.initialized(identity, now));
-            Some(identity.err().unwrap_or(NONE))
+            let code = identity.err().unwrap_or(NONE);
+            shared.update(|state, now| {
+                state.note_answer(code, now);
+                state.decisions.initialized(identity, now);
+            });
+            Some(code)
         }
         Call::AddPartitions(identity, partitions) => {
             let request = AddPartitionsToTxnRequest::default()

@@ -5,7 +5,9 @@ use rdkafka::types::RDKafkaRespErr;
 use tokio::sync::oneshot;
 
 use super::records::Records;
+use super::settings::Settings;
 use crate::config::KafkaConfig;
+use crate::core::Diagnostic;
 use crate::core::sender::codes::{Code, DUPLICATE_SEQUENCE_NUMBER, TOPIC_AUTHORIZATION_FAILED};
 use crate::core::sender::queues::Batch;
 use crate::core::sender::transaction::{Completion, WITNESS};
@@ -25,6 +27,21 @@ pub(super) fn named(code: Code) -> RDKafkaErrorCode {
     // librdkafka has its own meanings for the numbers below -1.
     let known = RDKafkaRespErr::try_from(i32::from(code).max(-1));
     known.map_or(RDKafkaErrorCode::Unknown, Into::into)
+}
+
+/// Describes an error of FindCoordinator or InitProducerId for which no caller and no event waits.
+pub(super) fn not_started(code: Code, settings: &Settings) -> Diagnostic {
+    let message = match settings.transactional_id {
+        Some(_) => "could not find the Kafka transaction coordinator",
+        None => "could not get a producer id from Kafka",
+    };
+    let why = rejected(message, named(code)).diagnostic();
+    match named(code) {
+        RDKafkaErrorCode::ClusterAuthorizationFailed => why.with_hint(
+            "grant this Kafka user the Write ACL on its topics, and before Kafka 2.8 also IdempotentWrite on the cluster",
+        ),
+        _ => why,
+    }
 }
 
 pub(super) fn report(

@@ -9,15 +9,17 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
 use super::records::Records;
-use super::reports::{Caller, report};
+use super::reports::{Caller, not_started, report};
 use super::settings::{Address, Settings};
+use crate::core::Diagnostic;
+use crate::core::sender::codes::{Code, NONE};
 use crate::core::sender::{Next, Sender};
 use crate::error::{Error, Result};
 use crate::kafka::client::broker_errors::{BrokerErrors, ConnectionFailure};
 use crate::kafka::producer::polled::ReportQueue;
 use crate::kafka::producer::statistics::ProducerStatistics;
 
-/// How long a connection must be down to make the worker unready. Leaders move sooner.
+/// How long a connection must be down, or the producer be rejected, to make the worker unready. Leaders move sooner.
 const FAULT_AFTER: Duration = Duration::from_secs(3);
 
 pub(super) type Decisions = Sender<Records>;
@@ -49,6 +51,8 @@ pub(super) struct State {
     /// The brokers of the last Metadata answer.
     pub listed: BTreeSet<i32>,
     pub outages: BTreeMap<Peer, Outage>,
+    /// The error that keeps the sender from a producer id or from its coordinator, and since when.
+    rejection: Option<(Code, Duration)>,
     pub is_other_cluster: bool,
     pub request_errors: u64,
     /// How long each broker's last Produce request took.
@@ -56,6 +60,12 @@ pub(super) struct State {
 }
 
 impl State {
+    /// Records the error code of an answer to FindCoordinator or InitProducerId.
+    pub(super) fn note_answer(&mut self, code: Code, now: Duration) {
+        let since = self.rejection.map_or(now, |(_, since)| since);
+        self.rejection = (code != NONE).then_some((code, since));
+    }
+
     fn outages(&self) -> impl Iterator<Item = (&Peer, &Outage)> {
         self.outages.iter().filter(|(peer, _)| match peer {
             Peer::Leader(broker) => self.decisions.needs(*broker),
@@ -85,6 +95,7 @@ impl Shared {
             addresses: BTreeMap::new(),
             listed: BTreeSet::new(),
             outages: BTreeMap::new(),
+            rejection: None,
             is_other_cluster: false,
             request_errors: 0,
             round_trips: BTreeMap::new(),
@@ -158,6 +169,12 @@ impl Shared {
             is_needed && (outage.down_since).is_some_and(|since| since + FAULT_AFTER <= self.now())
         })?;
         Some(outage.cause.clone())
+    }
+
+    /// Returns why the next event could not be sent, although the brokers answer.
+    pub(crate) fn rejection(&self) -> Option<Diagnostic> {
+        let (code, since) = self.state.lock().rejection?;
+        (since + FAULT_AFTER <= self.now()).then(|| not_started(code, &self.settings))
     }
 
     /// Returns the likely reason why a request is not answered, if one is known.

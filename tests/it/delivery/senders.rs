@@ -2,13 +2,15 @@
 //! the tests of what they have in common.
 
 use std::collections::HashSet;
-use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde_json::Value;
 
 use crate::support::kafka_proxy::{
-    API_VERSIONS, Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, Outcome, UNKNOWN_PRODUCER_ID,
+    API_VERSIONS, Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, Outcome, Request, UNKNOWN_PRODUCER_ID,
 };
 use crate::support::oracle::{Message, Topic};
 use crate::support::progress::wait_until_confirmed;
@@ -16,9 +18,14 @@ use crate::support::proxied::{Flag, behind_proxy};
 use crate::support::released::{self, missing as no_release};
 use crate::support::sender::Sender;
 use crate::support::settings::set;
-use crate::support::test_env::{OUTBOX, TestEnv};
+use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::worker::{Worker, with_program};
 use crate::support::{eventually, servers, topics};
+
+const FIND_COORDINATOR: i16 = 10;
+const INIT_PRODUCER_ID: i16 = 22;
+const COORDINATOR_NOT_AVAILABLE: i16 = 15;
+const CLUSTER_AUTHORIZATION_FAILED: i16 = 31;
 
 fn start_builtin(env: &TestEnv) -> Worker {
     Sender::Builtin.run(|| env.start_streaming())
@@ -162,45 +169,107 @@ fn a_request_carries_several_partitions_and_one_of_them_can_fail_alone() {
     }
 }
 
-#[apply(test)]
-fn an_idle_worker_is_not_ready_while_only_the_senders_connections_are_stuck() {
+/// Applies `fault` to the built-in sender's requests while the returned switch is on.
+fn with_sender_fault(
+    exactly_once: bool,
+    fault: impl Fn(&Request, &AtomicBool) -> Action + Send + Sync + 'static,
+) -> (TestEnv, Arc<AtomicBool>) {
     let mut env = TestEnv::new();
     env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
-    let (mut env, proxy) = behind_proxy(env, false);
-    let [stuck, release] = <[Flag; 2]>::default();
-    let flags = (stuck.clone(), release.clone());
-    let senders = Mutex::new(HashSet::new());
+    let (env, proxy) = behind_proxy(env, exactly_once);
+    let switch = Arc::new(AtomicBool::new(false));
+    let (is_on, senders) = (switch.clone(), Mutex::new(HashSet::new()));
     proxy.set_rule(move |request| {
-        let (stuck, release) = &flags;
         // librdkafka asks with a later version.
         if request.api_key == API_VERSIONS && request.version <= 2 {
             senders.lock().unwrap().insert(request.connection);
         }
         let is_senders = senders.lock().unwrap().contains(&request.connection);
-        if is_senders && stuck.is_raised() {
-            release.wait("the test releases the connections");
+        match is_senders && is_on.load(SeqCst) {
+            true => fault(request, &is_on),
+            false => Action::Forward,
         }
-        Action::Forward
     });
-    let mut worker = Sender::Builtin.run(|| env.start_and_deliver(1));
-    let mut wait_for = |code: u16| {
-        eventually(&format!("/readyz answers {code}"), || {
-            (worker.get("/readyz").0 == code).then_some(())
-        });
-    };
-    wait_for(200);
-    stuck.raise();
-    wait_for(503);
+    (env, switch)
+}
+
+/// Asserts that an idle worker reports `cause`, and that it delivers once the fault is switched off.
+fn assert_unready_while(switch: &AtomicBool, cause: &str, env: &mut TestEnv, mut worker: Worker) {
+    eventually(&format!("/readyz answers 503: {cause}"), || {
+        let (code, text) = worker.get("/readyz");
+        (code == 503 && text.contains(cause)).then_some(())
+    });
     let status = env.run(&["status"]);
     assert!(
         status.code != Some(0) && !status.stdout.starts_with("FINE"),
         "{status:#?}"
     );
-    release.raise();
-    wait_for(200);
+    switch.store(false, SeqCst);
+    eventually("/readyz answers 200", || {
+        (worker.get("/readyz").0 == 200).then_some(())
+    });
     env.insert(1, 1);
-    assert_eq!(wait_until_confirmed(&mut env), 0);
+    assert_eq!(wait_until_confirmed(env), 0);
     worker.stop();
+}
+
+/// Sets the error code of an answer to FindCoordinator 3 or InitProducerId 4.
+fn with_error<const CODE: i16>(response: &mut [u8]) {
+    // The length, the correlation id, the number of tagged fields and the throttle time precede it.
+    response[13..15].copy_from_slice(&CODE.to_be_bytes());
+}
+
+#[apply(test)]
+fn an_idle_worker_is_not_ready_while_only_the_senders_connections_are_stuck() {
+    let (mut env, switch) = with_sender_fault(false, |_, is_on| {
+        eventually("the fault ends", || (!is_on.load(SeqCst)).then_some(()));
+        Action::Forward
+    });
+    let worker = Sender::Builtin.run(|| env.start_and_deliver(1));
+    switch.store(true, SeqCst);
+    assert_unready_while(&switch, "did not respond in time", &mut env, worker);
+}
+
+#[apply(test)]
+fn an_idle_worker_is_not_ready_while_it_is_denied_a_producer_id() {
+    let (mut env, switch) = with_sender_fault(false, |request, _| match request.api_key {
+        INIT_PRODUCER_ID => Action::EditResponse(with_error::<CLUSTER_AUTHORIZATION_FAILED>),
+        _ => Action::Forward,
+    });
+    switch.store(true, SeqCst);
+    let worker = start_builtin(&env);
+    assert_unready_while(&switch, "could not get a producer id", &mut env, worker);
+}
+
+#[apply(test)]
+#[before_release]
+fn an_idle_worker_is_not_ready_without_its_transaction_coordinator() {
+    /// The host, the port and the number of tagged fields end the answer.
+    fn with_closed_port(response: &mut [u8]) {
+        let port = response.len() - 5;
+        response[port..][..4].copy_from_slice(&1_i32.to_be_bytes());
+    }
+    let unavailable: fn(&mut [u8]) = with_error::<COORDINATOR_NOT_AVAILABLE>;
+    for (edit, cause) in [
+        (
+            unavailable,
+            "could not find the Kafka transaction coordinator",
+        ),
+        (with_closed_port, "127.0.0.1:1 "),
+    ] {
+        let (mut env, switch) = with_sender_fault(true, move |request, _| {
+            match request.api_key {
+                FIND_COORDINATOR => Action::EditResponse(edit),
+                // Closes a connection at its first probe, which makes the sender search again.
+                API_VERSIONS if request.correlation_id > 1 => Action::DropResponse,
+                _ => Action::Forward,
+            }
+        });
+        let worker = Sender::Builtin.run(|| env.start_and_deliver(1));
+        env.wait_confirmed();
+        switch.store(true, SeqCst);
+        assert_unready_while(&switch, cause, &mut env, worker);
+    }
 }
 
 #[apply(test)]
@@ -246,14 +315,32 @@ fn a_witness_topic_that_is_deleted_under_a_transaction_is_named() {
     let compacted = [("cleanup.policy", "compact")];
     let topic = Topic::create(&env.kafka.brokers(), &witness(&env), 1, &compacted);
     env.settings.witness = format!("topic = '{}'", topic.name);
-    env.settings.properties = "'topic.metadata.propagation.max.ms' = 1000".to_owned();
     let (mut env, _proxy) = behind_proxy(env, true);
-    let mut worker = Sender::Builtin.run(|| env.start_and_deliver(1));
+    let mut worker = env.start_and_deliver(1);
     env.wait_confirmed();
     topics::delete(&topic);
     env.insert(1, 1);
     worker.wait_for_log(&format!("witness topic {} does not exist", topic.name));
     env.run_ok(&["init"]);
     assert_eq!(wait_until_confirmed(&mut env), 0);
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn a_partition_that_is_lost_under_the_worker_is_named() {
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the records are deleted with the topic");
+    env.init();
+    let mut worker = env.start_and_deliver(1);
+    env.wait_confirmed();
+    let record = env.topic.read().remove(0);
+    assert!(record.partition >= 2, "{record:?}");
+    topics::delete(&env.topic);
+    // librdkafka would keep a batch of several records for the lost partition forever.
+    env.insert(record.key().parse().unwrap(), 50);
+    env.topic = Topic::create(&env.topic.brokers, &env.topic.name, 2, &[]);
+    let halt = worker.wait_for_refusal("kafka");
+    assert!(halt.contains("2 partitions"), "{halt}");
     worker.stop();
 }

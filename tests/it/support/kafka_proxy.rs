@@ -39,6 +39,7 @@ pub const RETRIABLE: [i16; 11] = [2, 3, 5, 6, 7, 9, 13, 19, 20, 56, 89];
 pub struct Request {
     pub api_key: i16,
     pub version: i16,
+    pub correlation_id: i32,
     /// The proxy's port at which the request has arrived.
     pub port: u16,
     /// The client's port, which identifies its connection.
@@ -384,11 +385,13 @@ fn parse(frame: &[u8], (port, connection): Connection) -> Request {
     let mut fields = Fields(&frame[4..]);
     let api_key = i16::from_be_bytes(fields.array());
     let version = i16::from_be_bytes(fields.array());
+    let correlation_id = i32::from_be_bytes(*fields.0.first_chunk().unwrap());
     // The correlation id and the length of the client id precede it.
     let is_from_java = fields.0[6..].starts_with(JAVA_CLIENT_ID.as_bytes());
     let mut request = Request {
         api_key,
         version,
+        correlation_id,
         port,
         connection,
         batches: Vec::new(),
