@@ -12,10 +12,12 @@ if [ -z "${OUTBOX_TAILER_PROGRAM:-}" ]; then
 fi
 # The single broker gets the heap of the cluster's brokers, so that garbage collection does not set its p99.
 export KAFKA_HEAP_OPTS='-Xms1g -Xmx1g -XX:+UseSerialGC'
-# The harness shares the tests' build, which saves compiling librdkafka a third time. Only the crates that
+# The harness shares the tests' build, which saves compiling librdkafka a third time. Only it and the crates that
 # generate the load and read the topics and spans are optimized, because they compete with the contenders for CPU time.
 optimized=()
-for package in outbox-tailer postgres tokio-postgres tokio bytes rdkafka prost opentelemetry-proto; do
+for package in postgres tokio-postgres tokio bytes rdkafka prost opentelemetry-proto; do
     optimized+=(--config "profile.dev.package.$package.opt-level=1")
 done
-cargo test --quiet --bench bench --features "$features,real-servers" "${optimized[@]}" "$@" -- --bench
+harness=$(cargo rustc --quiet --bench bench --profile test --features "$features,real-servers" "${optimized[@]}" "$@" \
+    --message-format json-render-diagnostics -- -C opt-level=1 | sed -n 's/.*"executable":"\([^"]*\/bench-[^"]*\)".*/\1/p')
+"$harness" --bench

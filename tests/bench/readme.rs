@@ -8,6 +8,7 @@ pub struct Row {
     label: String,
     /// The key of both results, without the contender.
     workload: String,
+    own: &'static str,
     rival: &'static str,
     format: fn(&Figure) -> String,
 }
@@ -20,14 +21,7 @@ impl Row {
                 results.get(&format!("{}/{name}", self.workload))?,
             ))
         };
-        Some(
-            [
-                self.label.clone(),
-                cell("outbox-tailer")?,
-                cell(self.rival)?,
-            ]
-            .join(" | "),
-        )
+        Some([self.label.clone(), cell(self.own)?, cell(self.rival)?].join(" | "))
     }
 }
 
@@ -50,6 +44,7 @@ fn row(rival: &'static str, label: &str, workload: &str, format: fn(&Figure) -> 
     Row {
         label: label.to_owned(),
         workload: workload.to_owned(),
+        own: "outbox-tailer",
         rival,
         format,
     }
@@ -94,11 +89,16 @@ fn debezium(figures: &[Figure]) -> Vec<Row> {
     loads.retain(|&(partitions, _)| Some(partitions) == most);
     loads.sort_unstable();
     loads.dedup();
-    rows.extend(loads.into_iter().map(|(partitions, rate)| {
+    for (partitions, rate) in loads {
         let shown = cell(Some(rate as f64), 0);
         let label = format!("latency at {shown} events/s to {partitions} partitions, p50 / p99");
         let workload = format!("cluster/tls/{partitions}_partitions_{rate}_per_s");
-        row("debezium", &label, &workload, latency)
-    }));
+        let builtin = "the same with the built-in sender";
+        rows.push(row("debezium", &label, &workload, latency));
+        rows.push(Row {
+            own: "outbox-tailer-builtin",
+            ..row("debezium", builtin, &workload, latency)
+        });
+    }
     rows
 }
