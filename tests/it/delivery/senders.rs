@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::support::kafka_proxy::{
     API_VERSIONS, Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, Outcome, Request, UNKNOWN_PRODUCER_ID,
 };
+use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::{Message, Topic};
 use crate::support::progress::wait_until_confirmed;
 use crate::support::proxied::{Flag, behind_proxy};
@@ -311,19 +312,23 @@ fn settings_that_only_librdkafka_implements_are_refused() {
 #[apply(test)]
 #[before_release]
 fn a_witness_topic_that_is_deleted_under_a_transaction_is_named() {
-    let mut env = TestEnv::new();
-    let compacted = [("cleanup.policy", "compact")];
-    let topic = Topic::create(&env.kafka.brokers(), &witness(&env), 1, &compacted);
-    env.settings.witness = format!("topic = '{}'", topic.name);
-    let (mut env, _proxy) = behind_proxy(env, true);
-    let mut worker = env.start_and_deliver(1);
-    env.wait_confirmed();
-    topics::delete(&topic);
-    env.insert(1, 1);
-    worker.wait_for_log(&format!("witness topic {} does not exist", topic.name));
-    env.run_ok(&["init"]);
-    assert_eq!(wait_until_confirmed(&mut env), 0);
-    worker.stop();
+    // librdkafka waits for a missing topic only if it has known it for less than this time.
+    for propagation_ms in [30_000, 100] {
+        let mut env = TestEnv::new();
+        let compacted = [("cleanup.policy", "compact")];
+        let topic = Topic::create(&env.kafka.brokers(), &witness(&env), 1, &compacted);
+        env.settings.witness = format!("topic = '{}'", topic.name);
+        env.settings.properties = format!("'topic.metadata.propagation.max.ms' = {propagation_ms}");
+        let (mut env, _proxy) = behind_proxy(env, true);
+        let mut worker = env.start_and_deliver(1);
+        env.wait_confirmed();
+        topics::delete(&topic);
+        env.insert(1, 1);
+        worker.wait_for_log(&format!("witness topic {} does not exist", topic.name));
+        env.run_ok(&["init"]);
+        assert_eq!(wait_until_confirmed(&mut env), 0);
+        worker.stop();
+    }
 }
 
 #[apply(test)]
@@ -339,6 +344,7 @@ fn a_partition_that_is_lost_under_the_worker_is_named() {
     topics::delete(&env.topic);
     // librdkafka would keep a batch of several records for the lost partition forever.
     env.insert(record.key().parse().unwrap(), 50);
+    wait_for_metric(&mut worker, "in_flight_events", |events| events >= 50.0);
     env.topic = Topic::create(&env.topic.brokers, &env.topic.name, 2, &[]);
     let halt = worker.wait_for_refusal("kafka");
     assert!(halt.contains("2 partitions"), "{halt}");
