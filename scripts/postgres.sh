@@ -13,6 +13,7 @@
 #
 # VERSION is 14 to 18, or one of their releases, such as 18.4, from conda-forge; or 19, from Maven,
 # whose only programs are initdb, pg_ctl and postgres. Without conda, the only version is the system's.
+# With conda, the default is 18, or the major version in OUTBOX_POSTGRES.
 set -euo pipefail
 shopt -s inherit_errexit
 
@@ -33,7 +34,7 @@ has_conda() { "$root/scripts/install/conda-forge.sh" available; }
 default() {
     local dir
     make_dev
-    if has_conda; then dir=$(fetch 18); else dir=$("$root/scripts/install/system-postgres.sh"); fi
+    if has_conda; then dir=$(fetch "${OUTBOX_POSTGRES:-18}"); else dir=$("$root/scripts/install/system-postgres.sh"); fi
     "$dir/bin/postgres" --version | sed 's/[^0-9]*\([0-9]*\).*/\1/'
 }
 

@@ -68,7 +68,7 @@ pub fn no_conda() -> Option<String> {
     unavailable("install/conda-forge.sh", &["available"]).map(|_| "conda is not installed".into())
 }
 
-/// The version of PostgreSQL for the tests that name none: 18, or without conda the system's.
+/// The version of PostgreSQL for the tests that name none, as `scripts/postgres.sh` chooses it.
 pub static DEFAULT_VERSION: LazyLock<String> =
     LazyLock::new(|| run_script("postgres.sh", &["default"]));
 
