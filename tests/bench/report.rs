@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::figures::Figure;
 use crate::support::servers::ROOT;
-use crate::{model, readme, targets};
+use crate::{readme, targets};
 
 type Table = fn(&Results<'_>) -> Vec<String>;
 
@@ -23,7 +23,11 @@ const TABLES: [(&str, &str, Table); 14] = [
         "partitions per broker | round trip, ms | outbox-tailer | outbox-tailer-builtin | Java producer",
         model,
     ),
-    ("transactions", "measurement | result", transactions),
+    (
+        "transactions",
+        "contender | serial round trips per transaction, median/most | events committed within two transactions, %",
+        transactions,
+    ),
     ("pool", "workload | partitions | producers | peak MB", pool),
     (
         "drain",
@@ -193,21 +197,14 @@ fn pool(results: &Results<'_>) -> Vec<String> {
 }
 
 fn transactions(results: &Results<'_>) -> Vec<String> {
-    let (partitions, round_trip_ms) = model::EXACTLY_ONCE;
-    let workload = model::workload(partitions, round_trip_ms);
-    let mut rows = Vec::new();
-    if let Some(f) = results.get(&format!("model/tls/{workload}/outbox-tailer-exactly-once")) {
-        rows.push(format!(
-            "serial round trips of a Kafka transaction | {} in the median, {} at most",
-            cell(f.serial_round_trips, 0),
-            cell(f.serial_round_trips_max, 0)
-        ));
-        rows.extend(f.within_two_transactions_share.map(|share| {
-            let percent = share * 100.0;
-            format!("events that commit within two Kafka transactions | {percent:.2} %")
-        }));
-    }
-    rows
+    results.rows("model", |f| {
+        let serial = [f.serial_round_trips, f.serial_round_trips_max].map(|n| cell(n, 0));
+        Some(vec![
+            f.contender.clone(),
+            serial.join("/"),
+            format!("{:.1}", f.within_two_transactions_share? * 100.0),
+        ])
+    })
 }
 
 fn drain(results: &Results<'_>) -> Vec<String> {

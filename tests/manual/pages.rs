@@ -301,7 +301,11 @@ fn every_row_of_the_readmes_comparisons_matches_a_row_of_the_benchmarks() {
         assert!(rows.len() >= 4, "{rows:#?}");
         for row in rows {
             let cells = row.split(" | ").skip(1);
-            for (cell, contender) in cells.zip(["outbox-tailer", rival]) {
+            let own = match row.contains("built-in sender") {
+                true => "outbox-tailer-builtin",
+                false => "outbox-tailer",
+            };
+            for (cell, contender) in cells.zip([own, rival]) {
                 let has_figures = |line: &str| {
                     line.contains(&format!("| {contender} |"))
                         && numbers(line)
