@@ -57,7 +57,7 @@ pub(crate) struct KafkaHealth {
     /// The partition count of each topic whose metadata was received.
     pub partitions: Vec<(String, i32)>,
     pub leaders: Leaders,
-    /// Deleted topics that are not needed until the next event is routed to them.
+    /// Deleted topics that are not needed until the next event is routed to them, or is committed.
     pub deleted: Vec<String>,
     /// Required topics that do not exist.
     pub missing: Vec<String>,
@@ -114,6 +114,7 @@ impl KafkaHealth {
                 }
             }
         }
+        health.deleted.extend(deleted_witness(client));
         if let Some(sender) = builtin.upgrade() {
             // While no coordinator is found, the failure of the connection to the former one is no cause.
             if let Some(rejection) = sender.rejection() {
@@ -233,7 +234,7 @@ impl Producer {
                 Some(sender) => sender.has_unresolved(topic),
                 None => self.batcher.lock().batches.has_unresolved(topic),
             };
-            if is_awaited {
+            if is_awaited || transactional_witness(&self.client) == Some(topic) {
                 return Err(Error::transient(missing(topic, UnknownTopicOrPartition)));
             }
         }
@@ -315,6 +316,19 @@ impl Producer {
             .cloned()
             .unwrap_or_else(|| line.into())
     }
+}
+
+/// Returns the topic to which each of the client's Kafka transactions writes its witness record.
+fn transactional_witness(client: &PolledProducer) -> Option<&String> {
+    let kafka = &client.kafka;
+    kafka.witness_topic.as_ref().filter(|_| kafka.exactly_once)
+}
+
+/// Returns that topic if it is deleted. librdkafka can keep waiting for it without reporting an error.
+fn deleted_witness(client: &PolledProducer) -> Option<String> {
+    let topic = transactional_witness(client)?;
+    let metadata = metadata::fetch(client, Some(topic), WATCH_TIMEOUT).ok()?;
+    matches!(find_topic(&metadata, topic), Err(UnknownTopicOrPartition)).then(|| topic.clone())
 }
 
 fn is_stranded(client: &PolledProducer) -> bool {

@@ -312,23 +312,21 @@ fn settings_that_only_librdkafka_implements_are_refused() {
 #[apply(test)]
 #[before_release]
 fn a_witness_topic_that_is_deleted_under_a_transaction_is_named() {
-    // librdkafka waits for a missing topic only if it has known it for less than this time.
-    for propagation_ms in [30_000, 100] {
-        let mut env = TestEnv::new();
-        let compacted = [("cleanup.policy", "compact")];
-        let topic = Topic::create(&env.kafka.brokers(), &witness(&env), 1, &compacted);
-        env.settings.witness = format!("topic = '{}'", topic.name);
-        env.settings.properties = format!("'topic.metadata.propagation.max.ms' = {propagation_ms}");
-        let (mut env, _proxy) = behind_proxy(env, true);
-        let mut worker = env.start_and_deliver(1);
-        env.wait_confirmed();
-        topics::delete(&topic);
-        env.insert(1, 1);
-        worker.wait_for_log(&format!("witness topic {} does not exist", topic.name));
-        env.run_ok(&["init"]);
-        assert_eq!(wait_until_confirmed(&mut env), 0);
-        worker.stop();
-    }
+    let mut env = TestEnv::new();
+    let compacted = [("cleanup.policy", "compact")];
+    let topic = Topic::create(&env.kafka.brokers(), &witness(&env), 1, &compacted);
+    env.settings.witness = format!("topic = '{}'", topic.name);
+    // Keeps the senders from giving up on the topic, so that only the health probe ends the session.
+    env.settings.properties = "'topic.metadata.propagation.max.ms' = 3600000".to_owned();
+    let (mut env, _proxy) = behind_proxy(env, true);
+    let mut worker = env.start_and_deliver(1);
+    env.wait_confirmed();
+    topics::delete(&topic);
+    env.insert(1, 1);
+    worker.wait_for_log(&format!("witness topic {} does not exist", topic.name));
+    env.run_ok(&["init"]);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    worker.stop();
 }
 
 #[apply(test)]
