@@ -31,7 +31,7 @@ const TABLES: [(&str, &str, Table); 14] = [
     ("pool", "workload | partitions | producers | peak MB", pool),
     (
         "drain",
-        "workload | connection | contender | events/s | × outbox-tailer over TLS | CPU µs/event | walsender µs/event | peak MB",
+        "workload | contender | events/s | × outbox-tailer over TLS | CPU µs/event | walsender µs/event | peak MB",
         drain,
     ),
     (
@@ -41,7 +41,7 @@ const TABLES: [(&str, &str, Table); 14] = [
     ),
     (
         "latency",
-        "load | contender | p50 ms | p99 ms | max ms | p99 of the INSERT and COMMIT alone, ms",
+        "load | contender | p50 ms | p99 ms | p99 of the INSERT and COMMIT alone, ms",
         latency,
     ),
     (
@@ -211,8 +211,10 @@ fn drain(results: &Results<'_>) -> Vec<String> {
     results.rows("drain", |f| {
         let worker = results.get(&format!("drain/tls/{}/outbox-tailer", f.workload));
         Some(vec![
-            f.workload.clone(),
-            f.transport.clone(),
+            match f.transport.as_str() {
+                "tls" => f.workload.clone(),
+                other => format!("{}, {other}", f.workload),
+            },
             f.contender.clone(),
             cell(f.events_per_s, 0),
             cell(worker.and_then(|worker| f.ratio_to(worker)), 2),
@@ -251,7 +253,6 @@ fn latency(results: &Results<'_>) -> Vec<String> {
             f.contender.clone(),
             cell(f.p50_ms, 1),
             cell(f.p99_ms, 1),
-            cell(f.max_ms, 0),
             cell(f.p99_commit_ms, 1),
         ])
     })
