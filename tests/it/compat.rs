@@ -212,7 +212,8 @@ fn the_worker_resumes_from_the_state_that_the_release_stored() {
     } else {
         stored::restore(&mut env, file, insert_last_events);
         // The fixture has no records, so the current build would find its rows missing.
-        if std::env::var_os("OUTBOX_TAILER_PROGRAM").is_none() {
+        let runs_the_release = std::env::var_os("OUTBOX_COMPAT_FOLDER").is_some();
+        if !runs_the_release {
             env.settings.worker += "\n[prune]\nverify = false";
             env.write_config();
         }
