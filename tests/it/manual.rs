@@ -21,7 +21,7 @@ use outbox_tailer::internal::config::{self, Overrides};
 use self::stage::{ManualEnv, OutputTrigger, TABLE};
 use crate::support::blocks::{PagePart, parts_without};
 use crate::support::eventually;
-use crate::support::servers::{Postgres, ROOT};
+use crate::support::servers::{Postgres, ROOT, no_row_filters};
 
 /// The commands that this test does not run, as (page, program, count).
 const NOT_RUN: &[(&str, &str, usize)] = &[
@@ -53,6 +53,7 @@ const WRITE: &str = "INSERT INTO outbox_event (order_id, revision, event_type, p
     SELECT n, txid_current(), 'OrderPaid', '{}' FROM generate_series(1, 30) n";
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn every_command_in_the_manual_prints_what_the_page_shows() {
     let began = Instant::now();
     let mut stage = ManualEnv::new();

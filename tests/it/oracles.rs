@@ -20,7 +20,7 @@ fn the_reference_poller_publishes_each_event_once_and_in_order() {
     env.sql("INSERT INTO sales_order SELECT generate_series(0, 2)");
     env.sql(&format!(
         "INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
-         SELECT {NUMBERED}, 'OrderPaid', '{{}}' FROM generate_series(0, 99) n, (SELECT 3 AS keys)"
+         SELECT {NUMBERED}, 'OrderPaid', '{{}}' FROM generate_series(0, 99) n, (SELECT 3 AS keys) k"
     ));
     let poller = Poller::start(&env.settings.url, &env.brokers, &env.topic.name, 4);
     eventually("every event is marked", || {

@@ -11,7 +11,7 @@ use crate::support::cost::{beside_a_writer, measured};
 use crate::support::pruning::{
     EAGER, calm, eager, partitioned, prune, refused, stored, watermark_after, watermark_passed,
 };
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, is_at_least};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, OUTBOX, POSITIONS, TestEnv};
 use crate::support::worker::{self, Worker};
@@ -323,6 +323,10 @@ fn the_rows_with_which_a_partition_was_attached_are_kept() {
     env.sql("CREATE TABLE old (LIKE outbox_event INCLUDING ALL)");
     env.sql("INSERT INTO old (order_id, revision, event_type, payload, at) VALUES (8, 1, 'Never', '{}', '2019-06-01')");
     env.sql("ALTER TABLE outbox_event ATTACH PARTITION old FOR VALUES FROM ('2019-01-01') TO ('2020-01-01')");
+    if !is_at_least(15) {
+        // See docs/changes.md, "Attaching a partition on PostgreSQL 14".
+        env.sql("CREATE PUBLICATION outbox_refresh; DROP PUBLICATION outbox_refresh");
+    }
     // A partition that is empty when the worker first sees it can be pruned.
     env.sql("CREATE TABLE early PARTITION OF outbox_event FOR VALUES FROM ('2018-01-01') TO ('2019-01-01')");
     watermark_passed(&mut env);

@@ -60,7 +60,9 @@ pub fn run(
         ..Mix::default()
     };
     let tables = format!("{}; CREATE TABLE other (n integer)", load::tables());
-    let mut env = TestEnv::with(Arc::new(Postgres::start(SETTINGS)), kafka, &tables, &[]);
+    // An older default version might lack `synchronized_standby_slots`.
+    let postgres = Arc::new(Postgres::start_version("18", SETTINGS));
+    let mut env = TestEnv::with(postgres, kafka, &tables, &[]);
     env.exempt(EVENTS, "the test's own slot is not on the standby");
     env.exempt(POSITIONS, "there are several slots and rows");
     let mut spare_port = servers::free_port();

@@ -144,12 +144,12 @@ impl<'a> TortureEnv<'a> {
         let poison = mix.poison;
         let with_standby = faults.contains(&FaultKind::Promotion);
         let tables = load::tables();
-        let settings = if with_standby {
-            promotion::SETTINGS
+        let postgres = Arc::new(if with_standby {
+            // An older default version might be unable to synchronize slots.
+            Postgres::start_version("18", promotion::SETTINGS)
         } else {
-            &[]
-        };
-        let postgres = Arc::new(Postgres::start(settings));
+            Postgres::start(&[])
+        });
         let limit = [("max.message.bytes", LIMIT_BYTES)];
         let limits = if poison.is_some() { &limit[..] } else { &[] };
         let mut env = TestEnv::with(postgres, Arc::clone(&cluster[0]), &tables, limits);

@@ -14,7 +14,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::{Value, json};
 
 use crate::support::oracle::{self, Message, Topic};
-use crate::support::servers::Postgres;
+use crate::support::servers::{Postgres, is_at_least};
 use crate::support::test_env::TestEnv;
 
 pub fn witness_topic(env: &TestEnv) -> String {
@@ -194,8 +194,13 @@ pub fn restore(env: &mut TestEnv, file: Fixture, since: impl Fn(&mut TestEnv)) {
     env.connect()
         .batch_execute(&database)
         .unwrap_or_else(|e| panic!("{DATABASE}: {e:?}"));
+    let failover = if is_at_least(17) {
+        ", failover => true"
+    } else {
+        ""
+    };
     let slot = format!(
-        "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput', failover => true)",
+        "SELECT lsn FROM pg_create_logical_replication_slot('{}', 'pgoutput'{failover})",
         env.slot
     );
     let begins: PgLsn = env.value(&slot);

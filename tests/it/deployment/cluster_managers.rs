@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use self::patroni::{Cluster, documented};
 use crate::support::oracle::{self, Committed, Event, Topic};
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, before_postgres_18};
 use crate::support::settings::set;
 use crate::support::test_env::{OUTBOX, TestEnv, unique};
 use crate::support::worker::{self, Worker};
@@ -49,6 +49,7 @@ fn severity(config: &Path, name: &str) -> String {
 }
 
 #[apply(test)]
+#[unless(before_postgres_18)]
 fn alter_system_is_not_advised_under_a_cluster_manager() {
     assert_advice_follows_the_platform(&[]);
 }

@@ -13,7 +13,7 @@ use crate::support::copied_slots::{
 use crate::support::eventually;
 use crate::support::progress::has_streamed;
 use crate::support::pruning::{stored, watermark_passed};
-use crate::support::servers::{self, Postgres, no_postgres_19};
+use crate::support::servers::{self, Postgres, before_postgres_17, no_postgres_19};
 use crate::support::settings::set;
 use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::worker::Worker;
@@ -233,6 +233,7 @@ fn a_copy_that_becomes_consistent_before_the_position_keeps_streaming() {
 /// While it waits for the standby, the walsender reads no WAL and so cannot report its consistent
 /// point.
 #[apply(test)]
+#[unless(before_postgres_17)]
 fn a_start_waits_for_a_synchronized_standby_and_reports_no_gap() {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     env.configure(set().observe(format!("listen = '127.0.0.1:{}'", servers::free_port())));

@@ -8,7 +8,7 @@ use crate::support::failovers::{primary_and_standby, promote, with_standby};
 use crate::support::oracle::{self, Committed, Event};
 use crate::support::progress::wait_for_more_events;
 use crate::support::proxied::postgres_through_a_proxy;
-use crate::support::servers::{self, Postgres, no_postgres_19};
+use crate::support::servers::{self, Postgres, before_postgres_17, no_postgres_19};
 use crate::support::test_env::{Load, TestEnv};
 
 /// Returns the stored events in commit order for each key, which is the order of their revisions.
@@ -105,6 +105,7 @@ fn a_promoted_standby_without_the_slot_halts_the_worker() {
 /// The server's warning that it waits for the standby has the same SQLSTATE as its warning about
 /// skipped rows.
 #[apply(test)]
+#[unless(before_postgres_17)]
 fn an_absent_standby_delays_the_stream_and_is_not_a_gap() {
     let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
     env.init();

@@ -3,7 +3,7 @@
 
 use std::io::{BufRead as _, BufReader};
 
-use crate::support::servers;
+use crate::support::servers::{self, before_postgres_17, is_at_least};
 use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::worker;
 
@@ -21,16 +21,16 @@ fn with_settings(env: &mut TestEnv, settings: &[(&str, &str)]) {
 fn a_slot_is_created_despite_the_timeouts_of_the_role() {
     let mut env = TestEnv::on(servers::shared_postgres(), servers::shared_kafka());
     let short = "'100ms'";
-    with_settings(
-        &mut env,
-        &[
-            ("statement_timeout", short),
-            ("lock_timeout", short),
-            ("idle_in_transaction_session_timeout", short),
-            ("idle_session_timeout", short),
-            ("transaction_timeout", "'1s'"),
-        ],
-    );
+    let mut timeouts = vec![
+        ("statement_timeout", short),
+        ("lock_timeout", short),
+        ("idle_in_transaction_session_timeout", short),
+        ("idle_session_timeout", short),
+    ];
+    if is_at_least(17) {
+        timeouts.push(("transaction_timeout", "'1s'"));
+    }
+    with_settings(&mut env, &timeouts);
     // Recording this many ids takes longer than the timeouts let an exported snapshot stay idle.
     env.insert_many(1, 60_000);
     let mut older = env.connect();
@@ -52,6 +52,7 @@ fn a_slot_is_created_despite_the_timeouts_of_the_role() {
 }
 
 #[apply(test)]
+#[unless(before_postgres_17)]
 fn a_transaction_that_takes_longer_than_the_limit_is_published_once() {
     let mut env = TestEnv::new();
     with_settings(&mut env, &[("transaction_timeout", "'1s'")]);

@@ -11,7 +11,7 @@ use crate::support::findings::findings;
 use crate::support::monitoring::{scrape, wait_for_metric};
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::progress::streams_on;
-use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::servers::{self, Kafka, Postgres, is_at_least, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, OUTBOX, POSITIONS, TestEnv};
 use crate::support::timeouts::run_parallel;
@@ -344,8 +344,13 @@ fn a_lost_slot_halts_the_worker() {
     env.lose_slot();
     let worker = env.start();
     let (mut worker, said) = assert_stays_halted(&mut env, worker, "gap");
-    assert!(said.contains("is lost (wal_removed)"), "{said}");
-    crate::support::pruning::refused(&env, "is lost (wal_removed)");
+    let lost = if is_at_least(17) {
+        "is lost (wal_removed)"
+    } else {
+        "is lost (it exceeded max_slot_wal_keep_size"
+    };
+    assert!(said.contains(lost), "{said}");
+    crate::support::pruning::refused(&env, lost);
     let all = wait_for_metric(
         &mut worker,
         "slot_wal_status{wal_status=\"lost\"}",
@@ -491,6 +496,7 @@ fn a_table_removed_and_added_between_two_checks_halts_the_worker() {
 }
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn a_row_filter_halts_the_worker_and_start_over_does_not_accept_it() {
     let mut env = TestEnv::new();
     let worker = streaming(&mut env);
@@ -616,7 +622,7 @@ fn a_position_raised_by_hand_past_the_last_write_halts_the_worker() {
         if !ends_the_session {
             env.wait_confirmed();
         }
-        env.sql("SELECT pg_logical_emit_message(false, 'noise', 'noise', true)");
+        env.sql("SELECT pg_logical_emit_message(true, 'noise', 'noise')");
         raise_position(&mut env, "pg_current_wal_insert_lsn()");
         let expected = if ends_the_session {
             env.terminate("walsender");

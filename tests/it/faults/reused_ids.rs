@@ -9,7 +9,7 @@ use crate::support::failovers::restored;
 use crate::support::monitoring::scrape;
 use crate::support::oracle::Topic;
 use crate::support::reused_ids::{Failure, IDENTITY, KEPT, environment, fail_over, publish};
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, before_postgres_17};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::worker::{self, CommandOutput};
@@ -132,6 +132,7 @@ fn recover_lists_reused_ids_that_are_members_of_a_json_column() {
 
 /// The slot is lost later, when neither the position row nor the witness shows the promotion any more.
 #[apply(test)]
+#[unless(before_postgres_17)]
 fn a_worker_that_keeps_its_slot_warns_and_a_later_recover_still_distrusts_the_lost_records() {
     let mut env = environment(IDENTITY, "", "at_least_once");
     let before = fail_over(&mut env, Failure::PromotionWithSlot, LOST);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::support::eventually;
 use crate::support::failovers::{deliver, new_env, restore_a_copy};
 use crate::support::oracle::Topic;
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, before_postgres_17};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
@@ -66,6 +66,7 @@ fn promote_a_lagging_standby(witness: &str) -> TestEnv {
 }
 
 #[apply(test)]
+#[unless(before_postgres_17)]
 fn a_promoted_standby_without_the_last_events_is_detected_by_the_witness() {
     let mut env = promote_a_lagging_standby("");
     let mut worker = env.start();
@@ -107,6 +108,7 @@ fn a_slot_recreated_on_the_new_timeline_is_refused() {
 
 /// This is the case that the witness exists for. The worker logs at startup that it has none.
 #[apply(test)]
+#[unless(before_postgres_17)]
 fn without_a_witness_a_lagging_promotion_goes_undetected() {
     let mut env = promote_a_lagging_standby("kind = 'none'");
     let mut worker = env.start_streaming();
@@ -253,6 +255,7 @@ fn flush_lsn(env: &mut TestEnv) -> u64 {
 /// Slot synchronization uses SQL rather than the WAL, so the standby can have the confirmed slot
 /// without the position row that was written before it.
 #[apply(test)]
+#[unless(before_postgres_17)]
 fn a_slot_that_reached_the_standby_before_its_position_row_is_taken_over() {
     let mut env = new_env(Postgres::start(&[]), "");
     env.settings.worker = "idle_interval_ms = 600000".to_owned(); // only events move the position

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::support::frameworks::TABLES;
 use crate::support::oracle::{Message, Topic};
-use crate::support::servers::{ROOT, shared_kafka, shared_postgres};
+use crate::support::servers::{ROOT, no_row_filters, shared_kafka, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::verification::verify;
@@ -327,6 +327,7 @@ fn the_recipes_with_a_row_filter_leave_the_other_rows_alone() {
 }
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn a_scheduled_message_of_mass_transit_halts_the_worker() {
     let mut site = RecipeEnv::new(&[("MassTransit", mass_transit)]);
     let created = site.env.run_ok(&["init", "--wait", "100"]);

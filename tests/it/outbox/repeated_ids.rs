@@ -6,6 +6,7 @@ use crate::support::oracle::Topic;
 use crate::support::outboxes::{REVISIONS, by_revision};
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::recovery::drop_slot;
+use crate::support::servers::no_row_filters;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::topics::{delete_records, produce};
@@ -173,6 +174,7 @@ fn a_skip_names_one_event_and_can_be_undone() {
 }
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn a_row_that_was_updated_into_the_row_filter_is_kept() {
     let mut env = environment(REVISIONS);
     let publication = env.publication.clone();

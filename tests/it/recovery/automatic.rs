@@ -225,7 +225,7 @@ fn check_says_beforehand_what_would_make_it_decline() {
     drop_slot(&mut env);
     // No gap in the numbers shows the loss of a key's last event.
     env.insert(1, 5);
-    env.sql("DELETE FROM outbox_event WHERE revision = 5; SELECT pg_stat_force_next_flush()");
+    env.sql_counted("DELETE FROM outbox_event WHERE revision = 5");
     assert!(finding(&env, "recovery_deletes").contains("1 deleted row"));
     let mut worker = declines(&mut env, "1 deleted row");
     let declined = finding(&env, "recovery_declined");
@@ -319,15 +319,12 @@ fn a_slot_that_is_lost_too_often_halts_the_worker_until_an_operator_recovers() {
 fn evidence_of_a_truncate_or_of_deletes_before_the_retention_is_declined() {
     for (sql, reason) in [
         ("TRUNCATE outbox_event", "truncated"),
-        (
-            "DELETE FROM outbox_event; SELECT pg_stat_force_next_flush()",
-            "5 deleted rows",
-        ),
+        ("DELETE FROM outbox_event", "5 deleted rows"),
     ] {
         let mut env = environment("[prune]\nretention = '7d'");
         drop_slot(&mut env);
         env.insert(1, 5);
-        env.sql(sql);
+        env.sql_counted(sql);
         env.insert(2, 1);
         declines(&mut env, reason).kill();
     }
@@ -423,8 +420,8 @@ fn an_event_that_precedes_a_delivered_one_is_not_published_to_a_compacted_topic(
     worker.stop();
     drop_slot(&mut env);
     // After the update, no watermark covers the delivered row. Once it is counted, either row might be old.
-    env.sql(&format!(
-        "UPDATE outbox_event SET revision = 2; {insert} (1, 1, 'First', '1'); SELECT pg_stat_force_next_flush()"
+    env.sql_counted(&format!(
+        "UPDATE outbox_event SET revision = 2; {insert} (1, 1, 'First', '1')"
     ));
     let mut worker = env.start();
     assert_eq!(recovers(&mut worker), 0);
@@ -711,7 +708,7 @@ fn with_exactly_once_a_rewritten_row_is_searched_for_in_the_whole_topic() {
     assert_eq!(recovers(&mut worker), 3);
 
     lose_slot_hours_later(&mut env, worker);
-    env.sql("UPDATE outbox_event SET payload = 'other' WHERE order_id = 2; SELECT pg_stat_force_next_flush()");
+    env.sql_counted("UPDATE outbox_event SET payload = 'other' WHERE order_id = 2");
     declines(&mut env, "3 events have the same key and id").kill();
     delete_records(&env, 0);
     env.sql("ALTER TABLE outbox_event ALTER event_type TYPE varchar(10)");

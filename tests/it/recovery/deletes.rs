@@ -12,7 +12,7 @@ use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
 
 const CUTOVER: &[&str] = &["cutover", "--drain", "--wait", "100"];
-const DELETE_ONE: &str = "DELETE FROM outbox_event WHERE order_id = 1 AND revision = 1; SELECT pg_stat_force_next_flush()";
+const DELETE_ONE: &str = "DELETE FROM outbox_event WHERE order_id = 1 AND revision = 1";
 
 /// Returns a polled outbox after a dry run and a cutover.
 fn cut_over(postgres: Arc<Postgres>, table: &str) -> TestEnv {
@@ -56,7 +56,7 @@ fn check_only_later_deletes_count(table: &str) {
     worker.stop();
 
     drop_slot(&mut env);
-    env.sql(DELETE_ONE);
+    env.sql_counted(DELETE_ONE);
     let message = env.start().wait_for_refusal("gap");
     assert!(message.contains("counted 1 deleted row"), "{message}");
 }
@@ -85,7 +85,7 @@ fn all_deletes_count_after_a_reset_or_a_cutover_by_an_earlier_release() {
     ] {
         let mut env = cut_over(servers::shared_postgres(), OUTBOX);
         env.sql(change);
-        env.sql(DELETE_ONE);
+        env.sql_counted(DELETE_ONE);
         assert!(warns(&env), "{change}");
     }
 }
@@ -101,7 +101,7 @@ fn the_recorded_deletes_survive_a_restart_but_not_a_crash() {
     postgres.stop("immediate");
     postgres.start_again();
     env.client = env.connect();
-    env.sql(DELETE_ONE);
+    env.sql_counted(DELETE_ONE);
     assert!(warns(&env));
 }
 
@@ -134,7 +134,7 @@ fn the_slot_is_kept_for_the_deleted_events_of_a_recreated_table() {
     env.sql(&format!("DROP TABLE outbox_event; {OUTBOX}"));
     env.insert(1, 1);
     env.insert(2, 1);
-    env.sql(DELETE_ONE);
+    env.sql_counted(DELETE_ONE);
     eventually("the delete is counted", || {
         (counted(&mut env) > 0).then_some(())
     });
@@ -174,7 +174,7 @@ fn the_stop_after_a_healthy_replacement_claims_only_what_is_known() {
     // This is what a trigger does to the copy when `prune` deletes a row.
     let mirror =
         "INSERT INTO copy (order_id, revision, event_type, payload) VALUES (9, 1, 'E', '{}');
-                  DELETE FROM copy; SELECT pg_stat_force_next_flush()";
+                  DELETE FROM copy";
     for (change, evidence) in [
         (retype, "or rewritten while it was empty"),
         (
@@ -187,7 +187,7 @@ fn the_stop_after_a_healthy_replacement_claims_only_what_is_known() {
         env.exempt(POSITIONS, "the slot is replaced");
         env.run_ok(&["init", "--wait", "100"]);
         env.sql("CREATE TABLE copy (LIKE outbox_event INCLUDING ALL)");
-        env.sql(change);
+        env.sql_counted(change);
         let publication = env.publication.clone();
         env.sql(&format!(
             "DROP TABLE outbox_event; ALTER TABLE copy RENAME TO outbox_event; ALTER PUBLICATION {publication} ADD TABLE outbox_event"

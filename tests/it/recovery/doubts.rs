@@ -181,9 +181,9 @@ fn compacted() -> TestEnv {
 fn a_key_of_a_compacted_topic_is_not_rolled_back() {
     let mut env = compacted();
     // A watermark proves the last event of key 1, and only the topic that of key 2.
-    env.sql("UPDATE outbox_event SET payload = payload WHERE order_id = 2");
+    env.sql_counted("UPDATE outbox_event SET payload = payload WHERE order_id = 2");
     // The search starts after the existing records.
-    env.sql("SELECT pg_stat_force_next_flush(); UPDATE outbox_tailer.watermark SET taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark)");
+    env.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at + interval '3 hours' WHERE lsn = (SELECT min(lsn) FROM outbox_tailer.watermark)");
     env.insert(2, 1);
     env.insert(3, 2);
     let expected = json!({ "published": 3, "superseded": 4, "keys_out_of_order": 0, "doubts": [] });
@@ -277,7 +277,7 @@ fn recover_asks_about_a_compacted_key_that_was_deleted_and_created_again_in_the_
 #[apply(test)]
 fn a_revision_that_might_be_old_or_repeated_is_kept() {
     let mut env = after_a_key_is_created_again();
-    env.sql(UPDATE);
+    env.sql_counted(UPDATE);
     let output = recovers(&env, &["--dry-run"]);
     assert!(!format!("{output:?}").contains("backfill"), "{output:#?}");
     let expected = json!({ "published": 0, "superseded": 0, "not_streamed": 2 });
@@ -297,13 +297,13 @@ fn after_a_slow_writer(meanwhile: &str) -> TestEnv {
     env.sql("SELECT nextval('outbox_event_n_seq')");
     deliver_and_lose_slot(&mut env, |env| {
         env.insert(1, 1);
-        env.sql(meanwhile);
+        env.sql_counted(meanwhile);
     });
     env.sql("INSERT INTO outbox_event (order_id, revision, event_type, payload, n) VALUES (1, 2, 'E', '{}', 1)");
     env
 }
 
-const UPDATE: &str = "UPDATE outbox_event SET payload = payload; SELECT pg_stat_force_next_flush()";
+const UPDATE: &str = "UPDATE outbox_event SET payload = payload";
 
 #[apply(test)]
 fn recover_asks_if_a_lower_number_might_have_committed_later() {

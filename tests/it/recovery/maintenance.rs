@@ -221,15 +221,14 @@ fn an_updated_row_that_is_older_than_its_topic_is_repeated_only_on_request() {
     env.assert_usage_error(&["recover"], &expected);
 }
 
-const MIGRATE: &str =
-    "UPDATE outbox_event SET payload = payload; SELECT pg_stat_force_next_flush()";
+const MIGRATE: &str = "UPDATE outbox_event SET payload = payload";
 
 #[apply(test)]
 fn updated_rows_are_searched_for_in_the_whole_topic() {
     let mut env = environment();
     deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));
     let_hours_pass(&mut env);
-    env.sql(MIGRATE);
+    env.sql_counted(MIGRATE);
     env.insert(2, 1);
     assert_eq!(report(&env, &[])["published"], 1);
 }
@@ -247,7 +246,7 @@ fn with_exactly_once_updated_rows_are_searched_for_after_a_cutover() {
     worker.stop();
     drop_slot(&mut env);
     let_hours_pass(&mut env);
-    env.sql(MIGRATE);
+    env.sql_counted(MIGRATE);
     env.insert(2, 1);
     assert_eq!(report(&env, &[])["published"], 1);
 }
@@ -276,7 +275,7 @@ fn with_exactly_once_an_update_or_an_empty_partition_is_no_doubt() {
     env.run_ok(&["init", "--wait", "100"]);
     let mut worker = env.start_streaming();
     (1..20).for_each(|key| env.insert(key, 1));
-    env.sql("UPDATE outbox_event SET payload = payload WHERE order_id = 1; SELECT pg_stat_force_next_flush()");
+    env.sql_counted("UPDATE outbox_event SET payload = payload WHERE order_id = 1");
     watermark_passed(&mut env);
     delete_records(&env, 0);
     env.insert(1, 1);

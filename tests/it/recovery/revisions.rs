@@ -31,15 +31,12 @@ fn with_gap(table: &str, delivered: &str, gap: &str) -> TestEnv {
 /// Returns the number of heap pages that have been read from the outbox.
 fn pages_read(env: &mut TestEnv) -> i64 {
     // A backend reports its statistics when it exits.
-    let previous: i32 = env.value("SELECT pg_backend_pid()");
-    env.client = env.connect();
-    let sessions = format!(
-        "SELECT count(*) FROM pg_stat_activity
-         WHERE datname = current_database() AND (pid = {previous} OR starts_with(application_name, 'outbox-tailer'))"
-    );
+    let sessions = "SELECT count(*) FROM pg_stat_activity
+                    WHERE datname = current_database() AND starts_with(application_name, 'outbox-tailer')";
     eventually("the sessions have ended", || {
-        (env.value::<i64>(&sessions) == 0).then_some(())
+        (env.value::<i64>(sessions) == 0).then_some(())
     });
+    env.sql_counted("SELECT"); // the test's own reads
     env.value("SELECT pg_stat_get_blocks_fetched('outbox_event'::regclass)")
 }
 

@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::support::servers::Postgres;
+use crate::support::servers::{Postgres, is_at_least};
 use crate::support::{Defer, env_number, timeouts};
 use history::{History, Outcome};
 use plan::Plan;
@@ -145,12 +145,15 @@ fn check_histories(first: u64, steps: u64, parallel: u64) {
     let first = env_number("OUTBOX_MODEL_DATE", 0) * SEEDS_PER_DAY + first;
     let first = env_number("OUTBOX_SEED", first);
     let steps = env_number("OUTBOX_MODEL_STEPS", steps);
-    let seeds = (0..steps.div_ceil(STEPS_PER_HISTORY as u64)).map(|n| first.wrapping_add(n));
+    let draw = |seed| Plan::draw(seed, STEPS_PER_HISTORY);
+    let seeds = (0..)
+        .map(|n| first.wrapping_add(n))
+        .filter(|seed| is_at_least(15) || !draw(*seed).schema.has(schema::Trait::RowFilter))
+        .take((steps as usize).div_ceil(STEPS_PER_HISTORY));
     let seeds = match std::env::var("OUTBOX_MODEL_SEEDS") {
         Ok(list) => Vec::from_iter(list.split(',').map(|seed| seed.parse().expect(seed))),
         Err(_) => seeds.collect(),
     };
-    let draw = |seed| Plan::draw(seed, STEPS_PER_HISTORY);
     let plans = match std::env::var("OUTBOX_MODEL_REPLAY") {
         Ok(text) => Vec::from_iter(text.split(';').map(Plan::parse)),
         Err(_) => Vec::from_iter(seeds.into_iter().map(draw)),

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::support::eventually;
 use crate::support::findings::{LATE, apply_fixes, assert_findings, findings, names};
 use crate::support::oracle::Topic;
-use crate::support::servers::{self, Kafka, Postgres};
+use crate::support::servers::{self, Kafka, Postgres, before_postgres_18, is_at_least};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
 use crate::support::users::SecuredKafka;
@@ -75,6 +75,7 @@ fn configure(env: &mut TestEnv, tables: &[&str]) {
 
 /// Combines every fault of the server's settings with every fault of a publication's tables.
 #[apply(test)]
+#[unless(before_postgres_18)]
 fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     let settings = [
         "wal_level=replica",
@@ -292,16 +293,18 @@ fn faults_of_slot_and_position_are_found() {
     // The shared test servers always cause these warnings.
     let always = ["replication_factor", "wal_unlimited"];
     assert_findings(&env, &[], &always);
-    // A copied slot does not have the failover option.
-    sql(&mut env, "SELECT pg_drop_replication_slot('{slot}')");
-    sql(&mut env, COPY_BACK);
-    let found = assert_findings(&env, &[], &[&always[..], &["slot_failover"]].concat());
-    apply_fixes(
-        &format!("{}?replication=database", env.settings.url),
-        &found,
-        &["slot_failover"],
-    );
-    assert_findings(&env, &[], &always);
+    if is_at_least(17) {
+        // A copied slot does not have the failover option.
+        sql(&mut env, "SELECT pg_drop_replication_slot('{slot}')");
+        sql(&mut env, COPY_BACK);
+        let found = assert_findings(&env, &[], &[&always[..], &["slot_failover"]].concat());
+        apply_fixes(
+            &format!("{}?replication=database", env.settings.url),
+            &found,
+            &["slot_failover"],
+        );
+        assert_findings(&env, &[], &always);
+    }
 
     env.configure(set().postgres("failover = false"));
     for Fault { name, seed, undo } in FAULTS {

@@ -11,7 +11,8 @@ use crate::support::outboxes::configure;
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::security::server_with_passwords;
 use crate::support::servers::{
-    Kafka, Postgres, ROOT, no_oldest_kafka, no_postgres_19, shared_kafka, shared_postgres,
+    Kafka, Postgres, ROOT, before_postgres_17, is_at_least, no_oldest_kafka, no_postgres_19,
+    shared_kafka, shared_postgres,
 };
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, OUTBOX, TestEnv};
@@ -37,10 +38,12 @@ fn init_prints_what_it_created_and_changes_nothing_the_second_time() {
             created.stdout
         );
     }
-    let failover: bool = env.value(&format!(
-        "SELECT failover FROM pg_replication_slots WHERE slot_name = '{slot}'"
-    ));
-    assert!(failover);
+    if is_at_least(17) {
+        let failover: bool = env.value(&format!(
+            "SELECT failover FROM pg_replication_slots WHERE slot_name = '{slot}'"
+        ));
+        assert!(failover);
+    }
     // A second init must keep the unconfirmed events in the slot.
     env.insert(1, 3);
     let before = env.inventory();
@@ -150,11 +153,14 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
             &format!(
                 "CREATE PUBLICATION \"{publication}\" FOR TABLE \"public\".\"outbox_event\" WITH (publish = 'insert', publish_via_partition_root = true);"
             ),
-            "CREATE_REPLICATION_SLOT \"<temporary>\" TEMPORARY LOGICAL pgoutput (SNAPSHOT 'export');",
+            "CREATE_REPLICATION_SLOT \"<temporary>\" TEMPORARY LOGICAL pgoutput ",
             &format!("SELECT pg_copy_logical_replication_slot('<temporary>', '{slot}');"),
-            &format!("ALTER_REPLICATION_SLOT \"{slot}\" (FAILOVER true);"),
         ],
     );
+    if is_at_least(17) {
+        let failover = format!("ALTER_REPLICATION_SLOT \"{slot}\" (FAILOVER true);");
+        dry(&mut env, &[], &["pgoutput (SNAPSHOT 'export');", &failover]);
+    }
     env.init();
     dry(&mut env, &[], &["kept publication"]);
     dry(&mut env, &["--accept-kafka"], &["-- record Kafka cluster"]);
@@ -224,7 +230,7 @@ fn a_publication_that_would_leave_rows_out_is_refused() {
     let mut env = TestEnv::new();
     env.sql("CREATE TABLE other (id int)");
     let publication = env.publication.clone();
-    let cases = [
+    let mut cases = vec![
         (
             "FOR TABLE other",
             "table public.outbox_event is not in publication",
@@ -234,12 +240,16 @@ fn a_publication_that_would_leave_rows_out_is_refused() {
             "FOR TABLE outbox_event WITH (publish = 'update, delete')",
             "does not publish inserts",
         ),
-        (
-            "FOR TABLE outbox_event WHERE (event_type = 'A')",
-            "row filter",
-        ),
-        ("FOR TABLE outbox_event (event_id, order_id)", "column list"),
     ];
+    if is_at_least(15) {
+        cases.extend([
+            (
+                "FOR TABLE outbox_event WHERE (event_type = 'A')",
+                "row filter",
+            ),
+            ("FOR TABLE outbox_event (event_id, order_id)", "column list"),
+        ]);
+    }
     for (definition, expected) in cases {
         env.sql(&format!("CREATE PUBLICATION {publication} {definition}"));
         env.assert_usage_error(&["init"], &[&publication, expected, "does not alter"]);
@@ -413,6 +423,7 @@ fn several_inits_at_once_do_not_disturb_each_other() {
 }
 
 #[apply(test)]
+#[unless(before_postgres_17)]
 fn init_enables_failover_if_an_earlier_run_was_killed_before_that() {
     let mut env = TestEnv::new();
     env.init();

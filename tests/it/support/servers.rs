@@ -72,8 +72,21 @@ pub fn no_conda() -> Option<String> {
 pub static DEFAULT_VERSION: LazyLock<String> =
     LazyLock::new(|| run_script("postgres.sh", &["default"]));
 
+/// Returns whether [`DEFAULT_VERSION`] is this major version or a later one.
+pub fn is_at_least(major: u32) -> bool {
+    DEFAULT_VERSION.parse::<u32>().unwrap() >= major
+}
+
 pub fn no_row_filters() -> Option<String> {
-    (*DEFAULT_VERSION == "14").then(|| "PostgreSQL 14 has no row filters".to_owned())
+    (!is_at_least(15)).then(|| "PostgreSQL 14 has no row filters".to_owned())
+}
+
+pub fn before_postgres_17() -> Option<String> {
+    (!is_at_least(17)).then(|| "the test uses a feature of PostgreSQL 17".to_owned())
+}
+
+pub fn before_postgres_18() -> Option<String> {
+    (!is_at_least(18)).then(|| "the test uses a feature of PostgreSQL 18".to_owned())
 }
 
 pub static JAVA_HOME: LazyLock<String> = LazyLock::new(|| run_script("install/java.sh", &["home"]));
@@ -231,7 +244,7 @@ impl Postgres {
             ); // older versions have no checksums by default
         }
         let from = programs_of(&old.version);
-        let to = Self::programs();
+        let to = programs_of(&new.version);
         let from = from.to_str().unwrap();
         let to = to.to_str().unwrap();
         let upgrade = [

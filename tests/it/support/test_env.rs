@@ -400,6 +400,19 @@ impl TestEnv {
             .unwrap_or_else(|e| panic!("{sql}: {e:?}"));
     }
 
+    /// Runs `sql`, and returns once other sessions see its rows in the cumulative statistics.
+    pub fn sql_counted(&mut self, sql: &str) {
+        if self.postgres.version == "14" {
+            // A session reports at most every 500 ms, and a reader accepts statistics of that age
+            // (`PGSTAT_STAT_INTERVAL`). Nothing forces either.
+            self.sql(sql);
+            self.sql("SELECT pg_sleep(0.5)");
+            self.sql("SELECT pg_sleep(0.6)");
+        } else {
+            self.sql(&format!("{sql}; SELECT pg_stat_force_next_flush()"));
+        }
+    }
+
     pub fn value<T>(&mut self, sql: &str) -> T
     where
         T: for<'a> postgres::types::FromSql<'a>,

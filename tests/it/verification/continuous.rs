@@ -11,7 +11,7 @@ use crate::support::findings::finding;
 use crate::support::monitoring::{assert_incomplete, wait_for_metric};
 use crate::support::oracle::{Message, Topic};
 use crate::support::pruning::{EAGER, calm, prune, stored, watermark_passed};
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, before_postgres_17};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
 use crate::support::topics::{delete_records, produce, recreate};
@@ -441,6 +441,7 @@ fn kills_under_load_raise_no_alarm_and_every_event_is_compared_once() {
 }
 
 #[apply(test)]
+#[unless(before_postgres_17)]
 fn a_failover_starts_a_pass_and_a_restart_does_not() {
     let (mut env, standby) = primary_and_standby(&[
         "hot_standby_feedback=on",

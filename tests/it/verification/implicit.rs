@@ -11,7 +11,7 @@ use crate::support::oracle::Topic;
 use crate::support::proxied::hide_describe_configs;
 use crate::support::pruning::{EAGER, calm, partitioned, prune, stored, watermark_passed};
 use crate::support::released::{self, missing as no_release};
-use crate::support::servers::{self, Postgres};
+use crate::support::servers::{self, Postgres, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::topics::delete_records;
@@ -428,6 +428,7 @@ fn the_worker_prunes_partitions_that_it_has_no_privileges_on_and_has_not_seen_em
 }
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn with_a_row_filter_only_updated_rows_that_have_a_record_are_pruned() {
     let mut env = unjudged(calm());
     let (publication, topic) = (env.publication.clone(), env.topic.name.clone());

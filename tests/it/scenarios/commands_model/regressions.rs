@@ -2,6 +2,7 @@
 
 use super::check_plans;
 use super::plan::Plan;
+use crate::support::servers::no_row_filters;
 
 fn check(plan: &str) {
     check_plans(&[Plan::parse(plan)], 1);
@@ -63,6 +64,7 @@ fn recover_does_not_park_an_event_again_after_its_row_was_updated() {
 }
 
 #[apply(test)]
+#[unless(no_row_filters)]
 fn a_crash_does_not_hide_from_prune_that_a_row_was_updated_into_the_filter() {
     check("RowFilter / InitFromNow WriteDraft Write Promote CatchUp Write CatchUp Expire Crash");
 }

@@ -77,7 +77,7 @@ fn check_warns_of_a_major_version_that_was_not_tested() {
     env.sql(
         "SET allow_system_table_mods = on;
          DO $$ BEGIN EXECUTE 'CREATE OR REPLACE VIEW pg_catalog.pg_settings AS ' || regexp_replace(pg_get_viewdef('pg_settings'),
-           'setting,', 'CASE name WHEN ''server_version_num'' THEN ''200000'' ELSE setting END AS setting,'); END $$",
+           '(a[.])?setting,', 'CASE name WHEN ''server_version_num'' THEN ''200000'' ELSE setting END AS setting,'); END $$",
     );
     let found = findings(&env, &[]);
     let warning = found
