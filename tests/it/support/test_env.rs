@@ -889,6 +889,7 @@ struct Sampler {
     thread: JoinHandle<()>,
 }
 
+#[derive(Debug)]
 struct Sample {
     confirmed: u64,
     persisted: u64,
@@ -1008,10 +1009,8 @@ fn check_persisted(samples: &[Sample], committed: &Committed, messages: &[Messag
     let mut events = committed.events.iter().peekable();
     // For each partition, the highest offset of an event at or below the position.
     let mut needed: Vec<(i64, &str)> = Vec::new();
-    for Sample {
-        persisted, ends, ..
-    } in samples
-    {
+    for (at, sample) in samples.iter().enumerate() {
+        let (persisted, ends) = (&sample.persisted, &sample.ends);
         while let Some(event) = events.next_if(|e| e.end_lsn <= *persisted) {
             let Some(&(partition, offset)) = first.get(&event.id) else {
                 panic!(
@@ -1023,9 +1022,13 @@ fn check_persisted(samples: &[Sample], committed: &Committed, messages: &[Messag
             needed[partition] = needed[partition].max((offset, &event.id));
         }
         for ((offset, id), end) in needed.iter().zip(ends.iter().flatten()) {
+            // The neighbouring samples show whether an end offset has moved backwards.
             assert!(
                 offset < end,
-                "{persisted:X} was persisted before event {id} was in the topic"
+                "{persisted:X} was persisted before event {id} was in the topic: its partition and offset are {:?}, \
+                 and the end offset was {end}; the samples around it are {:?}",
+                first[*id],
+                &samples[at.saturating_sub(5)..samples.len().min(at + 4)]
             );
         }
     }
