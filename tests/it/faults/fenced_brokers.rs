@@ -12,6 +12,7 @@ use crate::support::kafka_proxy::{
 };
 use crate::support::oracle::Topic;
 use crate::support::proxied::{Flag, behind_proxy};
+use crate::support::sender;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 
@@ -78,11 +79,15 @@ fn a_producer_leaves_a_fenced_broker_that_holds_its_request_and_does_not_return(
     env.wait_confirmed();
     worker.stop();
 
-    for list in [env.brokers.clone(), both] {
-        env.brokers = list;
-        env.write_config();
-        env.start_and_deliver(5).stop();
+    // The built-in sender can start at a fenced broker if `kafka.brokers` names no other.
+    let before_restart = brokers.misled.lock().unwrap().clone();
+    env.start_and_deliver(5).stop();
+    if sender::is_builtin() {
+        *brokers.misled.lock().unwrap() = before_restart;
     }
+    env.brokers = both;
+    env.write_config();
+    env.start_and_deliver(5).stop();
     // A producer that was still trying learns of the new leader from broker 1, possibly before it
     // sends an event. The test cannot prevent that, so it cannot require a misled producer.
     let misled = brokers.misled.lock().unwrap().len();
