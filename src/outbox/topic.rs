@@ -15,6 +15,7 @@ use crate::config::KafkaConfig;
 use crate::core::fork::RecordOrigin;
 use crate::error::{Error, Result};
 use crate::kafka::client::REQUEST_TIMEOUT;
+use crate::kafka::reading::offsets::ask_twice;
 use crate::kafka::reading::reader::{IfUnknown, PartitionReader, current_consumer};
 use crate::kafka::workarounds::watchdog::reading;
 use crate::output::{ProgressMeter, Waiter};
@@ -116,7 +117,7 @@ impl TopicReader {
     ) -> Result<Offsets> {
         self.in_batches(
             Vec::from_iter(topics),
-            |batch| self.offsets(batch, |_| Offset::End),
+            |batch| ask_twice(|| self.offsets(batch, |_| Offset::End)),
             on_error,
         )
     }
@@ -292,7 +293,7 @@ impl TopicReader {
             ),
             ReadStart::Beginning | ReadStart::Last(_) => Offset::Beginning,
         })?;
-        let ends = self.offsets(batch, |_| Offset::End)?;
+        let ends = ask_twice(|| self.offsets(batch, |_| Offset::End))?;
         let mut from = TopicPartitionList::new();
         let mut assigned = Vec::new();
         // The number of offsets for which no record has been read, by topic.

@@ -22,6 +22,7 @@ use crate::core::avro::schema_id;
 use crate::error::{Error, Result};
 use crate::kafka::admin::cluster::retention;
 use crate::kafka::admin::topics::Retention;
+use crate::kafka::reading::offsets::ask_twice;
 use crate::outbox::records::headers_of;
 use crate::outbox::topic::{Offsets, TopicReader, high_watermarks, wait_until_stable};
 use crate::output::ProgressMeter;
@@ -233,7 +234,7 @@ impl RecordReader {
                 Ok(())
             })?;
             let starts = reader.topic_offsets(name, ranges.len(), Offset::Beginning)?;
-            let ends = reader.topic_offsets(name, ranges.len(), Offset::End)?;
+            let ends = ask_twice(|| reader.topic_offsets(name, ranges.len(), Offset::End))?;
             for (at, log) in log.partitions.iter_mut().enumerate() {
                 log.start = starts[at];
                 log.later_offsets = (ends[at] - log.end).max(0);

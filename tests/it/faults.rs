@@ -13,6 +13,7 @@ pub mod limits;
 pub mod lost_topics;
 pub mod maintenance;
 pub mod network_faults;
+pub mod new_leaders;
 pub mod producers;
 pub mod publication_changes;
 pub mod refusals;

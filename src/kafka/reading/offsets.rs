@@ -21,6 +21,15 @@ const STORE_PAUSE_PER_PARTITION: Duration = Duration::from_millis(20);
 const STORE_PAUSE_MIN: Duration = Duration::from_secs(1);
 const STORE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
+/// Requests end offsets twice, and returns the second answer.
+///
+/// A new leader answers with an error until its high watermark has caught up (KIP-207). But it reads the
+/// offset before it checks that (`Partition.fetchOffsetForTimestamp`), so its first offset can be an old one.
+pub(crate) fn ask_twice<T, E>(ask: impl Fn() -> Result<T, E>) -> Result<T, E> {
+    ask()?;
+    ask()
+}
+
 /// Makes ListOffsets return the high watermark. librdkafka sends this consumer property for producers too
 /// (`rd_kafka_ListOffsetsRequest`), and with its default an open transaction would make a partition look shorter.
 pub(in crate::kafka) const HIGH_WATERMARK: (&str, &str) = ("isolation.level", "read_uncommitted");

@@ -20,6 +20,7 @@ use crate::error::{Error, Refusal, Result, with_wrong_server_hint};
 use crate::kafka::admin::tools;
 use crate::kafka::client::REQUEST_TIMEOUT;
 use crate::kafka::client::broker_errors::is_connection_error;
+use crate::kafka::reading::offsets::ask_twice;
 use crate::kafka::reading::reader::{IfUnknown, PartitionReader, current_consumer};
 use crate::kafka::workarounds::watchdog::reading;
 
@@ -158,7 +159,9 @@ fn newest(
             _ => Error::transient(message).with_source(e),
         }
     };
-    let watermarks = consumer.call(|consumer| consumer.fetch_watermarks(topic, 0, REQUEST_TIMEOUT));
+    let watermarks = ask_twice(|| {
+        consumer.call(|consumer| consumer.fetch_watermarks(topic, 0, REQUEST_TIMEOUT))
+    });
     let (low, high) = watermarks.map_err(|e| match e.rdkafka_error_code() {
         Some(UnknownPartition | UnknownTopicOrPartition | UnknownTopic) => {
             let message = format!("witness topic {topic} does not exist, or this Kafka user lacks the Describe ACL on it");

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::support::eventually;
 use crate::support::oracle::{Topic, VISIBLE_LATER};
+use crate::support::proxied::behind_proxy;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, POSITIONS, TestEnv};
@@ -43,10 +44,11 @@ fn assert_delivered_once(env: &mut TestEnv) {
     env.wait_confirmed();
 }
 
-/// The next worker skips the events that Kafka already has, although the position row is behind.
+/// The next worker skips the events that Kafka already has, although the position row is behind,
+/// and the witness topic's leader first reports an old end offset.
 #[apply(test)]
 fn a_kill_before_the_position_is_written_causes_no_duplicates() {
-    let mut env = new_env();
+    let (mut env, proxy) = behind_proxy(TestEnv::new(), true);
     let mut worker = env.start_and_deliver(10);
     let mut other = env.connect();
     let mut lock = other.transaction().unwrap();
@@ -62,10 +64,11 @@ fn a_kill_before_the_position_is_written_causes_no_duplicates() {
         (env.value::<i64>(&format!("SELECT count(*) {waiting}")) == 0).then_some(())
     });
     lock.rollback().unwrap();
+    proxy.outdate_first_end_offsets();
     let mut next = env.start_streaming();
-    next.wait_for_log("skipping events that are already published");
     env.insert(1, 5);
     assert_delivered_once(&mut env);
+    next.wait_for_log("skipping events that are already published");
     next.stop();
 }
 

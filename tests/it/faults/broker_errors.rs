@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::support::eventually;
-use crate::support::kafka_proxy::{API_VERSIONS, Action, KafkaProxy};
+use crate::support::kafka_proxy::{API_VERSIONS, Action, KafkaProxy, LIST_OFFSETS};
 use crate::support::servers::{self, Kafka, no_oldest_kafka};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
@@ -330,7 +330,6 @@ fn quota_throttling_is_distinguished_from_an_outage() {
 /// requests, which in a cluster can go to another broker.
 #[apply(test)]
 fn a_connection_that_a_quota_has_paused_stays_open() {
-    const LIST_OFFSETS: i16 = 2;
     /// The statistics report a pause within 5 s.
     const NOTICED_AFTER: Duration = Duration::from_secs(8);
     /// It leaves time for a round of probes, and for their timeout.

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::support::eventually;
 use crate::support::findings::{findings, names};
-use crate::support::kafka_proxy::{Action, KafkaProxy};
+use crate::support::kafka_proxy::{Action, KafkaProxy, LIST_OFFSETS};
 use crate::support::monitoring::assert_incomplete;
 use crate::support::oracle::Topic;
 use crate::support::pruning::{calm, prune, stored, watermark_passed};
@@ -134,7 +134,6 @@ fn a_topic_recreated_under_the_worker_keeps_its_rows_until_the_loss_is_accepted(
 
 #[apply(test)]
 fn prune_asks_again_if_kafka_does_not_return_the_offsets() {
-    const LIST_OFFSETS: i16 = 2;
     let (mut env, mut worker) = delivered("");
     worker.kill();
     recreate(&mut env, 6);

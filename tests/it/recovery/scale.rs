@@ -6,16 +6,12 @@ use std::sync::{Arc, Mutex};
 
 use super::recovers;
 use crate::support::eventually;
-use crate::support::kafka_proxy::{Action, KafkaProxy};
+use crate::support::kafka_proxy::{Action, CREATE_TOPICS, FETCH, KafkaProxy, LIST_OFFSETS};
 use crate::support::oracle::Topic;
 use crate::support::recovery::drop_slot;
 use crate::support::servers::{self, Kafka, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
-
-const FETCH: i16 = 1;
-const LIST_OFFSETS: i16 = 2;
-const CREATE_TOPICS: i16 = 19;
 
 #[derive(Debug)]
 struct Work {
@@ -35,7 +31,8 @@ fn recover(kafka: Arc<Kafka>, tables: usize, topics: usize) -> Work {
             "CREATE TABLE t{n} (id bigserial PRIMARY KEY, aggregatetype text, aggregateid text, payload text);"
         )
     };
-    let postgres = Arc::new(Postgres::start(&["log_statement=all"]));
+    // Once a table is analyzed, the planner looks up the ends of its index, which counts as a scan.
+    let postgres = Arc::new(Postgres::start(&["log_statement=all", "autovacuum=off"]));
     let mut env = TestEnv::with(
         postgres,
         kafka,
@@ -175,7 +172,7 @@ fn each_of_a_thousand_topics_takes_few_requests_and_no_statement() {
     assert!(work.statements < 400 && work.scans < 10, "{work:?}");
     // Topics are read in batches, but each has its own Produce and several Metadata requests.
     assert!(
-        work.requests[&LIST_OFFSETS] + work.requests[&FETCH] < 500,
+        work.requests[&LIST_OFFSETS] + work.requests[&FETCH] < 600,
         "{work:?}"
     );
     assert!(

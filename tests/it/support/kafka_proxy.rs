@@ -3,6 +3,7 @@
 //! It works in front of any plaintext broker or cluster: it replaces the brokers' addresses in responses with its own.
 //! Like a broker, it handles the requests of one connection in order. Formats are those of Kafka's protocol guide.
 
+use std::collections::BTreeSet;
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::ops::Range;
@@ -15,6 +16,7 @@ use super::servers::free_port;
 
 pub const PRODUCE: i16 = 0;
 pub const FETCH: i16 = 1;
+pub const LIST_OFFSETS: i16 = 2;
 pub const METADATA: i16 = 3;
 pub const API_VERSIONS: i16 = 18;
 pub const CREATE_TOPICS: i16 = 19;
@@ -255,6 +257,31 @@ impl KafkaProxy {
     pub fn overlaps(&self) -> u64 {
         self.0.overlaps.load(Ordering::Relaxed)
     }
+
+    /// Makes the partitions look empty in the next ListOffsets response of each connection, as a new
+    /// leader can. Returns the number of responses in which the broker has reported records.
+    pub fn outdate_first_end_offsets(&self) -> Arc<AtomicU64> {
+        let answers = Arc::new(AtomicU64::new(0));
+        let (counted, misled) = (answers.clone(), Arc::new(Mutex::new(BTreeSet::new())));
+        self.set_rule(move |request| {
+            if request.api_key != LIST_OFFSETS {
+                return Action::Forward;
+            }
+            let (counted, misled, connection) =
+                (counted.clone(), misled.clone(), request.connection);
+            Action::Rewrite(Box::new(move |response, _| {
+                let outdated = without_offsets(response);
+                if outdated != response {
+                    counted.fetch_add(1, Ordering::SeqCst);
+                    if misled.lock().unwrap().insert(connection) {
+                        return outdated;
+                    }
+                }
+                response.to_vec()
+            }))
+        });
+        answers
+    }
 }
 
 fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Result<()> {
@@ -479,6 +506,27 @@ pub fn rewrite_metadata(response: &[u8], version: i16, ports: &[u16], leader: i3
         fields.bytes(4 + 1); // authorized operations, no tagged fields
     }
     with_length(&body)
+}
+
+/// Replaces the start and end offsets of a ListOffsets response (version 6 or later) with 0.
+fn without_offsets(response: &[u8]) -> Vec<u8> {
+    let mut changed = response.to_vec();
+    let mut fields = Fields(response);
+    fields.bytes(4 + 4 + 1 + 4); // length, correlation id, no tagged fields, throttle time
+    for _ in 1..fields.varint() {
+        fields.compact(); // name
+        for _ in 1..fields.varint() {
+            fields.bytes(4 + 2); // partition, error code
+            let has_timestamp = i64::from_be_bytes(fields.array()) >= 0;
+            let at = response.len() - fields.0.len();
+            if i64::from_be_bytes(fields.array()) > 0 && !has_timestamp {
+                changed[at..at + 8].fill(0);
+            }
+            fields.bytes(4 + 1); // leader epoch, no tagged fields
+        }
+        fields.skip_tagged();
+    }
+    changed
 }
 
 fn with_length(body: &[u8]) -> Vec<u8> {

@@ -918,7 +918,8 @@ impl Sampler {
                     let known = sink.lock().unwrap().last().and_then(|last: &Sample| {
                         last.ends.clone().filter(|_| last.persisted == persisted)
                     });
-                    let ends = known.or_else(|| ends.now());
+                    // A new leader's first answer can be too low: see `faults::new_leaders`.
+                    let ends = known.or_else(|| ends.now().and_then(|_| ends.now()));
                     sink.lock().unwrap().push(Sample {
                         confirmed,
                         persisted,

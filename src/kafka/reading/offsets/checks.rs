@@ -136,6 +136,21 @@ fn intact_topics(client: &PolledProducer, known: &PartitionOffsets) -> BTreeSet<
     intact.map(|(topic, _)| topic.clone()).collect()
 }
 
+/// Requests the end offsets, and does so [again](super::ask_twice) if one is below the `known` one. Blocks.
+fn end_offsets(
+    partitions: &PartitionsByLeader,
+    producer: &PolledProducer,
+    known: &PartitionOffsets,
+    timeout: Duration,
+) -> PartitionOffsets {
+    let ask = || partitions.offsets(producer.client(), Offset::End, timeout);
+    let first = ask();
+    let is_shorter = first.iter().any(|(topic, ends)| {
+        (ends.iter()).any(|(partition, end)| Some(*end) < offset_of(known, topic, *partition))
+    });
+    if is_shorter { ask() } else { first }
+}
+
 /// Compares the topics' end offsets with the `known` ones, and omits the topics for which no broker
 /// answers. Blocks. Needs only the Describe ACL.
 ///
@@ -163,8 +178,7 @@ fn compare<C: Deref<Target = PolledProducer>>(
         return BTreeMap::new();
     };
     partitions.skip_throttled(producer.context());
-    // A new leader answers with an error until its high watermark has caught up (KIP-207).
-    let now = partitions.offsets(producer.client(), Offset::End, timeout);
+    let now = end_offsets(&partitions, &producer, known, timeout);
     let mut compared = BTreeMap::new();
     let mut is_in_doubt = false;
     for (topic, view) in views {
