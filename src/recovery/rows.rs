@@ -42,6 +42,8 @@ pub(super) struct OutboxRows<'a> {
     pub forks: Forks,
     /// Whether Kafka has events that the position row does not show as published.
     pub is_witness_ahead: bool,
+    /// The witness record, if it claims to name the last published event.
+    exact_witness: Option<WitnessRecord>,
     /// Whether the server is on another timeline than the position row.
     pub was_promoted: bool,
     pub events: Deliveries,
@@ -88,6 +90,7 @@ impl<'a> OutboxRows<'a> {
             passed,
             forks: Forks::default(),
             is_witness_ahead: false,
+            exact_witness: None,
             was_promoted: false,
             events: Deliveries::default(),
             skips: Skips::new(&plan.args.skip, config.tables.len()),
@@ -317,6 +320,7 @@ impl<'a> OutboxRows<'a> {
                 in_transaction: false,
                 ..record
             }));
+            self.exact_witness.clone_from(&witness);
         }
         let is_older_copy = self.plan.is_caused_by(Refusal::Identity);
         self.forks = Forks::find(
@@ -351,6 +355,9 @@ impl<'a> OutboxRows<'a> {
     }
 
     /// Stores the new forks with the current end offsets. Call it before anything is published.
+    ///
+    /// The witness record will not name the recovered events, so it must stop ruling out their loss in a
+    /// failover. What it has ruled out so far is stored first, for a rerun.
     pub(super) async fn store_forks(&mut self, client: &Client) -> Result<()> {
         if self.forks.has_new() {
             let ends = high_watermarks(
@@ -361,7 +368,14 @@ impl<'a> OutboxRows<'a> {
             .await?;
             self.forks.set_end_offsets(&ends);
         }
-        self.forks.store(client, &self.config.postgres.slot).await
+        if self.forks.has_new() || self.exact_witness.is_some() {
+            self.forks.store(client, &self.config.postgres.slot).await?;
+        }
+        if let Some(mut record) = self.exact_witness.take() {
+            record.in_transaction = false;
+            witness::write_once(self.config, &record).await?;
+        }
+        Ok(())
     }
 
     /// Marks the rows that bypassed the cutover trigger as delivered.

@@ -49,7 +49,7 @@ pub(crate) enum AuditAction {
     Recover,
     /// A worker has begun to publish the missing events of an automatic recovery.
     RecoverStart,
-    /// `recover` has found that published events might be lost: see [`crate::state::slot::forks`].
+    /// `recover` has determined whether published events might be lost: see [`crate::state::slot::forks`].
     Fork,
     Seal,
     Unseal,

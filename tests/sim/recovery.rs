@@ -65,7 +65,7 @@ pub fn forks_as_of(env: &Env, topic: &[Event], is_torn: bool) -> (Vec<Fork>, His
         server: &start_check::Server::new("db".to_owned(), server.system(), server.history.clone()),
         row: Some(server.row.facts()),
         witness: env.witness.as_ref(),
-        is_witness_exact: env.settings.exactly_once && !is_torn,
+        is_witness_exact: env.settings.exactly_once && !is_torn && !env.is_witness_rewritten,
         was_restarted: incarnation != server.incarnation,
         is_logical_copy: false,
     };

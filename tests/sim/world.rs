@@ -180,6 +180,8 @@ pub struct Env {
     pub broker: Broker,
     /// The current witness record.
     pub witness: Option<Checkpoint>,
+    /// Whether a recovery has rewritten that record, so that it no longer claims to name the last event.
+    pub is_witness_rewritten: bool,
     /// The statements of ended sessions, which may still take effect, as may their witness writes
     /// and commits.
     pub left: Vec<Statement>,
@@ -440,6 +442,7 @@ impl Env {
             .into_iter()
             .chain([record.clone()])
             .max_by_key(rank);
+        self.is_witness_rewritten &= self.witness.as_ref().map(rank) > Some(rank(&record));
         self.witness = self
             .witness
             .take()
@@ -837,6 +840,7 @@ impl World {
             connections: vec![],
             broker,
             witness: None,
+            is_witness_rewritten: false,
             left: vec![],
             late_witness: vec![],
             late_commits: vec![],

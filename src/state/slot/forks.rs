@@ -294,11 +294,8 @@ impl Forks {
         }
     }
 
-    /// Stores the new forks, if there are any.
+    /// Stores the new forks, or that there are none.
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
-        if !self.has_new() {
-            return Ok(());
-        }
         let forks = self.all[self.stored..].to_vec();
         let discovery = self.discovery.clone();
         AuditAction::Fork

@@ -34,6 +34,20 @@ fn recover(env: &TestEnv, arguments: &[&str]) -> (CommandOutput, Value) {
     (output, report)
 }
 
+/// Kills `recover` once the topic has that many `records`.
+fn kill_recover_at(env: &TestEnv, arguments: &[&str], records: usize) {
+    // The new slot waits for this transaction, after the events are published.
+    let mut open = env.connect();
+    open.batch_execute("BEGIN; SELECT pg_current_xact_id()")
+        .unwrap();
+    let arguments = [&["recover", "--wait", "100"], arguments].concat();
+    let mut killed = worker::spawn(&env.config, &arguments);
+    env.topic.wait_for_count(records);
+    killed.kill().unwrap();
+    killed.wait().unwrap();
+    open.batch_execute("ROLLBACK").unwrap();
+}
+
 /// Checks that `warning` lists the ids from `first` on, and that its statement moves the sequence past all lost ids.
 fn check_warning(env: &mut TestEnv, warning: &str, first: i64, reused: usize) {
     let after = |events: usize| first + i64::try_from(events).unwrap();
@@ -175,18 +189,7 @@ fn a_rerun_recognizes_its_own_records_and_a_later_recover_remembers_the_loss() {
     assert_eq!(report["published"], 20, "{ended:#?}");
     assert_eq!(env.inventory(), inventory);
 
-    // The new slot waits for this transaction, after the events are published.
-    let mut open = env.connect();
-    open.batch_execute("BEGIN; SELECT pg_current_xact_id()")
-        .unwrap();
-    let mut killed = worker::spawn(
-        &env.config,
-        &["recover", "--accept-identity", "--wait", "100"],
-    );
-    env.topic.wait_for_count(before + 20);
-    killed.kill().unwrap();
-    killed.wait().unwrap();
-    open.batch_execute("ROLLBACK").unwrap();
+    kill_recover_at(&env, &["--accept-identity"], before + 20);
     let (ended, report) = recover(&env, &["--accept-identity"]);
     assert_eq!(report["published"], 0, "{ended:#?}");
 
@@ -195,6 +198,40 @@ fn a_rerun_recognizes_its_own_records_and_a_later_recover_remembers_the_loss() {
     let (ended, report) = recover(&env, &[]);
     assert_eq!(report["published"], 7, "{ended:#?}");
     assert_eq!(env.topic.read().len(), before + 27);
+}
+
+/// No worker has written a witness record since the lost events were published.
+#[apply(test)]
+fn with_exactly_once_a_failover_that_loses_recovered_events_hides_no_new_event() {
+    let mut env = environment(IDENTITY, "", "exactly_once");
+    let mut worker = env.start_streaming();
+    publish(&mut env, KEPT);
+    worker.stop();
+    let standby = Postgres::stopped_standby_of(&env.postgres, &[]);
+    env.drop_slot();
+    env.insert(1, 30);
+    recover(&env, &[]);
+
+    env.postgres.stop("immediate");
+    standby.start_again();
+    let mut client = standby.connect("postgres");
+    client.batch_execute("SELECT pg_promote()").unwrap();
+    env.move_to(Arc::new(standby));
+    reissue(&mut env, 20);
+    let (ended, report) = recover(&env, &[]);
+    assert_eq!(report["published"], 20, "{ended:#?}");
+    assert!(ended.stderr.contains(WARNING), "{ended:#?}");
+}
+
+#[apply(test)]
+#[before_release]
+fn with_exactly_once_a_rerun_still_knows_that_the_promotion_has_lost_nothing() {
+    let mut env = environment(IDENTITY, "", "exactly_once");
+    let before = fail_over(&mut env, Failure::Promotion, 0);
+    env.insert(1, 5);
+    kill_recover_at(&env, &[], before + 5);
+    let (ended, report) = recover(&env, &[]);
+    assert_eq!(report["published"], 0, "{ended:#?}");
 }
 
 #[apply(test)]

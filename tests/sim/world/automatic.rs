@@ -354,6 +354,7 @@ impl Recovery {
             !(has_counted_ids && has_reused_ids && is_promoted && loss != HistoryLoss::RuledOut),
             "a recovery publishes, although the sequence issues ids that are in Kafka"
         );
+        env.is_witness_rewritten = true;
         env.servers[0].recoveries.started += 1;
         let started = env.servers[0].recoveries.started;
         assert!(
