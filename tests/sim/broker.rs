@@ -460,15 +460,14 @@ impl Broker {
     /// Expires the partition's producer state. `producer.id.expiration.ms` can have any value, but
     /// it spares producers with an open transaction (`ProducerStateManager.isProducerExpired`).
     fn forget_producers(&mut self, partition: usize) {
-        let Partition {
-            known, written_in, ..
-        } = &mut self.partitions[partition];
-        let is_open = |transaction: &Option<usize>| {
-            self.transactions.state(*transaction) == TransactionState::Open
-        };
-        if !written_in.iter().rev().any(is_open) {
-            known.clear();
+        if !self.has_open_transaction(partition) {
+            self.partitions[partition].known.clear();
         }
+    }
+
+    fn has_open_transaction(&self, partition: usize) -> bool {
+        let mut transactions = self.partitions[partition].written_in.iter().rev();
+        transactions.any(|it| self.transactions.state(*it) == TransactionState::Open)
     }
 
     /// Drops connections: requests on the wire may or may not arrive, and all responses are lost.
@@ -545,10 +544,11 @@ impl Broker {
                 .iter_mut()
                 .for_each(|partition_queue| partition_queue.batches.clear());
         }
-        for partition in &mut self.partitions {
-            partition
-                .known
-                .retain(|_, known| now < known.last + PRODUCER_EXPIRATION);
+        for partition in 0..PARTITIONS {
+            if !self.has_open_transaction(partition) {
+                let known = &mut self.partitions[partition].known;
+                known.retain(|_, known| now < known.last + PRODUCER_EXPIRATION);
+            }
         }
     }
 }
