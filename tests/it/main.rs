@@ -169,6 +169,8 @@ impl Test {
 const GROUPS_WITH_A_BROKER: [&str; 2] = ["security::acls::", "security::logins::"];
 
 fn main() {
+    // If librdkafka initialized OpenSSL, `exit` would free it under the threads that still use it.
+    openssl::init();
     delivery::consumers::consume_if_asked();
     support::panics::install_hook();
     let mut arguments = Arguments::from_args();
