@@ -357,7 +357,7 @@ impl<'a> OutboxRows<'a> {
     /// Stores the new forks with the current end offsets. Call it before anything is published.
     ///
     /// The witness record will not name the recovered events, so it must stop ruling out their loss in a
-    /// failover. What it has ruled out so far is stored first, for a rerun.
+    /// failover. The forks are stored first, even if there are none, so that a rerun does not need that record.
     pub(super) async fn store_forks(&mut self, client: &Client) -> Result<()> {
         if self.forks.has_new() {
             let ends = high_watermarks(

@@ -235,6 +235,37 @@ fn with_exactly_once_a_rerun_still_knows_that_the_promotion_has_lost_nothing() {
 }
 
 #[apply(test)]
+#[before_release]
+fn a_restore_that_undoes_a_recovery_is_noticed_once_a_worker_has_streamed() {
+    let mut env = environment(IDENTITY, "", "exactly_once");
+    let mut worker = env.start_streaming();
+    publish(&mut env, KEPT);
+    worker.stop();
+    let backup = Postgres::stopped_standby_of(&env.postgres, &[]);
+    env.drop_slot();
+    env.insert(1, 30);
+    recover(&env, &[]);
+    let mut worker = env.start_streaming();
+    // The slot is confirmed only after the witness is written.
+    let (recovered, _) = env.positions();
+    env.sql("CREATE TABLE other AS SELECT generate_series(1, 10000)");
+    eventually("the slot advances", || {
+        (env.positions().0 > recovered).then_some(())
+    });
+    worker.stop();
+
+    env.postgres.stop("immediate");
+    std::fs::remove_file(backup.data.join("standby.signal")).unwrap();
+    backup.start_again();
+    env.move_to(Arc::new(backup));
+    let refused = env.run(&["recover"]);
+    assert!(
+        refused.code != Some(0) && refused.stderr.contains("--accept-identity"),
+        "{refused:#?}"
+    );
+}
+
+#[apply(test)]
 fn a_promotion_that_loses_nothing_causes_neither_duplicates_nor_a_warning() {
     let mut env = environment(IDENTITY, "", "at_least_once");
     let before = fail_over(&mut env, Failure::Promotion, 0);
