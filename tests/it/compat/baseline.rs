@@ -354,6 +354,8 @@ fn continue_from_stored_state(release: &Release) {
     wait_for(&env, &["after-poison"]);
     watermark_passed(&mut env);
     worker.stop();
+    // `recover` rewrites this record without `in_transaction`.
+    let workers_record = stored::record(&env);
     cause_gap(&mut env, 15, "recovered");
     run(&env, "run --exit-on-refusal");
     run(&env, "accept-gap --dry-run --json");
@@ -370,11 +372,9 @@ fn continue_from_stored_state(release: &Release) {
     run(&env, &format!("init --json --worker-role {role}"));
     run(&env, "drop --dry-run");
 
-    surface::keys(
-        "witness",
-        &stored::record(&env).parse().unwrap(),
-        &mut seen.documents,
-    );
+    for record in [workers_record, stored::record(&env)] {
+        surface::keys("witness", &record.parse().unwrap(), &mut seen.documents);
+    }
     let documents = endpoints
         .documents
         .iter()
