@@ -7,9 +7,8 @@ use tokio_postgres::Transaction;
 
 use crate::core::event::Time;
 use crate::core::fork::{RowOrigin, is_random_id};
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::outbox::records::{Digest, digest_of};
-use crate::outbox::topic::{high_watermarks, wait_until_stable};
 use crate::outbox::{
     gaps::NumberGaps,
     gaps::numbers_consecutively,
@@ -18,7 +17,7 @@ use crate::outbox::{
     topics::check_topic_count,
     unproven::PassedWatermark,
 };
-use crate::output::{ProgressMeter, note};
+use crate::output::ProgressMeter;
 use crate::postgres::{
     Query,
     catalog::descriptor::Descriptor,
@@ -267,7 +266,7 @@ impl Search<'_, '_> {
             .filter(|(_, gaps)| !gaps.is_empty());
         let topics =
             &rows.topics | &rows.topics_of(&Vec::from_iter(with_gaps.map(|(table, _)| table)));
-        wait_for_transactions(rows, &topics).await?;
+        rows.wait_for_transactions(&topics).await?;
         let since = rows.search_start(self.since);
         self.compare(topics, since).await?;
         if since.is_none() {
@@ -470,26 +469,4 @@ fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable, is_counted: bool
             .map_or("false".into(), PassedWatermark::precedes_statistics)
     );
     [is_passed, is_rewritten, is_updated]
-}
-
-/// Waits until no open Kafka transaction hides a record that is in these topics now.
-async fn wait_for_transactions(rows: &OutboxRows<'_>, topics: &BTreeSet<String>) -> Result<()> {
-    let (kafka, args) = (&rows.config.kafka, &rows.plan.args);
-    let ends = high_watermarks(kafka, topics.clone(), BTreeSet::new()).await?;
-    let limit = Duration::from_secs(if args.dry_run { 0 } else { args.wait });
-    match wait_until_stable(kafka, ends, limit).await? {
-        None => {}
-        Some(open) if args.dry_run => {
-            note(&format!("{open}; hidden events are counted as missing"))
-        }
-        Some(open) if !kafka.exactly_once => {
-            note(&format!("{open}; hidden events are published again"))
-        }
-        Some(open) => {
-            return Err(Error::transient("could not determine which events are missing from Kafka")
-                .because(format!("{open}; nothing was published"))
-                .with_hint("run this command again after the broker has aborted the transaction (after its producer's transaction.timeout.ms), or raise --wait"));
-        }
-    }
-    Ok(())
 }

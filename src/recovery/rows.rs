@@ -1,7 +1,7 @@
 //! The outbox rows that a recovery works on, and what is known about their delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use tokio_postgres::{Client, Transaction};
 
@@ -13,9 +13,9 @@ use crate::outbox::order::TransactionOrder;
 use crate::outbox::reading::Scan;
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
+use crate::outbox::topic::{high_watermarks, wait_until_stable};
 use crate::outbox::{
-    fingerprints::Fingerprinter, order::EventOrder, rows::StoredTable, topic::high_watermarks,
-    unproven::PassedWatermark,
+    fingerprints::Fingerprinter, order::EventOrder, rows::StoredTable, unproven::PassedWatermark,
 };
 use crate::output::note;
 use crate::postgres::Query;
@@ -307,20 +307,58 @@ impl<'a> OutboxRows<'a> {
         since.filter(|_| !self.plan.args.whole_topic)
     }
 
+    /// Waits until no open Kafka transaction hides a record that is in these topics now.
+    pub(super) async fn wait_for_transactions(&self, topics: &BTreeSet<String>) -> Result<()> {
+        let (kafka, args) = (&self.config.kafka, &self.plan.args);
+        let ends = high_watermarks(kafka, topics.clone(), BTreeSet::new()).await?;
+        let limit = Duration::from_secs(if args.dry_run { 0 } else { args.wait });
+        match wait_until_stable(kafka, ends, limit).await? {
+            None => {}
+            Some(open) if args.dry_run => {
+                note(&format!("{open}; hidden events are counted as missing"))
+            }
+            Some(open) if !kafka.exactly_once => {
+                note(&format!("{open}; hidden events are published again"))
+            }
+            Some(open) => {
+                return Err(Error::transient("could not determine which events are missing from Kafka")
+                    .because(format!("{open}; nothing was published"))
+                    .with_hint("run this command again after the broker has aborted the transaction (after its producer's transaction.timeout.ms), or raise --wait"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the last witness record of the fenced producers. The `earlier` one was read before fencing.
+    ///
+    /// Waits if an open transaction hides it, because it would outrank the record that [`Self::store_forks`] writes.
+    async fn final_witness(&self, earlier: &WitnessRecord) -> Result<Option<WitnessRecord>> {
+        let read = || witness::read_final(self.config, &earlier.system_identifier);
+        match read().await {
+            Ok(record) => Ok(record),
+            Err(_) if self.plan.args.dry_run => Ok(Some(WitnessRecord {
+                in_transaction: false,
+                ..earlier.clone()
+            })),
+            Err(_) => {
+                let topic = self.config.witness.topic().map(str::to_owned);
+                self.wait_for_transactions(&BTreeSet::from_iter(topic))
+                    .await?;
+                read().await
+            }
+        }
+    }
+
     /// Determines the forks. Call it once the earlier producers are fenced.
     pub(super) async fn find_forks(&mut self, ctx: &Context<'_>) -> Result<()> {
         let (client, row) = (ctx.client(), self.plan.row.as_ref());
         let (_, server) = snapshot::connect(&self.config.postgres, &ctx.sql).await?;
         let mut witness = self.plan.witness.clone();
-        if let Some(record) = witness.take_if(|record| record.in_transaction) {
-            // The witness record is exact only after fencing, and only if no open transaction hides
-            // a newer one.
-            let settled = witness::read_final(self.config, &server.system.identifier).await;
-            witness = settled.ok().flatten().or(Some(WitnessRecord {
-                in_transaction: false,
-                ..record
-            }));
-            self.exact_witness.clone_from(&witness);
+        if let Some(record) = &self.plan.witness
+            && (record.in_transaction || self.config.kafka.exactly_once)
+        {
+            witness = self.final_witness(record).await?;
+            self.exact_witness = witness.clone().filter(|record| record.in_transaction);
         }
         let is_older_copy = self.plan.is_caused_by(Refusal::Identity);
         self.forks = Forks::find(

@@ -387,7 +387,7 @@ fn a_new_prefix_fences_the_previous_one_and_aborts_its_transaction() {
     let prefixes = ["outbox-tailer", "billing.", "shop.", "outbox-tailer"];
     for (previous, prefix) in prefixes.iter().zip(&prefixes[1..]) {
         let id = transactional_id(previous, &system, &env.slot);
-        let stalled = open_transaction(&env, &id, "stalled");
+        let stalled = open_transaction(&env.topic, &id, "stalled");
         set_prefix(&mut env, "", prefix);
         let mut worker = env.start_streaming();
         assert!(stalled.commit_transaction(Duration::from_secs(60)).is_err());
@@ -402,7 +402,7 @@ fn a_new_prefix_fences_the_previous_one_and_aborts_its_transaction() {
     // `recover` fences the previous prefix too.
     env.wait_slot_released();
     let id = transactional_id("outbox-tailer", &system, &env.slot);
-    let stalled = open_transaction(&env, &id, "stalled");
+    let stalled = open_transaction(&env.topic, &id, "stalled");
     env.exempt(POSITIONS, "the slot is dropped");
     env.insert(1, 5);
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));

@@ -2,16 +2,20 @@
 
 use std::sync::Arc;
 
+use rdkafka::producer::Producer as _;
 use serde_json::Value;
 
 use crate::support::eventually;
 use crate::support::failovers::restored;
 use crate::support::monitoring::scrape;
 use crate::support::oracle::Topic;
-use crate::support::reused_ids::{Failure, IDENTITY, KEPT, environment, fail_over, publish};
+use crate::support::reused_ids::{
+    Failure, IDENTITY, KEPT, environment, fail_over, publish, stop_when_replayed,
+};
 use crate::support::servers::{self, Postgres, before_postgres_17};
 use crate::support::settings::set;
-use crate::support::test_env::TestEnv;
+use crate::support::test_env::{TestEnv, unique};
+use crate::support::topics::{TIMEOUT, open_transaction};
 use crate::support::worker::{self, CommandOutput};
 
 const NO_WITNESS: &str = "kind = 'none'";
@@ -212,15 +216,37 @@ fn with_exactly_once_a_failover_that_loses_recovered_events_hides_no_new_event()
     env.insert(1, 30);
     recover(&env, &[]);
 
-    env.postgres.stop("immediate");
-    standby.start_again();
-    let mut client = standby.connect("postgres");
-    client.batch_execute("SELECT pg_promote()").unwrap();
-    env.move_to(Arc::new(standby));
+    promote(&mut env, standby, "immediate");
     reissue(&mut env, 20);
     let (ended, report) = recover(&env, &[]);
     assert_eq!(report["published"], 20, "{ended:#?}");
     assert!(ended.stderr.contains(WARNING), "{ended:#?}");
+}
+
+#[apply(test)]
+fn a_witness_record_behind_an_open_transaction_hides_no_new_event_later() {
+    let name = format!("witness_{}", unique());
+    let mut env = environment(IDENTITY, &format!("topic = '{name}'"), "exactly_once");
+    let mut worker = env.start_streaming();
+    let witness = Topic::at(&env.topic.brokers, &name, 1);
+    let other = open_transaction(&witness, &name, "other");
+    publish(&mut env, KEPT);
+    publish(&mut env, 1);
+    worker.stop();
+    let standby = Postgres::stopped_standby_of(&env.postgres, &[]);
+    env.drop_slot();
+    env.insert(1, 30);
+    recover(&env, &["--dry-run"]);
+    let blocked = env.run(&["recover", "--wait", "5"]);
+    other.abort_transaction(TIMEOUT).unwrap();
+    recover(&env, &[]);
+
+    promote(&mut env, standby, "immediate");
+    reissue(&mut env, 20);
+    let (ended, report) = recover(&env, &[]);
+    assert_eq!(report["published"], 20, "{ended:#?}");
+    assert_eq!(blocked.code, Some(4), "{blocked:#?}");
+    assert!(blocked.stderr.contains(&name), "{blocked:#?}");
 }
 
 #[apply(test)]
@@ -263,6 +289,23 @@ fn a_restore_that_undoes_a_recovery_is_noticed_once_a_worker_has_streamed() {
         refused.code != Some(0) && refused.stderr.contains("--accept-identity"),
         "{refused:#?}"
     );
+}
+
+#[apply(test)]
+#[before_release]
+fn a_promotion_before_the_first_worker_repeats_existing_rows_and_says_so() {
+    let mut env = environment(IDENTITY, "", "exactly_once");
+    env.run_ok(&["drop"]);
+    env.insert(1, 5);
+    let standby = Postgres::standby_of(&env.postgres, &[]);
+    env.run_ok(&["init", "--publish-existing"]);
+    env.topic.wait_for_count(5);
+    let standby = stop_when_replayed(&mut env, standby);
+    promote(&mut env, standby, "immediate");
+    env.insert(1, 2);
+    let (ended, report) = recover(&env, &[]);
+    assert_eq!(report["published"], 7, "{ended:#?}");
+    assert_eq!(report["unproven"], 5, "{ended:#?}");
 }
 
 #[apply(test)]

@@ -36,7 +36,7 @@ fn publish_and_drop_slot(env: &mut TestEnv) {
 #[apply(test)]
 fn recover_waits_for_the_transaction_of_another_producer() {
     let mut env = environment("exactly_once");
-    let other = open_transaction(&env, &env.database, "other");
+    let other = open_transaction(&env.topic, &env.database, "other");
     publish_and_drop_slot(&mut env);
     let inventory = env.inventory();
     let output = env.run_retrying_timeouts(&["recover", "--wait", "1"]);
@@ -74,7 +74,7 @@ fn recover_aborts_the_transaction_of_a_killed_worker() {
     let system: String = env.value("SELECT system_identifier::text FROM pg_control_system()");
     let next: String = env.value("SELECT event_id::text FROM outbox_event WHERE revision = 11");
     let killed = open_transaction(
-        &env,
+        &env.topic,
         &transactional_id("outbox-tailer", &system, &env.slot),
         &next,
     );
@@ -88,7 +88,7 @@ fn recover_aborts_the_transaction_of_a_killed_worker() {
 #[before_release]
 fn with_at_least_once_recover_reports_the_transaction_and_continues() {
     let mut env = environment("at_least_once");
-    let other = open_transaction(&env, &env.database, "other");
+    let other = open_transaction(&env.topic, &env.database, "other");
     publish_and_drop_slot(&mut env);
     let output = env.run_ok(&["recover", "--wait", "5"]);
     assert!(

@@ -15,10 +15,10 @@ use super::test_env::TestEnv;
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes a record with the key 1 and this id to every partition, and leaves the transaction open.
-pub fn open_transaction(env: &TestEnv, transactional_id: &str, event_id: &str) -> BaseProducer {
+pub fn open_transaction(topic: &Topic, transactional_id: &str, event_id: &str) -> BaseProducer {
     let mut config = ClientConfig::new();
     config
-        .set("bootstrap.servers", &env.topic.brokers)
+        .set("bootstrap.servers", &topic.brokers)
         .set("transactional.id", transactional_id);
     let producer: BaseProducer = config
         .set("transaction.timeout.ms", "900000")
@@ -26,12 +26,12 @@ pub fn open_transaction(env: &TestEnv, transactional_id: &str, event_id: &str) -
         .unwrap();
     producer.init_transactions(TIMEOUT).unwrap();
     producer.begin_transaction().unwrap();
-    for partition in 0..6 {
+    for partition in 0..topic.partitions {
         let headers = OwnedHeaders::new().insert(Header {
             key: "id",
             value: Some(event_id),
         });
-        let record = BaseRecord::to(&env.topic.name)
+        let record = BaseRecord::to(&topic.name)
             .partition(partition)
             .key("1")
             .payload("")

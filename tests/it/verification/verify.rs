@@ -181,7 +181,7 @@ fn an_absence_is_missing_only_if_nothing_explains_it() {
     delete_records(&env, 0);
     assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 2);
 
-    let other = open_transaction(&env, &env.database, "other");
+    let other = open_transaction(&env.topic, &env.database, "other");
     assert_eq!(verify(&env, &["--wait", "3"], 6)["verdicts"]["missing"], 0);
     other.abort_transaction(Duration::from_secs(60)).unwrap();
 
