@@ -25,7 +25,7 @@ pub(super) const AUDITED_GAPS: usize = 1000;
 pub(crate) struct RecoveryReport {
     pub dry_run: bool,
     pub slot: String,
-    /// The LSN at which streaming resumes, or `None` before the new slot exists.
+    /// The LSN at which streaming resumes, or `None` if no slot was created.
     pub position: Option<String>,
     /// The number of events that no watermark proved delivered but that were found in the topic.
     pub delivered: u64,

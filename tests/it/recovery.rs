@@ -1007,6 +1007,10 @@ fn while_the_stream_runs_there_is_nothing_to_recover() {
         "{}",
         output.stdout
     );
+    let json = recovers(&env, &["--json"]).stdout;
+    let report: Value = serde_json::from_str(json.lines().last().unwrap()).unwrap();
+    assert_eq!(report["published"], 0, "{json}");
+    assert!(report["position"].is_null(), "{json}");
     assert_eq!((env.inventory(), env.topic.count()), (before, messages));
 }
 

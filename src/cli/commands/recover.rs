@@ -8,9 +8,9 @@ use crate::core::{
     quote::{self, Command},
 };
 use crate::error::Result;
-use crate::output::{note, print};
+use crate::output::{Report, note, print};
 use crate::postgres::catalog::{columns::check_columns, descriptor::Descriptor};
-use crate::recovery::{RecoverOptions, RecoveryPlan, run_recovery};
+use crate::recovery::{RecoverOptions, RecoveryPlan, RecoveryReport, run_recovery};
 use crate::setup::preconditions::refuse_after_handback;
 use crate::state::context::{Context, Lock};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
@@ -39,7 +39,18 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
         ownership.allows_stream(ctx.client()).await?;
     }
     if plan.cause.is_none() {
-        return print(&format!("nothing to recover: replication slot {slot} can resume streaming from the stored position\n")).map(drop);
+        print(&format!(
+            "nothing to recover: replication slot {slot} can resume streaming from the stored position\n"
+        ))?;
+        if args.json {
+            let empty = RecoveryReport {
+                dry_run: args.dry_run,
+                slot: slot.to_owned(),
+                ..RecoveryReport::default()
+            };
+            empty.emit(true)?;
+        }
+        return Ok(());
     }
     if args.dry_run {
         hazards::warn(hazards::check_stream(config, plan.row.as_ref()).await);

@@ -239,7 +239,7 @@ fn a_witness_record_behind_an_open_transaction_hides_no_new_event_later() {
     recover(&env, &["--dry-run"]);
     let blocked = env.run(&["recover", "--wait", "5"]);
     other.abort_transaction(TIMEOUT).unwrap();
-    recover(&env, &[]);
+    env.run_ok(&["recover", "--wait", "100"]);
 
     promote(&mut env, standby, "immediate");
     reissue(&mut env, 20);
