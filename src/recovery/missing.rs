@@ -266,7 +266,8 @@ impl Search<'_, '_> {
             .filter(|(_, gaps)| !gaps.is_empty());
         let topics =
             &rows.topics | &rows.topics_of(&Vec::from_iter(with_gaps.map(|(table, _)| table)));
-        rows.wait_for_transactions(&topics).await?;
+        let may_republish = !rows.config.kafka.exactly_once;
+        rows.wait_for_transactions(&topics, may_republish).await?;
         let since = rows.search_start(self.since);
         self.compare(topics, since).await?;
         if since.is_none() {

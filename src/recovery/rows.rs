@@ -308,7 +308,13 @@ impl<'a> OutboxRows<'a> {
     }
 
     /// Waits until no open Kafka transaction hides a record that is in these topics now.
-    pub(super) async fn wait_for_transactions(&self, topics: &BTreeSet<String>) -> Result<()> {
+    ///
+    /// Fails after `--wait`, unless the caller `may_republish` what stays hidden.
+    pub(super) async fn wait_for_transactions(
+        &self,
+        topics: &BTreeSet<String>,
+        may_republish: bool,
+    ) -> Result<()> {
         let (kafka, args) = (&self.config.kafka, &self.plan.args);
         let ends = high_watermarks(kafka, topics.clone(), BTreeSet::new()).await?;
         let limit = Duration::from_secs(if args.dry_run { 0 } else { args.wait });
@@ -317,7 +323,7 @@ impl<'a> OutboxRows<'a> {
             Some(open) if args.dry_run => {
                 note(&format!("{open}; hidden events are counted as missing"))
             }
-            Some(open) if !kafka.exactly_once => {
+            Some(open) if may_republish => {
                 note(&format!("{open}; hidden events are published again"))
             }
             Some(open) => {
@@ -342,7 +348,7 @@ impl<'a> OutboxRows<'a> {
             })),
             Err(_) => {
                 let topic = self.config.witness.topic().map(str::to_owned);
-                self.wait_for_transactions(&BTreeSet::from_iter(topic))
+                self.wait_for_transactions(&BTreeSet::from_iter(topic), false)
                     .await?;
                 read().await
             }

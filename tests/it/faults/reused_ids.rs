@@ -237,7 +237,10 @@ fn a_witness_record_behind_an_open_transaction_hides_no_new_event_later() {
     env.drop_slot();
     env.insert(1, 30);
     recover(&env, &["--dry-run"]);
-    let blocked = env.run(&["recover", "--wait", "5"]);
+    let blocked = ["at_least_once", "exactly_once"].map(|delivery| {
+        env.configure(set().kafka(format!("delivery = '{delivery}'")));
+        env.run(&["recover", "--wait", "5"])
+    });
     other.abort_transaction(TIMEOUT).unwrap();
     env.run_ok(&["recover", "--wait", "100"]);
 
@@ -245,8 +248,11 @@ fn a_witness_record_behind_an_open_transaction_hides_no_new_event_later() {
     reissue(&mut env, 20);
     let (ended, report) = recover(&env, &[]);
     assert_eq!(report["published"], 20, "{ended:#?}");
-    assert_eq!(blocked.code, Some(4), "{blocked:#?}");
-    assert!(blocked.stderr.contains(&name), "{blocked:#?}");
+    for ended in blocked {
+        assert_eq!(ended.code, Some(4), "{ended:#?}");
+        assert!(ended.stderr.contains(&name), "{ended:#?}");
+        assert!(!ended.stderr.contains("published again"), "{ended:#?}");
+    }
 }
 
 #[apply(test)]
