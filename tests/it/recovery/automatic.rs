@@ -4,12 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rdkafka::producer::Producer as _;
 use serde_json::Value;
 
 use crate::support::copied_slots::after_a_lossy_failover;
 use crate::support::eventually;
 use crate::support::monitoring::scrape;
-use crate::support::oracle::{self, Committed, Event};
+use crate::support::oracle::{self, Committed, Event, Topic};
 use crate::support::outboxes::{REVISIONS, by_revision};
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::recovery::{
@@ -20,7 +21,7 @@ use crate::support::reused_ids::{self, Failure, IDENTITY, KEPT, fail_over};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{Load, OUTBOX, TestEnv};
-use crate::support::topics::{delete_records, recreate};
+use crate::support::topics::{TIMEOUT, delete_records, open_transaction, recreate};
 use crate::support::worker::Worker;
 
 const RANDOM: &str = "uuid DEFAULT gen_random_uuid()";
@@ -46,6 +47,35 @@ fn finding(env: &TestEnv, name: &str) -> String {
         all.find(|finding| finding["name"] == name)
             .map(Value::to_string)
     })
+}
+
+#[apply(test)]
+#[before_release]
+fn the_log_names_a_kafka_transaction_that_hides_the_witness_record() {
+    let mut env = TestEnv::new();
+    let name = format!("witness_{}", env.database);
+    turn_on(&mut env, "");
+    env.configure(
+        set()
+            .witness(format!("topic = '{name}'"))
+            .kafka("delivery = 'exactly_once'"),
+    );
+    env.init();
+    let mut worker = env.start_streaming();
+    let other = open_transaction(&Topic::at(&env.topic.brokers, &name, 1), &name, "other");
+    env.insert(1, 10);
+    env.wait_confirmed();
+    worker.stop();
+    env.drop_slot();
+    env.insert(1, 5);
+
+    let mut worker = env.start();
+    let waiting = worker.wait_for_log("an open Kafka transaction hides");
+    assert!(waiting.to_string().contains(&name), "{waiting}");
+    assert_eq!(env.topic.read().len(), 10);
+    other.abort_transaction(TIMEOUT).unwrap();
+    assert_eq!(recovers(&mut worker), 5);
+    assert_eq!(all_arrive(&mut env), 0);
 }
 
 #[apply(test)]
