@@ -15,5 +15,5 @@ out=$dev/connect
 
 "$here/../kafka.sh" fetch >/dev/null # checks Java
 "$here/maven.sh" jars "$out/libs" org.apache.kafka:connect-runtime:4.4.0 org.apache.logging.log4j:log4j-slf4j-impl:2.25.5
-"$here/maven.sh" unpack "$out/plugins" io.debezium:debezium-connector-postgres:3.6.1.Final:tar.gz:plugin
+"$here/maven.sh" unpack "$out/plugins" io.debezium:debezium-connector-postgres:3.7.1.Final:tar.gz:plugin
 echo "$out"

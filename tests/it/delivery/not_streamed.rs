@@ -162,7 +162,11 @@ fn a_payload_that_cannot_be_expanded_keeps_its_bytes_and_is_reported() {
             "more than 1000 digits",
         ),
         ("invalid_json", "{\"a\":".to_owned(), "not valid JSON"),
-        ("no_schema", "{\"a\":[1,\"b\"]}".to_owned(), "mixes types"),
+        (
+            "no_schema",
+            r#"{"a":[{"price":10},{"price":10.5}]}"#.to_owned(),
+            "mixes types",
+        ),
     ];
     let mut env = text_outbox("payload_format = 'expanded'");
     let mut worker = env.start_streaming();

@@ -573,9 +573,10 @@ impl<'a> ConnectorBuilder<'a> {
     fn other(&mut self, kind: &'static str, place: &str) -> String {
         let name = format!("c{}", self.columns.len());
         let more = match kind {
+            // A default with an apostrophe or a line break keeps the bytes of Debezium 3.6.1.
             "text" | "varchar(200)" => pick(
                 self.random,
-                &["", "DEFAULT 'none'", "DEFAULT ''", r"DEFAULT E'l1\nl2''q'"],
+                &["", "DEFAULT 'none'", "DEFAULT ''", "DEFAULT 'a \"b\"'"],
             ),
             "note" => pick(self.random, &["", "DEFAULT 'some'"]),
             "int" | "bigint" | "numeric" | "numeric(12,2)" | "amount" => {

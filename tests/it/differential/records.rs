@@ -92,7 +92,7 @@ pub fn read(brokers: &str, run: &str, known: &[Record]) -> Vec<Record> {
 
 /// A difference between Debezium's record and the worker's.
 pub enum Difference {
-    /// A tolerated difference, because Debezium's own output varies this way between runs.
+    /// A tolerated difference, because Debezium's own output varies this way between runs or versions.
     Alike(&'static str),
     Part(&'static str),
 }
@@ -158,6 +158,10 @@ fn value(their: &Message, our: &Message, connector: &Connector) -> Option<Differ
     let our = without_name(our, connector);
     Some(if their == our {
         Difference::Alike("the value in the name of an envelope's schema")
+    } else if our == br#"{"schema":null,"payload":"[]"}"#
+        && their.ends_with(br#"},"payload":"[]"}"#)
+    {
+        Difference::Alike("the schema of an empty array")
     } else if sorted(their) == sorted(our) {
         Difference::Alike("the order of members of objects in an array")
     } else {

@@ -108,14 +108,14 @@ pub fn value(random: &mut Rng, kind: &str) -> String {
                 "0001-01-01",
                 "2024-02-29",
                 "9999-12-31",
-                "infinity",
-                "-infinity",
             ],
         ),
         "time" | "timetz" => of(
             random,
             &["00:00:00", "23:59:59.999999", "08:30:00.120", "12:00:00"],
         ),
+        // An infinite `date` or `timestamp` keeps the bytes of Debezium 3.6.1, which `tests/golden` has.
+        "timestamptz" if random.u8(..4) == 0 => of(random, &["infinity", "-infinity"]),
         "timestamp" | "timestamptz" => of(
             random,
             &[
@@ -125,8 +125,6 @@ pub fn value(random: &mut Rng, kind: &str) -> String {
                 "2024-02-29 23:59:59.12",
                 "1900-01-01 00:00:00",
                 "9999-12-31 23:59:59.5",
-                "infinity",
-                "-infinity",
             ],
         ),
         "interval" => of(
@@ -162,6 +160,7 @@ pub fn json(random: &mut Rng) -> String {
         1 => array(random, 2),
         2 => "{}".to_owned(),
         3 => "[]".to_owned(),
+        4 | 5 => r#"{"lines": [{"price": 10}, {"price": 10.5}]}"#.to_owned(),
         _ => object(random, 3),
     }
 }
@@ -248,7 +247,7 @@ pub fn scalar(random: &mut Rng) -> String {
         "1e15",
     ];
     match random.u16(..200) {
-        0 => "12345678901234567890".to_owned(), // Debezium's task fails on this number
+        0 => "12345678901234567890".to_owned(), // Debezium cannot expand this number
         1..90 => pick(random, NUMBERS).to_owned(),
         90..110 => "null".to_owned(),
         110..130 => pick(random, &["true", "false"]).to_owned(),

@@ -18,7 +18,14 @@ const MAX_GROWTH_BYTES: usize = 32 << 20;
 /// which also counts omitted members.
 const MIN_MEMBER_BYTES: usize = 5;
 
-const MIXED_TYPES: &str = "an array of objects in which one field has values of different types";
+/// Why a payload cannot be written with its inferred schema.
+pub(super) enum ExpandError {
+    /// A value does not fit the schema, so Debezium leaves the whole payload unexpanded.
+    Mismatch,
+    Unpublishable(ConvertError),
+}
+
+type Expansion = Result<(), ExpandError>;
 
 /// The Kafka Connect schema of a JSON value. The numbers are indexes in [`Expanded::fields`].
 #[derive(Clone, Copy, PartialEq, strum::IntoStaticStr)]
@@ -59,15 +66,18 @@ pub(super) struct Expanded<'a> {
 type Inferred<T> = Result<T, UnexpandedReason>;
 
 impl<'a> Expanded<'a> {
-    /// Parses a payload and infers its schema. Returns `None` for an empty array that has none.
+    /// Parses a payload and infers its schema. Only an object can be expanded.
     pub(super) fn new(
         text: &'a [u8],
         is_jsonb: bool,
         nulls: Nulls,
         empty_arrays: EmptyArrays,
-    ) -> Inferred<Option<Self>> {
+    ) -> Inferred<Self> {
         // The objects of a `jsonb` never have duplicate keys.
         let document = JsonDocument::parse(text, is_jsonb)?;
+        if document.kind(0) != JsonKind::Object {
+            return Err(NoSchema);
+        }
         let mut inference = Inference {
             document: &document,
             nulls,
@@ -75,24 +85,21 @@ impl<'a> Expanded<'a> {
             fields: Vec::new(),
             open: Vec::new(),
         };
-        let (root, fields) = (inference.node(0)?, inference.fields);
-        Ok(root.map(|root| Expanded {
+        let (root, fields) = (inference.object(0)?, inference.fields);
+        Ok(Expanded {
             document,
             root,
             fields,
-        }))
+        })
     }
 
     /// Writes the struct as JSON, or like Java's `toString()`. `depth` is the number of enclosing objects.
-    pub(super) fn write(&self, is_json: bool, depth: usize, out: &mut Vec<u8>) -> Result {
-        if let Schema::Array(_) = self.root {
-            return unexpandable("a JSON array instead of an object");
-        }
+    pub(super) fn write(&self, is_json: bool, depth: usize, out: &mut Vec<u8>) -> Expansion {
         self.writer(is_json, out).value(0, self.root, depth)
     }
 
     /// Writes the schema without its closing brace. The names of its structs start with `column`.
-    pub(super) fn write_schema(&self, column: &str, depth: usize, out: &mut Vec<u8>) -> Result {
+    pub(super) fn write_schema(&self, column: &str, depth: usize, out: &mut Vec<u8>) -> Expansion {
         self.writer(true, out)
             .schema(self.root, &mut column.into(), Some(0), depth)
     }
@@ -288,10 +295,10 @@ impl Inference<'_> {
     }
 }
 
-fn unexpandable(what: &str) -> Result {
-    Err(ConvertError::new(format!(
-        "contains {what}, so it cannot be expanded (a Debezium task fails on it too)"
-    )))
+fn beyond_limit(what: &str) -> Expansion {
+    Err(ExpandError::Unpublishable(ConvertError::new(format!(
+        "contains {what}, so it cannot be expanded"
+    ))))
 }
 
 /// Writes a payload or its schema, with limits on the size and on the number of members.
@@ -306,16 +313,16 @@ struct BoundedWriter<'w> {
 }
 
 impl BoundedWriter<'_> {
-    fn enter(&self, depth: usize) -> Result {
+    fn enter(&self, depth: usize) -> Expansion {
         if self.is_json && depth > MAX_DEPTH {
-            return unexpandable("JSON that is nested too deeply");
+            return beyond_limit("JSON that is nested too deeply");
         }
         Ok(())
     }
 
-    fn count_member(&mut self) -> Result {
+    fn count_member(&mut self) -> Expansion {
         if self.members_left == 0 || self.out.len() > self.max_len {
-            return unexpandable(
+            return beyond_limit(
                 "an array of objects with so many different fields that giving every object all of them would make the record too large",
             );
         }
@@ -331,7 +338,7 @@ impl BoundedWriter<'_> {
         }
     }
 
-    fn value(&mut self, at: usize, schema: Schema, depth: usize) -> Result {
+    fn value(&mut self, at: usize, schema: Schema, depth: usize) -> Expansion {
         let (text, own) = (self.document.text(at), shallow_schema(self.document, at));
         match (self.document.kind(at), schema) {
             (JsonKind::Null, _) => self.out.extend(text),
@@ -339,11 +346,11 @@ impl BoundedWriter<'_> {
                 self.array(at, self.fields[element as usize].schema, depth + 1)?
             }
             (JsonKind::Object, Schema::Struct { .. }) => self.object(at, schema, depth + 1)?,
-            (JsonKind::Integer, _) if own == Schema::Double => {
-                unexpandable("an integer that does not fit in 64 bits")?
-            }
-            _ if own != schema => unexpandable(MIXED_TYPES)?,
-            (JsonKind::Real, _) => number::write_float::<f64>(text, self.is_json, self.out)?,
+            // The integer does not fit in 64 bits.
+            (JsonKind::Integer, _) if own == Schema::Double => return Err(ExpandError::Mismatch),
+            _ if own != schema => return Err(ExpandError::Mismatch),
+            (JsonKind::Real, _) => number::write_float::<f64>(text, self.is_json, self.out)
+                .map_err(ExpandError::Unpublishable)?,
             (JsonKind::String, _) => self.string(&text[1..text.len() - 1]),
             _ if text == b"-0" => self.out.push(b'0'),
             _ => self.out.extend(text),
@@ -351,7 +358,7 @@ impl BoundedWriter<'_> {
         Ok(())
     }
 
-    fn array(&mut self, at: usize, element: Schema, depth: usize) -> Result {
+    fn array(&mut self, at: usize, element: Schema, depth: usize) -> Expansion {
         self.enter(depth)?;
         self.out.push(b'[');
         for (index, child) in self.document.children(at).enumerate() {
@@ -366,7 +373,7 @@ impl BoundedWriter<'_> {
                 JsonKind::Null,
             ) = (element, self.document.kind(child))
             {
-                return unexpandable(MIXED_TYPES);
+                return Err(ExpandError::Mismatch);
             }
             self.value(child, element, depth)?;
         }
@@ -374,7 +381,7 @@ impl BoundedWriter<'_> {
         Ok(())
     }
 
-    fn object(&mut self, at: usize, schema: Schema, depth: usize) -> Result {
+    fn object(&mut self, at: usize, schema: Schema, depth: usize) -> Expansion {
         const FEW: usize = 8;
         self.enter(depth)?;
         self.out
@@ -433,7 +440,7 @@ impl BoundedWriter<'_> {
         path: &mut Vec<u8>,
         begin: Option<usize>,
         depth: usize,
-    ) -> Result {
+    ) -> Expansion {
         self.enter(depth + 1)?;
         let _ = write!(self.out, r#"{{"type":"{}","#, <&str>::from(schema));
         if let Schema::Array(element) = schema {

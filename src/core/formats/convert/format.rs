@@ -78,7 +78,8 @@ pub enum Format {
     Json { schema: bool, precision: Precision },
     /// The output of `JsonConverter` with `table.expand.json.payload`. A value that is not a JSON
     /// object is written as with [`Format::Json`], and so is an object with an array of mixed types
-    /// (`[1, 2.5]`, `[null]`, `[[], [1]]`).
+    /// (`[1, 2.5]`, `[null]`, `[[], [1]]`, `[{"price": 5}, {"price": 5.5}]`) or with an integer
+    /// beyond 64 bits.
     ///
     /// As with Debezium, expansion drops null and empty-array members (unless configured
     /// otherwise), all but the last value of a duplicate key, and any text after the object.
@@ -87,9 +88,8 @@ pub enum Format {
     /// object nested in them keeps only the members of its largest instance. (Debezium picks the
     /// instance and the member order arbitrarily in each process.)
     ///
-    /// These payloads are errors, because a Debezium task fails on them: a top-level array, an
-    /// integer beyond 64 bits, and an array of objects in which one member has two types
-    /// (`[{"price": 5}, {"price": 5.5}]`).
+    /// It is an error if the output would have more than 1000 levels, or would exceed four times
+    /// the payload's size by 32 MiB.
     Expanded {
         schema: bool,
         precision: Precision,

@@ -127,7 +127,10 @@ fn form(name: &str) -> Format {
         .strip_suffix("+nulls")
         .map_or((name, Nulls::Ignore), |name| (name, Nulls::OptionalBytes));
     let precision = Precision::Adaptive;
-    let empty_arrays = EmptyArrays::Ignore;
+    let (name, empty_arrays) = match name.strip_suffix("+arrays") {
+        Some(name) => (name, EmptyArrays::OptionalString),
+        None => (name, EmptyArrays::Ignore),
+    };
     match name {
         "json" => Format::Expanded {
             schema: false,
@@ -174,7 +177,13 @@ fn payloads_are_expanded_as_debezium_expands_them() {
             ..payload_column()
         };
         let of_json = published.replace(r#","name":"io.debezium.data.Json","version":1"#, "");
-        let published = (published != "!").then(|| unescaped(&of_json).unwrap());
+        let published = match (name, text) {
+            // These records keep the bytes of earlier releases.
+            ("json-schema", "[]" | "[ ]") => {
+                Some(format!(r#"{{"schema":null,"payload":"{text}"}}"#))
+            }
+            _ => unescaped(&of_json),
+        };
         let ours = if let Some(name) = name.strip_prefix("envelope") {
             let name = if name.contains('-') {
                 name.trim_start_matches('-')
@@ -207,6 +216,44 @@ fn payloads_are_expanded_as_debezium_expands_them() {
         differ.len(),
         differ.join("\n")
     );
+}
+
+#[test]
+fn a_payload_that_does_not_fit_its_schema_is_counted_as_unexpanded() {
+    let column = payload_column();
+    let no_schema = Some(unexpanded::UnexpandedReason::NoSchema);
+    for (payload, reason) in [
+        (r#"{"a":[{"price":10.0},{"price":10.5}]}"#, None),
+        (r#"{"a":[{"price":10},{"price":10.5}]}"#, no_schema),
+        (r#"{"a":12345678901234567890}"#, no_schema),
+        ("[1]", no_schema),
+        ("[]", no_schema),
+    ] {
+        for name in ["json", "schema", "java"] {
+            let (value, mut out) = (Some(payload.as_bytes()), Vec::new());
+            let mut bare = Converter::new(form(name), &mut out);
+            bare.write(&column, value).unwrap();
+            assert_eq!(bare.unexpanded, reason, "{name} {payload}");
+            let mut wrapped = Converter::new(form(name), &mut out);
+            wrapped
+                .write_envelope("n", (&column, value), &[], &[])
+                .unwrap();
+            assert_eq!(wrapped.unexpanded, reason, "{name} {payload}");
+        }
+    }
+}
+
+#[test]
+fn a_default_with_an_apostrophe_or_a_line_break_keeps_its_released_bytes() {
+    for (default, expected) in [("'it''s'::text", "it"), ("'l1\nl2''q'::text", "")] {
+        let column = Column {
+            type_oid: 25,
+            default: Some(default.to_owned()),
+            ..payload_column()
+        };
+        let ours = written(Format::Java(Precision::Adaptive), &column, None);
+        assert_eq!(ours, Ok(Some(expected.to_owned())));
+    }
 }
 
 #[test]
@@ -686,11 +733,10 @@ proptest! {
     }
 
     #[test]
-    fn expanding_any_json_yields_valid_json_or_an_error(payload in json_value()) {
+    fn expanding_any_json_yields_valid_json(payload in json_value()) {
         for name in ["json", "schema", "json+nulls", "schema+nulls"] {
-            if let Ok(json) = written(form(name), &Column { type_oid: 114, ..payload_column() }, Some(&payload)) {
-                read(&json.unwrap());
-            }
+            let json = written(form(name), &Column { type_oid: 114, ..payload_column() }, Some(&payload));
+            read(&json.unwrap().unwrap());
         }
     }
 

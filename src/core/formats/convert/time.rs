@@ -9,7 +9,8 @@ use crate::core::formats::calendar::{civil, first_of_month, month_and_day};
 
 pub(super) const MILLIS_PER_DAY: i64 = 86_400_000;
 const MICROS_PER_DAY: i64 = MILLIS_PER_DAY * 1000;
-/// Debezium's values for `infinity` and `-infinity` in microseconds, which come from the JDBC driver.
+/// Debezium 3.6.1's values for `infinity` and `-infinity` in microseconds, which come from the JDBC
+/// driver. Those of 3.7.1 differ, but published records must keep their bytes.
 const INFINITY: i64 = 9_223_372_036_825_200_000;
 const MINUS_INFINITY: i64 = -9_223_372_036_832_400_000;
 
@@ -71,7 +72,7 @@ pub(super) fn nanoseconds(micros: i64) -> Option<i64> {
     }
 }
 
-/// Parses a date into days since 1970. The infinite ones get Debezium's values.
+/// Parses a date into days since 1970. The infinite ones get Debezium 3.6.1's values.
 pub(super) fn date(text: &[u8]) -> Result<i64> {
     let (date, is_bc) = era(text);
     match text {

@@ -16,7 +16,9 @@ pub enum UnexpandedReason {
     TooLong,
     #[error("it is not valid JSON")]
     InvalidJson,
-    #[error("it has no Kafka Connect schema (for example, an array mixes types)")]
+    #[error(
+        "it has no Kafka Connect schema (for example, it is an array, an array in it mixes types, or an integer exceeds 64 bits)"
+    )]
     NoSchema,
 }
 

@@ -3,8 +3,8 @@
 use std::borrow::Cow;
 
 use super::column::{Column, ColumnType, ScalarType};
-use super::expand::Expanded;
-use super::format::{ConvertError, Format, Result, Written};
+use super::expand::{ExpandError, Expanded};
+use super::format::{ConvertError, EmptyArrays, Format, Result, Written};
 use super::unexpanded::UnexpandedReason;
 use super::value::{self, Style};
 use super::{default, number, object, schema, text};
@@ -41,7 +41,7 @@ pub fn write(
 /// With [`Format::Text`], JSON and numbers appear as PostgreSQL prints them, and other values as
 /// strings. The non-JSON formats write Java's `Struct{payload=...,eventType=...}`.
 ///
-/// Fails in the same cases as [`write()`], and if an expanded payload is an empty array.
+/// Fails in the same cases as [`write()`].
 pub fn write_envelope(
     form: Format,
     name: &str,
@@ -49,9 +49,7 @@ pub fn write_envelope(
     others: &[EnvelopeField<'_>],
     out: &mut Vec<u8>,
 ) -> Result<Written> {
-    let begin = out.len();
-    let written = Converter::new(form, out).write_envelope(name, payload, others, &[]);
-    written.inspect_err(|_| out.truncate(begin))
+    Converter::new(form, out).write_envelope(name, payload, others, &[])
 }
 
 /// Returns whether a payload is null, or a string that Java's `trim()` would make empty, as in
@@ -83,13 +81,11 @@ enum Content<'a> {
     Null,
     Value(ColumnType<'a>, Cow<'a, [u8]>),
     Expanded(Expanded<'a>),
-    /// An empty JSON array in an expanded format, which is written as a string without a schema.
-    EmptyArray(&'a [u8]),
     /// An envelope field whose text is JSON, which is written unchanged. It has no schema.
     Embedded(&'a [u8]),
 }
 
-/// Appends values in one format to a buffer.
+/// Appends one value or envelope to a buffer.
 pub(in crate::core) struct Converter<'o> {
     format: Format,
     style: Style,
@@ -119,11 +115,31 @@ impl<'o> Converter<'o> {
         column: &Column,
         value: Option<&[u8]>,
     ) -> Result<Written> {
+        self.with_fallback(|converter| converter.convert(column, value))
+            .map_err(|error| error.in_column(&column.name))
+    }
+
+    /// Calls `write`, and again if it finds that the payload must stay a string. Only writing shows
+    /// that, because a separate check would slow down every payload. A failure appends nothing.
+    fn with_fallback(&mut self, write: impl Fn(&mut Self) -> Result<Written>) -> Result<Written> {
         let begin = self.out.len();
-        self.convert(column, value).map_err(|error| {
+        let mut written = write(self);
+        if written.is_err() && self.unexpanded.is_some() {
             self.out.truncate(begin);
-            error.in_column(&column.name)
-        })
+            written = write(self);
+        }
+        written.inspect_err(|_| self.out.truncate(begin))
+    }
+
+    /// Records a mismatch for [`Self::with_fallback`], and returns the error that ends this attempt.
+    fn expansion_failed(&mut self, error: ExpandError) -> ConvertError {
+        match error {
+            ExpandError::Mismatch => {
+                self.unexpanded = Some(UnexpandedReason::NoSchema);
+                ConvertError::new("cannot be expanded")
+            }
+            ExpandError::Unpublishable(error) => error,
+        }
     }
 
     fn convert(&mut self, column: &Column, value: Option<&[u8]>) -> Result<Written> {
@@ -149,33 +165,22 @@ impl<'o> Converter<'o> {
                 self.value(&content, schema.into())?;
                 self.out.extend(schema.then_some(b'}'));
             }
-            _ => return self.unquoted(column, value, true),
+            _ => return self.unquoted(column, value),
         }
         Ok(Written::Appended)
     }
 
-    /// Writes a value without JSON quoting or a schema. A payload whose expansion fails is written
-    /// unchanged.
-    fn unquoted(
-        &mut self,
-        column: &Column,
-        value: Option<&[u8]>,
-        may_expand: bool,
-    ) -> Result<Written> {
-        let begin = self.out.len();
-        match self.content(column, value, may_expand) {
+    /// Writes a value without JSON quoting or a schema.
+    fn unquoted(&mut self, column: &Column, value: Option<&[u8]>) -> Result<Written> {
+        match self.content(column, value, true) {
             Content::Null => return Ok(Written::Null),
             Content::Value(shape, _) if value.is_some() && self.style.keeps(shape) => {
                 return Ok(Written::AsIs);
             }
-            Content::EmptyArray(_) => return self.unquoted(column, value, false),
-            Content::Expanded(expanded) => {
-                if expanded.write(false, 0, self.out).is_err() {
-                    self.unexpanded = Some(UnexpandedReason::NoSchema);
-                    self.out.truncate(begin);
-                    return self.unquoted(column, value, false);
-                }
-            }
+            // Here a payload also stays a string if its expansion would be too large.
+            Content::Expanded(expanded) => expanded
+                .write(false, 0, self.out)
+                .map_err(|_| self.expansion_failed(ExpandError::Mismatch))?,
             content => self.value(&content, 0)?,
         }
         Ok(Written::Appended)
@@ -221,16 +226,28 @@ impl<'o> Converter<'o> {
         } = self.format
             && let Cow::Borrowed(text @ [b'{' | b'[', ..]) = value
             && may_expand
+            && self.unexpanded.is_none()
             && shape.is_string()
         {
             match Expanded::new(text, column.type_oid == JSONB, nulls, empty_arrays) {
-                Ok(expanded) => {
-                    return expanded.map_or(Content::EmptyArray(text), Content::Expanded);
-                }
+                Ok(expanded) => return Content::Expanded(expanded),
                 Err(reason) => self.unexpanded = Some(reason),
             }
         }
         Content::Value(shape, value)
+    }
+
+    /// Returns whether a payload is an empty array that expansion discards. Debezium 3.7.1 gives it
+    /// the column's schema, but earlier releases published a null one, as Debezium 3.6.1 does.
+    fn has_null_schema(&self, payload: &[u8]) -> bool {
+        matches!(
+            self.format,
+            Format::Expanded {
+                empty_arrays: EmptyArrays::Ignore,
+                ..
+            }
+        ) && self.unexpanded == Some(UnexpandedReason::NoSchema)
+            && matches!(payload, [b'[', rest @ ..] if rest.trim_ascii_start().starts_with(b"]"))
     }
 
     /// Writes a schema. `field` is its name in a struct, and `depth` is the number of enclosing JSON
@@ -243,13 +260,16 @@ impl<'o> Converter<'o> {
         depth: usize,
     ) -> Result {
         match content {
+            Content::Value(_, text) if field.is_none() && self.has_null_schema(text) => {
+                return self.value(&Content::Null, depth);
+            }
             Content::Null | Content::Value(..) => {
                 schema::write(column, self.format.precision(), self.out)?
             }
-            Content::Expanded(expanded) => expanded.write_schema(&column.name, depth, self.out)?,
-            Content::EmptyArray(_) | Content::Embedded(_) => {
-                return self.value(&Content::Null, depth);
-            }
+            Content::Expanded(expanded) => expanded
+                .write_schema(&column.name, depth, self.out)
+                .map_err(|error| self.expansion_failed(error))?,
+            Content::Embedded(_) => return self.value(&Content::Null, depth),
         }
         if let Some(field) = field {
             self.out.extend(br#","field":"#);
@@ -268,18 +288,27 @@ impl<'o> Converter<'o> {
             Content::Value(shape, value) => {
                 value::write(*shape, self.format.precision(), self.style, value, self.out)?
             }
-            Content::Expanded(expanded) => {
-                expanded.write(self.style == Style::Json, depth, self.out)?
-            }
-            Content::EmptyArray(text) => Jackson.quote(text, self.out),
+            Content::Expanded(expanded) => expanded
+                .write(self.style == Style::Json, depth, self.out)
+                .map_err(|error| self.expansion_failed(error))?,
             Content::Embedded(text) => self.out.extend(*text),
         }
         Ok(())
     }
 
-    /// Works like [`write_envelope`], but can leave a part of the envelope in the buffer. The fields
-    /// that `embedded` names must contain JSON, which the formats without a schema write unchanged.
+    /// Works like [`write_envelope`]. The fields that `embedded` names must contain JSON, which the
+    /// formats without a schema write unchanged.
     pub(in crate::core) fn write_envelope(
+        &mut self,
+        name: &str,
+        payload: (&Column, Option<&[u8]>),
+        others: &[EnvelopeField<'_>],
+        embedded: &[String],
+    ) -> Result<Written> {
+        self.with_fallback(|converter| converter.envelope(name, payload, others, embedded))
+    }
+
+    fn envelope(
         &mut self,
         name: &str,
         (payload_column, payload): (&Column, Option<&[u8]>),
@@ -309,16 +338,9 @@ impl<'o> Converter<'o> {
             }
             fields.push((name, column, content));
         }
-        let invalid = |problem| Err(ConvertError::new(problem).in_column(&payload_column.name));
         if self.format == Format::Integer {
-            return invalid(
-                "is combined with the `envelope` fields into a structure, which the \"integer\" format cannot represent",
-            );
-        }
-        if let Content::EmptyArray(_) = fields[0].2 {
-            return invalid(
-                "contains an empty JSON array, so it cannot be expanded in an envelope (a Debezium task fails on it too)",
-            );
+            let problem = "is combined with the `envelope` fields into a structure, which the \"integer\" format cannot represent";
+            return Err(ConvertError::new(problem).in_column(&payload_column.name));
         }
         if has_schema {
             self.out.extend(br#"{"schema":{"type":"struct","fields":["#);
