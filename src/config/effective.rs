@@ -20,11 +20,12 @@ const DEFAULT: &str = "default";
 const CONNECTION_STRING: &str = "the connection string";
 
 /// The defaults of `[[outbox]]` that depend on no other key.
-const OUTBOX_DEFAULTS: [(&str, &str); 9] = [
+const OUTBOX_DEFAULTS: [(&str, &str); 10] = [
     ("key_format", "text"),
     ("payload_format", "text"),
     ("header_format", "text"),
     ("empty_payload", "keep"),
+    ("envelope_payload", "payload"),
     ("null_headers", "keep"),
     ("time_precision", "adaptive"),
     ("decimals", "precise"),

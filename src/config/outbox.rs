@@ -53,6 +53,7 @@ pub(super) struct OutboxKeys {
     expanded_keeps: Vec<ExpandedKeep>,
     empty_payload: Option<EmptyPayload>,
     envelope: Vec<HeaderKeys>,
+    envelope_payload: Option<String>,
     envelope_schema: String,
     headers: Option<Vec<HeaderKeys>>,
     header_format: FormatName,
@@ -358,6 +359,14 @@ impl OutboxKeys {
             )?;
             names.push(name);
         }
+        if let Some(name) = &self.envelope_payload {
+            reject_if(name.is_empty(), "envelope_payload is empty")?;
+            reject_if(
+                self.envelope.is_empty() && *name != outbox.envelope_payload,
+                "envelope_payload requires envelope",
+            )?;
+            outbox.envelope_payload.clone_from(name);
+        }
         for field in &self.envelope {
             field.add_to_envelope(&mut outbox)?;
         }
@@ -617,7 +626,8 @@ impl HeaderKeys {
                 r#"write envelope = [{ name = "eventType", column = "type" }]"#,
             ))?;
         reject_if(
-            name == "payload" || outbox.envelope.iter().any(|(taken, _)| taken == name),
+            *name == outbox.envelope_payload
+                || outbox.envelope.iter().any(|(taken, _)| taken == name),
             format!("envelope: field name {name:?} is already in use"),
         )?;
         outbox.envelope.push((name.clone(), column));
@@ -810,6 +820,10 @@ mod tests {
         };
         let member = "envelope = [{ name = 'payload', column = 'type' }]";
         assert!(message(member).contains("\"payload\" is already in use"));
+        let renamed = "envelope = [{ name = 'data', column = 'type' }]\nenvelope_payload = 'data'";
+        assert!(message(renamed).contains("\"data\" is already in use"));
+        assert!(message("envelope_payload = 'data'").contains("requires envelope"));
+        assert!(message("envelope_payload = ''").contains("is empty"));
         assert!(message("timestamp = 'commit'\ntimestamp_column = 'at'").contains("both set"));
         assert!(message("timestamp_unit = 'us'").contains("requires timestamp_column"));
     }

@@ -166,7 +166,7 @@ pub(crate) fn in_configuration(config: &Config, plan: &AdoptionPlan) -> Vec<Reco
 
 /// Returns each configuration key, and whether its values are equivalent. Differences that depend on
 /// stored rows or column types are checked elsewhere.
-fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, bool); 14] {
+fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, bool); 15] {
     // Every field is named, so that a new one must be considered here.
     let Outbox {
         topic,
@@ -181,6 +181,7 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         payload_schema,
         tombstones,
         envelope,
+        envelope_payload,
         headers,
         header_form,
         timestamp,
@@ -245,6 +246,10 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         ),
         ("empty_payload", *tombstones == theirs.tombstones),
         ("envelope", *envelope == theirs.envelope),
+        (
+            "envelope_payload",
+            *envelope_payload == theirs.envelope_payload,
+        ),
         ("headers", same_headers),
         ("header_format", same_form(*header_form, theirs.header_form)),
         ("decimals", ours.decimals == theirs.decimals),

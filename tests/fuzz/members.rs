@@ -83,6 +83,10 @@ pub fn check(text: &[u8]) {
         };
         let expected = match parsed {
             Value::Null => Some(Vec::new()),
+            Value::Array(pairs) => pairs
+                .iter()
+                .map(|pair| decode((&pair["key"].as_str()?.to_owned(), pair.get("value")?)))
+                .collect(),
             _ => parsed
                 .as_object()
                 .and_then(|all| all.iter().map(decode).collect()),

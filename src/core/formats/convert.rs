@@ -3,7 +3,7 @@
 //! does not copy a value that is published unchanged.
 //!
 //! - `format` defines the output formats. `write` writes one value, or several in an envelope.
-//! - `headers` reads headers from a JSON object or Java properties. `time` parses and formats dates
+//! - `headers` reads headers from JSON or Java properties. `time` parses and formats dates
 //!   and times.
 //! - `column`, `value`, `schema` and `default` implement Debezium's mapping of each column type.
 //! - `document` parses JSON as Jackson does, and `expand` implements `table.expand.json.payload`.
@@ -42,4 +42,4 @@ pub use crate::compat::names::Form;
 pub(in crate::core) use headers::{base64_header, spread_base64};
 pub(in crate::core) use object::{JsonObject, JsonValue};
 pub(in crate::core) use text::{base64, bytea};
-pub(in crate::core) use write::Converter;
+pub(in crate::core) use write::{Converter, ENVELOPE_PAYLOAD};

@@ -198,8 +198,9 @@ impl<'e, 'a> Composer<'e, 'a> {
             outbox.envelope_schema,
             String::from_utf8_lossy(routed.unwrap_or_default())
         );
+        let payload = (&*outbox.envelope_payload, column, payload);
         self.write(outbox.payload_form, None, |converter| {
-            converter.write_envelope(&name, (column, payload), &others, &outbox.embedded_json)
+            converter.write_envelope(&name, payload, &others, &outbox.embedded_json)
         })
     }
 }

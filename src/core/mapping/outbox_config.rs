@@ -54,6 +54,8 @@ pub struct Outbox {
     /// The field name and column of each extra field that is placed next to the payload in the
     /// record value.
     pub envelope: Vec<(String, ColumnName)>,
+    /// The name of the payload's field in the envelope.
+    pub envelope_payload: String,
     /// The names of the envelope's fields whose text is embedded as JSON.
     #[doc(hidden)]
     pub embedded_json: Vec<String>,
@@ -112,14 +114,15 @@ pub enum NullKey {
 pub enum Header {
     Column(String, ColumnName),
     Constant(String, String),
-    /// A column that holds a JSON object, each member of which becomes a header.
+    /// A column that holds a JSON object or a list of pairs, which [`convert::spread`] turns into
+    /// headers.
     Spread(ColumnName),
     /// A column that holds a trace context in `java.util.Properties` format, which becomes W3C
     /// trace headers.
     SpanContext(ColumnName),
     /// A column whose text is the header's value in base64.
     Base64(String, ColumnName),
-    /// A column like that of [`Header::Spread`], whose members' values are in base64.
+    /// A column like that of [`Header::Spread`], whose values are in base64.
     SpreadBase64(ColumnName),
 }
 
@@ -160,6 +163,7 @@ impl Outbox {
             payload_record: None,
             tombstones: false,
             envelope: Vec::new(),
+            envelope_payload: convert::ENVELOPE_PAYLOAD.to_owned(),
             embedded_json: Vec::new(),
             envelope_schema: String::new(),
             headers: Vec::new(),

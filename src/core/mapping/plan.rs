@@ -97,6 +97,7 @@ fn changes_values(outbox: &Outbox) -> bool {
         payload: _,
         payload_schema: _,
         payload_record: _,
+        envelope_payload: _,
         embedded_json: _,
         envelope_schema: _,
         leaves_out_missing: _,

@@ -135,7 +135,7 @@ pub(crate) async fn unsuitable_types(
             {
                 problems.push(
                     describe(column)
-                        .with_detail("spread needs a JSON object, so an event with another value in it is unpublishable")
+                        .with_detail("spread needs a JSON object or a JSON list of pairs, so an event with another value in it is unpublishable")
                         .with_hint("use a column of type json, jsonb or text, or give the header a name instead of spread"),
                 );
             }

@@ -213,6 +213,14 @@ impl<'a> JsonDocument<'a> {
             .filter(move |at| self.entries[at - names].tag() != Entry::DUPLICATE)
     }
 
+    /// Returns the last member with this name, if node `at` is an object that has one.
+    pub(super) fn member(&self, at: usize, name: &str) -> Option<usize> {
+        let members = (self.kind(at) == JsonKind::Object).then(|| self.children(at))?;
+        members
+            .filter(|member| self.name(*member) == name.as_bytes())
+            .last()
+    }
+
     /// Returns the members of an object in the order of their names.
     pub(super) fn sorted_members(&self, object: usize) -> Vec<(Cow<'a, [u8]>, usize)> {
         let mut members = Vec::from_iter(self.children(object).map(|at| (self.name(at), at)));

@@ -40,15 +40,11 @@ impl<'a> JsonObject<'a> {
     ///
     /// The error continues a sentence whose subject is the source, such as a column.
     pub(in crate::core) fn parse(source: &'a [u8], keeps_duplicates: bool) -> Result<Self> {
-        Self::of(Some(parse_strictly(source, keeps_duplicates)?))
-    }
-
-    /// Fails unless there is a document, and it is an object.
-    pub(super) fn of(document: Option<JsonDocument<'a>>) -> Result<Self> {
-        let object = document.filter(|document| document.kind(0) == JsonKind::Object);
-        object
-            .map(JsonObject)
-            .ok_or_else(|| ConvertError::invalid("a JSON object"))
+        let document = parse_strictly(source, keeps_duplicates)?;
+        if document.kind(0) != JsonKind::Object {
+            return Err(ConvertError::invalid("a JSON object"));
+        }
+        Ok(JsonObject(document))
     }
 
     /// Returns the decoded name and the value of each member, in source order.
@@ -62,13 +58,9 @@ impl<'a> JsonObject<'a> {
     /// `None` if a member is missing or its parent is not an object.
     pub(in crate::core) fn get(&self, path: &[String]) -> Option<JsonValue<'a>> {
         let document = &self.0;
-        let at = path.iter().try_fold(0, |parent, name| {
-            let members =
-                (document.kind(parent) == JsonKind::Object).then(|| document.children(parent))?;
-            members
-                .filter(|at| document.name(*at) == name.as_bytes())
-                .last()
-        });
+        let at = path
+            .iter()
+            .try_fold(0, |parent, name| document.member(parent, name));
         Some(JsonValue(document.text(at?)))
     }
 }

@@ -236,7 +236,7 @@ fn a_payload_that_does_not_fit_its_schema_is_counted_as_unexpanded() {
             assert_eq!(bare.unexpanded, reason, "{name} {payload}");
             let mut wrapped = Converter::new(form(name), &mut out);
             wrapped
-                .write_envelope("n", (&column, value), &[], &[])
+                .write_envelope("n", ("payload", &column, value), &[], &[])
                 .unwrap();
             assert_eq!(wrapped.unexpanded, reason, "{name} {payload}");
         }
@@ -552,6 +552,63 @@ fn extreme_dates_are_written_as_java_prints_them() {
         of(time::connect_date, -9_223_372_036_832_400),
         "19:59:27.600Z"
     );
+}
+
+#[test]
+fn a_renamed_payload_has_its_name_in_the_value_and_in_the_schema() {
+    let column = payload_column();
+    let envelope = |name| {
+        let mut out = Vec::new();
+        let payload = ("data", &column, Some(&b"{}"[..]));
+        Converter::new(form(name), &mut out)
+            .write_envelope("n", payload, &[], &[])
+            .unwrap();
+        String::from_utf8(out).unwrap()
+    };
+    assert_eq!(envelope("json"), r#"{"data":{}}"#);
+    assert_eq!(envelope("java"), "Struct{data=Struct{}}");
+    let end = r#""field":"data"}],"optional":false,"name":"n"},"payload":{"data":{}}}"#;
+    assert!(envelope("schema").ends_with(end));
+}
+
+#[test]
+fn a_list_of_pairs_is_spread_in_order_with_repeated_names() {
+    let headers = |json: &str| {
+        let mut all = Vec::new();
+        let result = spread(json.as_bytes(), |name, value| {
+            let value = value.map_or("(null)".into(), String::from_utf8_lossy);
+            all.push(format!("{name}={value}"));
+        });
+        result.map(|()| all.join(" "))
+    };
+    let list = r#"[{"key": "a", "value": "x"}, {"value": null, "key": "b"}, {"key": "\u0061", "value": [1], "more": 2}]"#;
+    assert_eq!(headers(list).unwrap(), "a=x b=(null) a=[1]");
+    assert_eq!(headers(" [ ] ").unwrap(), "");
+    assert_eq!(
+        headers(r#"{"key": "a", "value": 1}"#).unwrap(),
+        "key=a value=1"
+    );
+    for invalid in [
+        r#"[{"key": "a"}]"#,
+        r#"[{"value": "x"}]"#,
+        r#"[{"key": null, "value": "x"}]"#,
+        r#"[{"key": 12, "value": "x"}]"#,
+        r#"[["key", "value"]]"#,
+        "[null]",
+        "[] []",
+    ] {
+        assert!(headers(invalid).is_err(), "{invalid}");
+    }
+}
+
+#[test]
+fn the_values_of_pairs_can_be_in_base64() {
+    let mut values = Vec::new();
+    let mut each = |_: &str, value: Option<&[u8]>| values.push(value.map(<[u8]>::to_vec));
+    let list = br#"[{"key": "a", "value": "AP8="}, {"key": "a", "value": null}]"#;
+    spread_base64(list, &mut each).unwrap();
+    assert!(spread_base64(br#"[{"key": "a", "value": "?"}]"#, &mut each).is_err());
+    assert_eq!(values, [Some(vec![0, 255]), None]);
 }
 
 #[test]

@@ -14,6 +14,9 @@ use crate::core::mapping::outbox_event::BYTEA_OID;
 /// The OID of `jsonb`, from `pg_type.dat`.
 const JSONB: u32 = 3802;
 
+/// The name of the payload's field in Debezium's envelope.
+pub(in crate::core) const ENVELOPE_PAYLOAD: &str = "payload";
+
 /// The name, column and value of a field in an envelope.
 type EnvelopeField<'a> = (&'a str, &'a Column, Option<&'a [u8]>);
 
@@ -49,7 +52,8 @@ pub fn write_envelope(
     others: &[EnvelopeField<'_>],
     out: &mut Vec<u8>,
 ) -> Result<Written> {
-    Converter::new(form, out).write_envelope(name, payload, others, &[])
+    let (column, value) = payload;
+    Converter::new(form, out).write_envelope(name, (ENVELOPE_PAYLOAD, column, value), others, &[])
 }
 
 /// Returns whether a payload is null, or a string that Java's `trim()` would make empty, as in
@@ -301,7 +305,7 @@ impl<'o> Converter<'o> {
     pub(in crate::core) fn write_envelope(
         &mut self,
         name: &str,
-        payload: (&Column, Option<&[u8]>),
+        payload: EnvelopeField<'_>,
         others: &[EnvelopeField<'_>],
         embedded: &[String],
     ) -> Result<Written> {
@@ -311,7 +315,7 @@ impl<'o> Converter<'o> {
     fn envelope(
         &mut self,
         name: &str,
-        (payload_column, payload): (&Column, Option<&[u8]>),
+        (payload_name, payload_column, payload): EnvelopeField<'_>,
         others: &[EnvelopeField<'_>],
         embedded: &[String],
     ) -> Result<Written> {
@@ -322,7 +326,7 @@ impl<'o> Converter<'o> {
         // Only the payload is expanded.
         let mut fields = Vec::with_capacity(others.len() + 1);
         fields.push((
-            "payload",
+            payload_name,
             payload_column,
             self.content(payload_column, payload, true),
         ));

@@ -348,3 +348,34 @@ fn an_event_beyond_the_limits_is_skipped_under_its_id_and_its_row_is_kept() {
     assert_eq!(kept, [0, 1, 2]);
     worker.stop();
 }
+
+#[apply(test)]
+fn a_list_of_headers_and_a_renamed_payload_are_published_and_verified() {
+    let mut env = with_tables(
+        "CREATE TABLE events (event_id int, order_id text, payload jsonb, more jsonb, PRIMARY KEY (order_id, event_id))",
+    );
+    env.configure(set().outbox(format!(
+        "[[outbox]]
+        table = 'events'
+        topic = '{}'
+        headers = [{{ column = 'more', spread = true }}]
+        envelope = [{{ name = 'payload', column = 'order_id' }}]
+        envelope_payload = 'data'
+        ",
+        env.topic.name
+    )));
+    env.run_ok(&["init", "--wait", "100"]);
+    let mut worker = env.start_streaming();
+    let list = r#"[{"key": "tag", "value": "b"}, {"key": "tag", "value": "a"}]"#;
+    env.sql(&format!(
+        "INSERT INTO events VALUES ('1', 'k', '[1]', '{list}'), ('2', 'k', '[2]', '[]')"
+    ));
+    let messages = env.topic.wait_for_count(2);
+    let tags = ["b", "a"].map(|tag| ("tag".to_owned(), Some(Vec::from(tag))));
+    assert_eq!(messages[0].headers[1..], tags);
+    assert_eq!(messages[1].headers.len(), 1);
+    assert_eq!(messages[0].value(), r#"{"data":[1],"payload":"k"}"#);
+    watermark_passed(&mut env);
+    env.run_ok(&["verify"]);
+    worker.stop();
+}
