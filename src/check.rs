@@ -254,6 +254,7 @@ async fn try_postgres(
     )
     .await?;
     slot::settings(server).await?;
+    slot::inactive_slots(server).await?;
     slot::check_failover(server, &standbys, has_slot).await?;
     slot::open_transactions(server, Duration::from_secs(args.old_transaction), purpose).await?;
     slot::free_slots(server, has_slot).await?;

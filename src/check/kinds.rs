@@ -341,6 +341,8 @@ pub(crate) enum Note {
     Encoding,
     /// An Avro schema has encryption rules, which the worker does not execute.
     EncryptionRules,
+    /// Another replication slot is inactive, and retains more WAL than `max_wal_size`.
+    InactiveSlot,
     /// A key subject has a newer version than the one that keys stay with.
     KeySchema,
     /// Logical decoding messages cannot be recovered or verified.

@@ -151,6 +151,28 @@ async fn wal_limit(server: &Server) -> Result<()> {
     Ok(())
 }
 
+/// Notes the server's other inactive slots that retain more WAL than `max_wal_size`. Their consumers
+/// might only be paused, and would lose changes with their slots, so the advice is never to drop one.
+pub(super) async fn inactive_slots(server: &Server) -> Result<()> {
+    let sql = "SELECT slot_name::text, coalesce(plugin || ', database ' || database, slot_type), pg_size_pretty(retained), max_wal_size
+               FROM pg_replication_slots, pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn) retained, current_setting('max_wal_size') max_wal_size
+               WHERE slot_name <> $1 AND NOT active AND wal_status <> 'lost' AND retained > pg_size_bytes(max_wal_size)
+               ORDER BY retained DESC, slot_name";
+    let (client, ours) = (&server.sql.client, &server.config.postgres.slot);
+    let slots: Vec<(String, String, String, String)> = client
+        .rows("read the replication slots", sql, &[ours])
+        .await?;
+    for (name, kind, retained, limit) in slots {
+        server.report(
+            Note::InactiveSlot,
+            format!("replication slot {name} ({kind}) is inactive and retains {retained} of WAL, which is more than max_wal_size ({limit})"),
+            "a running consumer for every slot, because retained WAL can fill the disk",
+            "whether the consumer or standby server that uses this slot will resume",
+        );
+    }
+    Ok(())
+}
+
 /// Reports inactive slots in `synchronized_standby_slots`. PostgreSQL sends no changes from a
 /// failover slot while one is inactive.
 async fn synchronized_standbys(server: &Server) -> Result<()> {

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::check::{require_replication, with_real_owner};
 use crate::config::{self, Config, Overrides, reject_if, reject_with_hint};
-use crate::core::quote::Command;
+use crate::core::quote::{Command, literal};
 use crate::core::start_check::{Slot, WORKER_NAME};
 use crate::core::{Diagnostic, Lsn, Step};
 use crate::debezium::differences::{self, RecordDifference};
@@ -183,10 +183,16 @@ fn second_slot_advice(plan: &AdoptionPlan) -> Option<Diagnostic> {
         visible(&plan.slot),
         visible(plugin)
     );
+    let drop_slot = format!("SELECT pg_drop_replication_slot({});", literal(&plan.slot));
+    let drop_slot = Step::with(
+        "once the worker delivers and you will not return to Debezium, run",
+        Command::sql(&drop_slot),
+    );
     Some(Diagnostic::new(problem)
         .with_step(Step::run(Command::tailer("init --from-now")).followed_by(" to create a second slot"))
         .with_hint("wait until the confirmed_flush_lsn of Debezium's slot has passed the position that it prints")
-        .with_hint("then stop the connector permanently and start the worker"))
+        .with_hint("then stop the connector permanently and start the worker")
+        .with_step(drop_slot.followed_by(", because the unused slot retains WAL and can fill the disk")))
 }
 
 async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Result<()> {

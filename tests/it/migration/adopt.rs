@@ -412,7 +412,11 @@ fn a_slot_with_another_plugin_requires_a_second_slot() {
     std::fs::write(&connector, text.replace("\"pgoutput\"", "\"decoderbufs\"")).unwrap();
     env.assert_usage_error(
         &["adopt", &connector],
-        &["output plugin decoderbufs", "init --from-now"],
+        &[
+            "output plugin decoderbufs",
+            "init --from-now",
+            "you will not return to Debezium, run `SELECT pg_drop_replication_slot('",
+        ],
     );
     let file = env.config.with_file_name("made.toml");
     let write = [
@@ -1475,6 +1479,9 @@ fn debezium_with_decoderbufs_is_replaced_under_load_using_a_second_slot() {
     eventually("the worker publishes", || {
         (env.topic.count() > before + 200).then_some(())
     });
+    let last_step = written.stdout.rsplit('`').nth(1).unwrap();
+    assert_eq!(last_step, "SELECT pg_drop_replication_slot('debezium');");
+    env.sql(last_step);
     load.stop();
     let (messages, verdict) = env.wait_delivered();
     let of_debezium = check_bytes(&mut env, &messages);

@@ -361,6 +361,31 @@ fn an_unreserved_slot_and_a_lost_slot_have_different_findings() {
     assert_findings(&env, &[], &[&always[..], &["slot_lost"]].concat());
 }
 
+#[apply(test)]
+fn other_inactive_slots_are_noted_once_they_retain_more_than_max_wal_size() {
+    let server = Postgres::start(&["max_wal_size=32MB", "min_wal_size=32MB"]);
+    let mut env = TestEnv::on(Arc::new(server), servers::shared_kafka());
+    env.run_ok(&["init", "--wait", "100"]);
+    env.sql("SELECT pg_create_logical_replication_slot('left_behind', 'pgoutput')");
+    env.sql("SELECT pg_create_physical_replication_slot('paused', true)");
+    let noted = |env: &TestEnv| {
+        let report = env.run_retrying_timeouts(&["check", "--json"]).json();
+        let notes = report["notes"].as_array().unwrap().iter();
+        let notes = notes.filter(|note| note["name"] == "inactive_slot");
+        String::from_iter(notes.map(Value::to_string))
+    };
+    assert_eq!(noted(&env), "");
+    for _ in 0..4 {
+        env.insert(1, 1);
+        env.sql("SELECT pg_switch_wal()");
+    }
+    let notes = noted(&env);
+    assert!(notes.contains("slot left_behind (pgoutput, "), "{notes}");
+    assert!(notes.contains("slot paused (physical)"), "{notes}");
+    assert!(!notes.contains(&format!("slot {} ", env.slot)), "{notes}");
+    assert!(!notes.contains("drop"), "{notes}");
+}
+
 /// Produces a record in the wrong partition for its key, as a different partitioner would.
 fn misplace(topic: &Topic) {
     let producer: BaseProducer = ClientConfig::new()
