@@ -43,7 +43,7 @@ pub use layers::Overrides;
 pub(crate) use layers::{SEARCH_DIRECTORIES, environment, find_config_file};
 pub(crate) use logs::log_filter;
 pub(crate) use memory::limit as memory_limit;
-pub(crate) use outbox::{FormatName, sample_table};
+pub(crate) use outbox::{FormatName, ORDER_HEADER, sample_table};
 pub(crate) use patterns::{DroppedTable, TableMatches, TablePattern};
 pub(crate) use postgres::PostgresConfig;
 pub(crate) use registry::RegistryConfig;

@@ -169,7 +169,15 @@ const BAR_WIDTH: usize = 20;
 /// Prints a remark about the work in progress to standard error.
 pub(crate) fn note(text: &str) {
     match POSTPONED.lock().as_mut() {
-        Some(notes) => notes.push(text.to_owned()),
+        Some(notes) => notes.ordinary.push(text.to_owned()),
+        None => note_now(text),
+    }
+}
+
+/// Works like [`note`], but follows all other notes that are being postponed.
+pub(crate) fn closing_note(text: &str) {
+    match POSTPONED.lock().as_mut() {
+        Some(notes) => notes.closing.push(text.to_owned()),
         None => note_now(text),
     }
 }
@@ -180,14 +188,22 @@ fn note_now(text: &str) {
 }
 
 /// The notes of all threads, while they are being postponed.
-static POSTPONED: Mutex<Option<Vec<String>>> = Mutex::new(None);
+static POSTPONED: Mutex<Option<PostponedNotes>> = Mutex::new(None);
+
+#[derive(Default)]
+struct PostponedNotes {
+    ordinary: Vec<String>,
+    closing: Vec<String>,
+}
 
 /// Prints the notes of `work` after it has ended, so that a long result does not scroll them away.
 pub(crate) async fn with_notes_last<T>(work: impl Future<Output = T>) -> T {
-    *POSTPONED.lock() = Some(Vec::new());
+    *POSTPONED.lock() = Some(PostponedNotes::default());
     let result = work.await;
     let notes = POSTPONED.lock().take().unwrap_or_default();
-    notes.iter().for_each(|text| note(text));
+    for text in notes.ordinary.iter().chain(&notes.closing) {
+        note(text);
+    }
     result
 }
 

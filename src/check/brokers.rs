@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::finding::{Finding, Findings};
 use super::kinds::{Fault, Note, Warning};
 use crate::config::{Config, KafkaConfig, TableConfig};
-use crate::core::{plural::counted, router::Partitioner};
+use crate::core::plural::counted;
 use crate::kafka::admin::metadata::{self, find_topic, probe_leaders, with_client};
 use crate::kafka::admin::tools;
 use crate::kafka::client::REQUEST_TIMEOUT;
@@ -25,6 +25,7 @@ use crate::kafka::producer::previous_prefix::PreviousPrefix;
 use crate::kafka::producer::transactions::transactional_id;
 use crate::kafka::workarounds::watchdog::reading;
 use crate::kafka::{self, ClusterMetadata, TopicDescription, witness};
+use crate::outbox::key_sample::KeySample;
 use crate::postgres::{self, replication::ReplicationSession};
 use crate::state::slot::diagnosis;
 use crate::state::slot::position::PositionRow;
@@ -344,8 +345,17 @@ pub(super) async fn partitioning(
             continue;
         }
         let (kafka, name) = (config.kafka.clone(), topic.clone());
-        let sample = KeySample::new(placed, own.clone());
-        let read = move || sample.of_newest(&kafka, &name, partitions);
+        let mut sample = KeySample::new(own.clone());
+        let read = move || {
+            read_newest(&kafka, &name, partitions, |record| {
+                sample.add(record.key(), record.partition(), placed)
+            })?;
+            KafkaResult::Ok(
+                sample
+                    .disagreement()
+                    .map(|found| (found, partitioner_advice(&sample))),
+            )
+        };
         match reading("samples the keys", read).await {
             Ok(Ok(Some((found, fix)))) => findings.add(
                 Warning::Partitioner,
@@ -364,78 +374,37 @@ pub(super) async fn partitioning(
     }
 }
 
-/// Compares the partitions of a topic's records with those that each partitioner would choose.
-pub(crate) struct KeySample {
-    partitions: i32,
-    /// The partitioners whose choices are expected.
-    own: Vec<Partitioner>,
-    /// The partitioners that agree with every record.
-    matching: Vec<Partitioner>,
-    keys: u64,
-    moved: u64,
+/// Says what to do about the records of another partitioner.
+fn partitioner_advice(sample: &KeySample) -> String {
+    let names = sample.matching.iter().map(|by| format!("{:?}", by.name()));
+    match Vec::from_iter(names).join(" or ").as_str() {
+        "" => "no value of kafka.partitioner matches all of them, so let consumers catch up before the worker takes over".to_owned(),
+        names => format!("set kafka.partitioner = {names}, which matches all of them; if the replication slot exists, also run `outbox-tailer init --accept-kafka`"),
+    }
 }
 
-impl KeySample {
-    pub(crate) fn new(partitions: i32, own: Vec<Partitioner>) -> Self {
-        KeySample {
-            partitions,
-            own,
-            matching: Partitioner::ALL.into(),
-            keys: 0,
-            moved: 0,
+/// Passes the most recent records of a topic to `take`. Blocks the calling thread.
+fn read_newest(
+    kafka: &KafkaConfig,
+    topic: &str,
+    partitions: i32,
+    mut take: impl FnMut(&BorrowedMessage<'_>),
+) -> KafkaResult<()> {
+    let mut newest = TopicPartitionList::new();
+    for partition in 0..partitions {
+        newest.add_partition_offset(topic, partition, Offset::OffsetTail(NEWEST))?;
+    }
+    let Ok(reader) = kafka::consumer(kafka, &[]) else {
+        return Ok(());
+    };
+    let until = Instant::now() + READ_TIMEOUT;
+    reader.read(&newest, READ_TIMEOUT, |message| {
+        take(message);
+        // Stop at the deadline, because reading a busy topic might never reach its end.
+        if Instant::now() < until {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
-    }
-
-    pub(crate) fn add(&mut self, record: &BorrowedMessage<'_>) {
-        // librdkafka puts an empty key in a random partition.
-        let Some(key) = record.key().filter(|key| !key.is_empty()) else {
-            return;
-        };
-        let agrees = |by: &Partitioner| by.partition(key, self.partitions) == record.partition();
-        self.keys += 1;
-        self.moved += u64::from(!self.own.iter().any(agrees));
-        self.matching.retain(agrees);
-    }
-
-    /// Returns what was found and what to do, if a record is in an unexpected partition.
-    pub(crate) fn disagreement(&self) -> Option<(String, String)> {
-        let KeySample { keys, moved, .. } = self;
-        let found = format!(
-            "the worker's partitioner ({}) chooses another partition for {moved} of {keys} sampled recent messages",
-            self.own.last()?.name()
-        );
-        let names = self.matching.iter().map(|by| format!("{:?}", by.name()));
-        let fix = match Vec::from_iter(names).join(" or ").as_str() {
-            "" => "no value of kafka.partitioner matches all of them, so let consumers catch up before the worker takes over".to_owned(),
-            names => format!("set kafka.partitioner = {names}, which matches all of them; if the replication slot exists, also run `outbox-tailer init --accept-kafka`"),
-        };
-        (*moved > 0).then_some((found, fix))
-    }
-
-    /// Adds the most recent records of a topic, and returns [`Self::disagreement`]. Blocks the calling thread.
-    fn of_newest(
-        mut self,
-        kafka: &KafkaConfig,
-        topic: &str,
-        partitions: i32,
-    ) -> KafkaResult<Option<(String, String)>> {
-        let mut newest = TopicPartitionList::new();
-        for partition in 0..partitions {
-            newest.add_partition_offset(topic, partition, Offset::OffsetTail(NEWEST))?;
-        }
-        let Ok(reader) = kafka::consumer(kafka, &[]) else {
-            return Ok(None);
-        };
-        let until = Instant::now() + READ_TIMEOUT;
-        let read = reader.read(&newest, READ_TIMEOUT, |message| {
-            self.add(message);
-            // Stop at the deadline, because reading a busy topic might never reach its end.
-            if Instant::now() < until {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        });
-        read.map(|_| self.disagreement())
-    }
+    })
 }

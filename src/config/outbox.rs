@@ -25,7 +25,7 @@ use crate::error::{Error, Result};
 const PREFIX_BYTES_MAX: usize = 200;
 pub(super) const DEFAULT_DEAD_LETTER_TOPIC: &str = "outbox-tailer.dead-letters";
 /// The header whose column numbers the events of a key, unless `order` names another column.
-const ORDER_HEADER: &str = "revision";
+pub(crate) const ORDER_HEADER: &str = "revision";
 
 #[derive(Deserialize, Default)]
 #[serde(deny_unknown_fields, default)]

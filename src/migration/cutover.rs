@@ -14,7 +14,6 @@
 mod after_id;
 mod drain;
 mod flag_values;
-mod moved_keys;
 mod old_rows;
 mod permanent;
 mod preflight;
@@ -35,6 +34,7 @@ use crate::core::plural::{counted, counted_as};
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka;
+use crate::outbox::predecessor::PublishedTable;
 use crate::output::with_notes_last;
 use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{delayed, descriptor::check_table_kinds};
@@ -227,14 +227,17 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if needs_trigger {
         trial::rehearse(ctx, tables).await?;
     }
-    // Once the trigger exists, the newest rows are no longer the pollers'.
-    let delivered = Vec::from_iter(
-        tables
-            .iter()
-            .filter(|_| needs_slot)
-            .map(|table| (&table.config, format!("NOT ({})", table.is_pending()))),
-    );
-    let keys_move = Box::pin(moved_keys::warn(ctx, &delivered)).await?;
+    let polled = tables.iter().map(|table| {
+        // Once the trigger exists, the newest rows are no longer the pollers'.
+        let is_delivered = format!("{needs_slot} AND NOT ({})", table.is_pending());
+        let mut polled = PublishedTable::new(&table.config, &is_delivered);
+        polled.late_columns = vec![column.clone()];
+        polled
+            .late_columns
+            .extend(table.flag.iter().map(|flag| flag.column.clone()));
+        polled
+    });
+    let keys_move = preflight::records(ctx, polled.collect()).await?;
 
     // From here on, a dry run prints what a real run changes.
     if needs_slot {
@@ -246,7 +249,8 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         }
         init::set_up(ctx, setup).await?;
         note(preflight::SECOND_PRODUCER);
-        note(preflight::DELETING_POLLERS);
+        let flag = tables.iter().find_map(|table| table.flag.as_ref());
+        preflight::note_effects_of_trigger(&column, flag);
         for table in tables {
             old_rows::warn(ctx, table, args.drain).await?;
         }
@@ -421,7 +425,7 @@ async fn take_over(ctx: &mut Context<'_>, tables: &[CutoverTable], drain: bool) 
     let pollers = if has_delayed(tables) {
         ", except delayed ones; keep a poller running for those"
     } else {
-        "; the pollers will find no pending rows and can be stopped"
+        "; stop the pollers, and do so before you start the worker unless they select only pending rows"
     };
     outln!("cutover complete: `outbox-tailer run` publishes all events from now on{pollers}");
     Ok(())

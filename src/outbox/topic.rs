@@ -27,6 +27,8 @@ const BATCH_TOPICS: usize = 100;
 const LIST_ALL_ABOVE: usize = 10;
 /// Reading a topic fails if nothing arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(70);
+/// Reading a sample fails sooner, because a command can continue without one.
+const SAMPLE_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Where the read of a topic starts.
 #[derive(Debug, Clone, Copy)]
@@ -191,6 +193,23 @@ impl TopicReader {
         });
         read.map_err(|e| self.failed(topic, e))?;
         result
+    }
+
+    /// Passes the records at the last `count` offsets of each partition to `take`, until it breaks.
+    pub(crate) fn read_newest(
+        &self,
+        (topic, partitions): Partitioned<'_>,
+        count: i64,
+        take: impl FnMut(&BorrowedMessage<'_>) -> ControlFlow<()>,
+    ) -> Result<()> {
+        let starts = self.topic_offsets(topic, partitions, Offset::Beginning)?;
+        let ends = self.topic_offsets(topic, partitions, Offset::End)?;
+        let newest = |(start, end): (i64, i64)| start.max(end - count)..end;
+        let ranges = Vec::from_iter(starts.into_iter().zip(ends).map(newest));
+        let read = self
+            .0
+            .read_ranges(topic, &ranges, SAMPLE_IDLE_TIMEOUT, take);
+        read.map_err(|e| self.failed(topic, e))
     }
 
     /// Calls `request` for batches of the topics, and joins the results. A batch that fails is retried topic by topic, so that

@@ -4,14 +4,16 @@ use tokio_postgres::Transaction;
 
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::plural::counted;
-use crate::core::{Step, quote::Command};
+use crate::core::{Step, convert::Column, quote::Command};
 use crate::error::{Error, Result};
 use crate::output::{note, outln};
 use crate::postgres::Query;
+use crate::postgres::catalog::columns::read_all_columns;
 use crate::postgres::catalog::{descriptor::Descriptor, event::EventSql, row_filters::RowFilters};
 use crate::republish::existing_rows::{self, ExistingRows};
 use crate::setup::options::{InitOptions, Policy, RowCounts};
 use crate::state::context::Context;
+use crate::state::rows::ownership::POLLERS_COLUMN;
 use crate::state::undelivered::{expired, not_streamed};
 
 /// Returns the steps for a table that has rows, if neither option was given.
@@ -20,6 +22,52 @@ pub(super) fn choices() -> [Step; 2] {
         Step::new("add --publish-existing to publish the existing rows first"),
         Step::new("or add --from-now to leave them unpublished and record their ids").lossy(),
     ]
+}
+
+/// Works like [`choices`], and adds `cutover`. That comes first if the table appears to have pollers,
+/// beside which the other steps publish every event twice.
+async fn starting_points(ctx: &Context<'_>, table: &TableConfig) -> Result<Vec<Step>> {
+    let cutover = |when: &str| Step::with(when, Command::tailer("cutover")).followed_by(" instead");
+    let mut steps = Vec::from(choices());
+    let is_polled = !with_pollers_column(ctx, std::slice::from_ref(table))
+        .await?
+        .is_empty();
+    // `cutover` refuses a slot that `init` has created.
+    if is_polled && ctx.is_fresh().await? {
+        steps[0] =
+            Step::new("otherwise, add --publish-existing to publish the existing rows first");
+        steps.insert(
+            0,
+            cutover(&format!(
+                "if pollers mark rows in its column {POLLERS_COLUMN}, run"
+            )),
+        );
+    } else {
+        steps.push(cutover(
+            "to migrate from pollers that mark delivered rows, run",
+        ));
+    }
+    Ok(steps)
+}
+
+/// Returns the names of the tables in whose new rows the pollers' usual column is NULL.
+pub(crate) async fn with_pollers_column(
+    ctx: &Context<'_>,
+    tables: &[TableConfig],
+) -> Result<Vec<String>> {
+    let is_marker = |column: &Column| {
+        // PostgreSQL stores DEFAULT NULL for a type with a precision.
+        let has_default = column
+            .default
+            .as_ref()
+            .is_some_and(|sql| !sql.starts_with("NULL"));
+        column.name == POLLERS_COLUMN && column.optional && !has_default
+    };
+    let tables = tables
+        .iter()
+        .zip(read_all_columns(ctx.client(), tables).await?);
+    let polled = tables.filter(|(_, columns)| columns.iter().any(is_marker));
+    Ok(polled.map(|(table, _)| table.name()).collect())
 }
 
 /// Returns whether the table is configured by a pattern rather than by its name.
@@ -68,14 +116,7 @@ pub(super) async fn check(
                 return Err(Error::usage(format!(
                     "table {name} already contains rows that the replication slot will never stream"
                 ))
-                .with_steps(choices())
-                .with_step(
-                    Step::with(
-                        "to migrate from pollers that mark delivered rows, run",
-                        Command::tailer("cutover"),
-                    )
-                    .followed_by(" instead"),
-                ));
+                .with_steps(starting_points(ctx, table).await?));
             }
         }
         client.script(what, "RESET statement_timeout").await?;

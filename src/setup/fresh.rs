@@ -20,7 +20,7 @@ use crate::error::{Error, Result};
 use crate::outbox::order::{EventOrder, ORDER_HINT, order_of};
 use crate::outbox::reading::{Restarts, lock_tables};
 use crate::output::{out_sql, outln};
-use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
+use crate::postgres::{CouldNot, catalog::descriptor::Descriptor};
 use crate::setup::existing_rows::{self, NotStreamedChange};
 use crate::setup::new_slot::{self, TemporarySlot};
 use crate::setup::options::{InitOptions, Policy, RowCounts};
@@ -29,7 +29,7 @@ use crate::setup::{
 };
 use crate::state::audit::AuditAction;
 use crate::state::context::Context;
-use crate::state::rows::ownership::{self, POLLERS_COLUMN};
+use crate::state::rows::ownership;
 use crate::state::undelivered::not_streamed;
 
 pub(super) async fn create(
@@ -166,9 +166,6 @@ async fn create_slot_and_position(
         .record(ctx.client(), slot, &json!({ "lsn": lsn }))
         .await?;
     outln!("created replication slot {slot}, position {point}");
-    if args.ownership_column.is_none() {
-        warn_of_pollers(ctx, &now).await?;
-    }
     warn_of_unknown_order(ctx, &now).await?;
     if existing.recorded > 0 {
         outln!("{}", not_streamed::announcement(existing.recorded));
@@ -190,23 +187,6 @@ async fn warn_of_unknown_order(ctx: &Context<'_>, now: &Descriptor) -> Result<()
                 "note: `outbox-tailer recover` needs the order of the events in table {name}: {order}; {ORDER_HINT}"
             );
         }
-    }
-    Ok(())
-}
-
-/// Warns about tables that appear to have pollers, which would publish every event a second time.
-async fn warn_of_pollers(ctx: &Context<'_>, now: &Descriptor) -> Result<()> {
-    let sql = "SELECT attrelid::regclass::text FROM pg_attribute
-               WHERE attrelid = ANY ($1) AND attname::text = $2 AND NOT attisdropped ORDER BY 1";
-    let what = "read the columns of the outbox table";
-    for table in ctx
-        .client()
-        .rows::<String>(what, sql, &[&now.table_oids(), &POLLERS_COLUMN])
-        .await?
-    {
-        outln!(
-            "note: {table} has a column {POLLERS_COLUMN}; if pollers deliver its events, every event will be published twice; to take over from pollers, run `outbox-tailer drop`, then `outbox-tailer cutover`"
-        );
     }
     Ok(())
 }

@@ -5,3 +5,4 @@ pub mod cutover;
 pub mod debezium_connectors;
 pub mod frameworks;
 pub mod handover;
+pub mod takeover;

@@ -4,7 +4,9 @@ use serde_json::json;
 
 use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::{Config, TableConfig};
+use crate::core::quote;
 use crate::error::Result;
+use crate::outbox::predecessor::{self, PublishedTable};
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
 use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, slot::database};
@@ -14,6 +16,7 @@ use crate::setup::{
     existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions, verification,
 };
 use crate::state::context::{Context, Lock};
+use crate::state::rows::ownership::POLLERS_COLUMN;
 use crate::state::tables::{self, Scope};
 use crate::worker_role::{grant_to_worker, require_worker_role};
 
@@ -65,6 +68,10 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     if !found.changes.is_empty() && !args.dry_run {
         require_privileges(config, Purpose::Init).await?;
     }
+    let takeover = review_takeover(&ctx, args).await?;
+    if !args.dry_run {
+        takeover.iter().for_each(|line| outln!("{line}"));
+    }
     let found = init::prepare(&mut ctx, args, found).await?;
     let row = ctx.row().await?.filter(|_| !args.start_over);
     let is_due = |table: &TableConfig| {
@@ -96,6 +103,10 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     for warning in warnings {
         note(&visible(&format!("warning: {warning}")));
     }
+    if args.dry_run {
+        // Standard output is an SQL script, in which excerpts of records have no place.
+        takeover.iter().for_each(|line| note(line));
+    }
     if args.json {
         let left_out = outcome
             .left_out
@@ -118,4 +129,28 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         print(&format!("{report}\n"))?;
     }
     existing_rows::fail_with_all(outcome.left_out)
+}
+
+/// Describes the signs that something else has been publishing the outbox, before a slot's first setup.
+async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<String>> {
+    let mut lines = Vec::new();
+    if args.start_over || (ctx.row().await?.is_some() && ctx.slot().await?.is_some()) {
+        return Ok(lines);
+    }
+    let polled = existing_rows::with_pollers_column(ctx, &ctx.config.tables).await?;
+    if !polled.is_empty() && args.adopt_slot.is_none() {
+        let instead = match args.dry_run {
+            true => "`outbox-tailer cutover` instead",
+            false => "`outbox-tailer drop`, then `outbox-tailer cutover`",
+        };
+        lines.push(format!(
+            "warning: if pollers mark rows in column {POLLERS_COLUMN} of {}, every event will be published twice; to take over from them, run {instead}",
+            quote::text(&tables::list(&polled))
+        ));
+    }
+    let is_delivered = if args.from_now { "true" } else { "NULL" };
+    let published = |table| PublishedTable::new(table, is_delivered);
+    let tables = ctx.config.tables.iter().map(published).collect();
+    lines.extend(predecessor::review(ctx, tables).await?.lines);
+    Ok(lines)
 }

@@ -7,14 +7,14 @@ use std::time::SystemTime;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 
-use super::{moved_keys, preflight};
+use super::preflight;
 use crate::config::{TableConfig, qualified};
 use crate::core::member::MemberType;
 use crate::core::outbox::ColumnName;
 use crate::core::plural::counted;
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
-use crate::outbox::{reading::READ_TABLE, rows::StoredTable};
+use crate::outbox::{predecessor::PublishedTable, reading::READ_TABLE, rows::StoredTable};
 use crate::output::{note, outln};
 use crate::postgres::Query;
 use crate::postgres::catalog::{members::MemberSql, row_filters::RowFilters};
@@ -115,7 +115,7 @@ pub(super) async fn cutover(
             Some(_) => "true".to_owned(),
             None => format!("NOT ({backlog})"),
         };
-        Box::pin(moved_keys::warn(ctx, &[(table, delivered)])).await?;
+        preflight::records(ctx, vec![PublishedTable::new(table, &delivered)]).await?;
         note(preflight::SECOND_PRODUCER);
     }
     let left = counted(left, "event");

@@ -9,21 +9,22 @@ use crate::core::quote;
 use crate::core::{Step, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
+use crate::outbox::predecessor::{self, PublishedTable};
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
-use crate::outbox::{
-    reading::READ_TABLE, records::RecordBuilder, rows::StoredTable, topics::topics_of_matching_rows,
-};
+use crate::outbox::topics::{check_topic_count, topics_of_matching_rows, topics_of_rows};
+use crate::outbox::{reading::READ_TABLE, records::RecordBuilder, rows::StoredTable};
+use crate::output::{closing_note, note};
 use crate::postgres::catalog::descriptor::table_parameters;
 use crate::postgres::catalog::tables::{tables, topic};
 use crate::postgres::{
     CouldNot, Query, encoding::Utf8Converter, errors::privilege_steps, query::Params,
     time::postgres_micros,
 };
+use crate::setup::trigger::FlagColumn;
 use crate::state::context::Context;
 
-// The conditions of a cutover that the command cannot check.
+/// A condition of every cutover that the command cannot check.
 pub(super) const SECOND_PRODUCER: &str = "the application must not also send events itself after the commit, as some outbox libraries do, or they are published twice";
-pub(super) const DELETING_POLLERS: &str = "pollers that delete rows must read only pending ones, or they also publish and delete the worker's events";
 
 /// `$1` and `$2`: schemas and names of the outbox tables, `$3`: the publication, `$4`: whether triggers are changed.
 const MISSING_PRIVILEGES: &str = "
@@ -40,6 +41,30 @@ SELECT w.privilege || ' on outbox_tailer.' || w.name
 FROM (VALUES ('audit', 'INSERT'), ('position', 'UPDATE')) AS w(name, privilege)
 JOIN pg_class c ON c.relnamespace = to_regnamespace('outbox_tailer') AND c.relname = w.name
 WHERE NOT has_table_privilege(c.oid, w.privilege)";
+
+/// Prints what the trigger means for the pollers, alerts and jobs that read its columns.
+pub(super) fn note_effects_of_trigger(column: &str, flag: Option<&FlagColumn>) {
+    let selected = quote::quoted_identifier(flag.map_or(column, |flag| &flag.column));
+    let column = quote::quoted_identifier(column);
+    note(&format!(
+        "pollers must select rows by column {selected}, or they publish the worker's events a second time; that includes pollers that delete rows, or claim them by another column; stop any that do not after the cutover completes, and before the worker starts"
+    ));
+    note(
+        "no new row is pending after the cutover, so an alert on the oldest pending row never fires again; alert on outbox_tailer_slot_lag_seconds instead",
+    );
+    note(&format!(
+        "new rows get a date in the year 9000 in column {column}, so a cleanup by its age stops deleting, and a cleanup by IS NOT NULL or by a flag deletes unpublished events; stop such jobs, and set prune.retention instead"
+    ));
+}
+
+/// Prints how the worker's records differ from the pollers', and returns whether keys move to other
+/// partitions. Fails if the rows are routed to too many topics.
+pub(super) async fn records(ctx: &Context<'_>, tables: Vec<PublishedTable>) -> Result<bool> {
+    check_topic_count(ctx.config, &topics_of_rows(ctx.client(), ctx.config).await?)?;
+    let report = predecessor::review(ctx, tables).await?;
+    report.lines.iter().for_each(|line| closing_note(line));
+    Ok(report.keys_move)
+}
 
 /// Fails if the role lacks a privilege that the cutover needs.
 pub(super) async fn privileges(ctx: &Context<'_>, changes_triggers: bool) -> Result<()> {

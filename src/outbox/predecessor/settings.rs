@@ -1,0 +1,103 @@
+//! Changes to one `[[outbox]]` section, and their TOML.
+
+use crate::config::{ORDER_HEADER, TableConfig};
+use crate::core::event::{Header, NullKey};
+use crate::core::{Outbox, member::Member, outbox::ColumnName, quote};
+
+/// The settings to change. `None` keeps the configured value.
+#[derive(Default)]
+pub(super) struct SettingChanges {
+    pub key: Option<String>,
+    pub id_header: Option<String>,
+    /// Each follows the configured headers, or replaces the one that has its name.
+    pub headers: Vec<Header>,
+}
+
+impl SettingChanges {
+    pub(super) fn apply(&self, outbox: &mut Outbox) {
+        if let Some(key) = &self.key {
+            // Only `key = false` has permitted a missing key.
+            if outbox.member(&outbox.key) == Some(&Member::no_key()) {
+                outbox.null_key = NullKey::Refuse;
+            }
+            outbox.key = ColumnName::new(key);
+        }
+        if let Some(name) = &self.id_header {
+            outbox.id_header.clone_from(name);
+            outbox.headers.retain(|header| header.name() != name);
+        }
+        for new in &self.headers {
+            let is_replaced =
+                |old: &&mut Header| !new.name().is_empty() && old.name() == new.name();
+            match outbox.headers.iter_mut().find(is_replaced) {
+                Some(old) => *old = new.clone(),
+                None => outbox.headers.push(new.clone()),
+            }
+        }
+    }
+
+    /// Returns a line for each key of the section that changes.
+    pub(super) fn to_toml(&self, table: &TableConfig) -> Vec<String> {
+        let mut changed = table.outbox.clone();
+        self.apply(&mut changed);
+        let mut lines = Vec::new();
+        lines.extend(self.key.iter().map(|key| format!("key = {}", string(key))));
+        lines.extend(
+            self.id_header
+                .iter()
+                .map(|name| format!("id_header = {}", string(name))),
+        );
+        if changed.headers != table.headers {
+            let headers = Vec::from_iter(changed.headers.iter().map(header));
+            lines.push(format!("headers = [{}]", headers.join(", ")));
+        }
+        let order_header = |outbox: &Outbox| {
+            outbox
+                .headers
+                .iter()
+                .find(|header| header.name() == ORDER_HEADER)
+                .cloned()
+        };
+        if let Some(order) = &table.order
+            && order_header(&changed) != order_header(table)
+        {
+            lines.push(format!("order = {}", column(order)));
+        }
+        lines
+    }
+}
+
+/// Returns an element of `headers`.
+pub(super) fn header(header: &Header) -> String {
+    let mut keys = Vec::new();
+    if !header.name().is_empty() {
+        keys.push(format!("name = {}", string(header.name())));
+    }
+    keys.extend(
+        header
+            .column()
+            .map(|name| format!("column = {}", column(name))),
+    );
+    match header {
+        Header::Column(..) => {}
+        Header::Constant(_, value) => keys.push(format!("value = {}", string(value))),
+        Header::Spread(_) => keys.push("spread = true".into()),
+        Header::SpanContext(_) => keys.push("span_context = true".into()),
+        Header::Base64(..) => keys.push("base64 = true".into()),
+        Header::SpreadBase64(_) => keys.push("spread = true, base64 = true".into()),
+    }
+    format!("{{ {} }}", keys.join(", "))
+}
+
+fn column(column: &ColumnName) -> String {
+    match &*Vec::from_iter(column.0.iter().map(|name| string(name))) {
+        [name] => name.clone(),
+        names => format!("[{}]", names.join(", ")),
+    }
+}
+
+/// Returns a TOML string on one line, without a hidden character or a backtick, which the `toml`
+/// crate would leave as they are. TOML has the escapes that `serde_json` writes.
+pub(super) fn string(text: &str) -> String {
+    quote::lines(&serde_json::Value::from(text).to_string()).replace('`', r"\u0060")
+}

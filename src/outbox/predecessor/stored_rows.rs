@@ -1,0 +1,189 @@
+//! Reads the rows from which the sampled records might have been built, without scanning a table.
+
+use std::collections::BTreeSet;
+
+use postgres_protocol::escape::escape_literal;
+use postgres_types::Type;
+use tokio_postgres::{Client, Transaction};
+use uuid::Uuid;
+
+use super::sample::{PublishedTable, SampledRow};
+use crate::config::qualified;
+use crate::error::Result;
+use crate::outbox::reading::{self, READ_TABLE, Scan};
+use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters};
+use crate::postgres::{CouldNot, Query, use_walsender_search_path};
+
+/// The number of pages at the end of a table that are read. Its partitions share them.
+const PAGES: i64 = 1_000;
+/// The number of partitions that are read, starting with the one that was created last.
+const PARTITIONS_MAX: i64 = 100;
+/// The most rows that one query returns.
+const ROWS_MAX: usize = 4_000;
+const IDS_MAX: usize = 20_000;
+const IDS_PER_QUERY: usize = 500;
+/// The number of rows that are fetched before their size is checked.
+const ROWS_PER_FETCH: i32 = 20;
+
+/// The transaction is short, because a migration that waits for it would block the application.
+const SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SET LOCAL statement_timeout = '10s';
+                        SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
+
+/// Selects the OID of table `$1`, its generated columns, and the columns with which an index begins.
+const CATALOG: &str = "
+SELECT t.oid, ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = t.oid AND attgenerated <> ''),
+       ARRAY(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
+             WHERE indrelid = t.oid AND indisvalid AND indpred IS NULL AND indcollation[0] = attcollation
+               AND pg_index_has_property(indexrelid, 'index_scan'))
+FROM (SELECT $1::text::regclass::oid) t (oid)";
+
+/// Selects the name and the number of pages of table `$1`, or of up to `$2` of its partitions.
+const SIZES: &str = "
+SELECT relid::regclass::text, pg_relation_size(relid) / current_setting('block_size')::bigint
+FROM (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)) tree (relid)
+WHERE pg_relation_size(relid) > 0 ORDER BY relid DESC LIMIT $2";
+
+/// Which rows of a table to read, besides those in its last pages.
+pub(super) struct RowRequest<'a> {
+    /// The value for [`SampledRow::table`].
+    pub table: usize,
+    /// The ids to look up, the most likely first.
+    pub ids: Vec<&'a str>,
+    pub filters: &'a RowFilters,
+    pub bytes_max: usize,
+}
+
+/// Reads a table's columns into `table`, and returns its rows.
+pub(super) async fn read(
+    client: &mut Client,
+    table: &mut PublishedTable,
+    request: RowRequest<'_>,
+) -> Result<BTreeSet<SampledRow>> {
+    let transaction = client.transaction().await.could_not(READ_TABLE)?;
+    transaction.script(READ_TABLE, SETTINGS).await?;
+    let name = qualified(&table.config);
+    let (oid, generated, indexed): (u32, Vec<String>, Vec<String>) =
+        transaction.one(READ_TABLE, CATALOG, &[&name]).await?;
+    table.columns = read_columns(&transaction, &table.config).await?;
+    // pgoutput leaves generated columns out.
+    table
+        .columns
+        .retain(|column| !generated.contains(&column.name));
+    let filter = request.filters.condition(oid);
+    let mut reader = RowReader {
+        transaction: &transaction,
+        table,
+        index: request.table,
+        rows: BTreeSet::new(),
+        bytes: 0,
+    };
+    let id = table
+        .position(&table.config.id)
+        .map(|at| &table.columns[at]);
+    if let Some(id) = id.filter(|id| indexed.contains(&id.name)) {
+        let literals = request
+            .ids
+            .iter()
+            .filter_map(|text| literal(id.type_oid, text));
+        for ids in Vec::from_iter(literals.take(IDS_MAX)).chunks(IDS_PER_QUERY) {
+            let (id, ids) = (reading::column(&id.name), ids.join(", "));
+            let rows = format!("SELECT * FROM {name} r WHERE {id} IN ({ids}) AND {filter}");
+            reader.read(&rows, request.bytes_max / 2).await?;
+        }
+    }
+    let sizes = transaction
+        .rows(READ_TABLE, SIZES, &[&oid, &PARTITIONS_MAX])
+        .await?;
+    if !sizes.is_empty() {
+        reader
+            .read(&last_pages(table, &sizes, &filter), request.bytes_max)
+            .await?;
+    }
+    let rows = reader.rows;
+    transaction.rollback().await.could_not(READ_TABLE)?;
+    Ok(rows)
+}
+
+/// Returns `text` as an SQL constant that cannot fail in a comparison with a column of this type.
+fn literal(type_oid: u32, text: &str) -> Option<String> {
+    match Type::from_oid(type_oid)? {
+        Type::UUID => Some(format!("'{}'::uuid", Uuid::try_parse(text).ok()?)),
+        // Every server encoding has these characters.
+        Type::TEXT | Type::VARCHAR | Type::BPCHAR => text
+            .bytes()
+            .all(|byte| matches!(byte, b' '..=b'~'))
+            .then(|| escape_literal(text)),
+        Type::INT2 | Type::INT4 | Type::INT8 | Type::NUMERIC => {
+            Some(text.parse::<i64>().ok()?.to_string())
+        }
+        _ => None,
+    }
+}
+
+/// Returns a query for the rows in the last pages of these relations, the newest first.
+fn last_pages(table: &PublishedTable, sizes: &[(String, i64)], filter: &str) -> String {
+    // A partition can have its columns in another order.
+    let columns = Vec::from_iter(
+        table
+            .columns
+            .iter()
+            .map(|column| reading::column(&column.name)),
+    )
+    .join(", ");
+    let select = |(relation, pages): &(String, i64)| {
+        let first = (pages - PAGES / sizes.len() as i64).max(0);
+        format!(
+            "SELECT r.xmin, r.ctid, {columns} FROM ONLY {relation} r WHERE r.ctid >= '({first},0)' AND {filter}"
+        )
+    };
+    let all = Vec::from_iter(sizes.iter().map(select)).join(" UNION ALL ");
+    format!("SELECT * FROM ({all}) r ORDER BY age(r.xmin), r.ctid DESC")
+}
+
+struct RowReader<'a> {
+    transaction: &'a Transaction<'a>,
+    table: &'a PublishedTable,
+    index: usize,
+    rows: BTreeSet<SampledRow>,
+    bytes: usize,
+}
+
+impl RowReader<'_> {
+    /// Adds the rows of a query until `bytes_max` have been read in all.
+    async fn read(&mut self, rows: &str, bytes_max: usize) -> Result<()> {
+        let PublishedTable {
+            columns,
+            is_delivered,
+            ..
+        } = self.table;
+        let values = reading::select_list(columns.iter().map(|column| &*column.name));
+        // With the subquery, only the fetched rows are converted to text.
+        let sql =
+            format!("SELECT {values}, ({is_delivered})::boolean FROM ({rows} LIMIT {ROWS_MAX}) r");
+        let portal = self
+            .transaction
+            .bind(&*sql, &[])
+            .await
+            .could_not(READ_TABLE)?;
+        use_walsender_search_path(self.transaction, true)
+            .await
+            .could_not(READ_TABLE)?;
+        let mut fetched = ROWS_PER_FETCH;
+        while fetched == ROWS_PER_FETCH && self.bytes < bytes_max {
+            let mut scan = Scan::fetch(self.transaction, &portal, ROWS_PER_FETCH).await?;
+            fetched = 0;
+            while let Some(row) = scan.next().await? {
+                fetched += 1;
+                self.bytes += row.raw_size_bytes();
+                self.rows.insert(SampledRow {
+                    table: self.index,
+                    values: (0..columns.len()).map(|at| row.get(at)).collect(),
+                    is_delivered: row.get(columns.len()),
+                });
+            }
+        }
+        use_walsender_search_path(self.transaction, false)
+            .await
+            .could_not(READ_TABLE)
+    }
+}
