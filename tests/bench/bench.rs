@@ -12,6 +12,7 @@ mod connect;
 mod contenders;
 mod discard;
 mod drain;
+mod failures;
 mod figures;
 mod kills;
 mod lane;
@@ -95,6 +96,7 @@ fn bench(plan: &Plan) -> ExitCode {
         figures: Vec::new(),
     };
     run.cluster();
+    run.broker_failures();
     run.model();
     run.latencies();
     run.pools();

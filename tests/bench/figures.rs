@@ -34,6 +34,8 @@ pub struct Figure {
     pub lost: Option<u64>,
     pub inverted: Option<u64>,
     pub repeats: Option<u64>,
+    /// How often the contender has restarted its stream.
+    pub restarts: Option<u64>,
     /// The number of records that match no inserted event.
     pub foreign: Option<u64>,
     /// Commits per second while latency was measured.
@@ -130,6 +132,7 @@ impl Figure {
         add("p50 ", self.p50_ms, " ms");
         add("p99 ", self.p99_ms, " ms");
         add("max ", self.max_ms, " ms");
+        add("restarts ", self.restarts.map(|n| n as f64), "");
         add("p99 commit ", self.p99_commit_ms, " ms");
         add("machine idle ", self.idle_share.map(|s| s * 100.0), " %");
         add("", self.requests_per_event, " requests/event");
@@ -187,6 +190,7 @@ impl Figure {
             lost: worst(|f| f.lost),
             inverted: worst(|f| f.inverted),
             repeats: worst(|f| f.repeats),
+            restarts: worst(|f| f.restarts),
             foreign: worst(|f| f.foreign),
             rate_per_s: numbers(|f| f.rate_per_s),
             p50_ms: numbers(|f| f.p50_ms),

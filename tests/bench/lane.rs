@@ -1,7 +1,6 @@
 //! A contender that keeps running on its own server and topic, so that short rounds of several
 //! contenders can alternate while all of them stay warm.
 
-use std::ops::Range;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -16,6 +15,7 @@ use crate::latency::Load;
 use crate::processes;
 use crate::site::BenchEnv;
 use crate::steady::{Bench, KEYS, Route, Schedule};
+use crate::support::oracle::Topic;
 use crate::support::tally::{Counts, Tally};
 
 /// The number of events that a lane can write.
@@ -94,20 +94,71 @@ impl Lane {
         self.process.pid()
     }
 
+    pub fn topic(&self) -> Topic {
+        let topic = &self.bench.topic;
+        Topic::at(&topic.brokers, &topic.name, topic.partitions)
+    }
+
+    fn schedule(&mut self, events: u64) -> Schedule {
+        self.written += events;
+        Schedule::of_numbers(self.written - events..self.written, self.rate_per_s)
+    }
+
+    /// Returns a schedule that is meant to be stopped. It would last an hour.
+    pub fn open_schedule(&mut self) -> Schedule {
+        self.schedule(self.rate_per_s * 3_600)
+    }
+
+    /// Writes events until the schedule is stopped, and measures the longest time from a commit to
+    /// the broker's append. The consumer's own recovery therefore does not count.
+    pub fn measure_stall(&mut self, schedule: &Schedule) -> Figure {
+        let ended_sessions = |lane: &Self| lane.process.log().matches("session ended").count();
+        let (sessions, duplicates) = (ended_sessions(self), self.tally.counts().duplicates);
+        let walsender = self.bench.backlog.walsender(&self.bench.slot);
+        std::thread::scope(|scope| schedule.write(scope, &self.bench.backlog));
+        let commits = schedule
+            .committed
+            .iter()
+            .map(|time| time.load(Ordering::Relaxed));
+        let written = commits.clone().filter(|time| *time >= 0).count();
+        let arrived = consume(&self.consumer, &mut self.tally, schedule, written);
+        let waits = Vec::from_iter(
+            commits
+                .zip(arrived)
+                .filter_map(|(commit, times)| Some(times?.0 - commit)),
+        );
+        let stall_ms = waits.iter().max().map(|micros| *micros as f64 / 1e3);
+        // Debezium logs only errors, so only a new walsender shows its restart.
+        let has_reconnected = self.bench.backlog.walsender(&self.bench.slot) != walsender;
+        let restarts = (ended_sessions(self) - sessions).max(has_reconnected.into());
+        let mut figure = Figure {
+            events: written as u64,
+            // `Figure::of_rounds` takes the median of the first, and the maximum of the second.
+            p50_ms: stall_ms,
+            max_ms: stall_ms,
+            restarts: Some(restarts as u64),
+            ..Figure::default()
+        };
+        figure.count(Counts {
+            lost: (written - waits.len()) as u64,
+            duplicates: self.tally.counts().duplicates - duplicates,
+            ..self.tally.counts()
+        });
+        figure
+    }
+
     /// Writes events for `lead_in` and then for `seconds`, and waits until all have been consumed.
     pub fn round(&mut self, lead_in: Duration, seconds: u64) -> Round {
         let rate_per_s = self.rate_per_s;
         let skipped = rate_per_s * lead_in.as_millis() as u64 / 1_000;
         let count = skipped + rate_per_s * seconds;
-        let numbers = self.written..self.written + count;
-        self.written = numbers.end;
-        let schedule = Schedule::of_numbers(numbers.clone(), rate_per_s);
+        let schedule = self.schedule(count);
         let cpu_s = |process: &Running| processes::usage(process.pid()).map_or(0.0, |u| u.cpu_s);
         let cpu_before = cpu_s(&self.process);
         let (arrived, idle_share) = std::thread::scope(|scope| {
             schedule.write_and_announce(scope, &self.bench.backlog, self.process.input());
             let idle = scope.spawn(move || idle_share(lead_in, Duration::from_secs(seconds)));
-            let arrived = consume(&self.consumer, &mut self.tally, &schedule, numbers);
+            let arrived = consume(&self.consumer, &mut self.tally, &schedule, count as usize);
             (arrived, idle.join().unwrap())
         });
 
@@ -176,14 +227,15 @@ fn idle_share(after: Duration, period: Duration) -> f64 {
 }
 
 /// Returns when each of the events was appended and consumed, or `None` if it did not arrive.
+/// `open` is the number of events to wait for.
 fn consume(
     consumer: &BaseConsumer,
     tally: &mut Tally,
     schedule: &Schedule,
-    numbers: Range<u64>,
+    mut open: usize,
 ) -> Vec<Option<(i64, i64)>> {
     let mut arrived = vec![None; schedule.sent.len()];
-    let mut open = arrived.len();
+    let numbers = schedule.first..schedule.first + arrived.len() as u64;
     let mut last_progress = Instant::now();
     while open > 0 && last_progress.elapsed() < STALL_TIMEOUT {
         let Some(Ok(message)) = consumer.poll(Duration::from_millis(100)) else {

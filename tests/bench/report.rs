@@ -12,7 +12,7 @@ use crate::{readme, targets};
 type Table = fn(&Results<'_>) -> Vec<String>;
 
 /// The tables, as (name in the page, column headings, function that returns the rows).
-const TABLES: [(&str, &str, Table); 14] = [
+const TABLES: [(&str, &str, Table); 15] = [
     (
         "cluster",
         "partitions | events/s | contender | p50 ms | p99 ms | idle CPU, % | Produce requests/event",
@@ -58,6 +58,11 @@ const TABLES: [(&str, &str, Table); 14] = [
         "interruptions",
         "after | contender | median ms | slowest ms",
         interruptions,
+    ),
+    (
+        "failures",
+        "failure | contender | median stall, s | longest stall, s | duplicates | restarts",
+        failures,
     ),
     ("outage", "backlog | peak MB | duplicates", outage),
     (
@@ -292,6 +297,15 @@ fn interruptions(results: &Results<'_>) -> Vec<String> {
         Some([[after.to_owned(), f.contender.clone()], times].concat())
     };
     [results.rows("startup", cells), results.rows("kill", cells)].concat()
+}
+
+fn failures(results: &Results<'_>) -> Vec<String> {
+    results.rows("failures", |f| {
+        let names = [f.workload.replace('_', " "), f.contender.clone()];
+        let stalls = [f.p50_ms, f.max_ms].map(|ms| cell(ms.map(|ms| ms / 1e3), 1));
+        let counts = [f.repeats, f.restarts].map(|n| cell(n.map(|n| n as f64), 0));
+        Some([names, stalls, counts].concat())
+    })
 }
 
 fn outage(results: &Results<'_>) -> Vec<String> {

@@ -168,7 +168,7 @@ impl Run<'_> {
     }
 
     /// Starts each contender of `entries` once.
-    fn start_lanes(
+    pub(crate) fn start_lanes(
         &mut self,
         experiment: &str,
         entries: &[Entry],
@@ -207,7 +207,7 @@ impl Run<'_> {
         });
     }
 
-    fn end_lanes(&mut self, experiment: &str, lanes: Vec<Lane>) {
+    pub(crate) fn end_lanes(&mut self, experiment: &str, lanes: Vec<Lane>) {
         for lane in lanes {
             let path = format!("{experiment}/tls/stop/{}", lane.contender.name());
             self.must(&path, || {
@@ -230,7 +230,7 @@ impl Run<'_> {
     }
 
     /// Runs a step that measures nothing, and adds a result only if it fails.
-    fn must(&mut self, path: &str, step: impl FnOnce() -> Figure) {
+    pub(crate) fn must(&mut self, path: &str, step: impl FnOnce() -> Figure) {
         let figure = self.attempt(path, step);
         if figure.failed.is_some() {
             self.add(&[figure]);
@@ -258,6 +258,6 @@ fn lane_of(lanes: &mut [Lane], entry: Entry) -> &mut Lane {
     lane.expect("the contender has started")
 }
 
-fn over_tls(contenders: &[Contender]) -> Vec<Entry> {
+pub(crate) fn over_tls(contenders: &[Contender]) -> Vec<Entry> {
     contenders.iter().map(|one| repeated(Tls, *one)).collect()
 }

@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::{ChildStdin, Command};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread::Scope;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -49,7 +49,8 @@ pub struct Schedule {
     began_unix_micros: i64,
     rate_per_s: u64,
     /// The number of the first event.
-    first: u64,
+    pub first: u64,
+    is_stopped: AtomicBool,
     pub sent: Vec<AtomicI64>,
     pub committed: Vec<AtomicI64>,
 }
@@ -70,9 +71,15 @@ impl Schedule {
             began_unix_micros: since_1970.unwrap().as_micros() as i64,
             rate_per_s,
             first: numbers.start,
+            is_stopped: AtomicBool::new(false),
             sent: none(),
             committed: none(),
         }
+    }
+
+    /// Cancels the events that are not due yet.
+    pub fn stop(&self) {
+        self.is_stopped.store(true, Ordering::Relaxed);
     }
 
     pub fn micros(&self, at: Instant) -> i64 {
@@ -105,6 +112,9 @@ impl Schedule {
                     let due = self.began
                         + Duration::from_nanos(n as u64 * 1_000_000_000 / self.rate_per_s);
                     std::thread::sleep(due.saturating_duration_since(Instant::now()));
+                    if self.is_stopped.load(Ordering::Relaxed) {
+                        break;
+                    }
                     self.sent[n].store(self.micros(Instant::now()), Ordering::Relaxed);
                     let number = self.first + n as u64;
                     client.execute(&insert, &[&number.cast_signed()]).unwrap();

@@ -152,6 +152,14 @@ impl Targets<'_> {
                 self.compare(own, "p50", |f| f.p50_ms, Debezium, AtMost(0.7));
                 self.compare(own, "p50", |f| f.p50_ms, Tailer, AtMost(upper));
             }
+            ("failures", _) => {
+                for other in [Tailer, Debezium] {
+                    self.compare(own, "median stall", |f| f.p50_ms, other, AtMost(upper));
+                }
+                for (what, count) in [("duplicates", own.repeats), ("restarts", own.restarts)] {
+                    self.add(&own.key(), what, count.map(|n| n as f64), AtMost(0.0));
+                }
+            }
             ("model", _) => {
                 for other in [Tailer, JavaProducer] {
                     self.compare(own, "round trips", |f| f.round_trips, other, AtMost(1.3));
