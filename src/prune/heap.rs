@@ -63,7 +63,7 @@ pub(super) async fn prune(
 ) -> Result<()> {
     let name = &heap.name;
     let (old_events, reason) = (rules.old_events(), rules.reason());
-    let proven = &old_events.and(&Condition::new(format!("{reason} IS NULL")));
+    let proven = &rules.deletable();
     if rules.blocks.is_empty() && heap.is_partition() && is_expired(client, heap, limits).await? {
         let references = References::to(client, heap).await?;
         for tries in 1.. {

@@ -11,10 +11,11 @@ use super::floors::Floors;
 use super::limits::{PruneLimits, PruneReport};
 use super::rules::{RuleContext, Stream, TableRules};
 use super::{comparison, heap, wraparound};
-use crate::config::{Config, TableConfig};
+use crate::config::{Config, TableConfig, qualified};
 use crate::core::Diagnostic;
 use crate::error::{Destructive, Error, ErrorKind, Result};
 use crate::kafka::reading::offsets::ComparedTopics;
+use crate::outbox::reading::READ_TABLE;
 use crate::output::{Waiter, note};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
@@ -144,6 +145,10 @@ pub(crate) async fn pass(
             report.go_unchecked("Kafka did not answer");
         }
     }
+    if config.prune.verify && report.unchecked.is_none() {
+        let is_command = matches!(check, KafkaCheck::Compare);
+        report_unawaited_slot(client, &tables, is_command, &mut report).await;
+    }
     let heaps = tables.iter().flat_map(|rules| &rules.heaps);
     floors.retain(&heaps.map(|heap| heap.oid).collect());
     for rules in &tables {
@@ -162,6 +167,38 @@ pub(crate) async fn pass(
     }
     report.finish();
     Ok(report)
+}
+
+/// Reports that rows can be deleted before another slot's passes have reached them. They cannot wait,
+/// because that slot's worker might never verify.
+///
+/// Only the command looks for such a row. The worker would scan the table at each attempt, and its
+/// alert would end at each pause between events.
+async fn report_unawaited_slot(
+    client: &Client,
+    tables: &[TableRules<'_>],
+    is_command: bool,
+    report: &mut PruneReport,
+) {
+    for rules in tables {
+        for (slot, rows) in rules.unawaited_slots() {
+            // A command in backticks would be shown with this slot's configuration.
+            let why = format!(
+                "no pass of replication slot {slot} has reached them; set the same prune.retention in its configuration, which also prunes its other tables, run init --worker-role with that, and restart its worker with the Read ACL"
+            );
+            if !is_command {
+                report.unchecked = Some(why);
+                return;
+            }
+            let sql = format!(
+                "SELECT EXISTS (SELECT FROM {} r WHERE {rows})",
+                qualified(rules.table)
+            );
+            if client.one(READ_TABLE, &sql, &[]).await.unwrap_or(true) {
+                return report.go_unchecked(&why);
+            }
+        }
+    }
 }
 
 /// The slots that stream the configured tables.

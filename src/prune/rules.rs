@@ -78,9 +78,12 @@ pub(super) struct AbsentIds {
 
 /// SQL conditions on row `r`, for one slot.
 struct SlotRules {
+    name: String,
     /// The [`VerificationMode::name`] under which the slot lists rows.
     list: Option<String>,
     is_awaited: bool,
+    /// Whether its passes have not reached the watermark.
+    is_behind: bool,
     /// That the stream has included the row, as far as its partition shows.
     is_traced: Condition,
     /// That the row is older than the last pass.
@@ -171,6 +174,8 @@ impl<'a> TableRules<'a> {
             covered.inherit(verified, i64::MAX);
             let is_passed = precedes(stream.verified_before());
             slots.push(SlotRules {
+                name: stream.state.slot.clone(),
+                is_behind: stream.verified_before() < context.watermark.xid,
                 list: row.map(|row| row.name.clone()),
                 is_awaited: is_strict || stream.is_awaited,
                 is_traced: is_in_heaps(&traced, &heaps),
@@ -217,6 +222,21 @@ impl<'a> TableRules<'a> {
         let is_due = self.is_old.and(&self.is_confirmed);
         let is_due = is_due.and(&!self.is_found(own)).and(&is_acknowledged);
         self.is_listed(own, Listed::Problem).or(&is_due)
+    }
+
+    /// Returns each other slot whose passes are behind and are not awaited, with the condition for the
+    /// rows that may be deleted before they have reached them.
+    pub(super) fn unawaited_slots(&self) -> impl Iterator<Item = (&str, Condition)> {
+        let others = self.slots[1..].iter().filter(|_| self.blocks.is_empty());
+        others
+            .filter(|slot| slot.is_behind && !slot.is_awaited)
+            .map(|slot| (&*slot.name, (!&slot.is_passed).and(&self.deletable())))
+    }
+
+    /// Returns the condition for the [`Self::old_events`] that no [`Self::reason`] keeps.
+    pub(super) fn deletable(&self) -> Condition {
+        self.old_events()
+            .and(&Condition::new(format!("{} IS NULL", self.reason())))
     }
 
     /// Returns the condition for the events that are older than the retention period.
