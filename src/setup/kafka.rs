@@ -20,6 +20,8 @@ use crate::state::slot::position;
 use crate::state::slot::position::destinations::{Destinations, describe_route};
 use crate::state::undelivered::lost_topics;
 
+const EARLIER_EVENTS: &str = "note: after this change, verification cannot find earlier events, so prune deletes their rows even if Kafka lacks them; only verify under the old configuration compares them";
+
 /// Returns the dead-letter topics, and the other configured topics that `kafka.new_topics` has a
 /// setup create, because the worker needs them at startup.
 fn topics_to_create(config: &Config) -> (BTreeSet<&str>, Vec<String>) {
@@ -191,6 +193,9 @@ pub(super) async fn accept_topics(ctx: &Context<'_>, is_new: bool) -> Result<()>
             written => written?,
         }
     }
+    if !changed.is_empty() || (!is_new && !recorded.reformatted(config).is_empty()) {
+        note(EARLIER_EVENTS);
+    }
     for table in changed {
         outln!("{outcome} the change of topic: {}", describe_route(table));
     }
@@ -238,6 +243,7 @@ pub(crate) async fn accept(ctx: &Context<'_>) -> Result<()> {
         && is_other_cluster(row.kafka_cluster.as_deref().unwrap_or_default(), &cluster)
     {
         let recorded = Destinations::read(client, slot).await?;
+        note(EARLIER_EVENTS);
         let accepted = recorded.with_other_cluster(client, row).await?;
         accepted.record(client, slot).await?;
         lost_topics::delete_offsets(client, slot).await?;

@@ -345,12 +345,10 @@ async fn run_locked(
         ..start.finish(row, tables)
     };
     verification::finish_pass(client, name, &finished).await?;
-    match mode {
-        VerificationMode::Explicit => verification::reset_implicit(client, slot).await?,
-        VerificationMode::Implicit => {
-            pruning::add_without_record(client, slot, report.without_record).await?
-        }
+    if mode == VerificationMode::Explicit {
+        verification::reset_implicit(client, slot).await?;
     }
+    pruning::add_without_record(client, slot, report.without_record).await?;
     Ok(report)
 }
 

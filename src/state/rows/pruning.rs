@@ -111,7 +111,7 @@ pub(crate) struct PruningStatus {
     pub failure: Option<String>,
     /// Why it may have deleted rows that implicit verification had not compared.
     pub unchecked: Option<String>,
-    /// The number of events for which implicit passes have found no matching record, without being
+    /// The number of events for which passes have found no matching record, without being
     /// able to call them missing.
     pub without_record: u64,
     /// How often an implicit pass has left its rows unchecked, because they were too many.
@@ -134,6 +134,19 @@ impl PruningStatus {
             without_record: count(&notes, WITHOUT_RECORD),
             skipped_backlogs: count(&notes, SKIPPED_BACKLOGS),
             ..result.unwrap_or_default()
+        }))
+    }
+
+    /// Returns only [`Self::without_record`], unless it is zero. Without `prune.retention`, the rest is
+    /// out of date, but passes still count the rows that the command would delete.
+    pub(crate) async fn read_without_retention(
+        client: &impl Query,
+        slot: &str,
+    ) -> Result<Option<Self>> {
+        let without_record = count(&NoteKind::Pruning.read(client, slot).await?, WITHOUT_RECORD);
+        Ok((without_record > 0).then(|| PruningStatus {
+            without_record,
+            ..Self::default()
         }))
     }
 

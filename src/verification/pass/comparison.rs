@@ -162,6 +162,10 @@ impl Pass<'_> {
     pub(super) async fn verify(&mut self, rows: RowCondition<'_>, are_new: bool) -> Result<()> {
         let summary = self.compare_until_final(rows, are_new).await?;
         self.report.compared_events += summary.count(|_| true);
+        if self.mode == Explicit {
+            self.report.without_record +=
+                summary.count(|verdict| verdict.precedes_change() && verdict.lacks_record());
+        }
         let is_complete = summary.is_read_from_origin;
         // Whether a row without a record is missing, by table. It is determined when needed.
         let mut is_conclusive = vec![is_complete.then_some(true); self.tables.len()];
@@ -186,7 +190,8 @@ impl Pass<'_> {
                 if verdict.is_found() {
                     continue;
                 }
-                self.report.without_record += u64::from(verdict.lacks_record());
+                self.report.without_record +=
+                    u64::from(self.mode == Implicit && verdict.lacks_record());
                 if !table.needs_records {
                     continue;
                 }

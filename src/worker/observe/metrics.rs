@@ -176,7 +176,7 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
         ("prune_skipped_backlogs", known(pruning.map(|pruning| pruning.skipped_backlogs)),
             "Times that implicit verification has left new rows unchecked, because they were too many for one pass."),
         ("prune_events_without_record", known(pruning.map(|pruning| pruning.without_record)),
-            "Events for which implicit verification has found no matching record, but which it cannot call missing."),
+            "Events for which continuous verification has found no matching record, but which it cannot call missing."),
 
         ("schema_wait_seconds", Gauge(window.schema_wait.as_secs_f64()),
             "Time for which the next event has been waiting for its Avro schema."),

@@ -309,7 +309,9 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
             Some(retention) => PruningStatus::read_with_beginning(client, name, retention)
                 .await
                 .unwrap_or(None),
-            None => None,
+            None => PruningStatus::read_without_retention(client, name)
+                .await
+                .unwrap_or(None),
         },
         retention_too_long: wraparound::check_configured(client, config)
             .await

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::edited_env;
+use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::Topic;
 use crate::support::pruning::{EAGER, calm, prune, watermark_passed};
 use crate::support::servers::Kafka;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::topics::{delete_records, produce};
-use crate::support::verification::{next_pass, verify};
+use crate::support::verification::{miss_event, next_pass, verify};
 use crate::support::worker::Worker;
 
 /// Creates a topic and configures it. Returns the previous one.
@@ -380,4 +381,31 @@ fn expired_events_of_a_replaced_table_are_not_missing_with_a_publication_of_all_
     assert_eq!(report["verdicts"]["cannot_tell"], 5, "{report:#}");
     assert_eq!(report["verdicts"]["missing"], 1, "{report:#}");
     worker.stop();
+}
+
+#[apply(test)]
+fn an_event_that_a_change_excuses_before_any_explicit_pass_is_counted() {
+    let mut env = calm();
+    env.exempt(EVENTS, "the stream misses an event");
+    env.exempt(POSITIONS, "the test advances the position");
+    env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '1s'")));
+    env.init();
+    let mut worker = env.start_streaming();
+    publish(&mut env, 1, 2);
+    next_pass(&mut env);
+    worker.stop();
+    assert!(env.status()["pruning"].is_null());
+    miss_event(&mut env);
+    switch_topic(&mut env, "v2");
+    assert!(
+        env.run_ok(&["init"])
+            .stderr
+            .contains("under the old configuration")
+    );
+    let mut worker = env.start_streaming();
+    wait_for_metric(&mut worker, "prune_events_without_record", |events| {
+        events >= 1.0
+    });
+    assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
+    assert_eq!(env.status()["pruning"]["without_record"], 1);
 }
