@@ -85,7 +85,7 @@ fn only_the_state_module_queries_the_workers_tables() {
 
 #[test]
 fn only_the_state_module_uses_audit_action_names() {
-    let audit = fs::read_to_string("src/state/audit.rs").unwrap();
+    let audit = fs::read_to_string("src/state/audit/action.rs").unwrap();
     let (_, variants) = audit.split_once("enum AuditAction {").unwrap();
     let kebab_case = |variant: &str| {
         let letters = variant.chars().map(|c| match c.is_uppercase() {

@@ -1,6 +1,8 @@
 //! Table `outbox_tailer.audit`, the journal of operators' commands. The worker and the commands
 //! also read it to follow each other's progress.
 
+mod action;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
@@ -8,6 +10,8 @@ use postgres_protocol::escape::escape_literal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub(crate) use self::action::AuditAction;
+pub(super) use self::action::actions_sql;
 use crate::config::Config;
 use crate::core::{EventPosition, router::Partitioner};
 use crate::error::{Error, Result};
@@ -17,58 +21,7 @@ use crate::postgres::Query;
 pub(super) const READ: &str = "read outbox_tailer.audit";
 const TRACK_BACKFILL: &str = "read or save the backfill's progress in outbox_tailer.audit";
 
-/// The action of an audit record. The stored name must not change, because other releases read it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "kebab-case")]
-pub(crate) enum AuditAction {
-    /// `init` has written the position row but has not created the slot yet.
-    Init,
-    /// `init` has created the slot.
-    InitDone,
-    StartOver,
-    AddTable,
-    RemoveTable,
-    AddPrefix,
-    RemovePrefix,
-    AcceptKafka,
-    /// The partitioner has changed, or a stream begins with another than the default.
-    Partitioner,
-    /// `init` has accepted the topics, or another cluster: see [`crate::state::slot::position::destinations`].
-    Destinations,
-    AcceptLostTopic,
-    /// `adopt` has recorded the cutover LSN for a Debezium connector's slot, which still belongs to
-    /// the connector.
-    Adopt,
-    /// An existing slot that `init` did not create was taken over.
-    AdoptSlot,
-    Cutover,
-    CutoverForGood,
-    Handback,
-    Skip,
-    AcceptGap,
-    Recover,
-    /// A worker has begun to publish the missing events of an automatic recovery.
-    RecoverStart,
-    /// `recover` has determined whether published events might be lost: see [`crate::state::slot::forks`].
-    Fork,
-    Seal,
-    Unseal,
-    Handover,
-    Drop,
-    Prune,
-    /// `unverified --release` has let `prune` delete rows that could not be verified.
-    ReleaseUnverified,
-    /// An operator has run the statement that `backfill --not-streamed` prints for a compacted topic.
-    ReleaseNotStreamed,
-    /// `init` has turned continuous verification off.
-    StopVerifying,
-}
-
 impl AuditAction {
-    pub(crate) fn name(self) -> &'static str {
-        self.into()
-    }
-
     /// Inserts an audit record for this action.
     pub(crate) async fn record(
         self,
@@ -167,9 +120,13 @@ pub(crate) async fn last_decision(
     slot: &str,
     since: i64,
 ) -> Result<(i64, bool)> {
-    let sql = "SELECT coalesce(max(id), 0),
-                      coalesce(bool_or(id > $2 AND action IN ('start-over', 'recover', 'accept-gap', 'drop', 'handback', 'handover')), false)
-               FROM outbox_tailer.audit WHERE slot = $1 AND action NOT IN ('fork', 'recover-start')";
+    let sql = &format!(
+        "SELECT coalesce(max(id), 0),
+                      coalesce(bool_or(id > $2 AND action IN ({resets_position})), false)
+               FROM outbox_tailer.audit WHERE slot = $1 AND action NOT IN ({is_recovery_progress})",
+        resets_position = actions_sql(AuditAction::resets_position),
+        is_recovery_progress = actions_sql(AuditAction::is_recovery_progress)
+    );
     client.one(READ, sql, &[&slot, &since]).await
 }
 
@@ -207,7 +164,7 @@ pub(crate) async fn last_cutover(client: &impl Query, slot: &str) -> Result<Cuto
 pub(crate) async fn was_completed(client: &impl Query, slot: &str) -> Result<bool> {
     let sql = last_sql(
         "action <> 'init'",
-        "action IN ('init', 'init-done', 'adopt-slot', 'cutover')",
+        &format!("action IN ({})", actions_sql(AuditAction::is_setup_stage)),
     );
     Ok(client.optional(READ, &sql, &[&slot]).await? == Some(true))
 }
@@ -225,8 +182,11 @@ pub(crate) enum SlotOrigin {
 impl SlotOrigin {
     pub(crate) async fn of(client: &impl Query, slot: &str) -> Result<Self> {
         // A takeover writes two records, and only the first one names the publication.
-        let sql = "SELECT action, detail FROM outbox_tailer.audit
-                   WHERE slot = $1 AND action IN ('init', 'adopt', 'adopt-slot', 'drop') ORDER BY id DESC LIMIT 2";
+        let sql = &format!(
+            "SELECT action, detail FROM outbox_tailer.audit
+                   WHERE slot = $1 AND action IN ({}) ORDER BY id DESC LIMIT 2",
+            actions_sql(AuditAction::decides_origin)
+        );
         let last: Vec<(String, Value)> = client.rows(READ, sql, &[&slot]).await?;
         let last = Vec::from_iter(last.iter().map(|(action, detail)| (&**action, detail)));
         Ok(match last[..] {
@@ -245,25 +205,29 @@ pub(crate) async fn cutover_after(
     slot: &str,
     id: &str,
 ) -> Result<Option<SystemTime>> {
+    let ends = actions_sql(AuditAction::ends_cutover_after_id);
     let sql = last_sql(
         "at",
-        "action = 'cutover' AND detail->>'after_id' = $2
-         AND NOT EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND id > a.id AND action IN ('drop', 'init'))",
+        &format!("action = 'cutover' AND detail->>'after_id' = $2
+         AND NOT EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND id > a.id AND action IN ({ends}))"),
     );
     client.optional(READ, &sql, &[&slot, &id]).await
 }
 
-/// An SQL expression for the detail of slot `$1`'s seal, or NULL if the slot is not sealed.
+/// Returns an SQL expression for the detail of slot `$1`'s seal, or NULL if the slot is not sealed.
 ///
 /// The detail also has the time of the seal and whether the data files are still the same. In a
 /// logical copy, the audit row has the xid of the copying transaction, and its table has another OID.
-pub(super) const SEAL_SQL: &str = "
+pub(super) fn seal_sql() -> String {
+    let actions = actions_sql(AuditAction::decides_seal);
+    format!("
 (SELECT detail || jsonb_build_object('at', extract(epoch FROM at), 'same_files',
           xmin::text::bigint = (detail->>'xid')::bigint % 4294967296 AND tableoid::bigint = (detail->>'table')::bigint)
  FROM outbox_tailer.audit
  WHERE action = 'seal' AND id = (
    SELECT max(id) FROM outbox_tailer.audit
-   WHERE slot = $1 AND action IN ('seal', 'unseal', 'handover', 'init', 'adopt-slot', 'start-over', 'recover', 'accept-gap', 'drop')))";
+   WHERE slot = $1 AND action IN ({actions})))")
+}
 
 /// Records a seal. `held` has a checksum of each table's rows, all of which are delivered.
 pub(crate) async fn record_seal(
@@ -317,8 +281,9 @@ pub(super) const IS_TABLE_REMOVED: &str = "EXISTS (
 /// Returns an SQL condition that row `r` is older than the slot's takeover from another publisher.
 pub(crate) fn predates_takeover(slot: &str) -> String {
     format!(
-        "coalesce(age(r.xmin) >= (SELECT min(age(xmin)) FROM outbox_tailer.audit WHERE slot = {} AND action IN ('adopt-slot', 'cutover')), false)",
-        escape_literal(slot)
+        "coalesce(age(r.xmin) >= (SELECT min(age(xmin)) FROM outbox_tailer.audit WHERE slot = {} AND action IN ({is_takeover})), false)",
+        escape_literal(slot),
+        is_takeover = actions_sql(AuditAction::is_takeover)
     )
 }
 

@@ -17,7 +17,7 @@ use crate::core::start_check::{Checkpoint, Server};
 use crate::error::{Refusal, Result};
 use crate::kafka::witness::WitnessRecord;
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::{AuditAction, last_sql};
+use crate::state::audit::{AuditAction, actions_sql, last_sql};
 
 const DETERMINE: &str = "determine whether the database has lost published events";
 
@@ -94,7 +94,7 @@ impl DatabaseEvidence {
             "SELECT {} AS now_ms, {} AS server_started_ms, k.conrelid AS position_table, {} AS schema_xid,
                     coalesce({}, 0) AS update_xid, {} AS updated_ms, ({}) AS began_at, ({}) AS started_over_ms,
                     EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND at >= updated_at
-                              AND action NOT IN ('init', 'init-done', 'recover', 'recover-start', 'fork', 'prune', 'partitioner', 'destinations')) AS is_update_doubtful
+                              AND action NOT IN ({keeps_update_credible})) AS is_update_doubtful
              FROM pg_constraint k LEFT JOIN outbox_tailer.position ON slot = $1
              WHERE k.conrelid = 'outbox_tailer.position'::regclass AND k.contype = 'p'",
             milliseconds("now()"),
@@ -102,8 +102,9 @@ impl DatabaseEvidence {
             full_xid("k.xmin"),
             full_xid(WRITTEN_BY_SQL),
             milliseconds("updated_at"),
-            last_sql("coalesce(detail->>'lsn', detail->>'position')::pg_lsn", "action IN ('init-done', 'recover', 'handover')"),
-            last_sql(&milliseconds("CASE action WHEN 'start-over' THEN at END"), "action IN ('start-over', 'recover', 'fork')"),
+            last_sql("coalesce(detail->>'lsn', detail->>'position')::pg_lsn", &format!("action IN ({})", actions_sql(AuditAction::begins_stream))),
+            last_sql(&milliseconds("CASE action WHEN 'start-over' THEN at END"), &format!("action IN ({})", actions_sql(AuditAction::decides_start_over))),
+            keeps_update_credible = actions_sql(AuditAction::keeps_update_credible),
         );
         client.one(DETERMINE, &sql, &[&slot]).await
     }

@@ -22,6 +22,7 @@ use crate::kafka::reading::offsets::checks::compare_all;
 use crate::kafka::reading::offsets::last_records::{self, LastRecords};
 use crate::kafka::reading::offsets::{ComparedTopics, PartitionOffsets, UnstoredOffsets, raise};
 use crate::postgres::Query;
+use crate::state::audit::{AuditAction, actions_sql};
 use crate::state::notes::NoteKind;
 use crate::state::slot::forks::full_xid;
 
@@ -185,8 +186,9 @@ pub(crate) async fn with_outdated_offsets(
     let lost = TopicNotes::read_all(client, slot).await?.lost;
     let sql = format!(
         "SELECT detail->>'topic' FROM outbox_tailer.audit
-         WHERE slot = $1 AND action IN ('accept-lost-topic', 'accept-kafka', 'drop', 'handback') AND {} >= $2",
-        full_xid("xmin")
+         WHERE slot = $1 AND action IN ({can_end_loss}) AND {} >= $2",
+        full_xid("xmin"),
+        can_end_loss = actions_sql(AuditAction::can_end_loss)
     );
     let what = "read the accepted losses from outbox_tailer.audit";
     let accepted: Vec<Option<String>> = client.rows(what, &sql, &[&slot, &xid]).await?;
@@ -316,7 +318,7 @@ pub(crate) async fn backfilled_tables(
            AND NOT EXISTS (SELECT FROM jsonb_each(detail->'selection') criterion
                            WHERE criterion.key NOT IN ('tables', 'topic') AND criterion.value::text NOT IN ('null', '[]', 'false'))",
         xid = full_xid("r.xmin"),
-        is_journaled = journal::IS_CURRENT_LOSS_SQL,
+        is_journaled = journal::is_current_loss_sql(),
     );
     let what = "read the backfills from outbox_tailer.audit";
     let notes = NoteKind::Lost.prefix(slot);

@@ -15,7 +15,7 @@ use crate::core::{Diagnostic, Step, plural::counted_as, step::Role};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
-use crate::state::audit::AuditAction;
+use crate::state::audit::{AuditAction, actions_sql};
 
 const READ: &str = "read outbox_tailer.not_streamed";
 const UPDATE: &str = "update outbox_tailer.not_streamed";
@@ -42,9 +42,12 @@ pub(crate) fn release_step(slot: &str, table: u32, name: &str) -> Step {
 /// Counting stops here, so that `status` answers in time.
 const COUNT_MAX: i64 = 1_000_000;
 
-/// The audit records of slot `$1` that concern its present entries. Both `drop` and `handback` delete them all.
-const CURRENT_RECORDS: &str = "FROM outbox_tailer.audit WHERE slot = $1
-    AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ('drop', 'handback'))";
+/// Returns SQL for the audit records of slot `$1` that concern its present entries. Both `drop` and `handback` delete them all.
+fn current_records() -> String {
+    let ends = actions_sql(AuditAction::ends_stream);
+    format!("FROM outbox_tailer.audit WHERE slot = $1
+    AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({ends}))")
+}
 
 /// The number of entries that audit records account for.
 const AUDITED_COUNT: &str = "coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'rows_not_streamed')::bigint
@@ -93,7 +96,7 @@ pub(crate) async fn count(client: &impl Query, slot: &str) -> Result<NotStreamed
     }
     let is_exact = is_readable && events < COUNT_MAX;
     if !is_exact {
-        let sql = format!("SELECT {AUDITED_COUNT} {CURRENT_RECORDS}");
+        let sql = format!("SELECT {AUDITED_COUNT} {}", current_records());
         events = events.max(client.one(READ, &sql, &[&slot]).await?);
     }
     Ok(NotStreamedCount {
@@ -134,9 +137,11 @@ async fn all_predate_stream(
     let sql = format!(
         "SELECT {AUDITED_COUNT},
                 bool_or(coalesce((detail->>'rows_not_streamed')::bigint > 0, true)
-                        AND (action IN ('accept-gap', 'recover', 'seal', 'start-over') OR detail ? 'split_from'))
+                        AND (action IN ({can_leave_gap}) OR detail ? 'split_from'))
                 OR ($2 AND bool_or(action = 'adopt-slot' AND NOT detail ? 'split_from') AND NOT bool_or(action = 'adopt'))
-         {CURRENT_RECORDS}"
+         {}",
+        current_records(),
+        can_leave_gap = actions_sql(AuditAction::can_leave_gap)
     );
     let (audited, has_other_origin): (i64, Option<bool>) = client
         .one(READ, &sql, &[&settings.slot, &settings.row_filter])

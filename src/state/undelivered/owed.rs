@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::core::{plural::counted, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::state::audit::IS_TABLE_REMOVED;
+use crate::state::audit::{AuditAction, IS_TABLE_REMOVED, actions_sql};
 use crate::state::rows::verification;
 use crate::state::schema;
 
@@ -106,7 +106,8 @@ impl Owed {
             "SELECT count(DISTINCT (detail->'table', detail->'event_id', detail->'key', detail->'commit_lsn', detail->'ordinal'))
              FROM outbox_tailer.audit a
              WHERE slot = $1 AND action = 'skip' AND NOT detail ? 'undone' AND coalesce(detail->>'table' = $2, true) AND NOT {IS_TABLE_REMOVED}
-               AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ('drop', 'handback'))"
+               AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({ends_stream}))",
+            ends_stream = actions_sql(AuditAction::ends_stream)
         );
         let skipped = client.one(READ, &sql, &[&slot, &name]).await?;
         Ok(Owed {

@@ -22,7 +22,7 @@ use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::state::audit::{AuditAction, READ, last_sql};
+use crate::state::audit::{AuditAction, READ, actions_sql, last_sql};
 use crate::state::notes::NoteKind;
 use crate::state::slot::forks::full_xid;
 
@@ -336,7 +336,10 @@ async fn changed_without_record<'a>(
         !used.any(|topic| table.topic.may_route_to(topic))
     };
     let new = Vec::from_iter(config.entries().filter(is_new));
-    let sql = last_sql("true", "action IN ('remove-table', 'remove-prefix')");
+    let sql = last_sql(
+        "true",
+        &format!("action IN ({})", actions_sql(AuditAction::removes_source)),
+    );
     let removal: Option<bool> = client
         .optional(READ, &sql, &[&config.postgres.slot])
         .await?;

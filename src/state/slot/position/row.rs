@@ -14,7 +14,7 @@ use crate::kafka::admin::topics::{
 };
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::{PARTITIONERS_SQL, SEAL_SQL};
+use crate::state::audit::{PARTITIONERS_SQL, seal_sql};
 use crate::state::schema;
 use crate::state::slot::refusal::LastRefusal;
 
@@ -182,8 +182,9 @@ pub(crate) async fn read_to_migrate(
 
 async fn read_unchecked(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
     let sql = format!(
-        "SELECT *, {SEAL_SQL} AS seal, {PARTITIONERS_SQL} AS partitioners, {WRITTEN_BY_SQL} AS written_by
-         FROM outbox_tailer.position WHERE slot = $1"
+        "SELECT *, {} AS seal, {PARTITIONERS_SQL} AS partitioners, {WRITTEN_BY_SQL} AS written_by
+         FROM outbox_tailer.position WHERE slot = $1",
+        seal_sql()
     );
     let Some(row): Option<Row> = client
         .optional("read the position row", &sql, &[&slot])

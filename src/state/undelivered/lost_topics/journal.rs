@@ -11,14 +11,20 @@ use tokio_postgres::types::Json;
 use crate::error::Result;
 use crate::kafka::reading::offsets::{PartitionOffsets, raise};
 use crate::postgres::Query;
+use crate::state::audit::{AuditAction, actions_sql};
 
-/// The SQL condition that audit record `r` has a loss of topic `$2` that still applies to slot `$1`.
-pub(super) const IS_CURRENT_LOSS_SQL: &str = "
+/// Returns the SQL condition that audit record `r` has a loss of topic `$2` that still applies to slot `$1`.
+pub(super) fn is_current_loss_sql() -> String {
+    format!(
+        "
 r.slot = $1::text || '/offsets' AND r.detail->'lost' ? $2::text AND NOT EXISTS (
   SELECT FROM outbox_tailer.audit later WHERE later.id > r.id AND (
     later.slot = r.slot AND later.detail->'accepted' ? $2::text
     OR later.slot = $1 AND later.action = 'accept-lost-topic' AND later.detail->>'topic' = $2
-    OR later.slot = $1 AND later.action IN ('drop', 'handback')))";
+    OR later.slot = $1 AND later.action IN ({})))",
+        actions_sql(AuditAction::ends_stream)
+    )
+}
 
 /// Changes to the stored state of topics, which apply in the order of the fields.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -43,12 +49,13 @@ pub(super) async fn read(
     client: &impl Query,
     slot: &str,
 ) -> Result<(PartitionOffsets, BTreeSet<String>)> {
-    let sql = "SELECT CASE action WHEN 'offsets' THEN detail
+    let ends = actions_sql(AuditAction::ends_stream);
+    let sql = &format!("SELECT CASE action WHEN 'offsets' THEN detail
                       ELSE jsonb_build_object('reset', ARRAY[detail->'topic'], 'accepted', ARRAY[detail->'topic']) END
                FROM outbox_tailer.audit
                WHERE (slot = $1::text || '/offsets' OR slot = $1 AND action = 'accept-lost-topic')
-                 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ('drop', 'handback'))
-               ORDER BY id";
+                 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({ends}))
+               ORDER BY id");
     let what = "read the offsets of the topics from outbox_tailer.audit";
     let entries: Vec<Json<JournalEntry>> = client.rows(what, sql, &[&slot]).await?;
     let (mut ends, mut lost) = (PartitionOffsets::new(), BTreeSet::new());

@@ -1,0 +1,300 @@
+//! The actions of audit records, and what each begins, resets or ends.
+//!
+//! Each question is an exhaustive match, so a new action does not compile until all are answered.
+//! For a name that this release does not know, every answer is no.
+
+use strum::VariantArray as _;
+
+use self::AuditAction::*;
+
+/// The action of an audit record. The stored name must not change, because other releases read it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum AuditAction {
+    /// `init` has written the position row but has not created the slot yet.
+    Init,
+    /// `init` has created the slot.
+    InitDone,
+    StartOver,
+    AddTable,
+    RemoveTable,
+    AddPrefix,
+    RemovePrefix,
+    AcceptKafka,
+    /// The partitioner has changed, or a stream begins with another than the default.
+    Partitioner,
+    /// `init` has accepted the topics, or another cluster: see [`crate::state::slot::position::destinations`].
+    Destinations,
+    AcceptLostTopic,
+    /// `adopt` has recorded the cutover LSN for a Debezium connector's slot, which still belongs to
+    /// the connector.
+    Adopt,
+    /// An existing slot that `init` did not create was taken over.
+    AdoptSlot,
+    Cutover,
+    CutoverForGood,
+    Handback,
+    Skip,
+    AcceptGap,
+    Recover,
+    /// A worker has begun to publish the missing events of an automatic recovery.
+    RecoverStart,
+    /// `recover` has determined whether published events might be lost: see [`crate::state::slot::forks`].
+    Fork,
+    Seal,
+    Unseal,
+    Handover,
+    Drop,
+    Prune,
+    /// `unverified --release` has let `prune` delete rows that could not be verified.
+    ReleaseUnverified,
+    /// An operator has run the statement that `backfill --not-streamed` prints for a compacted topic.
+    ReleaseNotStreamed,
+    /// `init` has turned continuous verification off.
+    StopVerifying,
+}
+
+/// Returns the list for an SQL `IN` of the actions for which `question` returns true.
+pub(in crate::state) fn actions_sql(question: fn(AuditAction) -> bool) -> String {
+    let actions = AuditAction::VARIANTS
+        .iter()
+        .filter(|action| question(**action));
+    Vec::from_iter(actions.map(|action| format!("'{}'", action.name()))).join(", ")
+}
+
+impl AuditAction {
+    pub(crate) fn name(self) -> &'static str {
+        self.into()
+    }
+
+    /// Returns whether the position can no longer be compared with what was published before.
+    pub(in crate::state) fn resets_position(self) -> bool {
+        match self {
+            StartOver | Recover | AcceptGap | Drop | Handback | Handover => true,
+            Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
+            | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
+            | CutoverForGood | Skip | RecoverStart | Fork | Seal | Unseal | Prune
+            | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => false,
+        }
+    }
+
+    /// Returns whether it only notes a recovery's progress, which gives a halted worker no reason to resume.
+    pub(in crate::state) fn is_recovery_progress(self) -> bool {
+        match self {
+            Fork | RecoverStart => true,
+            Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
+            | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover | Seal | Unseal
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => {
+                false
+            }
+        }
+    }
+
+    /// Returns whether it shows how far a setup has come.
+    pub(in crate::state) fn is_setup_stage(self) -> bool {
+        match self {
+            Init | InitDone | AdoptSlot | Cutover => true,
+            StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
+            | Partitioner | Destinations | AcceptLostTopic | Adopt | CutoverForGood | Handback
+            | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal | Handover
+            | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => false,
+        }
+    }
+
+    /// Returns whether it shows who created the slot, or that the slot is gone.
+    pub(in crate::state) fn decides_origin(self) -> bool {
+        match self {
+            Init | Adopt | AdoptSlot | Drop => true,
+            InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Cutover
+            | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
+            | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | StopVerifying => false,
+        }
+    }
+
+    /// Returns whether an earlier `cutover --after-id` can no longer be resumed.
+    pub(in crate::state) fn ends_cutover_after_id(self) -> bool {
+        match self {
+            Drop | Init => true,
+            InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
+            | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart
+            | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | StopVerifying => false,
+        }
+    }
+
+    /// Returns whether it sets or removes a seal.
+    pub(in crate::state) fn decides_seal(self) -> bool {
+        match self {
+            Seal | Unseal | Handover | Init | AdoptSlot | StartOver | Recover | AcceptGap
+            | Drop => true,
+            InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
+            | Partitioner | Destinations | AcceptLostTopic | Adopt | Cutover | CutoverForGood
+            | Handback | Skip | RecoverStart | Fork | Prune | ReleaseUnverified
+            | ReleaseNotStreamed | StopVerifying => false,
+        }
+    }
+
+    /// Returns whether older rows were another publisher's.
+    pub(in crate::state) fn is_takeover(self) -> bool {
+        match self {
+            AdoptSlot | Cutover => true,
+            Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt
+            | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
+            | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | StopVerifying => false,
+        }
+    }
+
+    /// Returns whether the position row's last update still shows how far the stream had come.
+    pub(in crate::state) fn keeps_update_credible(self) -> bool {
+        match self {
+            Init | InitDone | Recover | RecoverStart | Fork | Prune | Partitioner
+            | Destinations => true,
+            StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
+            | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood | Handback | Skip
+            | AcceptGap | Seal | Unseal | Handover | Drop | ReleaseUnverified
+            | ReleaseNotStreamed | StopVerifying => false,
+        }
+    }
+
+    /// Returns whether its detail has the LSN at which the present stream began.
+    pub(in crate::state) fn begins_stream(self) -> bool {
+        match self {
+            InitDone | Recover | Handover => true,
+            Init | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
+            | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
+            | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Fork | Seal
+            | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => {
+                false
+            }
+        }
+    }
+
+    /// Returns whether it starts over, or makes an earlier start-over irrelevant to the search for lost commits.
+    pub(in crate::state) fn decides_start_over(self) -> bool {
+        match self {
+            StartOver | Recover | Fork => true,
+            Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
+            | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
+            | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Seal | Unseal
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => {
+                false
+            }
+        }
+    }
+
+    /// Returns whether the slot stops streaming a table or a prefix.
+    pub(in crate::state) fn removes_source(self) -> bool {
+        match self {
+            RemoveTable | RemovePrefix => true,
+            Init | InitDone | StartOver | AddTable | AddPrefix | AcceptKafka | Partitioner
+            | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood
+            | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => {
+                false
+            }
+        }
+    }
+
+    /// Returns whether it can end the recorded loss of a topic.
+    pub(in crate::state) fn can_end_loss(self) -> bool {
+        match self {
+            AcceptLostTopic | AcceptKafka | Drop | Handback => true,
+            Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
+            | Partitioner | Destinations | Adopt | AdoptSlot | Cutover | CutoverForGood | Skip
+            | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal | Handover | Prune
+            | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => false,
+        }
+    }
+
+    /// Returns whether it ends the stream, together with what that owes and knows of its topics.
+    pub(in crate::state) fn ends_stream(self) -> bool {
+        match self {
+            Drop | Handback => true,
+            Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
+            | Cutover | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart | Fork
+            | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | StopVerifying => false,
+        }
+    }
+
+    /// Returns whether it can record rows as not streamed that no other publisher has delivered.
+    pub(in crate::state) fn can_leave_gap(self) -> bool {
+        match self {
+            AcceptGap | Recover | Seal | StartOver => true,
+            Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
+            | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
+            | CutoverForGood | Handback | Skip | RecoverStart | Fork | Unseal | Handover | Drop
+            | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Releases that share a database must read its records alike.
+    #[test]
+    fn each_set_is_that_of_the_earlier_releases() {
+        let check = |question, released: &str| {
+            let sql = actions_sql(question);
+            assert_eq!(
+                BTreeSet::from_iter(sql.split(", ")),
+                BTreeSet::from_iter(released.split(", "))
+            );
+        };
+        check(
+            AuditAction::resets_position,
+            "'start-over', 'recover', 'accept-gap', 'drop', 'handback', 'handover'",
+        );
+        check(AuditAction::is_recovery_progress, "'fork', 'recover-start'");
+        check(
+            AuditAction::is_setup_stage,
+            "'init', 'init-done', 'adopt-slot', 'cutover'",
+        );
+        check(
+            AuditAction::decides_origin,
+            "'init', 'adopt', 'adopt-slot', 'drop'",
+        );
+        check(AuditAction::ends_cutover_after_id, "'drop', 'init'");
+        check(
+            AuditAction::decides_seal,
+            "'seal', 'unseal', 'handover', 'init', 'adopt-slot', 'start-over', 'recover', 'accept-gap', 'drop'",
+        );
+        check(AuditAction::is_takeover, "'adopt-slot', 'cutover'");
+        check(
+            AuditAction::keeps_update_credible,
+            "'init', 'init-done', 'recover', 'recover-start', 'fork', 'prune', 'partitioner', 'destinations'",
+        );
+        check(
+            AuditAction::begins_stream,
+            "'init-done', 'recover', 'handover'",
+        );
+        check(
+            AuditAction::decides_start_over,
+            "'start-over', 'recover', 'fork'",
+        );
+        check(
+            AuditAction::removes_source,
+            "'remove-table', 'remove-prefix'",
+        );
+        check(
+            AuditAction::can_end_loss,
+            "'accept-lost-topic', 'accept-kafka', 'drop', 'handback'",
+        );
+        check(AuditAction::ends_stream, "'drop', 'handback'");
+        check(
+            AuditAction::can_leave_gap,
+            "'accept-gap', 'recover', 'seal', 'start-over'",
+        );
+    }
+}
