@@ -43,14 +43,16 @@ const ROW_BYTES_MAX: usize = 64 << 20;
 /// The time for reading all tables once, and for fetching all schemas.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
 
-/// Compares the worker with a poller, if there is one, and returns what to print.
+/// Compares the worker with a poller, if there is one, and returns what to print. `publishes` says
+/// that the command can publish rows itself.
 pub(crate) async fn review(
     ctx: &Context<'_>,
     tables: Vec<PublishedTable>,
+    publishes: bool,
 ) -> Result<TakeoverReport> {
     let options = ReportOptions {
         is_dry_run: ctx.dry_run,
-        has_slot: ctx.slot().await?.is_some(),
+        is_too_late: (publishes && !ctx.dry_run) || ctx.slot().await?.is_some(),
     };
     let comparison = compare(ctx.config, ctx.client(), tables, Predecessor::Poller).await;
     Ok(report(&comparison, ctx.config, options))

@@ -4,7 +4,7 @@ use serde_json::json;
 
 use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::{Config, TableConfig};
-use crate::core::quote;
+use crate::core::quote::{self, Command};
 use crate::error::Result;
 use crate::outbox::predecessor::{self, PublishedTable};
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
@@ -139,18 +139,26 @@ async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<St
     }
     let polled = existing_rows::with_pollers_column(ctx, &ctx.config.tables).await?;
     if !polled.is_empty() && args.adopt_slot.is_none() {
+        let drop = Command::tailer("drop").option("--give-up-undelivered", ctx.slot_name());
         let instead = match args.dry_run {
-            true => "`outbox-tailer cutover` instead",
-            false => "`outbox-tailer drop`, then `outbox-tailer cutover`",
+            true => "run `outbox-tailer cutover` instead".to_owned(),
+            false => format!(
+                "start no worker, run `{drop}`, after which only the pollers publish the slot's events, and then `outbox-tailer cutover`"
+            ),
         };
         lines.push(format!(
-            "warning: if pollers mark rows in column {POLLERS_COLUMN} of {}, every event will be published twice; to take over from them, run {instead}",
+            "warning: if pollers mark rows in column {POLLERS_COLUMN} of {}, every event will be published twice; to take over from them, {instead}",
             quote::text(&tables::list(&polled))
         ));
     }
     let is_delivered = if args.from_now { "true" } else { "NULL" };
     let published = |table| PublishedTable::new(table, is_delivered);
     let tables = ctx.config.tables.iter().map(published).collect();
-    lines.extend(predecessor::review(ctx, tables).await?.lines);
+    let publishes = ctx
+        .config
+        .tables
+        .iter()
+        .any(|table| args.policy(table) == Policy::Publish);
+    lines.extend(predecessor::review(ctx, tables, publishes).await?.lines);
     Ok(lines)
 }

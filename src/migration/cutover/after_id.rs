@@ -115,7 +115,7 @@ pub(super) async fn cutover(
             Some(_) => "true".to_owned(),
             None => format!("NOT ({backlog})"),
         };
-        preflight::records(ctx, vec![PublishedTable::new(table, &delivered)]).await?;
+        preflight::records(ctx, vec![PublishedTable::new(table, &delivered)], left > 0).await?;
         note(preflight::SECOND_PRODUCER);
     }
     let left = counted(left, "event");

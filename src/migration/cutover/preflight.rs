@@ -59,9 +59,13 @@ pub(super) fn note_effects_of_trigger(column: &str, flag: Option<&FlagColumn>) {
 
 /// Prints how the worker's records differ from the pollers', and returns whether keys move to other
 /// partitions. Fails if the rows are routed to too many topics.
-pub(super) async fn records(ctx: &Context<'_>, tables: Vec<PublishedTable>) -> Result<bool> {
+pub(super) async fn records(
+    ctx: &Context<'_>,
+    tables: Vec<PublishedTable>,
+    publishes: bool,
+) -> Result<bool> {
     check_topic_count(ctx.config, &topics_of_rows(ctx.client(), ctx.config).await?)?;
-    let report = predecessor::review(ctx, tables).await?;
+    let report = predecessor::review(ctx, tables, publishes).await?;
     report.lines.iter().for_each(|line| closing_note(line));
     Ok(report.keys_move)
 }

@@ -85,7 +85,7 @@ impl Comparison {
             )
         } else if self.pairs.is_empty() {
             format!(
-                "compared no records: found no row for {newest}, so check their keys, headers and values yourself"
+                "compared no records: could not pair {newest} with rows, so check their keys, headers and values yourself"
             )
         } else {
             format!(

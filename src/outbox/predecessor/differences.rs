@@ -248,7 +248,10 @@ fn excerpt(bytes: &[u8], from: usize) -> String {
     if bytes.is_empty() {
         return "(empty)".to_owned();
     }
-    let end = bytes.len().min(from + EXCERPT_BYTES);
+    // Text is cut between its characters.
+    let boundary = |at| str::from_utf8(bytes).map_or(at, |text| text.floor_char_boundary(at));
+    let from = boundary(from);
+    let end = boundary(bytes.len().min(from + EXCERPT_BYTES));
     let mut text = String::from(if from > 0 { "..." } else { "" });
     for chunk in bytes[from..end].utf8_chunks() {
         let _ = write!(
@@ -318,6 +321,12 @@ mod tests {
 
     #[test]
     fn an_excerpt_is_short_escaped_and_shows_the_first_difference() {
+        let accents = "é".repeat(40) + "x";
+        let [cut, _] = excerpts([
+            Some(accents.as_bytes()),
+            Some(format!("{accents}y").as_bytes()),
+        ]);
+        assert_eq!(cut, format!("...{}x", "é".repeat(10)));
         let long = |middle| format!("{}{middle}{}", "a".repeat(100), "b".repeat(100));
         let [before, _] = excerpts([Some(long('x').as_bytes()), Some(long('y').as_bytes())]);
         assert_eq!(

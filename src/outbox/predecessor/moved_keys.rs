@@ -29,6 +29,8 @@ struct WorkerPlacement {
 enum KeyMove {
     /// Holds the result of [`KeySample::disagreement`].
     OtherPartitioner(String),
+    /// Only unpaired records show another partitioner, beside paired ones that stay in place.
+    OnlyUnpaired,
     EmptyKey,
     NoKey,
     OtherBytes,
@@ -65,16 +67,23 @@ pub(crate) fn warnings(
         {
             keys.add(record.key.as_deref(), record.partition, partitions);
         }
-        moves.extend(keys.disagreement().map(KeyMove::OtherPartitioner));
-        let is_moved = |(&record, &row): (&usize, &usize)| {
-            let (theirs, Ok(ours)) = (&sample.records[record], &comparison.ours[row]) else {
-                return false;
-            };
+        let pairs = comparison.pairs.iter().filter_map(|(&record, &row)| {
+            Some([&sample.records[record], comparison.ours[row].as_ref().ok()?])
+        });
+        let pairs =
+            Vec::from_iter(pairs.filter(|both| both.iter().all(|record| record.topic == *topic)));
+        let is_moved = pairs.iter().any(|[theirs, ours]| {
             let is_elsewhere = ours.key.is_some() && ours.partition != theirs.partition;
-            let has_other_hash = ours.key != theirs.key && worker.partitioner.is_some();
-            theirs.topic == *topic && ours.topic == *topic && (is_elsewhere || has_other_hash)
-        };
-        if moves.is_empty() && partitions > 1 && comparison.pairs.iter().any(is_moved) {
+            is_elsewhere || (ours.key != theirs.key && worker.partitioner.is_some())
+        });
+        moves.extend(
+            keys.disagreement()
+                .map(|found| match pairs.is_empty() || is_moved {
+                    true => KeyMove::OtherPartitioner(found),
+                    false => KeyMove::OnlyUnpaired,
+                }),
+        );
+        if moves.is_empty() && partitions > 1 && is_moved {
             moves.push(KeyMove::Paired);
         }
         warnings.extend(moves.iter().map(|found| found.warning(topic, suggested)));
@@ -184,6 +193,11 @@ impl KeyMove {
                 "will",
                 found.as_str(),
                 setting.as_deref().unwrap_or(CATCH_UP),
+            ),
+            KeyMove::OnlyUnpaired => (
+                "might",
+                "the compared records keep their partitions, but records without a row were placed by another partitioner",
+                "unless those are another producer's, let consumers catch up before the worker takes over",
             ),
             KeyMove::Paired => (
                 "will",

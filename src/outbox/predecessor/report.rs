@@ -10,8 +10,9 @@ use crate::config::Config;
 pub(super) struct ReportOptions {
     /// Only a dry run shows excerpts, because a real run's output often goes to a deployment's log.
     pub is_dry_run: bool,
-    /// Once the slot exists, other settings could change a running stream, so none is suggested.
-    pub has_slot: bool,
+    /// Whether the slot exists, or this run publishes rows. Other settings would then change a stream
+    /// that has begun, so none is suggested.
+    pub is_too_late: bool,
 }
 
 pub(crate) struct TakeoverReport {
@@ -24,7 +25,7 @@ pub(super) fn report(
     config: &Config,
     options: ReportOptions,
 ) -> TakeoverReport {
-    let suggestion = match options.has_slot {
+    let suggestion = match options.is_too_late {
         true => Suggestion::default(),
         false => suggest(comparison, config, options.is_dry_run),
     };
@@ -47,7 +48,10 @@ fn differences(comparison: &Comparison, options: ReportOptions) -> Vec<String> {
         let mark = if kind.is_minor() { "minor:" } else { "!" };
         lines.push(format!("  {mark} {}", kind.describe(found.records)));
         if *kind == DifferenceKind::Unpublishable {
-            lines.push(format!("      such as {}", found.event));
+            lines.push(format!(
+                "      such as {}; a new row like it halts the worker, unless on_poison is set",
+                found.event
+            ));
         }
         if options.is_dry_run || !kind.has_excerpts() {
             let [before, after] = &found.example;
@@ -61,7 +65,7 @@ fn differences(comparison: &Comparison, options: ReportOptions) -> Vec<String> {
 fn advice(suggestion: &Suggestion, options: ReportOptions) -> Vec<String> {
     let mut lines = Vec::new();
     if !suggestion.toml.is_empty() {
-        lines.push("to match these records, add or replace the settings below; a column must be final at the INSERT, because the worker sees no UPDATE:".to_owned());
+        lines.push("to match these records, add or replace the settings below, and decide what a comment leaves open; a column must be final at the INSERT, because the worker sees no UPDATE:".to_owned());
         lines.extend(suggestion.toml.iter().map(|line| format!("  {line}")));
         lines.push(match options.is_dry_run {
             true => "then repeat this dry run",

@@ -25,7 +25,7 @@ const ROWS: usize = 24;
 const PARTITIONS: i32 = 6;
 const DRY_RUN: ReportOptions = ReportOptions {
     is_dry_run: true,
-    has_slot: false,
+    is_too_late: false,
 };
 
 /// A configuration, the rows of its table, and the records in its topics.
@@ -268,7 +268,7 @@ fn without_an_id_only_a_unique_payload_pairs_a_record() {
     );
     let alike = serial().set("payload", |_| "{}".into()).publish(record);
     assert_eq!(alike.result(), (0, vec![]));
-    alike.assert_says("compared no records: found no row for the newest 24 records");
+    alike.assert_says("compared no records: could not pair the newest 24 records");
 }
 
 #[test]
@@ -287,6 +287,16 @@ fn other_producers_give_no_difference() {
             assert!(takeover.paste().is_empty());
         }
     }
+}
+
+#[test]
+fn another_producers_partitioner_is_no_certain_move() {
+    let mut takeover = Takeover::new("")
+        .publish_with(Partitioner::Crc32, |row| row.record("order_id", &[]))
+        .publish(|row| with_value(row.record("customer", &[]), "[]"));
+    assert_eq!(takeover.paste(), ["partitioner"]);
+    takeover.assert_says("unless those are another producer's");
+    assert!(!takeover.report(DRY_RUN).contains("keys will move"));
 }
 
 #[test]
@@ -440,7 +450,7 @@ fn a_real_run_shows_no_data_and_an_existing_slot_gets_no_settings() {
         "{real}"
     );
     let late = takeover.report(ReportOptions {
-        has_slot: true,
+        is_too_late: true,
         ..DRY_RUN
     });
     assert!(

@@ -249,6 +249,23 @@ fn init_beside_a_poller_advises_cutover_before_it_publishes() {
         .stdout;
     let (before, _) = real.split_once("published 40 existing rows").unwrap();
     assert!(before.contains(warning), "{real}");
+    // Other settings would not match the records that this run has published.
+    assert!(
+        before.contains("disappears") && !real.contains("id_header = "),
+        "{real}"
+    );
+
+    // The advice still works once the application has written.
+    env.sql(&insert(3));
+    let drop = ["drop", "--give-up-undelivered", &env.slot];
+    assert!(before.contains(&drop.join(" ")), "{real}");
+    env.run_ok(&drop);
+    let drained = env.run_ok(&["cutover", "--no-flag", "--drain", "--wait", "100"]);
+    assert!(
+        drained.stdout.contains("delivered 3 events"),
+        "{drained:#?}"
+    );
+    assert!(!drained.stderr.contains("id_header = "), "{drained:#?}");
 }
 
 #[apply(test)]
