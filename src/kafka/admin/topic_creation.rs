@@ -100,7 +100,7 @@ pub(crate) async fn create_dead_letter_topic(kafka: &KafkaConfig, name: &str) ->
 /// Checks that Kafka would create the dead-letter topic, without creating it.
 pub(crate) async fn validate_dead_letter_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
     let (answer, _) = request_dead_letter_topic(kafka, name, ValidateOnly).await?;
-    answer.map_err(|code| dead_letter_topic_rejected(name, code))
+    or_exists(answer).map_err(|code| dead_letter_topic_rejected(name, code))
 }
 
 /// Requests the dead-letter topic with the highest size limit that Kafka allows.
@@ -182,7 +182,15 @@ fn topics_per_request(kafka: &KafkaConfig) -> usize {
 /// error.
 pub(crate) async fn validate_topic(kafka: &KafkaConfig, name: &str) -> Result<()> {
     let answer = validate(kafka, name).await?;
-    answer.map_err(|code| Error::usage(topic_rejected(name, code)))
+    or_exists(answer).map_err(|code| Error::usage(topic_rejected(name, code)))
+}
+
+/// Accepts a topic that was created a moment ago. The controller knows it before the brokers list it.
+fn or_exists(answer: Answer) -> Answer {
+    match answer {
+        Err(TopicAlreadyExists) => Ok(()),
+        answer => answer,
+    }
 }
 
 /// Checks that Kafka accepts the settings in `kafka.new_topics`, for topics whose names only future

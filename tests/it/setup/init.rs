@@ -6,8 +6,10 @@ use std::process::{Child, Command};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::support::oracle::Message;
+use crate::support::kafka_proxy::{Action, CREATE_TOPICS, KafkaProxy};
+use crate::support::oracle::{Message, Topic};
 use crate::support::outboxes::configure;
+use crate::support::proxied::Flag;
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::security::server_with_passwords;
 use crate::support::servers::{
@@ -1260,4 +1262,27 @@ fn a_paid_order_of_the_sample_has_its_event_in_the_same_transaction() {
         (id, "1".to_owned(), r#"{"orderId": 1}"#.to_owned())
     );
     worker.stop();
+}
+
+#[apply(test)]
+fn a_dead_letter_topic_that_appears_during_init_is_accepted() {
+    let mut env = TestEnv::new();
+    env.run_ok(&["init", "--wait", "100"]);
+    let (brokers, topic) = (env.brokers.clone(), env.topic.name.clone());
+    let letters = format!("{topic}.letters");
+    let proxy = KafkaProxy::start(&brokers);
+    env.brokers = proxy.brokers();
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\non_poison = 'dead_letter'\ndead_letter_topic = '{letters}'"
+    )));
+    let created = Flag::default();
+    let first = created.clone();
+    proxy.set_rule(move |request| {
+        if request.api_key == CREATE_TOPICS && first.raise() {
+            Topic::create(&brokers, &letters, 1, &[]);
+        }
+        Action::Forward
+    });
+    env.run_ok(&["init"]);
+    assert!(created.is_raised());
 }
