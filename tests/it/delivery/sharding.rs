@@ -303,7 +303,7 @@ fn pruning_the_rows_of_a_slot_that_does_not_verify_is_reported() {
     env.init();
     let alone = env.start_streaming();
     let shares = split(&mut env, alone);
-    env.run_ok(&["drop", "--yes"]);
+    env.run_ok(&["drop", "--give-up-undelivered", &env.slot]);
     let mut workers = shares.each_ref().map(Share::streaming);
     let dry_run = || {
         shares[0]

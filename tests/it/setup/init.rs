@@ -219,7 +219,11 @@ fn an_equivalent_existing_publication_is_kept() {
         "{}",
         created.stdout
     );
-    assert!(!created.stdout.contains("note:"), "{}", created.stdout);
+    assert!(
+        !created.stdout.contains("does not need"),
+        "{}",
+        created.stdout
+    );
     assert_eq!(env.value::<String>(&identity), before);
     env.create_observer();
     let _worker = env.start_streaming();
@@ -269,7 +273,11 @@ fn a_publication_for_all_tables_is_accepted_with_a_note() {
         "CREATE PUBLICATION {publication} FOR ALL TABLES WITH (publish_via_partition_root = true)"
     ));
     let created = env.run_ok(&["init", "--wait", "100"]);
-    assert!(created.stdout.contains("note: "), "{}", created.stdout);
+    assert!(
+        created.stdout.contains("does not need"),
+        "{}",
+        created.stdout
+    );
     let mut worker = env.start_streaming();
     let warned = worker
         .log()
