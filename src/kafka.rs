@@ -1,6 +1,6 @@
 //! The Kafka clients.
 //!
-//! - [`producer`]: the delivery path. [`sender`]: sends its records if `kafka.sender` is `"builtin"`.
+//! - [`producer`]: the delivery path. `librdkafka` or the built-in [`sender`] sends its records.
 //! - [`witness`]: the copy of the position that is stored outside the database.
 //! - [`admin`]: metadata and administration.
 //! - [`reading`]: consumers and offsets.
@@ -10,6 +10,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod client;
+mod librdkafka;
 pub(crate) mod producer;
 pub(crate) mod reading;
 pub(crate) mod registry;
@@ -18,6 +19,7 @@ pub(crate) mod witness;
 pub(crate) mod workarounds;
 
 pub(crate) use admin::cluster::{Cluster, existing_topics, exists, preflight};
+pub(crate) use admin::metadata::Leaders;
 pub(crate) use admin::topic_creation::{
     collision, collisions, create_dead_letter_topic, create_topic, create_topics,
     validate_dead_letter_topic, validate_new_topics, validate_topic, wait_for_topic,
@@ -28,6 +30,5 @@ pub(crate) use client::check_properties;
 pub(crate) use producer::Producer;
 pub(crate) use producer::delivery_errors::unacknowledged;
 pub(crate) use producer::health::{KafkaHealth, WatchedTopics};
-pub(crate) use producer::pool::Leaders;
 pub(crate) use producer::setup::{max_message_bytes, window};
 pub(crate) use reading::reader::consumer;

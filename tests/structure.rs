@@ -282,6 +282,23 @@ fn each_module_uses_only_those_before_it() {
 }
 
 #[test]
+fn neither_kafka_engine_uses_the_other() {
+    let engine_of = |path: &str| {
+        let engines = ["kafka::librdkafka", "kafka::sender"];
+        engines.into_iter().find(|engine| path.starts_with(engine))
+    };
+    for path in module_files() {
+        let Some(own) = engine_of(&module(&path)) else {
+            continue;
+        };
+        for used in &used(&path) {
+            let is_allowed = engine_of(used).is_none_or(|engine| engine == own);
+            assert!(is_allowed, "{} uses {used}", path.display());
+        }
+    }
+}
+
+#[test]
 fn only_the_command_line_uses_the_terminal() {
     for path in module_files()
         .iter()

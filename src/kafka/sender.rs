@@ -32,11 +32,12 @@ use tokio::task::JoinSet;
 use self::settings::Settings;
 use self::shared::Decisions;
 pub(super) use self::shared::Shared;
+use super::admin::metadata::Leaders;
 use super::producer::commits::{
     ABORT_FAILED, COMMIT_FAILED, EncodedWitness, FENCE_FAILED, PendingCommit,
 };
-use super::producer::polled::PolledProducer;
-use super::producer::pool::Leaders;
+use super::producer::reports::ReportQueue;
+use crate::config::KafkaConfig;
 use crate::core::batches::BatchLimits;
 use crate::core::progress::Seq;
 use crate::core::router::Record;
@@ -54,18 +55,18 @@ pub(crate) struct Sender {
 }
 
 impl Sender {
-    /// Starts a sender that acts as librdkafka would with `config`, and reports to the queue of `client`.
+    /// Starts a sender that acts as librdkafka would with `config`, and reports to `queue`.
     /// It stops if its metadata names another `cluster`.
     pub(super) async fn start(
         config: ClientConfig,
         batches: BatchLimits,
-        client: &PolledProducer,
+        kafka: KafkaConfig,
+        queue: Arc<ReportQueue>,
         cluster: String,
     ) -> Result<Self> {
-        let kafka = client.kafka.clone();
         let read = move || Settings::read(&config, batches, kafka, cluster);
         let settings = blocking("reads the sender's certificates", read).await??;
-        let shared = Arc::new(Shared::new(settings, client.context().deliveries.clone()));
+        let shared = Arc::new(Shared::new(settings, queue));
         let mut tasks = JoinSet::new();
         tasks.spawn(lookup::run(shared.clone()));
         tasks.spawn(coordinator::run(shared.clone()));

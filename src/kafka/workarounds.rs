@@ -2,12 +2,8 @@
 //!
 //! - `admin_token`: gives an admin client its OAuth token.
 //! - `broker_loss`: detects a client that has permanently lost its brokers.
-//! - `end_txn`: detects commits that were sent twice.
-//! - `pause`: makes several records enter the producer's queue as one batch.
 //! - [`watchdog`]: abandons a consumer that has deadlocked.
 
 pub(super) mod admin_token;
 pub(super) mod broker_loss;
-pub(super) mod end_txn;
-pub(super) mod pause;
 pub(crate) mod watchdog;

@@ -1,7 +1,7 @@
 //! Metadata requests, which block. They go through a producer rather than an admin client, because
 //! only a polled client reports connection errors.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,9 @@ use crate::error::{Error, Result, blocking};
 use crate::kafka::client::broker_errors::{ConnectionFailure, is_connection_error};
 use crate::kafka::client::with_properties;
 use crate::kafka::producer::polled::PolledProducer;
+
+/// The leader of each partition, by topic. It is -1 for a partition without one.
+pub(crate) type Leaders = BTreeMap<String, Vec<i32>>;
 
 /// Creates a client that only requests metadata.
 pub(in crate::kafka) fn connect(kafka: &KafkaConfig) -> Result<Arc<PolledProducer>> {

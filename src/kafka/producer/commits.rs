@@ -1,5 +1,7 @@
 //! The results and errors of transaction calls, which are the same with both senders.
 
+use std::time::Duration;
+
 use rdkafka::error::KafkaError;
 use rdkafka::error::RDKafkaErrorCode::{
     self, Fenced, InvalidProducerEpoch, MessageSizeTooLarge, ProducerFenced,
@@ -13,6 +15,8 @@ pub(in crate::kafka) const FENCE_FAILED: &str =
     "could not fence the previous transactional Kafka producer";
 pub(in crate::kafka) const COMMIT_FAILED: &str = "could not commit the Kafka transaction";
 pub(in crate::kafka) const ABORT_FAILED: &str = "could not abort the Kafka transaction";
+/// The longest time for which an unreachable broker delays the end of a session.
+pub(in crate::kafka) const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A serialized witness record, with its topic and key.
 pub(crate) struct EncodedWitness {
@@ -27,27 +31,32 @@ pub(crate) struct EncodedWitness {
 pub(crate) enum CommitOutcome {
     /// The next transaction is open.
     Continued,
-    /// A copy of the EndTxn request may still arrive, so the client must be replaced: see `kafka::workarounds::end_txn`.
+    /// A copy of the EndTxn request may still arrive, so the client must be replaced: see `kafka::librdkafka::end_txn`.
     NeedsNewEpoch,
 }
 
 /// A Kafka commit, or another transaction call, that is in progress. Dropping it cancels librdkafka's
 /// retries.
-pub(crate) struct PendingCommit<T = CommitOutcome>(
-    pub(in crate::kafka) oneshot::Receiver<Result<T>>,
-);
+pub(crate) struct PendingCommit(pub(in crate::kafka) oneshot::Receiver<Result<CommitOutcome>>);
 
-impl<T> PendingCommit<T> {
+impl PendingCommit {
+    /// Returns a call that has failed before it began.
+    pub(super) fn failed(error: Error) -> Self {
+        let (result, pending) = oneshot::channel();
+        let _ = result.send(Err(error));
+        PendingCommit(pending)
+    }
+
     /// Waits for the result. After an error, it is unknown whether the transaction was committed.
     /// Cancel-safe.
-    pub(crate) async fn done(&mut self) -> Result<T> {
+    pub(crate) async fn done(&mut self) -> Result<CommitOutcome> {
         let ended = |_| Error::bug("the Kafka transaction task ended without a result");
         (&mut self.0).await.map_err(ended)?
     }
 }
 
 /// Describes a failed transaction call of librdkafka.
-pub(super) fn failed(what: &str, e: &KafkaError) -> Error {
+pub(in crate::kafka) fn failed(what: &str, e: &KafkaError) -> Error {
     describe(what, e.rdkafka_error_code(), e)
 }
 

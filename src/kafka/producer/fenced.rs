@@ -9,9 +9,7 @@ use std::time::Duration;
 use rdkafka::client::{Client, ClientContext};
 use rdkafka::metadata::{Metadata, MetadataBroker};
 
-use super::Producer;
 use crate::config::KafkaConfig;
-use crate::error::{Result, blocking};
 use crate::kafka::admin::metadata;
 use crate::kafka::client::ClientState;
 use crate::kafka::client::bootstrap;
@@ -111,22 +109,6 @@ fn current_view(kafka: &KafkaConfig, topic: Option<&str>) -> Option<Metadata> {
         Freshness::Current => Some(view),
         Freshness::Stale(newer) => Some(newer),
         Freshness::Unknown => None,
-    }
-}
-
-impl Producer {
-    /// Returns whether a new producer might have bootstrapped from a fenced broker, which its
-    /// replacement would not. `topic` keeps the responses small.
-    pub(crate) async fn should_bootstrap_again(&self, topic: Option<String>) -> Result<bool> {
-        let client = self.client.clone();
-        let healthy = blocking("compares the brokers' metadata", move || {
-            if let Ok(view) = metadata::fetch(&client, topic.as_deref(), TIMEOUT) {
-                check(&view, &client.kafka, TIMEOUT);
-            }
-            bootstrap::healthy(&client.kafka)
-        });
-        let used = self.config.get("bootstrap.servers");
-        Ok(healthy.await?.is_some_and(|list| used != Some(&list)))
     }
 }
 

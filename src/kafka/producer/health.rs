@@ -16,14 +16,12 @@ use tokio::task::spawn_blocking;
 use super::Producer;
 use super::delivery_errors::{missing, unacknowledged};
 use super::polled::PolledProducer;
-use super::pool::Leaders;
 use super::statistics::ProducerStatistics;
 use super::{connections, fenced};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
-use crate::kafka::admin::metadata::{self, find_topic, probe_leaders};
+use crate::kafka::admin::metadata::{self, Leaders, find_topic, probe_leaders};
 use crate::kafka::client::broker_errors::ConnectionFailure;
-use crate::kafka::client::{RECOVERY_STRATEGY, REQUEST_TIMEOUT};
 use crate::kafka::sender::Shared;
 use crate::kafka::workarounds::broker_loss::client_lost;
 use crate::output::Throttle;
@@ -34,7 +32,6 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between health probes after one has failed.
 const WATCH_INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(1);
-const STRANDED_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The topics that the health probe checks, each with whether it must exist. A topic that was
 /// discovered from an event need not exist until the next event is routed to it.
@@ -134,17 +131,17 @@ impl KafkaHealth {
 }
 
 impl Producer {
-    fn builtin(&self) -> Option<&Arc<Shared>> {
-        self.sender.as_ref().map(|sender| &sender.shared)
-    }
-
     /// Probes the brokers and topics periodically for as long as the producer lives. Nothing else
     /// detects a broker that freezes while no record is in flight.
     pub(crate) fn watch(&self, topics: &WatchedTopics) -> watch::Receiver<KafkaHealth> {
         tokio::spawn(connections::watch(Arc::downgrade(&self.connections)));
         let (sender, receiver) = watch::channel(KafkaHealth::default());
-        let (client, topics) = (Arc::downgrade(&self.client), topics.clone());
-        let builtin = self.builtin().map(Arc::downgrade).unwrap_or_default();
+        let (client, topics) = (Arc::downgrade(&self.observer), topics.clone());
+        let builtin = self
+            .engine
+            .builtin()
+            .map(Arc::downgrade)
+            .unwrap_or_default();
         tokio::spawn(async move {
             let mut outage: Option<(Instant, Throttle)> = None;
             loop {
@@ -184,25 +181,24 @@ impl Producer {
     /// Returns a transient error if a client has permanently lost its brokers and must be
     /// replaced.
     pub(crate) fn check(&self) -> Result<()> {
-        let is_lost = |client: &Arc<PolledProducer>| {
-            client.statistics().has_no_brokers || client.is_lost.load(Ordering::Relaxed)
-        };
-        if self.clients().any(is_lost) {
+        if self.clients().any(|client| client.must_be_replaced()) {
             return Err(client_lost());
         }
-        self.builtin().map_or(Ok(()), |sender| sender.check())
+        self.engine
+            .builtin()
+            .map_or(Ok(()), |sender| sender.check())
     }
 
     /// Returns why the pool must be given up, if a broker has long been accepting only some clients.
     pub(crate) fn pool_failure(&self) -> Option<Diagnostic> {
         let connections = self.connections.lock();
-        let is_fatal = connections.is_lasting && !self.pool.others.is_empty();
+        let is_fatal = connections.is_lasting && !self.engine.other_clients().is_empty();
         is_fatal.then(|| connections.failure.clone())?
     }
 
     /// Returns what holds up the built-in sender, if there is one and it knows.
     pub(crate) fn obstacle(&self) -> Option<ConnectionFailure> {
-        self.builtin()?.obstacle()
+        self.engine.builtin()?.obstacle()
     }
 
     /// Describes a write that Kafka has not acknowledged, with the cause if it is known.
@@ -227,14 +223,11 @@ impl Producer {
     /// (`rd_kafka_topic_partition_cnt_update`).
     pub(crate) fn check_topics(&self, health: &KafkaHealth) -> Result<()> {
         let shrunk = health.partitions.iter().filter_map(|(topic, count)| {
-            ((*count as usize) < self.pool.bindings(topic).len()).then_some(topic)
+            ((*count as usize) < self.engine.bound_partitions(topic)).then_some(topic)
         });
         for topic in health.deleted.iter().chain(&health.missing).chain(shrunk) {
-            let is_awaited = match &self.sender {
-                Some(sender) => sender.has_unresolved(topic),
-                None => self.batcher.lock().batches.has_unresolved(topic),
-            };
-            if is_awaited || transactional_witness(&self.client) == Some(topic) {
+            let is_awaited = self.engine.has_unresolved(topic);
+            if is_awaited || transactional_witness(&self.observer) == Some(topic) {
                 return Err(Error::transient(missing(topic, UnknownTopicOrPartition)));
             }
         }
@@ -246,9 +239,9 @@ impl Producer {
     /// itself: see [`crate::core::sender::leaders`].
     pub(crate) fn suspect_fenced_broker(&self, topic: Option<String>) {
         // Each client has its own metadata.
-        let others = self.pool.others.iter();
+        let others = self.engine.other_clients().iter();
         let waiting = others.filter(|client| client.inner.in_flight_count() > 0);
-        for client in waiting.chain([&self.client]).cloned() {
+        for client in waiting.chain([&self.observer]).cloned() {
             let topic = topic.clone();
             spawn_blocking(move || {
                 if fenced::is_misled(
@@ -263,54 +256,15 @@ impl Producer {
         }
     }
 
-    /// Watches the client for as long as it lives, and marks it as [lost](crate::kafka::workarounds::broker_loss) once only
-    /// other clients reach Kafka, although its statistics still list a broker. That happens if the
-    /// brokers move and the client may not bootstrap again.
-    ///
-    /// A transactional client also keeps a reference to the broker that was its transaction coordinator
-    /// (librdkafka, `rd_kafka_txn_coord_set`), and a decommissioned broker stays listed until its last
-    /// reference is gone (`rd_kafka_broker_terminating`). That looks like an outage, except that a new
-    /// client gets an answer.
-    pub(in crate::kafka) fn watch_for_stranding(&self, client: &Arc<PolledProducer>) {
-        if self.config.get("transactional.id").is_none()
-            && self.config.get(RECOVERY_STRATEGY) != Some("none")
-        {
-            return;
-        }
-        let client = Arc::downgrade(client);
-        let watch = move || {
-            loop {
-                std::thread::sleep(STRANDED_INTERVAL);
-                match client.upgrade() {
-                    None => return,
-                    Some(client) if is_stranded(&client) => {
-                        return client.is_lost.store(true, Ordering::Relaxed);
-                    }
-                    Some(_) => {}
-                }
-            }
-        };
-        if let Err(e) = std::thread::Builder::new()
-            .name("kafka stranded".to_owned())
-            .spawn(watch)
-        {
-            tracing::warn!(error = %e, "could not start the thread that detects a Kafka client without brokers");
-        }
-    }
-
     /// Returns the totals of the clients' latest statistics, which are a few seconds old.
     pub(crate) fn statistics(&self) -> ProducerStatistics {
-        if let Some(sender) = self.builtin() {
-            return sender.statistics();
-        }
-        let others = self.pool.others.iter().map(|client| client.statistics());
-        others.fold(self.client.statistics(), ProducerStatistics::plus)
+        self.engine.statistics()
     }
 
     /// Returns the structured diagnostic of a failed delivery, which `core` passes on only as the
     /// text `line`.
     pub(crate) fn diagnose(&self, line: String) -> Diagnostic {
-        let diagnostics = self.client.queue().rejections().diagnostics.lock();
+        let diagnostics = self.reports.rejections().diagnostics.lock();
         diagnostics
             .get(&line)
             .cloned()
@@ -329,14 +283,4 @@ fn deleted_witness(client: &PolledProducer) -> Option<String> {
     let topic = transactional_witness(client)?;
     let metadata = metadata::fetch(client, Some(topic), WATCH_TIMEOUT).ok()?;
     matches!(find_topic(&metadata, topic), Err(UnknownTopicOrPartition)).then(|| topic.clone())
-}
-
-fn is_stranded(client: &PolledProducer) -> bool {
-    let is_answered =
-        |client: &PolledProducer| metadata::fetch(client, None, REQUEST_TIMEOUT).is_ok();
-    let is_cut_off = || client.statistics().is_disconnected && !is_answered(client);
-    // The second attempt gives the client time to reconnect after an outage that has just ended.
-    is_cut_off()
-        && metadata::connect(&client.kafka).is_ok_and(|new| is_answered(&new))
-        && is_cut_off()
 }

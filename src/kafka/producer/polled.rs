@@ -5,23 +5,21 @@ use std::sync::{Arc, OnceLock};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use rdkafka::client::Client;
 use rdkafka::config::ClientConfig;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::Message as _;
 use rdkafka::producer::{BaseProducer, BaseRecord, DeliveryResult, Producer as _, ProducerContext};
-use tokio::sync::Notify;
 
-use super::delivery_errors::{RejectionContext, without_offset};
+use super::delivery_errors::without_offset;
 use super::rejections::{FailedRecord, TimestampAge};
+use super::reports::ReportQueue;
 use super::statistics::ProducerStatistics;
 use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
 use crate::core::session_state::{DeliveryError, Report};
 use crate::error::{Error, Result};
 use crate::kafka::client::{Detached, ErrorContext};
-use crate::kafka::reading::offsets::AcknowledgedOffsets;
 
 /// The opaque value of a record that is not an event, such as the witness record. It produces no
 /// delivery report.
@@ -29,7 +27,6 @@ pub(in crate::kafka) const NO_EVENT: usize = usize::MAX;
 
 /// The timeout of each poll of librdkafka by the background thread.
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
-const CAUSE_TIMEOUT: Duration = Duration::from_secs(2);
 const QUEUE_FULL_TIMEOUT: Duration = Duration::from_secs(2);
 
 type ProducerCallbacks = ErrorContext<Arc<ReportQueue>>;
@@ -114,6 +111,11 @@ impl PolledProducer {
         self.inner.context()
     }
 
+    /// Returns whether the client has permanently lost its brokers, or follows a fenced one.
+    pub(in crate::kafka) fn must_be_replaced(&self) -> bool {
+        self.statistics().has_no_brokers || self.is_lost.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn statistics(&self) -> ProducerStatistics {
         *self.context().statistics.lock()
     }
@@ -163,60 +165,6 @@ impl PolledProducer {
         if self.caller_polls.load(Ordering::Relaxed) {
             self.inner.poll(Duration::ZERO);
         }
-    }
-}
-
-/// Carries delivery reports from the callbacks of all its producers to the streaming session.
-#[derive(Default)]
-pub(crate) struct ReportQueue {
-    reports: Mutex<Vec<Report>>,
-    pub ready: Notify,
-    /// The first failure that is only a consequence of another one, and when it was reported.
-    consequence: Mutex<Option<(Instant, Report)>>,
-    /// The first delivery that librdkafka reported as successful without an offset. No later report is trusted.
-    pub without_offset: OnceLock<String>,
-    pub(in crate::kafka) rejections: OnceLock<RejectionContext>,
-    pub offsets: Arc<AcknowledgedOffsets>,
-}
-
-impl ReportQueue {
-    pub(in crate::kafka) fn push(&self, report: Report) {
-        self.extend([report]);
-    }
-
-    pub(in crate::kafka) fn extend(&self, new: impl IntoIterator<Item = Report>) {
-        let mut reports = self.reports.lock();
-        let was_empty = reports.is_empty();
-        reports.extend(new);
-        if was_empty {
-            self.ready.notify_one();
-        }
-    }
-
-    /// Appends the delivery reports that have arrived to `into`.
-    pub(in crate::kafka) fn take(&self, into: &mut Vec<Report>) {
-        into.append(&mut self.reports.lock());
-    }
-
-    /// Holds back a failure, so that the failure which caused it is reported first. When a batch
-    /// fails a transaction, librdkafka purges its queue and rejects new records before it reports
-    /// that batch (`rd_kafka_txn_set_abortable_error`).
-    pub(in crate::kafka) fn push_consequence(&self, report: Report) {
-        self.consequence
-            .lock()
-            .get_or_insert((Instant::now(), report));
-    }
-
-    /// Reports the held failure once its cause is overdue. Not every cause has a delivery report.
-    fn release_consequence(&self) {
-        let is_overdue = |(since, _): &mut (Instant, Report)| since.elapsed() >= CAUSE_TIMEOUT;
-        if let Some((_, report)) = self.consequence.lock().take_if(is_overdue) {
-            self.push(report);
-        }
-    }
-
-    pub(in crate::kafka) fn rejections(&self) -> &RejectionContext {
-        self.rejections.get_or_init(Default::default)
     }
 }
 

@@ -22,7 +22,7 @@ pub(in crate::kafka) struct FailedRecord<'a> {
 
 impl<'a> FailedRecord<'a> {
     /// Describes one of librdkafka's messages.
-    pub(super) fn new(
+    pub(in crate::kafka) fn new(
         topic: &'a str,
         key: Option<&'a [u8]>,
         value: Option<&[u8]>,

@@ -6,26 +6,26 @@ use std::time::Duration;
 
 use rdkafka::config::ClientConfig;
 
-use super::batcher::Batcher;
 use super::connections::Writer;
 use super::delivery_errors::RejectionContext;
+use super::engine::Engine;
 use super::polled::PolledProducer;
-use super::pool::{Leaders, Pool};
-use super::statistics;
-use super::{FIXED_PROPERTIES, Producer};
+use super::stranding::watch_for_stranding;
+use super::{FIXED_PROPERTIES, Producer, fenced, statistics};
 use crate::config::{Config, KafkaConfig, SenderKind};
 use crate::core::Step;
 use crate::core::batches::BatchLimits;
 use crate::core::router::TopicMetadata;
 use crate::error::{Result, blocking};
 use crate::kafka::admin::cluster::Cluster;
+use crate::kafka::admin::metadata::{self, Leaders};
+use crate::kafka::admin::tools;
 use crate::kafka::admin::topics::{ClusterMetadata, DEFAULT_LIMIT_BYTES, TopicDescription};
-use crate::kafka::admin::{metadata, tools};
-use crate::kafka::client::{REQUEST_TIMEOUT, with_properties};
+use crate::kafka::client::{REQUEST_TIMEOUT, bootstrap, with_properties};
+use crate::kafka::librdkafka::{Clients, end_txn};
 use crate::kafka::reading::offsets::HIGH_WATERMARK;
 use crate::kafka::sender::Sender;
 use crate::kafka::workarounds::broker_loss::STATISTICS_INTERVAL_MS;
-use crate::kafka::workarounds::end_txn;
 
 /// The default `transaction.timeout.ms`: how long `read_committed` consumers are blocked if a
 /// worker is killed and none takes over.
@@ -144,78 +144,76 @@ impl Producer {
             batch_limits(&sending, brokers, kafka),
             client_limit_bytes(&sending),
         );
-        let sender = match kind {
-            SenderKind::Librdkafka => None,
+        let reports = client.context().deliveries.clone();
+        let engine = match kind {
+            SenderKind::Librdkafka => {
+                let clients = Clients::new(
+                    client.clone(),
+                    sending,
+                    batches,
+                    batches_per_connection(kafka),
+                );
+                Engine::Librdkafka(Box::new(clients))
+            }
             SenderKind::Builtin => {
-                Some(Sender::start(sending, batches, &client, cluster.cluster.clone()).await?)
+                let id = cluster.cluster.clone();
+                let sender = Sender::start(sending, batches, kafka.clone(), reports.clone(), id);
+                Engine::Builtin(sender.await?)
             }
         };
-        let batcher = Batcher::new(batches, transactional_id.is_some());
         let producer = Producer {
-            client,
-            sender,
-            pool: Pool::default(),
+            engine,
+            reports,
+            observer: client,
+            observer_config: config,
             connections: Arc::default(),
-            batcher: batcher.into(),
+            transactional_id,
             max_message_bytes,
             alone_over_bytes: limits.smallest,
             knows_limits: limits.are_known,
             topic_limits: BTreeMap::new(),
-            config,
         };
         producer.enable_diagnostics(cluster.topics.clone());
         Ok((producer, cluster))
     }
 
-    /// Spreads the partitions of these topics over the [pool](super::pool). Call it before their first
-    /// record is sent. Without it, one librdkafka producer sends everything.
+    /// Returns whether a new producer might have bootstrapped from a fenced broker, which its
+    /// replacement would not. `topic` keeps the responses small.
+    pub(crate) async fn should_bootstrap_again(&self, topic: Option<String>) -> Result<bool> {
+        let client = self.observer.clone();
+        let healthy = blocking("compares the brokers' metadata", move || {
+            if let Ok(view) = metadata::fetch(&client, topic.as_deref(), fenced::TIMEOUT) {
+                fenced::check(&view, &client.kafka, fenced::TIMEOUT);
+            }
+            bootstrap::healthy(&client.kafka)
+        });
+        let used = self.observer_config.get("bootstrap.servers");
+        Ok(healthy.await?.is_some_and(|list| used != Some(&list)))
+    }
+
+    /// Prepares the connections for the partitions of these topics. Call it before their first record
+    /// is sent. Without it, librdkafka sends everything through one producer.
     pub(crate) fn spread(&mut self, topics: &Leaders) {
-        if let Some(sender) = &self.sender {
-            sender.prepare(topics);
-            return self.assign_connections([]);
-        }
-        let before = self.pool.others.len();
-        self.pool.deal(topics, &self.client, &self.config);
-        self.assign_connections(topics.keys());
-        for client in &self.pool.others[before..] {
-            self.watch_for_stranding(client);
-        }
-        if self.pool.others.len() > before {
-            let producers = self.clients().count();
-            tracing::info!(
-                producers,
-                "spreading the partitions over several Kafka producers"
-            );
-        }
+        self.engine.spread(topics);
+        self.watch_connections();
     }
 
     /// Makes the first librdkafka producer the only one. Call it before [`Producer::spread`].
     pub(crate) fn disable_pool(&mut self) {
-        self.pool.is_disabled = true;
+        self.engine.disable_pool();
     }
 
     /// Takes note of the partitions' current leaders.
     pub(crate) fn follow_leaders(&mut self, topics: &Leaders) {
-        if let Some(sender) = &self.sender {
-            return sender.compare_leaders(topics);
-        }
-        let changed = self.pool.follow(topics);
-        if !changed.is_empty() {
-            self.assign_connections(changed);
+        if self.engine.follow_leaders(topics) {
+            self.watch_connections();
         }
     }
 
-    fn assign_connections<'a>(&mut self, topics: impl IntoIterator<Item = &'a String>) {
-        let in_flight = batches_per_connection(&self.client.kafka);
-        let batches = &mut self.batcher.get_mut().batches;
-        for topic in topics {
-            for (partition, bound) in (0..).zip(self.pool.bindings(topic)) {
-                batches.assign(topic, partition, bound.producer, bound.leader, in_flight);
-            }
-        }
+    fn watch_connections(&self) {
         let writers = self
             .clients()
-            .zip(self.pool.needs())
+            .zip(self.engine.needs())
             .map(|(client, needs)| Writer {
                 client: Arc::<PolledProducer>::downgrade(client),
                 needs,
@@ -226,25 +224,25 @@ impl Producer {
     /// Replaces the client of a producer that has no pool and nothing in flight. Call [`Producer::fence`] again
     /// before the next transaction.
     pub(crate) fn replace_client(&mut self) -> Result<()> {
-        let topics = self.client.queue().rejections().topics.clone();
-        self.client = PolledProducer::start(&self.config, &self.client.kafka)?;
+        let topics = self.reports.rejections().topics.clone();
+        self.observer = self.engine.replace_client()?;
+        self.reports = self.observer.context().deliveries.clone();
         self.enable_diagnostics(topics);
-        self.batcher.get_mut().batches.forget_acknowledgements();
         Ok(())
     }
 
     fn enable_diagnostics(&self, topics: BTreeMap<String, TopicDescription>) {
-        self.client.context().broker_errors.enable_warnings();
-        let _ = self.client.queue().rejections.set(RejectionContext {
+        self.observer.context().broker_errors.enable_warnings();
+        let _ = self.reports.rejections.set(RejectionContext {
             topics,
-            allow: tools::allow(&self.client.kafka, &["Write"]),
+            allow: tools::allow(&self.observer.kafka, &["Write"]),
             ..Default::default()
         });
-        self.watch_for_stranding(&self.client);
+        watch_for_stranding(&self.observer, &self.observer_config);
     }
 
     pub(crate) fn transactional_id(&self) -> Option<String> {
-        self.config.get("transactional.id").map(str::to_owned)
+        self.transactional_id.clone()
     }
 
     /// Fetches the metadata of further topics, omitting those that do not exist.
@@ -252,7 +250,7 @@ impl Producer {
         &self,
         topics: Vec<String>,
     ) -> Result<BTreeMap<String, TopicDescription>> {
-        Ok(Cluster::through(&self.client)
+        Ok(Cluster::through(&self.observer)
             .existing_topics(topics)
             .await?
             .topics)
@@ -266,28 +264,20 @@ impl Producer {
     /// Lowers the size limit of one topic's batches. A larger record is sent alone.
     pub(crate) fn limit_batches(&mut self, topic: &str, bytes: usize) {
         if bytes < self.batch_limit(topic) {
-            match &self.sender {
-                Some(sender) => sender.limit_batches(topic, bytes),
-                None => self.batcher.get_mut().batches.limit_topic(topic, bytes),
-            }
+            self.engine.limit_batches(topic, bytes);
             self.topic_limits.insert(topic.to_owned(), bytes);
         }
     }
 
     /// Returns the topic that has rejected a batch for its size, and the limit that its batches had.
     pub(crate) fn rejected_size(&self) -> Option<(&str, usize)> {
-        let topic = self.client.queue().rejections().too_large_for.get()?;
+        let topic = self.reports.rejections().too_large_for.get()?;
         Some((topic, self.batch_limit(topic)))
     }
 
     /// Returns the step that lets a topic accept the timestamp that it has rejected, if one has.
     pub(crate) fn timestamp_remedy(&self) -> Option<Step> {
-        self.client
-            .queue()
-            .rejections()
-            .timestamp_remedy
-            .get()
-            .cloned()
+        self.reports.rejections().timestamp_remedy.get().cloned()
     }
 }
 

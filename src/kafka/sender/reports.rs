@@ -16,8 +16,8 @@ use crate::core::session_state::{DeliveryError, Report};
 use crate::error::{Error, Result};
 use crate::kafka::producer::commits::{CommitOutcome, rejected};
 use crate::kafka::producer::delivery_errors::{without_offset, witness_denied};
-use crate::kafka::producer::polled::ReportQueue;
 use crate::kafka::producer::rejections::TimestampAge;
+use crate::kafka::producer::reports::ReportQueue;
 
 /// Who waits for a transaction call, and how its error message begins.
 pub(super) type Caller = (&'static str, oneshot::Sender<Result<CommitOutcome>>);

@@ -16,7 +16,7 @@ use crate::core::sender::codes::{Code, NONE};
 use crate::core::sender::{Next, Sender};
 use crate::error::{Error, Result};
 use crate::kafka::client::broker_errors::{BrokerErrors, ConnectionFailure};
-use crate::kafka::producer::polled::ReportQueue;
+use crate::kafka::producer::reports::ReportQueue;
 use crate::kafka::producer::statistics::ProducerStatistics;
 
 /// How long a connection must be down, or the producer be rejected, to make the worker unready. Leaders move sooner.

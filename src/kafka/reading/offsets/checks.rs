@@ -43,13 +43,13 @@ enum OffsetComparison {
 impl Producer {
     /// Returns the offsets that brokers have acknowledged to the current client.
     pub(crate) fn offsets(&self) -> Arc<AcknowledgedOffsets> {
-        self.client.queue().offsets.clone()
+        self.reports.offsets.clone()
     }
 
     /// Compares the topics with the offsets that are `stored` in the database, and makes the client
     /// compare its acknowledgements with them. Call this before the first record is sent.
     pub(crate) async fn compare_offsets(&self, stored: &PartitionOffsets) {
-        let (client, offsets) = (Arc::downgrade(&self.client), self.offsets());
+        let (client, offsets) = (Arc::downgrade(&self.observer), self.offsets());
         offsets.load(stored);
         let stored = stored.clone();
         let poll = tokio::task::spawn_blocking(move || {
@@ -63,7 +63,7 @@ impl Producer {
 
     /// Starts polling the topics' end offsets to detect lost records, for as long as the client lives.
     pub(crate) fn watch_offsets(&self) {
-        let (client, offsets) = (Arc::downgrade(&self.client), self.offsets());
+        let (client, offsets) = (Arc::downgrade(&self.observer), self.offsets());
         tokio::spawn(async move {
             let mut missing = BTreeSet::new();
             while client.strong_count() > 0 {

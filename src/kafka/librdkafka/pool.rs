@@ -11,12 +11,12 @@ use std::sync::{Arc, Weak};
 
 use rdkafka::config::ClientConfig;
 
-use super::connections::LedPartitions;
-use super::polled::PolledProducer;
 use crate::config::KafkaConfig;
 use crate::error::Result;
-use crate::kafka::admin::metadata::{self, find_topic, probe_leaders};
+use crate::kafka::admin::metadata::{self, Leaders, find_topic, probe_leaders};
 use crate::kafka::client::REQUEST_TIMEOUT;
+use crate::kafka::producer::connections::LedPartitions;
+use crate::kafka::producer::polled::PolledProducer;
 
 /// A small pool has a producer for every two partitions of the broker that leads the most.
 const SMALL_POOL_MAX: usize = 3;
@@ -27,19 +27,16 @@ const CONNECTIONS_MAX: usize = 128;
 /// How often a topic's metadata is requested. A request can go to a broker that does not answer.
 const ATTEMPTS: usize = 3;
 
-/// The leader of each partition, by topic. It is -1 for a partition without one.
-pub(crate) type Leaders = BTreeMap<String, Vec<i32>>;
-
 /// The connection that carries a partition's batches.
 #[derive(Clone, Copy)]
-pub(in crate::kafka) struct Binding {
+pub(super) struct Binding {
     /// 0 is the session's first producer, and the others follow.
     pub producer: usize,
     pub leader: i32,
 }
 
 #[derive(Default)]
-pub(in crate::kafka) struct Pool {
+pub(super) struct Pool {
     /// The producers besides the first one. They report to its queue.
     pub others: Vec<Arc<PolledProducer>>,
     /// Whether the first producer stays the only one.
@@ -51,18 +48,18 @@ pub(in crate::kafka) struct Pool {
 }
 
 impl Pool {
-    pub(in crate::kafka) fn bindings(&self, topic: &str) -> &[Binding] {
+    pub(super) fn bindings(&self, topic: &str) -> &[Binding] {
         self.bindings.get(topic).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the index of a partition's producer.
-    pub(in crate::kafka) fn producer_of(&self, topic: &str, partition: i32) -> usize {
+    pub(super) fn producer_of(&self, topic: &str, partition: i32) -> usize {
         let binding = self.bindings(topic).get(partition.unsigned_abs() as usize);
         binding.map_or(0, |binding| binding.producer)
     }
 
     /// Returns the brokers to which each producer writes.
-    pub(in crate::kafka) fn needs(&self) -> Vec<LedPartitions> {
+    pub(super) fn needs(&self) -> Vec<LedPartitions> {
         let mut needs = vec![LedPartitions::new(); self.others.len() + 1];
         for (topic, bindings) in &self.bindings {
             for (partition, bound) in (0..).zip(bindings).filter(|(_, bound)| bound.leader >= 0) {
@@ -75,12 +72,7 @@ impl Pool {
 
     /// Binds the partitions of the topics that are new to the pool, after growing it for them. Each
     /// goes to the producer that has the fewest partitions of its leader.
-    pub(in crate::kafka) fn deal(
-        &mut self,
-        topics: &Leaders,
-        first: &PolledProducer,
-        config: &ClientConfig,
-    ) {
+    pub(super) fn deal(&mut self, topics: &Leaders, first: &PolledProducer, config: &ClientConfig) {
         let is_new = |(topic, _): &(&String, _)| !self.bindings.contains_key(*topic);
         let new = Vec::from_iter(topics.iter().filter(is_new));
         let size = self.size_with(new.iter().flat_map(|(_, leaders)| *leaders), first);
@@ -108,7 +100,7 @@ impl Pool {
     }
 
     /// Records the current leaders, and returns the topics in which one has changed.
-    pub(in crate::kafka) fn follow<'a>(&mut self, topics: &'a Leaders) -> Vec<&'a String> {
+    pub(super) fn follow<'a>(&mut self, topics: &'a Leaders) -> Vec<&'a String> {
         let mut changed = Vec::new();
         for (topic, leaders) in topics {
             let bindings = self.bindings.get_mut(topic).into_iter().flatten();

@@ -9,14 +9,14 @@ use rdkafka::error::RDKafkaErrorCode;
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 
-use super::polled::PolledProducer;
+use super::pause::PausedPartitions;
 use super::pool::Pool;
-use super::rejections::{FailedRecord, TimestampAge};
 use crate::core::batches::{BatchLimits, Batches, PartitionBatch, Queued};
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 use crate::core::session_state::{DeliveryError, Report};
-use crate::kafka::workarounds::pause::PausedPartitions;
+use crate::kafka::producer::polled::PolledProducer;
+use crate::kafka::producer::rejections::{FailedRecord, TimestampAge};
 
 /// The maximum size of a buffer that a partition's records share. One allocation per record would
 /// fragment the heap.
@@ -24,7 +24,7 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// The length that marks a null field in an [`OwnedRecord`].
 const NULL: i64 = -1;
 
-pub(in crate::kafka) struct Batcher {
+pub(super) struct Batcher {
     pub batches: Batches<OwnedRecord, BytesMut>,
     began: Instant,
     /// The time of the last dispatch, measured from `began`.
@@ -34,7 +34,7 @@ pub(in crate::kafka) struct Batcher {
     pub is_opening: bool,
 }
 
-pub(in crate::kafka) struct OwnedRecord {
+pub(super) struct OwnedRecord {
     /// The key, the value, and the name and value of each header, each preceded by its length.
     fields: Bytes,
     timestamp_ms: Option<i64>,
@@ -55,7 +55,7 @@ fn take_field<'a>(fields: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 impl Batcher {
-    pub(in crate::kafka) fn new(limits: BatchLimits, is_transactional: bool) -> Self {
+    pub(super) fn new(limits: BatchLimits, is_transactional: bool) -> Self {
         Batcher {
             lingers: !limits.linger.is_zero(),
             batches: Batches::new(limits),
@@ -65,7 +65,7 @@ impl Batcher {
         }
     }
 
-    pub(in crate::kafka) fn push(&mut self, seq: Seq, record: &Record<'_>, oversized: bool) {
+    pub(super) fn push(&mut self, seq: Seq, record: &Record<'_>, oversized: bool) {
         let (buffer, queued_bytes) = self.batches.buffer(record.topic, record.partition);
         let bytes = record.batch_bytes + 2 * size_of::<i64>() * record.headers.len();
         if buffer.capacity() < bytes {
@@ -98,7 +98,7 @@ impl Batcher {
     }
 
     /// Returns the time at which a batch that lingered at the last dispatch is due.
-    pub(in crate::kafka) fn lingers_until(&self) -> Option<Instant> {
+    pub(super) fn lingers_until(&self) -> Option<Instant> {
         self.batches
             .due_after(self.dispatched)
             .map(|due| self.began + due)
@@ -109,12 +109,7 @@ impl Batcher {
     /// While `more_follow` is set, the first batches of a transaction are held back and then sent
     /// together: each new partition costs an AddPartitionsToTxn request, unless librdkafka can
     /// combine them.
-    pub(in crate::kafka) fn dispatch(
-        &mut self,
-        first: &PolledProducer,
-        pool: &Pool,
-        more_follow: bool,
-    ) {
+    pub(super) fn dispatch(&mut self, first: &PolledProducer, pool: &Pool, more_follow: bool) {
         if self.is_opening && more_follow {
             return;
         }
