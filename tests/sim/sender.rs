@@ -3,7 +3,9 @@
 //! - [`cluster`]: Kafka, which checks what consumers would read.
 //! - [`session`]: the sender's caller, which checks each request and each outcome.
 //! - [`network`]: the scheduler, which loses and delays messages, and checks for progress.
+//! - [`addresses`]: the search for a broker that answers.
 
+mod addresses;
 mod cluster;
 mod network;
 mod session;
@@ -103,7 +105,10 @@ fn every_history_of_the_builtin_sender_satisfies_the_invariants() {
     let mut occurred = BTreeSet::new();
     for seed in first..first + seeds {
         let mut network = network::Network::new(seed);
-        let history = AssertUnwindSafe(|| network.run(variable("TRACE", 0) > 0));
+        let history = AssertUnwindSafe(|| {
+            addresses::run(seed);
+            network.run(variable("TRACE", 0) > 0);
+        });
         if let Err(why) = catch_unwind(history) {
             let formatted = why.downcast_ref::<String>().map(String::as_str);
             let why = formatted

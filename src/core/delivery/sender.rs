@@ -11,8 +11,10 @@
 //! for metadata. It collects [`Sender::outcomes`] after every call.
 //!
 //! This file decides on Produce requests. `queues` holds the batches, `leaders` decides on metadata,
-//! `coordinator` on the requests of a `transaction`, and `codes` on retries.
+//! `coordinator` on the requests of a `transaction`, `codes` on retries, and `addresses` on connections.
 
+#[doc(hidden)]
+pub mod addresses;
 #[doc(hidden)]
 pub mod codes;
 mod coordinator;

@@ -19,6 +19,7 @@ use super::messages::{self, ANSWER_BYTES_MAX, Api, text};
 use super::reports::named;
 use super::sasl;
 use super::settings::{Address, Settings, SocketOptions};
+use crate::core::sender::addresses::Rotation;
 use crate::core::sender::codes::{Code, NONE};
 use crate::error::blocking;
 use crate::kafka::client::broker_errors::Symptom;
@@ -82,9 +83,10 @@ impl<'a> Connection<'a> {
     pub(super) async fn open(
         address: &Address,
         settings: &'a Settings,
+        rotation: &mut Rotation<Address>,
         limit: Duration,
     ) -> Result<Self, Broken> {
-        let socket = connect(address, &settings.socket, limit).await?;
+        let socket = connect(address, &settings.socket, rotation, limit).await?;
         let stream: Box<dyn Stream> = match &settings.tls {
             None => Box::new(socket),
             Some(tls) => {
@@ -234,20 +236,23 @@ async fn in_thread<T: Send + 'static, E: Display + Send + 'static>(
     result.map_err(broken(symptom))?.map_err(broken(symptom))
 }
 
-/// Tries each of a host's addresses.
+/// Tries each of a host's addresses, until one accepts the connection.
 async fn connect(
     address: &Address,
     options: &SocketOptions,
+    rotation: &mut Rotation<Address>,
     limit: Duration,
 ) -> Result<TcpStream, Broken> {
     let found = lookup_host((&*address.host, address.port)).await;
     let found = found.map_err(broken(Symptom::Unresolved))?;
-    let allowed = Vec::from_iter(found.filter(|found| match found {
+    let mut allowed = Vec::from_iter(found.filter(|found| match found {
         SocketAddr::V4(_) => options.allows_ipv4,
         SocketAddr::V6(_) => options.allows_ipv6,
     }));
     let mut failure = broken(Symptom::Unresolved)("no address of broker.address.family");
+    rotation.sort(&mut allowed);
     for &found in &allowed {
+        rotation.dial(found);
         let attempt = async {
             connect_to(found, options)
                 .await

@@ -43,6 +43,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
             };
             match send(&shared, &mut link, broker, call).await {
                 None => shared.decide(|decisions, now| decisions.call_lost(now)),
+                // Any other broker can assign a producer id too.
+                Some(code) if code != NONE && broker.is_none() => link.leave(),
                 Some(code) if codes::of_coordinator(code) == Retry::Elsewhere => break,
                 Some(_) => searches = 0,
             }
@@ -69,6 +71,7 @@ async fn find(shared: &Shared, search: &mut Link<'_>, link: &mut Link<'_>) -> Op
         (NONE, None) => COORDINATOR_NOT_AVAILABLE,
         (code, _) => code,
     };
+    search.leave();
     shared.update(|state, now| {
         state.note_answer(code, now);
         state.decisions.call_failed(code, now);

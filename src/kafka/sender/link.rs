@@ -9,6 +9,7 @@ use super::connection::{Broken, Connection, within};
 use super::messages::Api;
 use super::settings::Address;
 use super::shared::{Outage, Peer, Shared, State};
+use crate::core::sender::addresses::Rotation;
 use crate::core::sender::{Backoff, Next};
 use crate::kafka::client::broker_errors::Symptom;
 use crate::kafka::client::{REJECTED_LOGIN_PAUSE, REQUEST_TIMEOUT};
@@ -24,12 +25,10 @@ pub(super) struct Link<'a> {
     shared: &'a Shared,
     peer: Peer,
     open: Option<(Address, Connection<'a>)>,
-    /// The failures since the last answer, and how many of them were timeouts.
+    /// The failures since the last answer.
     failures: u32,
-    timeouts: u32,
     connect_at: Instant,
-    /// How many brokers [`Link::connect_to_any`] has tried.
-    turn: usize,
+    rotation: Rotation<Address>,
 }
 
 impl<'a> Link<'a> {
@@ -39,9 +38,8 @@ impl<'a> Link<'a> {
             peer,
             open: None,
             failures: 0,
-            timeouts: 0,
             connect_at: Instant::now(),
-            turn: 0,
+            rotation: Rotation::default(),
         }
     }
 
@@ -53,13 +51,19 @@ impl<'a> Link<'a> {
         self.open = None;
     }
 
+    /// Closes the connection to a broker whose answer was of no use, so that another one is asked.
+    pub(super) fn leave(&mut self) {
+        self.close();
+        self.rotation.failed();
+    }
+
     /// Returns a timeout that starts short, so that a silent broker is soon noticed, and grows for a slow one.
     pub(super) fn patience(&self) -> Duration {
         let timeouts = Backoff {
             first: REQUEST_TIMEOUT,
             max: self.shared.settings.setup_timeout,
         };
-        timeouts.after(self.timeouts.saturating_add(1))
+        self.rotation.timeout(timeouts)
     }
 
     /// Makes one attempt to connect, after the backoff, unless it is connected to that address.
@@ -68,9 +72,38 @@ impl<'a> Link<'a> {
             return Some(());
         }
         self.close();
+        self.connect_to_one_of(&[address], &[]).await
+    }
+
+    /// Tries the next of the listed brokers and the bootstrap servers, unless it is connected.
+    pub(super) async fn connect_to_any(&mut self) -> Option<()> {
+        if self.open.is_some() {
+            return Some(());
+        }
+        let shared = self.shared;
+        let listed = {
+            let state = shared.state.lock();
+            let listed = state.listed.iter().filter_map(|id| state.addresses.get(id));
+            Vec::from_iter(listed.cloned())
+        };
+        self.connect_to_one_of(&listed, &shared.settings.bootstrap)
+            .await
+    }
+
+    async fn connect_to_one_of(&mut self, listed: &[Address], bootstrap: &[Address]) -> Option<()> {
         sleep_until(self.connect_at).await;
+        let (settings, now) = (&self.shared.settings, self.shared.now());
+        let address = self
+            .rotation
+            .choose(listed, bootstrap, &self.shared.state.lock().silences, now)
+            .expect("kafka.brokers has an address");
         let limit = self.patience();
-        let opening = Box::pin(Connection::open(&address, &self.shared.settings, limit));
+        let opening = Box::pin(Connection::open(
+            &address,
+            settings,
+            &mut self.rotation,
+            limit,
+        ));
         match within(limit, opening).await {
             Ok(connection) => self.open = Some((address, connection)),
             Err(why) => return self.failed(&address, why),
@@ -79,21 +112,6 @@ impl<'a> Link<'a> {
             outage.down_since = None;
         }
         Some(())
-    }
-
-    /// Tries the next of the listed brokers and the bootstrap servers, unless it is connected.
-    pub(super) async fn connect_to_any(&mut self) -> Option<()> {
-        if self.open.is_some() {
-            return Some(());
-        }
-        let address = {
-            let state = self.shared.state.lock();
-            let listed = state.listed.iter().filter_map(|id| state.addresses.get(id));
-            let all = Vec::from_iter(listed.chain(&self.shared.settings.bootstrap));
-            all[self.turn % all.len()].clone()
-        };
-        self.turn += 1;
-        self.connect(address).await
     }
 
     /// Sends a request. Closes the connection if it gets no answer within `limit`, or `is_in_vain` by then.
@@ -120,8 +138,10 @@ impl<'a> Link<'a> {
         match result {
             Ok(response) => {
                 self.open = Some((address, connection));
-                (self.failures, self.timeouts) = (0, 0);
-                shared.state.lock().outages.remove(&self.peer);
+                self.failures = 0;
+                let mut state = shared.state.lock();
+                self.rotation.answered(&mut state.silences);
+                state.outages.remove(&self.peer);
                 Some(response)
             }
             Err(why) => {
@@ -167,10 +187,8 @@ impl<'a> Link<'a> {
     /// Records a failure, and returns `None`.
     fn failed<T>(&mut self, address: &Address, Broken(symptom, reason): Broken) -> Option<T> {
         self.back_off();
-        match symptom {
-            Symptom::Silent => self.timeouts = self.timeouts.saturating_add(1),
-            Symptom::LoginRejected => self.connect_at = Instant::now() + REJECTED_LOGIN_PAUSE,
-            _ => {}
+        if symptom == Symptom::LoginRejected {
+            self.connect_at = Instant::now() + REJECTED_LOGIN_PAUSE;
         }
         let reason = String::from_iter(reason.chars().take(REASON_CHARACTERS));
         let name = address.to_string();
@@ -178,6 +196,10 @@ impl<'a> Link<'a> {
         let is_advertised = !self.shared.settings.bootstrap.contains(address);
         let cause = (self.shared.errors).describe(symptom, &name, is_advertised, &reason);
         self.shared.update(|state, now| {
+            match symptom {
+                Symptom::Silent => self.rotation.timed_out(&mut state.silences, now),
+                _ => self.rotation.failed(),
+            }
             let earlier = state.outages.get(&self.peer).and_then(|it| it.down_since);
             let down_since = earlier.or(Some(now));
             state

@@ -28,6 +28,9 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let Some(response) = fetch(&mut link, &topics).await else {
             continue;
         };
+        if response.brokers.is_empty() {
+            link.leave();
+        }
         let cluster = &shared.settings.cluster;
         shared.update(|state, now| {
             let found = response.cluster_id.as_deref().unwrap_or_default();

@@ -22,7 +22,7 @@ const REQUEST_BYTES_MAX: usize = 1_000_000;
 /// An upper bound on the fixed fields of a Produce request.
 const REQUEST_OVERHEAD_BYTES: usize = 64;
 
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Address {
     pub host: String,
     pub port: u16,

@@ -12,6 +12,7 @@ use super::records::Records;
 use super::reports::{Caller, not_started, report};
 use super::settings::{Address, Settings};
 use crate::core::Diagnostic;
+use crate::core::sender::addresses::Silences;
 use crate::core::sender::codes::{Code, NONE};
 use crate::core::sender::{Next, Sender};
 use crate::error::{Error, Result};
@@ -50,6 +51,7 @@ pub(super) struct State {
     pub addresses: BTreeMap<i32, Address>,
     /// The brokers of the last Metadata answer.
     pub listed: BTreeSet<i32>,
+    pub silences: Silences<Address>,
     pub outages: BTreeMap<Peer, Outage>,
     /// The error that keeps the sender from a producer id or from its coordinator, and since when.
     rejection: Option<(Code, Duration)>,
@@ -94,6 +96,7 @@ impl Shared {
             caller: None,
             addresses: BTreeMap::new(),
             listed: BTreeSet::new(),
+            silences: Silences::new(),
             outages: BTreeMap::new(),
             rejection: None,
             is_other_cluster: false,

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -347,4 +347,21 @@ fn a_partition_that_is_lost_under_the_worker_is_named() {
     let halt = worker.wait_for_refusal("kafka");
     assert!(halt.contains("2 partitions"), "{halt}");
     worker.stop();
+}
+
+#[apply(test)]
+fn the_sender_leaves_a_broker_that_assigns_no_producer_id() {
+    const COORDINATOR_LOAD_IN_PROGRESS: i16 = 14;
+    let first = OnceLock::new();
+    let (mut env, switch) = with_sender_fault(false, move |request, _| {
+        if request.api_key == INIT_PRODUCER_ID
+            && *first.get_or_init(|| request.connection) == request.connection
+        {
+            Action::EditResponse(with_error::<COORDINATOR_LOAD_IN_PROGRESS>)
+        } else {
+            Action::Forward
+        }
+    });
+    switch.store(true, SeqCst);
+    Sender::Builtin.run(|| env.start_and_deliver(1)).stop();
 }

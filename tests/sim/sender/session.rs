@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use outbox_tailer::core::sender::addresses::{Rotation, Silences};
 use outbox_tailer::core::sender::codes::{NONE, TOPIC_AUTHORIZATION_FAILED};
 use outbox_tailer::core::sender::queues::{Batch, Entry, Turn};
 use outbox_tailer::core::sender::transaction::{Call, Completion, Identity};
@@ -41,7 +42,10 @@ pub struct Session {
     unresolved: BTreeMap<usize, WireBatch>,
     sequences: [i32; PARTITIONS.len()],
     throttled_until: [Duration; BROKERS as usize],
-    metadata_broker: i32,
+    /// The broker to which the connection for metadata is open.
+    metadata_broker: Option<i32>,
+    rotation: Rotation<i32>,
+    silences: Silences<i32>,
     has_sent_commit: bool,
     /// Whether an answer had a permanent error.
     is_rejected: bool,
@@ -82,7 +86,9 @@ impl Session {
             unresolved: BTreeMap::new(),
             sequences: PARTITIONS.map(|_| limits.first_sequence),
             throttled_until: Default::default(),
-            metadata_broker: 0,
+            metadata_broker: None,
+            rotation: Rotation::default(),
+            silences: Silences::new(),
             has_sent_commit: false,
             is_rejected: false,
         }
@@ -162,7 +168,13 @@ impl Session {
                 map(self.sender.next_call(now), |it| self.call(it))
             }
             Peer::Metadata => map(self.sender.next_lookup(now), |it| {
-                Message::Metadata(self.metadata_broker, it)
+                let listed = Vec::from_iter(0..BROKERS);
+                let next = || {
+                    self.rotation
+                        .choose(&listed, &[0], &self.silences, now)
+                        .unwrap()
+                };
+                Message::Metadata(*self.metadata_broker.get_or_insert_with(next), it)
             }),
             _ => Next::Nothing,
         }
@@ -262,8 +274,12 @@ impl Session {
                 self.sender.answered(request, &answer, now);
             }
             (Peer::Metadata, reply) => {
+                match reply {
+                    Some(_) => self.rotation.answered(&mut self.silences),
+                    None => self.rotation.timed_out(&mut self.silences, now),
+                }
                 if !matches!(reply, Some(Reply::Leaders(it)) if self.sender.looked_up(&it, now)) {
-                    self.metadata_broker = (self.metadata_broker + 1) % BROKERS;
+                    self.metadata_broker = None;
                 }
             }
             (_, Some(Reply::Initialized(identity))) => {
