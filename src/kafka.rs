@@ -29,6 +29,7 @@ pub(crate) use admin::topics::{ClusterMetadata, TopicDescription, check_partitio
 pub(crate) use client::check_properties;
 pub(crate) use producer::Producer;
 pub(crate) use producer::delivery_errors::unacknowledged;
-pub(crate) use producer::health::{KafkaHealth, WatchedTopics};
+pub(crate) use producer::health::WatchedTopics;
+pub(crate) use producer::probe::KafkaHealth;
 pub(crate) use producer::setup::{max_message_bytes, window};
 pub(crate) use reading::reader::consumer;

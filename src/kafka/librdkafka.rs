@@ -26,6 +26,7 @@ use super::producer::connections::LedPartitions;
 use super::producer::polled::PolledProducer;
 use super::producer::statistics::ProducerStatistics;
 use super::producer::stranding::watch_for_stranding;
+use super::workarounds::broker_loss::client_lost;
 use crate::core::batches::BatchLimits;
 use crate::core::progress::Seq;
 use crate::core::router::Record;
@@ -198,6 +199,13 @@ impl Clients {
 
     pub(super) fn has_unresolved(&self, topic: &str) -> bool {
         self.batcher.lock().batches.has_unresolved(topic)
+    }
+
+    pub(super) fn check(&self) -> Result<()> {
+        match self.all().any(|client| client.must_be_replaced()) {
+            true => Err(client_lost()),
+            false => Ok(()),
+        }
     }
 
     pub(super) fn statistics(&self) -> ProducerStatistics {

@@ -8,8 +8,9 @@
 //! - [`transactions`]: Kafka transactions. [`commits`]: their results.
 //! - [`previous_prefix`]: fences the producers that had another `transactional.id`.
 //! - `setup`: the configuration and size limits.
+//! - `observer`: the client that watches topics and offsets.
 //! - `connections`: keeps every client's connections in use, and finds those that fail.
-//! - `health`, [`statistics`]: probe the client. `fenced`: detects a broker that is cut off from the
+//! - `health`, `probe`, [`statistics`]: diagnose it. `fenced`: detects a broker that is cut off from the
 //!   controller. `stranding`: detects a client that is cut off from the brokers.
 
 pub(crate) mod commits;
@@ -18,8 +19,10 @@ pub(super) mod delivery_errors;
 mod engine;
 pub(super) mod fenced;
 pub(super) mod health;
+mod observer;
 pub(crate) mod polled;
 pub(crate) mod previous_prefix;
+pub(super) mod probe;
 pub(super) mod rejections;
 pub(super) mod reports;
 pub(super) mod setup;
@@ -30,11 +33,10 @@ pub(crate) mod transactions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use rdkafka::config::ClientConfig;
 
-use self::connections::Connections;
 use self::engine::Engine;
+use self::observer::Observer;
 use self::polled::PolledProducer;
 use self::reports::ReportQueue;
 use crate::core::progress::Seq;
@@ -62,9 +64,9 @@ pub(crate) struct Producer {
     engine: Engine,
     pub(super) reports: Arc<ReportQueue>,
     /// The client for metadata, offsets and probes. If librdkafka sends, this is its first producer.
-    pub(super) observer: Arc<PolledProducer>,
+    pub(super) observer: Arc<Observer>,
+    /// The configuration with which the observer began.
     observer_config: ClientConfig,
-    pub(super) connections: Arc<Mutex<Connections>>,
     transactional_id: Option<String>,
     /// The effective value of librdkafka's `message.max.bytes`.
     pub max_message_bytes: usize,
@@ -78,8 +80,8 @@ pub(crate) struct Producer {
 
 impl Producer {
     /// Returns all librdkafka producers, in the pool's order.
-    pub(super) fn clients(&self) -> impl Iterator<Item = &Arc<PolledProducer>> {
-        std::iter::once(&self.observer).chain(self.engine.other_clients())
+    pub(super) fn clients(&self) -> impl Iterator<Item = Arc<PolledProducer>> {
+        std::iter::once(self.observer.client()).chain(self.engine.other_clients().iter().cloned())
     }
 
     /// Queues a copy of a record for [`Producer::dispatch`]. Its outcome arrives as a report.

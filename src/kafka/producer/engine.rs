@@ -169,6 +169,14 @@ impl Engine {
         }
     }
 
+    /// Fails if the engine can deliver nothing more, for a reason that no delivery report gives.
+    pub(super) fn check(&self) -> Result<()> {
+        match self {
+            Builtin(sender) => sender.shared.check(),
+            Librdkafka(clients) => clients.check(),
+        }
+    }
+
     pub(super) fn statistics(&self) -> ProducerStatistics {
         match self {
             Builtin(sender) => sender.shared.statistics(),

@@ -9,8 +9,8 @@ use rdkafka::config::ClientConfig;
 use super::connections::Writer;
 use super::delivery_errors::RejectionContext;
 use super::engine::Engine;
+use super::observer::{Observer, observer_config};
 use super::polled::PolledProducer;
-use super::stranding::watch_for_stranding;
 use super::{FIXED_PROPERTIES, Producer, fenced, statistics};
 use crate::config::{Config, KafkaConfig, SenderKind};
 use crate::core::Step;
@@ -164,23 +164,22 @@ impl Producer {
         let producer = Producer {
             engine,
             reports,
-            observer: client,
+            observer: Observer::new(client, &config),
             observer_config: config,
-            connections: Arc::default(),
             transactional_id,
             max_message_bytes,
             alone_over_bytes: limits.smallest,
             knows_limits: limits.are_known,
             topic_limits: BTreeMap::new(),
         };
-        producer.enable_diagnostics(cluster.topics.clone());
+        producer.describe_topics(cluster.topics.clone());
         Ok((producer, cluster))
     }
 
     /// Returns whether a new producer might have bootstrapped from a fenced broker, which its
     /// replacement would not. `topic` keeps the responses small.
     pub(crate) async fn should_bootstrap_again(&self, topic: Option<String>) -> Result<bool> {
-        let client = self.observer.clone();
+        let client = self.observer.client();
         let healthy = blocking("compares the brokers' metadata", move || {
             if let Ok(view) = metadata::fetch(&client, topic.as_deref(), fenced::TIMEOUT) {
                 fenced::check(&view, &client.kafka, fenced::TIMEOUT);
@@ -215,30 +214,29 @@ impl Producer {
             .clients()
             .zip(self.engine.needs())
             .map(|(client, needs)| Writer {
-                client: Arc::<PolledProducer>::downgrade(client),
+                client: Arc::<PolledProducer>::downgrade(&client),
                 needs,
             });
-        self.connections.lock().producers = writers.collect();
+        self.observer.connections.lock().producers = writers.collect();
     }
 
     /// Replaces the client of a producer that has no pool and nothing in flight. Call [`Producer::fence`] again
     /// before the next transaction.
     pub(crate) fn replace_client(&mut self) -> Result<()> {
         let topics = self.reports.rejections().topics.clone();
-        self.observer = self.engine.replace_client()?;
-        self.reports = self.observer.context().deliveries.clone();
-        self.enable_diagnostics(topics);
+        let client = self.engine.replace_client()?;
+        self.reports = client.context().deliveries.clone();
+        self.observer = Observer::new(client, &self.observer_config);
+        self.describe_topics(topics);
         Ok(())
     }
 
-    fn enable_diagnostics(&self, topics: BTreeMap<String, TopicDescription>) {
-        self.observer.context().broker_errors.enable_warnings();
+    fn describe_topics(&self, topics: BTreeMap<String, TopicDescription>) {
         let _ = self.reports.rejections.set(RejectionContext {
             topics,
-            allow: tools::allow(&self.observer.kafka, &["Write"]),
+            allow: tools::allow(&self.observer.client().kafka, &["Write"]),
             ..Default::default()
         });
-        watch_for_stranding(&self.observer, &self.observer_config);
     }
 
     pub(crate) fn transactional_id(&self) -> Option<String> {
@@ -250,7 +248,7 @@ impl Producer {
         &self,
         topics: Vec<String>,
     ) -> Result<BTreeMap<String, TopicDescription>> {
-        Ok(Cluster::through(&self.observer)
+        Ok(Cluster::through(&self.observer.client())
             .existing_topics(topics)
             .await?
             .topics)
@@ -311,14 +309,6 @@ fn property(kafka: &KafkaConfig, name: &str) -> Option<usize> {
 fn client_limit_bytes(config: &ClientConfig) -> usize {
     let limit = config.get("message.max.bytes").and_then(|n| n.parse().ok());
     limit.unwrap_or(CLIENT_LIMIT_BYTES)
-}
-
-/// Returns the configuration of the client that watches topics and offsets beside the built-in sender.
-fn observer_config(kafka: &KafkaConfig) -> Result<ClientConfig> {
-    let mut config = with_properties(kafka)?;
-    config.set(HIGH_WATERMARK.0, HIGH_WATERMARK.1);
-    statistics::enable(&mut config, STATISTICS_INTERVAL_MS);
-    Ok(config)
 }
 
 fn producer_config(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use kafka_protocol::messages::ApiVersionsRequest;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::connection::{Broken, Connection, within};
 use super::messages::Api;
@@ -141,6 +141,7 @@ impl<'a> Link<'a> {
                 self.failures = 0;
                 let mut state = shared.state.lock();
                 self.rotation.answered(&mut state.silences);
+                state.answers += 1;
                 state.outages.remove(&self.peer);
                 Some(response)
             }
@@ -162,11 +163,18 @@ impl<'a> Link<'a> {
             Peer::Leader(broker) => shared.state.lock().decisions.throttled_until(broker),
             _ => Duration::ZERO,
         };
+        let probe_due = async {
+            let pause = throttled_until.saturating_sub(shared.now());
+            if !pause.is_zero() {
+                sleep(pause).await;
+            }
+            let _ = timeout(IDLE_AFTER, shared.probe_wanted.notified()).await;
+        };
         let is_closed = tokio::select! {
             biased;
             work = shared.wait(next) => return Some(work),
             () = connection.closed() => true,
-            () = sleep(throttled_until.saturating_sub(shared.now()) + IDLE_AFTER) => false,
+            () = probe_due => false,
         };
         if is_closed {
             self.close();

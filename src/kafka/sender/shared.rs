@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::records::Records;
 use super::reports::{Caller, not_started, report};
@@ -56,6 +56,7 @@ pub(super) struct State {
     /// The error that keeps the sender from a producer id or from its coordinator, and since when.
     rejection: Option<(Code, Duration)>,
     pub is_other_cluster: bool,
+    pub answers: u64,
     pub request_errors: u64,
     /// How long each broker's last Produce request took.
     pub round_trips: BTreeMap<i32, Duration>,
@@ -83,6 +84,8 @@ pub(crate) struct Shared {
     pub(super) errors: BrokerErrors,
     queue: Arc<ReportQueue>,
     changed: Notify,
+    /// Makes each idle connection send a request.
+    pub(super) probe_wanted: Notify,
     began: Instant,
 }
 
@@ -100,6 +103,7 @@ impl Shared {
             outages: BTreeMap::new(),
             rejection: None,
             is_other_cluster: false,
+            answers: 0,
             request_errors: 0,
             round_trips: BTreeMap::new(),
         };
@@ -109,6 +113,7 @@ impl Shared {
             state: state.into(),
             queue,
             changed: Notify::new(),
+            probe_wanted: Notify::new(),
             began: Instant::now(),
         }
     }
@@ -162,6 +167,14 @@ impl Shared {
             );
         }
         result
+    }
+
+    /// Probes the idle connections, and returns after `time` whether any broker has answered a request.
+    pub(crate) async fn is_answered(&self, time: Duration) -> bool {
+        let before = self.state.lock().answers;
+        self.probe_wanted.notify_waiters();
+        sleep(time).await;
+        self.state.lock().answers > before
     }
 
     /// Returns why a connection that the next event would need is down.

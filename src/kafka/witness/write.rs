@@ -61,7 +61,7 @@ impl WitnessSink {
     pub(crate) fn watch_with(&self, producer: &Producer) {
         if let WitnessSink::Kafka(client) = self {
             let watched = Arc::downgrade(client);
-            producer.connections.lock().witness = Some((watched, client.topic.clone()));
+            producer.observer.connections.lock().witness = Some((watched, client.topic.clone()));
         }
     }
 

@@ -170,6 +170,24 @@ fn a_request_carries_several_partitions_and_one_of_them_can_fail_alone() {
     }
 }
 
+/// Tells the built-in sender's connections from those of librdkafka.
+#[derive(Default)]
+struct SenderConnections(Mutex<HashSet<u16>>);
+
+impl SenderConnections {
+    /// Returns whether a request is the built-in sender's. It must see every request.
+    fn carry(&self, request: &Request) -> bool {
+        let mut known = self.0.lock().unwrap();
+        // librdkafka asks with a later version. It can get the port of a closed connection.
+        match (request.api_key, request.version) {
+            (API_VERSIONS, ..=2) => _ = known.insert(request.connection),
+            (API_VERSIONS, _) => _ = known.remove(&request.connection),
+            _ => {}
+        }
+        known.contains(&request.connection)
+    }
+}
+
 /// Applies `fault` to the built-in sender's requests while the returned switch is on.
 fn with_sender_fault(
     exactly_once: bool,
@@ -179,18 +197,13 @@ fn with_sender_fault(
     env.settings.observe = format!("listen = '127.0.0.1:{}'", servers::free_port());
     let (env, proxy) = behind_proxy(env, exactly_once);
     let switch = Arc::new(AtomicBool::new(false));
-    let (is_on, senders) = (switch.clone(), Mutex::new(HashSet::new()));
-    proxy.set_rule(move |request| {
-        // librdkafka asks with a later version.
-        if request.api_key == API_VERSIONS && request.version <= 2 {
-            senders.lock().unwrap().insert(request.connection);
-        }
-        let is_senders = senders.lock().unwrap().contains(&request.connection);
-        match is_senders && is_on.load(SeqCst) {
+    let (is_on, senders) = (switch.clone(), SenderConnections::default());
+    proxy.set_rule(
+        move |request| match senders.carry(request) && is_on.load(SeqCst) {
             true => fault(request, &is_on),
             false => Action::Forward,
-        }
-    });
+        },
+    );
     (env, switch)
 }
 
@@ -364,4 +377,40 @@ fn the_sender_leaves_a_broker_that_assigns_no_producer_id() {
     });
     switch.store(true, SeqCst);
     Sender::Builtin.run(|| env.start_and_deliver(1)).stop();
+}
+
+#[apply(test)]
+#[before_release]
+fn a_lost_observer_is_replaced_and_its_successor_reports_losses_and_outages() {
+    const OUTAGE: &str = "no answer from Kafka";
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the records are deleted with the topic");
+    env.settings.witness = "kind = 'none'".to_owned();
+    let (mut env, proxy) = behind_proxy(env, false);
+    let (cut_off, senders) = (Flag::default(), SenderConnections::default());
+    let is_cut_off = cut_off.clone();
+    proxy.set_rule(
+        move |request| match !senders.carry(request) && is_cut_off.is_raised() {
+            true => Action::DropResponse,
+            false => Action::Forward,
+        },
+    );
+    let mut worker = Sender::Builtin.run(|| env.start_and_deliver(5));
+    cut_off.raise();
+    worker.wait_for_log("replaced the Kafka client that watches the topics");
+    env.insert(1, 5);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    worker.wait_for_log("cannot detect deleted or truncated topics");
+    assert!(worker.logged(OUTAGE).is_empty(), "{:#?}", worker.log());
+
+    // No client sees the topic missing, so only the acknowledged offsets show the loss.
+    topics::recreate(&mut env, 6);
+    proxy.set_rule(|_| Action::Forward);
+    worker.wait_for_log("has lost events that Kafka had acknowledged");
+    topics::delete(&env.topic);
+    worker.wait_for_log("no longer exists");
+    proxy.set_rule(|_| Action::DropResponse);
+    worker.wait_for_log(OUTAGE);
+    assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
+    worker.stop();
 }

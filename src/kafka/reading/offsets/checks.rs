@@ -49,7 +49,7 @@ impl Producer {
     /// Compares the topics with the offsets that are `stored` in the database, and makes the client
     /// compare its acknowledgements with them. Call this before the first record is sent.
     pub(crate) async fn compare_offsets(&self, stored: &PartitionOffsets) {
-        let (client, offsets) = (Arc::downgrade(&self.observer), self.offsets());
+        let (client, offsets) = (Arc::downgrade(&self.observer.client()), self.offsets());
         offsets.load(stored);
         let stored = stored.clone();
         let poll = tokio::task::spawn_blocking(move || {
@@ -61,14 +61,17 @@ impl Producer {
         let _ = tokio::time::timeout(FIRST_POLL_WAIT, poll).await;
     }
 
-    /// Starts polling the topics' end offsets to detect lost records, for as long as the client lives.
+    /// Starts polling the topics' end offsets to detect lost records, for as long as the producer lives.
     pub(crate) fn watch_offsets(&self) {
-        let (client, offsets) = (Arc::downgrade(&self.observer), self.offsets());
+        let (observer, offsets) = (Arc::downgrade(&self.observer), self.offsets());
         tokio::spawn(async move {
             let mut missing = BTreeSet::new();
-            while client.strong_count() > 0 {
+            loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
-                let (client, offsets) = (client.clone(), offsets.clone());
+                let Some(client) = observer.upgrade().map(|it| Arc::downgrade(&it.client())) else {
+                    return;
+                };
+                let offsets = offsets.clone();
                 let poll = tokio::task::spawn_blocking(move || {
                     offsets.poll(&client, &BTreeSet::new(), &missing)
                 });
