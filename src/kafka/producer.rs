@@ -125,6 +125,11 @@ impl Producer {
         self.engine.take_reports(&self.reports, into);
     }
 
+    /// Returns whether a failed event has shared its request with batches of other partitions.
+    pub(crate) fn was_accompanied(&self, seq: Seq) -> bool {
+        self.reports.accompanied.lock().contains(&seq)
+    }
+
     /// Stops sending: discards queued records and abandons those in flight.
     pub(crate) fn purge(&self) {
         self.engine.close();

@@ -53,6 +53,8 @@ enum Fault {
     /// The leader names an offset with REQUEST_TIMED_OUT, and then loses the batch.
     Truncation,
     PermanentError,
+    /// A gateway rejects every batch of a request because of one record.
+    RejectedRequest,
     OmittedPartition,
     NoOffset,
     LeaderChange,

@@ -76,6 +76,8 @@ pub enum Outcome<R> {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Failure {
     Broker(Code),
+    /// The request had other batches too. A gateway can reject all of them for one invalid record.
+    SharedRequest(Code),
     /// The coordinator rejects the producer, whatever it sends.
     Coordinator(Code),
     /// The answer omits the partition, or has neither an error nor an offset.
@@ -189,6 +191,10 @@ impl<R: Default> Sender<R> {
     pub fn answered(&mut self, request: Request<R>, answer: &Answer<'_>, now: Duration) {
         self.throttled_until
             .insert(request.broker, now + answer.throttle);
+        let rejection = match request.batches.len() {
+            1 => Failure::Broker,
+            _ => Failure::SharedRequest,
+        };
         let mut failures = Vec::new();
         for batch in request.batches {
             let index = batch.index;
@@ -200,7 +206,7 @@ impl<R: Default> Sender<R> {
                 }
                 None | Some((NONE, _)) => failures.push((index, Failure::NoOffset)),
                 Some(&(code, _)) => match codes::of_produce(code) {
-                    Retry::Never => failures.push((index, Failure::Broker(code))),
+                    Retry::Never => failures.push((index, rejection(code))),
                     Retry::Here => {
                         // A proxy that has given up waiting might still pass the batch on.
                         self.queues.partitions[index].is_in_doubt |= code == REQUEST_TIMED_OUT;

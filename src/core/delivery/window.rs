@@ -37,6 +37,8 @@ pub struct Window {
     /// The first record of each partition, until it is acknowledged. Nothing follows it meanwhile, so that a topic which
     /// rejects every record names one event. Order does not depend on this: see [`super::batches`].
     firsts: BTreeMap<Seq, Partition>,
+    /// A failed record that has shared its request with those of other partitions.
+    accompanied: Option<Seq>,
     pub(crate) blocked: BTreeSet<Partition>,
     /// `None` without Kafka transactions: an acknowledgement then counts at once.
     transaction: Option<KafkaTransaction>,
@@ -186,9 +188,16 @@ impl Window {
         }
     }
 
-    /// Returns whether a record was the only one in its batch.
+    /// Notes that a record has shared its request, so that it is not blamed for the rejection. Call this
+    /// just before its failure is reported.
+    pub fn note_accompanied(&mut self, seq: Seq) {
+        self.accompanied = Some(seq);
+    }
+
+    /// Returns whether a record was the only one in its request.
     pub(in crate::core) fn was_alone(&self, seq: Seq) -> bool {
-        self.alone == Some(seq) || self.firsts.contains_key(&seq)
+        let has_own_batch = self.alone == Some(seq) || self.firsts.contains_key(&seq);
+        has_own_batch && self.accompanied != Some(seq)
     }
 
     /// Returns the number and size of the records that the broker has not acknowledged.

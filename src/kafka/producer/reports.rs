@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::delivery_errors::RejectionContext;
+use crate::core::progress::Seq;
 use crate::core::session_state::Report;
 use crate::kafka::reading::offsets::AcknowledgedOffsets;
 
@@ -22,6 +23,8 @@ pub(crate) struct ReportQueue {
     /// The first delivery that librdkafka reported as successful without an offset. No later report is trusted.
     pub without_offset: OnceLock<String>,
     pub(in crate::kafka) rejections: OnceLock<RejectionContext>,
+    /// The failed events whose request had batches of other partitions. A [`Report`] cannot say that.
+    pub accompanied: Mutex<Vec<Seq>>,
     pub offsets: Arc<AcknowledgedOffsets>,
 }
 

@@ -67,18 +67,22 @@ pub(super) fn report(
                 Failure::Broker(TOPIC_AUTHORIZATION_FAILED) => {
                     Error::transient(witness_denied(kafka, &batch.topic))
                 }
-                Failure::Broker(code) | Failure::Coordinator(code) => {
-                    rejected(failure, named(code))
-                }
+                Failure::Broker(code)
+                | Failure::SharedRequest(code)
+                | Failure::Coordinator(code) => rejected(failure, named(code)),
                 Failure::TooLarge => rejected(failure, RDKafkaErrorCode::MessageSizeTooLarge),
                 Failure::NoOffset => Error::transient(without_offset(&batch.topic, 0)),
             })
         }),
         // The session ends at the first failed event, so the others need no report.
-        Outcome::Failed(batch, why) => queue.push(Report::Failed {
-            seq: batch.seqs[0],
-            why: Box::new(describe(&batch, why, queue, kafka)),
-        }),
+        Outcome::Failed(batch, why) => {
+            let seq = batch.seqs[0];
+            if let Failure::SharedRequest(_) = why {
+                queue.accompanied.lock().push(seq);
+            }
+            let why = Box::new(describe(&batch, why, queue, kafka));
+            queue.push(Report::Failed { seq, why });
+        }
         Outcome::Completed(result) => complete(&|failure| match result {
             Ok(Completion::Continued) => Ok(CommitOutcome::Continued),
             Ok(Completion::Closed) => Ok(CommitOutcome::NeedsNewEpoch),
@@ -103,10 +107,14 @@ fn describe(
         Failure::Coordinator(code) => {
             rejections.describe(named(code), &first, TimestampAge::Current)
         }
-        Failure::NoOffset | Failure::Broker(DUPLICATE_SEQUENCE_NUMBER) => {
+        Failure::NoOffset
+        | Failure::Broker(DUPLICATE_SEQUENCE_NUMBER)
+        | Failure::SharedRequest(DUPLICATE_SEQUENCE_NUMBER) => {
             DeliveryError::Other(without_offset(&batch.topic, batch.partition))
         }
-        Failure::Broker(code) => rejections.describe(named(code), &first, age),
+        Failure::Broker(code) | Failure::SharedRequest(code) => {
+            rejections.describe(named(code), &first, age)
+        }
         Failure::TooLarge => first.too_large(),
     }
 }

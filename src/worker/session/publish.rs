@@ -170,6 +170,11 @@ impl Pipeline {
         let now = self.now();
         self.counters.reported(state, &self.reports); // applying a report removes its event from the window
         for report in self.reports.drain(..) {
+            if let Report::Failed { seq, .. } = report
+                && self.producer.was_accompanied(seq)
+            {
+                state.relay.driver.window.note_accompanied(seq);
+            }
             if let Err(fault) = state.report(report, now) {
                 self.outcome
                     .delivery_failed(fault, state, &self.producer, &self.counters.status);

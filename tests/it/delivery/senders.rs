@@ -20,6 +20,7 @@ use crate::support::released::{self, missing as no_release};
 use crate::support::sender::Sender;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
+use crate::support::unpublishable::{configure_on_poison, insert_large};
 use crate::support::worker::{Worker, with_program};
 use crate::support::{eventually, servers, topics};
 
@@ -413,4 +414,42 @@ fn a_lost_observer_is_replaced_and_its_successor_reports_losses_and_outages() {
     worker.wait_for_log(OUTAGE);
     assert_eq!(worker.stream_starts().len(), 1, "{:#?}", worker.log());
     worker.stop();
+}
+
+#[apply(test)]
+fn only_the_invalid_event_of_a_rejected_request_becomes_a_dead_letter() {
+    const INVALID_RECORD: i16 = 87;
+    let mut env = TestEnv::new();
+    let letters = Topic::create(&env.brokers, &format!("{}.dead", env.topic.name), 1, &[]);
+    configure_on_poison(&mut env, "dead_letter");
+    let (mut env, proxy) = behind_proxy(env, false);
+    let combined = Flag::default();
+    let (queued, senders) = (Flag::default(), SenderConnections::default());
+    let (seen, both, topic) = (combined.clone(), queued.clone(), env.topic.name.clone());
+    proxy.set_rule(move |request| {
+        if senders.carry(request) && request.api_key == INIT_PRODUCER_ID {
+            both.wait("both events are queued");
+        }
+        let mut batches = request.batches.iter();
+        if !batches.any(|batch| batch.topic == topic && batch.bytes() > 100_000) {
+            return Action::Forward;
+        }
+        if request.batches.len() > 1 {
+            seen.raise();
+        }
+        Action::Reject(INVALID_RECORD)
+    });
+    // Each event is the first of its partition, and so has a batch of its own.
+    env.sql("BEGIN");
+    env.insert(1, 1);
+    let invalid = insert_large(&mut env);
+    env.sql("COMMIT");
+    env.skipped_ids.insert(invalid.clone());
+    let mut worker = start_builtin(&env);
+    wait_for_metric(&mut worker, "in_flight_events", |events| events >= 2.0);
+    queued.raise();
+    assert_eq!(letters.wait_for_count(1)[0].id(), invalid);
+    env.wait_delivered_except_skipped();
+    worker.stop();
+    assert!(combined.is_raised());
 }

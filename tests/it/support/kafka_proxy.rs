@@ -67,6 +67,10 @@ pub struct Batch {
 }
 
 impl Batch {
+    pub fn bytes(&self) -> usize {
+        self.entry.len()
+    }
+
     fn shares_partition(&self, other: &Batch) -> bool {
         self.partition == other.partition && self.topic == other.topic
     }

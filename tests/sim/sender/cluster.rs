@@ -17,7 +17,9 @@ const DUPLICATE_SEQUENCE_NUMBER: Code = 46;
 const INVALID_PRODUCER_EPOCH: Code = 47;
 const INVALID_TXN_STATE: Code = 48;
 const UNKNOWN_PRODUCER_ID: Code = 59;
-pub const PERMANENT: [Code; 7] = [
+const INVALID_RECORD: Code = 87;
+pub const PERMANENT: [Code; 8] = [
+    INVALID_RECORD,
     MESSAGE_TOO_LARGE,
     TOPIC_AUTHORIZATION_FAILED,
     OUT_OF_ORDER_SEQUENCE_NUMBER,
@@ -147,6 +149,14 @@ impl Cluster {
     pub fn serve(&mut self, message: &Message, dice: &mut Dice) -> Option<Reply> {
         Some(match message {
             Message::Produce(broker, ..) if self.is_fenced(*broker) => return None,
+            Message::Produce(_, _, batches) if dice.strikes(Fault::RejectedRequest, 60) => {
+                let reject =
+                    |batch: &WireBatch| (PARTITIONS[batch.partition], (INVALID_RECORD, -1));
+                Reply::Produced(Answer {
+                    partitions: batches.iter().map(reject).collect(),
+                    throttle: Duration::ZERO,
+                })
+            }
             Message::Produce(broker, identity, batches) => {
                 let results = batches.iter().filter_map(|batch| {
                     Some((

@@ -271,7 +271,12 @@ impl Session {
                 self.is_rejected |= results.len() < request.batches.len()
                     || results.any(|it| PERMANENT.contains(&it.0) || *it == (NONE, -1));
                 self.throttled_until[broker as usize] = now + answer.throttle;
+                let is_shared = request.batches.len() > 1;
                 self.sender.answered(request, &answer, now);
+                let mut outcomes = self.sender.outcomes.iter();
+                let blames =
+                    outcomes.any(|it| matches!(it, Outcome::Failed(_, Failure::Broker(_))));
+                assert!(!(is_shared && blames), "a batch is blamed for its request");
             }
             (Peer::Metadata, reply) => {
                 match reply {

@@ -180,7 +180,7 @@ impl<R: Default> Queues<R> {
             leader.waiting.insert(entry.seq, index);
             partition.waiting_since = entry.since;
         }
-        // The driver blames a partition's first record if its batch is rejected (`Window::was_alone`).
+        // The driver can blame a partition's first record if its batch is rejected (`Window::was_alone`).
         let is_first = !std::mem::replace(&mut partition.is_used, true);
         let is_single = is_first || entry.turn != Turn::Any;
         let fits = |last: &Batch<R>| {
