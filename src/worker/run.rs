@@ -91,6 +91,7 @@ async fn run_sessions(
         if hangups.has_changed().unwrap_or(false) {
             hangups.mark_unchanged();
             status.lock().pool_failure = None;
+            status.lock().has_reduced_requests = false;
         }
         let mut is_blocked = false;
         let mut error = match run_session(config, &mut carry, &mut stop).await {

@@ -102,6 +102,7 @@ impl Session {
                 producer.abort().await;
             }
         }
+        carry.status.lock().has_reduced_requests = producer.has_reduced_requests();
         counters.log_summary(&state);
         if *stop.borrow() {
             carry.batch_limits.clear();

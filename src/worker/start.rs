@@ -136,6 +136,9 @@ pub(super) async fn start(
     if carry.status.lock().pool_failure.is_some() {
         destination.producer.disable_pool();
     }
+    if carry.status.lock().has_reduced_requests {
+        destination.producer.reduce_requests();
+    }
     let leaders = destination.leaders(config);
     destination.producer.spread(&leaders);
     let counters = Counters::new(config, carry);

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use outbox_tailer::core::sender::codes::{
-    Code, NONE, NOT_ENOUGH_REPLICAS, UNKNOWN_TOPIC_OR_PARTITION,
+    Code, NONE, NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT,
+    UNKNOWN_TOPIC_OR_PARTITION,
 };
 use outbox_tailer::core::sender::queues::{Entry, NO_LEADER, Turn};
 use outbox_tailer::core::sender::transaction::{Call, Identity, WITNESS};
@@ -16,6 +17,7 @@ const LIMITS: Limits = Limits {
     batch_records: 2,
     batch_bytes: 1000,
     request_bytes: 250,
+    safe_request_bytes: 250,
     linger: ms(5),
     backoff: Backoff {
         first: ms(100),
@@ -31,8 +33,8 @@ const fn ms(count: u64) -> Duration {
 }
 
 /// Returns a sender whose topic `t` has three partitions on one broker.
-fn unused_sender() -> Sender<()> {
-    let mut sender = Sender::new(LIMITS, None);
+fn unused_sender(limits: Limits) -> Sender<()> {
+    let mut sender = Sender::new(limits, None);
     sender.initialized(
         Ok(Identity {
             producer_id: 1,
@@ -47,7 +49,7 @@ fn unused_sender() -> Sender<()> {
 
 /// Returns such a sender after the first record of each partition.
 fn sender() -> Sender<()> {
-    let mut sender = unused_sender();
+    let mut sender = unused_sender(LIMITS);
     for partition in 0..3 {
         push(&mut sender, partition, 0, Turn::Any);
         exchange(&mut sender, 0, &[0], NONE);
@@ -107,7 +109,7 @@ fn failure(sender: &Sender<()>) -> Option<(u64, Failure)> {
 
 #[test]
 fn the_first_record_of_a_partition_has_its_own_batch() {
-    let sender = &mut unused_sender();
+    let sender = &mut unused_sender(LIMITS);
     (1..=3).for_each(|seq| push(sender, 0, seq, Turn::Any));
     exchange(sender, 0, &[1], NONE);
     sends(sender, 0, &[2, 3]);
@@ -248,4 +250,37 @@ fn a_producer_id_that_arrives_after_an_abort_opens_no_transaction() {
     };
     sender.initialized(Ok(identity), ms(0));
     assert_eq!(sender.outcomes.len(), 1);
+}
+
+#[test]
+fn requests_return_to_the_safe_size_after_a_larger_one_has_failed() {
+    const MESSAGE_TOO_LARGE: Code = 10;
+    for (answer, bytes) in [
+        (Some(NONE), 1000),
+        (Some(NOT_LEADER_OR_FOLLOWER), 1000),
+        (Some(REQUEST_TIMED_OUT), 250),
+        (Some(MESSAGE_TOO_LARGE), 250),
+        (None, 250),
+    ] {
+        let sender = &mut unused_sender(Limits {
+            request_bytes: 1000,
+            ..LIMITS
+        });
+        for (partition, seq) in (0..3).zip(1..) {
+            push(sender, partition, seq, Turn::Any);
+        }
+        match answer {
+            Some(code) => exchange(sender, 0, &[1, 2, 3], code),
+            None => {
+                let request = sends(sender, 0, &[1, 2, 3]);
+                sender.lost(request, ms(0));
+            }
+        }
+        assert_eq!(sender.request_bytes(), bytes, "{answer:?}");
+        let permanent = answer.filter(|code| *code == MESSAGE_TOO_LARGE);
+        assert_eq!(
+            failure(sender),
+            permanent.map(|code| (1, Failure::LargeRequest(code)))
+        );
+    }
 }

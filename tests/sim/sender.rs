@@ -55,6 +55,8 @@ enum Fault {
     PermanentError,
     /// A gateway rejects every batch of a request because of one record.
     RejectedRequest,
+    /// A gateway closes the connection at every request above the safe size.
+    RequestLimit,
     OmittedPartition,
     NoOffset,
     LeaderChange,

@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::codes::{Code, NONE, REQUEST_TIMED_OUT, Retry};
+use self::codes::{Code, NONE, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT, Retry};
 pub use self::limits::{Backoff, Limits};
 use self::queues::{Batch, Entry, NO_LEADER, Queues, Turn};
 use self::transaction::{Completion, Identity, Transaction};
@@ -53,6 +53,8 @@ pub struct Request<R> {
     pub identity: Identity,
     /// One batch for each partition, longest waiting first.
     pub batches: Vec<Arc<Batch<R>>>,
+    /// Whether it combines batches beyond [`Limits::safe_request_bytes`].
+    is_large: bool,
 }
 
 /// A broker's answer to a Produce request.
@@ -78,6 +80,8 @@ pub enum Failure {
     Broker(Code),
     /// The request had other batches too. A gateway can reject all of them for one invalid record.
     SharedRequest(Code),
+    /// The request exceeded [`Limits::safe_request_bytes`], which might be its only fault.
+    LargeRequest(Code),
     /// The coordinator rejects the producer, whatever it sends.
     Coordinator(Code),
     /// The answer omits the partition, or has neither an error nor an offset.
@@ -137,6 +141,19 @@ impl<R: Default> Sender<R> {
         topic.batch_bytes = topic.batch_bytes.min(bytes);
     }
 
+    /// Keeps all further requests within [`Limits::safe_request_bytes`].
+    pub fn reduce_requests(&mut self) {
+        self.limits.request_bytes = self
+            .limits
+            .request_bytes
+            .min(self.limits.safe_request_bytes);
+    }
+
+    /// Returns the most that a request holds, unless it has only one batch.
+    pub fn request_bytes(&self) -> usize {
+        self.limits.request_bytes
+    }
+
     /// Queues a record, and returns the records of its batch, to which the caller appends it.
     pub fn push(&mut self, topic: &str, partition: i32, entry: Entry) -> &mut R {
         let index = self.queues.index(topic, partition);
@@ -160,6 +177,7 @@ impl<R: Default> Sender<R> {
         // Batches that still linger go along. Those that back off do not.
         ready.retain(|index| self.queues.partitions[*index].retry_at <= now);
         let (mut batches, mut bytes) = (Vec::new(), 0);
+        let mut is_large = false;
         for index in ready {
             let partition = &mut self.queues.partitions[index];
             let front = partition.front();
@@ -171,6 +189,7 @@ impl<R: Default> Sender<R> {
             if bytes > self.limits.request_bytes && !batches.is_empty() {
                 break;
             }
+            is_large = bytes > self.limits.safe_request_bytes && !batches.is_empty();
             partition.is_in_flight = true;
             batches.push(partition.seal());
         }
@@ -178,6 +197,7 @@ impl<R: Default> Sender<R> {
             broker,
             identity,
             batches,
+            is_large,
         })
     }
 
@@ -193,8 +213,16 @@ impl<R: Default> Sender<R> {
             .insert(request.broker, now + answer.throttle);
         let rejection = match request.batches.len() {
             1 => Failure::Broker,
+            _ if request.is_large => Failure::LargeRequest,
             _ => Failure::SharedRequest,
         };
+        // A change of leaders has nothing to do with the size.
+        let is_rejection =
+            |(code, _): &(Code, i64)| !matches!(*code, NONE | NOT_LEADER_OR_FOLLOWER);
+        let is_incomplete = answer.partitions.len() < request.batches.len();
+        if request.is_large && (is_incomplete || answer.partitions.values().any(is_rejection)) {
+            self.reduce_requests();
+        }
         let mut failures = Vec::new();
         for batch in request.batches {
             let index = batch.index;
@@ -226,6 +254,9 @@ impl<R: Default> Sender<R> {
 
     /// Takes back a request that got no answer. The broker might still append its batches.
     pub fn lost(&mut self, request: Request<R>, now: Duration) {
+        if request.is_large {
+            self.reduce_requests();
+        }
         for batch in request.batches {
             let partition = &mut self.queues.partitions[batch.index];
             (partition.is_in_flight, partition.is_in_doubt) = (false, true);

@@ -267,6 +267,20 @@ impl Producer {
         }
     }
 
+    /// Returns whether the built-in sender has given up the large requests that `message.max.bytes` allows.
+    pub(crate) fn has_reduced_requests(&self) -> bool {
+        self.engine
+            .builtin()
+            .is_some_and(|sender| sender.has_reduced_requests())
+    }
+
+    /// Makes the built-in sender give up large requests, as its predecessor has.
+    pub(crate) fn reduce_requests(&self) {
+        if let Some(sender) = self.engine.builtin() {
+            sender.reduce_requests();
+        }
+    }
+
     /// Returns the topic that has rejected a batch for its size, and the limit that its batches had.
     pub(crate) fn rejected_size(&self) -> Option<(&str, usize)> {
         let topic = self.reports.rejections().too_large_for.get()?;

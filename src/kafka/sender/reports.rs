@@ -5,7 +5,7 @@ use rdkafka::types::RDKafkaRespErr;
 use tokio::sync::oneshot;
 
 use super::records::Records;
-use super::settings::Settings;
+use super::settings::{SAFE_REQUEST_BYTES, Settings};
 use crate::config::KafkaConfig;
 use crate::core::Diagnostic;
 use crate::core::sender::codes::{Code, DUPLICATE_SEQUENCE_NUMBER, TOPIC_AUTHORIZATION_FAILED};
@@ -69,6 +69,7 @@ pub(super) fn report(
                 }
                 Failure::Broker(code)
                 | Failure::SharedRequest(code)
+                | Failure::LargeRequest(code)
                 | Failure::Coordinator(code) => rejected(failure, named(code)),
                 Failure::TooLarge => rejected(failure, RDKafkaErrorCode::MessageSizeTooLarge),
                 Failure::NoOffset => Error::transient(without_offset(&batch.topic, 0)),
@@ -115,6 +116,10 @@ fn describe(
         Failure::Broker(code) | Failure::SharedRequest(code) => {
             rejections.describe(named(code), &first, age)
         }
+        Failure::LargeRequest(code) => DeliveryError::Other(format!(
+            "Kafka rejected a request of more than {SAFE_REQUEST_BYTES} bytes: {}",
+            named(code)
+        )),
         Failure::TooLarge => first.too_large(),
     }
 }

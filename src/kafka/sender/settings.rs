@@ -18,7 +18,7 @@ use crate::core::sender::{Backoff, Limits};
 use crate::error::Result;
 use crate::kafka::client::property_error;
 
-const REQUEST_BYTES_MAX: usize = 1_000_000;
+pub(super) const SAFE_REQUEST_BYTES: usize = 1_000_000;
 /// An upper bound on the fixed fields of a Produce request.
 const REQUEST_OVERHEAD_BYTES: usize = 64;
 
@@ -110,6 +110,11 @@ impl Settings {
         let overhead =
             REQUEST_OVERHEAD_BYTES + client_id.len() + transactional_id.map_or(0, str::len);
         let message_bytes = number("message.max.bytes") as usize;
+        // The value that the worker computes from the topics' limits says nothing about requests.
+        let request_bytes = match kafka.properties.contains_key("message.max.bytes") {
+            true => message_bytes,
+            false => message_bytes.min(SAFE_REQUEST_BYTES),
+        };
         let metadata_age = match time("topic.metadata.refresh.interval.ms") {
             Duration::ZERO => time("metadata.max.age.ms"),
             interval => interval.min(time("metadata.max.age.ms")),
@@ -134,9 +139,8 @@ impl Settings {
             limits: Limits {
                 batch_records: batches.records,
                 batch_bytes: batches.bytes,
-                request_bytes: message_bytes
-                    .min(REQUEST_BYTES_MAX)
-                    .saturating_sub(overhead),
+                request_bytes: request_bytes.saturating_sub(overhead),
+                safe_request_bytes: SAFE_REQUEST_BYTES.saturating_sub(overhead),
                 linger: batches.linger,
                 backoff: backoff("retry.backoff.ms", "retry.backoff.max.ms"),
                 metadata_age,
@@ -203,6 +207,12 @@ mod tests {
         assert!(settings.socket.keepalive && settings.socket.no_delay);
         assert!(settings.tls.is_none() && settings.mechanism.is_none());
         assert_eq!((settings.format.codec, settings.format.level), (None, None));
+    }
+
+    #[test]
+    fn a_computed_message_size_does_not_enlarge_requests() {
+        let limits = read(&[("message.max.bytes", "100000000")]).limits;
+        assert_eq!(limits.request_bytes, limits.safe_request_bytes);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::records::Records;
 use super::reports::{Caller, not_started, report};
-use super::settings::{Address, Settings};
+use super::settings::{Address, SAFE_REQUEST_BYTES, Settings};
 use crate::core::Diagnostic;
 use crate::core::sender::addresses::Silences;
 use crate::core::sender::codes::{Code, NONE};
@@ -157,7 +157,13 @@ impl Shared {
     /// Reports the outcomes of a change before the lock is released, which keeps them in order.
     fn with_reports<T>(&self, change: impl FnOnce(&mut State, Duration) -> T) -> T {
         let state = &mut *self.state.lock();
+        let request_bytes = state.decisions.request_bytes();
         let result = change(state, self.now());
+        if state.decisions.request_bytes() < request_bytes {
+            tracing::warn!(
+                "Kafka requests are limited to {SAFE_REQUEST_BYTES} bytes until SIGHUP or a restart, because a larger one was rejected or not answered"
+            );
+        }
         for outcome in state.decisions.outcomes.drain(..) {
             report(
                 outcome,
@@ -167,6 +173,15 @@ impl Shared {
             );
         }
         result
+    }
+
+    /// Limits requests to the usual size, whatever `message.max.bytes` allows.
+    pub(crate) fn reduce_requests(&self) {
+        self.state.lock().decisions.reduce_requests();
+    }
+
+    pub(crate) fn has_reduced_requests(&self) -> bool {
+        self.state.lock().decisions.request_bytes() < self.settings.limits.request_bytes
     }
 
     /// Probes the idle connections, and returns after `time` whether any broker has answered a request.

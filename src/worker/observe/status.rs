@@ -74,6 +74,8 @@ pub(crate) struct Status {
     pub spans: SharedSpanStats,
     /// Why the worker uses one producer until SIGHUP or a restart, if it does.
     pub pool_failure: Option<Diagnostic>,
+    /// Whether a large request of the built-in sender has failed since the last SIGHUP.
+    pub has_reduced_requests: bool,
     /// The most recently published events, newest first.
     pub last_events: VecDeque<RecentEvent>,
 }

@@ -10,7 +10,8 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::kafka_proxy::{
-    API_VERSIONS, Action, KafkaProxy, NOT_LEADER_OR_FOLLOWER, Outcome, Request, UNKNOWN_PRODUCER_ID,
+    API_VERSIONS, Action, Batch, KafkaProxy, NOT_LEADER_OR_FOLLOWER, Outcome, Request,
+    UNKNOWN_PRODUCER_ID,
 };
 use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::{Message, Topic};
@@ -452,4 +453,35 @@ fn only_the_invalid_event_of_a_rejected_request_becomes_a_dead_letter() {
     env.wait_delivered_except_skipped();
     worker.stop();
     assert!(combined.is_raised());
+}
+
+#[apply(test)]
+fn a_configured_message_size_enlarges_requests_until_one_is_rejected() {
+    const MESSAGE_TOO_LARGE: i16 = 10;
+    let mut env = TestEnv::new();
+    env.settings.properties = "'message.max.bytes' = 16000000".to_owned();
+    let (mut env, proxy) = behind_proxy(env, false);
+    let (queued, senders) = (Flag::default(), SenderConnections::default());
+    let both = queued.clone();
+    proxy.set_rule(move |request| {
+        if senders.carry(request) && request.api_key == INIT_PRODUCER_ID {
+            both.wait("both events are queued");
+        }
+        match request.batches.iter().map(Batch::bytes).sum::<usize>() {
+            ..=1_000_000 => Action::Forward,
+            _ => Action::Reject(MESSAGE_TOO_LARGE),
+        }
+    });
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         SELECT n, 1, 'OrderPaid', jsonb_build_object('note', repeat('x', 600000)) FROM generate_series(1, 2) n",
+    );
+    let mut worker = start_builtin(&env);
+    wait_for_metric(&mut worker, "in_flight_events", |events| events >= 2.0);
+    queued.raise();
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    worker.stop();
+    let reductions = worker.logged("Kafka requests are limited to 1000000 bytes");
+    assert_eq!(reductions.len(), 1, "{:#?}", worker.log());
+    assert!(worker.logged("reducing the batch size").is_empty());
 }

@@ -40,6 +40,8 @@ pub struct Network {
     scheduled: u64,
     awaited: BTreeMap<Peer, u64>,
     written: usize,
+    /// Unlike the other faults, this one does not end.
+    limits_requests: bool,
 }
 
 impl Network {
@@ -63,6 +65,7 @@ impl Network {
             batch_records: dice.pick(&[1, 3, 100]),
             batch_bytes: dice.pick(&[300, 1000]),
             request_bytes: dice.pick(&[300, 1000, 10_000]),
+            safe_request_bytes: dice.pick(&[500, 10_000]),
             linger: Duration::from_millis(dice.pick(&[0, 5])),
             backoff: Backoff {
                 first: dice.pause(20),
@@ -74,6 +77,7 @@ impl Network {
         };
         let cluster = Cluster::new(&events, &mut dice);
         Network {
+            limits_requests: dice.strikes(Fault::RequestLimit, 2),
             session: Session::new(events, 0, limits, &cluster),
             dice,
             cluster,
@@ -163,7 +167,8 @@ impl Network {
         let ticket = (peer, self.scheduled);
         self.awaited.insert(peer, self.scheduled);
         let commits = matches!(message, Message::Call(Call::End { commits: true, .. }));
-        if self.dice.strikes(Fault::LostRequest, 20) {
+        let is_dropped = self.limits_requests && self.session.is_large(&message);
+        if is_dropped || self.dice.strikes(Fault::LostRequest, 20) {
             self.schedule(50, Step::Return(ticket, None));
         } else if self.dice.strikes(Fault::LateRequest, 10)
             || commits && self.dice.strikes(Fault::LateCommit, 4)

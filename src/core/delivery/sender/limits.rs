@@ -8,6 +8,8 @@ pub struct Limits {
     pub batch_bytes: usize,
     /// The most that a request holds, unless it has only one batch.
     pub request_bytes: usize,
+    /// The size that brokers and gateways usually accept. It replaces `request_bytes` once a larger request has failed.
+    pub safe_request_bytes: usize,
     /// How long a batch that is not full waits for more records.
     pub linger: Duration,
     pub backoff: Backoff,
