@@ -10,7 +10,6 @@ use openssl::x509::X509;
 use openssl::x509::verify::X509VerifyFlags;
 
 use crate::config::read_limited;
-use crate::config::tls::load_cas;
 use crate::error::{Error, Result};
 
 /// Returns the value of a property, which is empty if it is not set.
@@ -29,12 +28,9 @@ const PROPERTIES: [(&str, Apply); 11] = [
     ("ssl.sigalgs.list", |context, list, _| {
         Ok(context.set_sigalgs_list(list)?)
     }),
-    ("ssl.ca.location", |context, path, _| {
-        match Path::new(path) {
-            _ if path == "probe" => Ok(()),
-            folder if folder.is_dir() => Ok(context.load_verify_locations(None, Some(folder))?),
-            file => Ok(context.set_ca_file(file)?),
-        }
+    ("ssl.ca.location", |context, path, _| match path {
+        "probe" => Ok(()),
+        path => Ok(trust_path(context, path.as_ref())?),
     }),
     ("ssl.ca.pem", |context, pem, _| {
         Ok(trust(context, X509::stack_from_pem(pem.as_bytes())?)?)
@@ -67,6 +63,14 @@ const PROPERTIES: [(&str, Apply); 11] = [
     }),
 ];
 
+/// Where systems keep their CA certificates, in the order in which librdkafka searches them.
+const SYSTEM_STORES: &str = "
+    /etc/pki/tls/certs/ca-bundle.crt /etc/ssl/certs/ca-bundle.crt /etc/pki/tls/certs/ca-bundle.trust.crt
+    /etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem /etc/ssl/ca-bundle.pem /etc/pki/tls/cacert.pem
+    /etc/ssl/cert.pem /etc/ssl/cacert.pem /etc/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
+    /etc/ssl/certs /usr/local/etc/ssl/cert.pem /usr/local/etc/ssl/cacert.pem
+    /usr/local/etc/ssl/certs/cert.pem /usr/local/etc/ssl/certs/cacert.pem";
+
 pub(super) struct Tls {
     context: SslContext,
     checks_host: bool,
@@ -91,8 +95,8 @@ impl Tls {
             context.set_verify(SslVerifyMode::PEER);
             let has_file = !matches!(&*properties("ssl.ca.location"), "" | "probe");
             if !has_file && properties("ssl.ca.pem").is_empty() {
-                let system = load_cas(None, "ssl.ca.location in [kafka.properties]")?;
-                trust(&mut context, system).map_err(failed)?;
+                trust_system(&mut context, properties("ssl.ca.location") == "probe")
+                    .map_err(failed)?;
             }
         }
         Ok(Tls {
@@ -124,6 +128,28 @@ impl Tls {
     }
 }
 
+/// Trusts the CAs that librdkafka trusts if none is configured. OpenSSL has a default file and a default
+/// directory, and `SSL_CERT_FILE` and `SSL_CERT_DIR` each replace only one of them.
+fn trust_system(context: &mut SslContextBuilder, probes: bool) -> Result<(), ErrorStack> {
+    // The defaults of an embedded OpenSSL do not fit the system. Whether librdkafka knows that depends on
+    // how it was built, so such a build trusts both.
+    if probes || cfg!(feature = "vendored-tls") {
+        let mut stores = SYSTEM_STORES.split_whitespace().map(Path::new);
+        let is_found = stores.any(|store| trust_path(context, store).is_ok());
+        if is_found && probes {
+            return Ok(());
+        }
+    }
+    context.set_default_verify_paths()
+}
+
+fn trust_path(context: &mut SslContextBuilder, path: &Path) -> Result<(), ErrorStack> {
+    match path.is_dir() {
+        true => context.load_verify_locations(None, Some(path)),
+        false => context.set_ca_file(path),
+    }
+}
+
 fn trust(context: &mut SslContextBuilder, authorities: Vec<X509>) -> Result<(), ErrorStack> {
     let store = context.cert_store_mut();
     authorities
@@ -147,13 +173,15 @@ fn set_key(context: &mut SslContextBuilder, pem: &[u8], properties: Properties<'
 #[cfg(test)]
 mod tests {
     use std::os::unix::net::UnixStream;
+    use std::process::Command;
 
     use openssl::asn1::Asn1Time;
     use openssl::hash::MessageDigest;
     use openssl::pkey::Private;
     use openssl::ssl::{NameType, SslAcceptor};
-    use openssl::x509::X509Name;
+    use openssl::stack::Stack;
     use openssl::x509::extension::SubjectAlternativeName;
+    use openssl::x509::{X509Name, X509StoreContext};
 
     use super::*;
 
@@ -198,6 +226,36 @@ mod tests {
         let accepted = accepting.join().unwrap().unwrap();
         let told = accepted.ssl().servername(NameType::HOST_NAME);
         Some(told.unwrap_or_default().to_owned())
+    }
+
+    /// Runs itself in a second process, because threads share their environment.
+    #[test]
+    fn ssl_cert_file_does_not_hide_the_directory_of_the_system() {
+        if std::env::var_os("SSL_CERT_FILE").is_none_or(|file| file != "/dev/null") {
+            let output = Command::new(std::env::current_exe().unwrap())
+                .arg("ssl_cert_file_does_not_hide")
+                .env("SSL_CERT_FILE", "/dev/null")
+                .env_remove("SSL_CERT_DIR")
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "{output:?}");
+            return;
+        }
+        let tls = Tls::new(&|_| String::new()).unwrap();
+        let is_trusted = |path: &Path| {
+            let root = X509::from_pem(&std::fs::read(path).ok()?).ok()?;
+            let (mut check, chain) = (X509StoreContext::new().ok()?, Stack::new().ok()?);
+            check
+                .init(tls.context.cert_store(), &root, &chain, |it| {
+                    it.verify_cert()
+                })
+                .ok()
+        };
+        // OpenSSL finds a CA by a file name such as 1a2b3c4d.0, which not every system has.
+        let files = std::fs::read_dir("/etc/ssl/certs").into_iter().flatten();
+        let paths = files.map(|file| file.unwrap().path());
+        let roots = Vec::from_iter(paths.filter(|path| path.extension() == Some("0".as_ref())));
+        assert!(roots.is_empty() || roots.iter().any(|root| is_trusted(root) == Some(true)));
     }
 
     #[test]
