@@ -18,6 +18,8 @@ pub(super) type Turn = (Vec<u8>, Expected);
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
 
 pub(super) enum Expected {
+    /// The error code alone decides. Some services add a text to a successful reply.
+    Anything,
     /// Any other reply describes why a token is rejected.
     Empty,
     Challenge(Scram),
@@ -48,7 +50,7 @@ pub(super) fn begin(mechanism: &str, kafka: &KafkaConfig) -> Result<Turn> {
     let user = kafka.properties.get("sasl.username");
     let user = user.map_or("", |user| user.trim_ascii_start());
     let digest = match mechanism {
-        "PLAIN" => return Ok((format!("\0{user}\0{password}").into(), Expected::Empty)),
+        "PLAIN" => return Ok((format!("\0{user}\0{password}").into(), Expected::Anything)),
         "SCRAM-SHA-1" => MessageDigest::sha1(),
         "SCRAM-SHA-256" => MessageDigest::sha256(),
         "SCRAM-SHA-512" => MessageDigest::sha512(),
@@ -69,6 +71,7 @@ impl Expected {
     pub(super) fn after(self, reply: &[u8]) -> Result<Option<Turn>> {
         let reply = String::from_utf8_lossy(reply);
         match self {
+            Expected::Anything => Ok(None),
             Expected::Empty if reply.is_empty() => Ok(None),
             Expected::Empty => Err(reply.into()),
             Expected::Challenge(scram) => scram.prove(&reply).map(Some),
@@ -135,6 +138,13 @@ mod tests {
         let (first, expected) = Scram::begin(MessageDigest::sha256(), "a=,", "pw", "abc".into());
         assert_eq!(first, b"n,,n=a=3D=2C,r=abc");
         expected.after(challenge.as_bytes())
+    }
+
+    #[test]
+    fn only_a_plain_login_ignores_the_reply() {
+        let (_, plain) = begin("PLAIN", &KafkaConfig::for_test("127.0.0.1")).unwrap();
+        assert!(plain.after(b"welcome").unwrap().is_none());
+        assert!(Expected::Empty.after(b"invalid_token").is_err());
     }
 
     #[test]
