@@ -106,7 +106,14 @@ impl<'a> Link<'a> {
         ));
         match within(limit, opening).await {
             Ok(connection) => self.open = Some((address, connection)),
-            Err(why) => return self.failed(&address, why),
+            Err(why) => {
+                // A rejected reauthentication gets no such pause: a broker accepts another principal only
+                // on a new connection.
+                if why.0 == Symptom::LoginRejected {
+                    self.connect_at = Instant::now() + REJECTED_LOGIN_PAUSE;
+                }
+                return self.failed(&address, why);
+            }
         }
         if let Some(outage) = self.shared.state.lock().outages.get_mut(&self.peer) {
             outage.down_since = None;
@@ -189,15 +196,13 @@ impl<'a> Link<'a> {
     fn back_off(&mut self) {
         self.failures = self.failures.saturating_add(1);
         let pause = self.shared.settings.reconnect.after(self.failures);
-        self.connect_at = Instant::now() + pause.mul_f64(0.8 + fastrand::f64() * 0.4);
+        let end = Instant::now() + pause.mul_f64(0.8 + fastrand::f64() * 0.4);
+        self.connect_at = self.connect_at.max(end);
     }
 
     /// Records a failure, and returns `None`.
     fn failed<T>(&mut self, address: &Address, Broken(symptom, reason): Broken) -> Option<T> {
         self.back_off();
-        if symptom == Symptom::LoginRejected {
-            self.connect_at = Instant::now() + REJECTED_LOGIN_PAUSE;
-        }
         let reason = String::from_iter(reason.chars().take(REASON_CHARACTERS));
         let name = address.to_string();
         tracing::debug!(peer = ?self.peer, address = name, reason, "a Kafka connection failed");
@@ -218,5 +223,69 @@ impl<'a> Link<'a> {
             }
         });
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::kafka::sender::settings::tests::read;
+
+    /// Acts as a broker that accepts only the first login, for one millisecond.
+    async fn accept_one_login(listener: TcpListener) {
+        const HANDSHAKE: i16 = 17;
+        const AUTHENTICATE: i16 = 36;
+        const REJECTED: i16 = 58;
+        let mut code = 0;
+        while let Ok((mut client, _)) = listener.accept().await {
+            while let Ok(length) = client.read_u32().await {
+                let mut request = vec![0; length as usize];
+                client.read_exact(&mut request).await.unwrap();
+                let words: &[i16] = match i16::from(request[1]) {
+                    // No error, and no list of mechanisms.
+                    HANDSHAKE => &[0, 0, 0],
+                    // The error code, no message, no bytes, and the lifetime.
+                    AUTHENTICATE => &[std::mem::replace(&mut code, REJECTED), -1, 0, 0, 0, 0, 0, 1],
+                    // No error, and version 1 of two requests.
+                    _ => &[0, 0, 2, HANDSHAKE, 1, 1, AUTHENTICATE, 1, 1],
+                };
+                let mut answer = request[4..8].to_vec(); // the correlation id
+                answer.extend(words.iter().flat_map(|word| word.to_be_bytes()));
+                client.write_u32(answer.len() as u32).await.unwrap();
+                client.write_all(&answer).await.unwrap();
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn only_the_rejected_login_of_a_new_connection_causes_a_pause() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let address = Address::new("127.0.0.1", port.into()).unwrap();
+        tokio::spawn(accept_one_login(listener));
+        let settings = read(&[
+            ("security.protocol", "SASL_PLAINTEXT"),
+            ("sasl.mechanism", "PLAIN"),
+            ("reconnect.backoff.ms", "1"),
+        ]);
+        let shared = Shared::new(settings, Arc::default());
+        let mut link = Link::new(&shared, Peer::Metadata);
+        link.connect(address.clone()).await.unwrap();
+        let probe = ApiVersionsRequest::default();
+        sleep(Duration::from_millis(1)).await; // the login expires
+        assert!(
+            link.call(&probe, REQUEST_TIMEOUT, |_| false)
+                .await
+                .is_none()
+        );
+        let rejected = Instant::now();
+        assert!(link.connect_at < rejected + REJECTED_LOGIN_PAUSE / 2);
+        assert!(link.connect(address).await.is_none());
+        assert!(link.connect_at >= rejected + REJECTED_LOGIN_PAUSE);
     }
 }

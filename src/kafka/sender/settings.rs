@@ -175,12 +175,12 @@ impl Settings {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::kafka::client::with_properties;
     use crate::kafka::sender::records::Codec;
 
-    fn read(properties: &[(&str, &str)]) -> Settings {
+    pub(crate) fn read(properties: &[(&str, &str)]) -> Settings {
         let kafka = KafkaConfig::for_test("a, PLAINTEXT://[::1]:7,");
         let mut config = with_properties(&kafka).unwrap();
         config.set("bootstrap.servers", "healthy:1,a:9092");
