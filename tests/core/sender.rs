@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_tailer::core::sender::codes::{
-    Code, NONE, NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT,
+    self, Code, NONE, NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT,
     UNKNOWN_TOPIC_OR_PARTITION,
 };
 use outbox_tailer::core::sender::queues::{Entry, NO_LEADER, Turn};
@@ -168,18 +168,24 @@ fn a_record_over_the_clients_limit_fails_unsent_after_the_earlier_ones() {
 }
 
 #[test]
-fn a_missing_topic_fails_its_oldest_record_after_a_while() {
-    let sender = &mut sender();
-    push(sender, 1, 1, Turn::Any);
-    push(sender, 0, 2, Turn::Any);
-    for at in [1000, 30_999, 31_000] {
-        assert_eq!(failure(sender), None);
-        sender.looked_up(&[("t", Err(UNKNOWN_TOPIC_OR_PARTITION))], ms(at));
+fn an_error_in_metadata_fails_the_oldest_record_once_it_is_unlikely_to_pass() {
+    for (code, expected) in [
+        (UNKNOWN_TOPIC_OR_PARTITION, Some(31_000)),
+        (codes::UNKNOWN_SERVER_ERROR, Some(31_000)),
+        (codes::TOPIC_AUTHORIZATION_FAILED, Some(1000)),
+        (codes::CLUSTER_AUTHORIZATION_FAILED, Some(1000)),
+        (codes::INVALID_TOPIC_EXCEPTION, Some(1000)),
+        (codes::LEADER_NOT_AVAILABLE, None),
+    ] {
+        let sender = &mut sender();
+        push(sender, 1, 1, Turn::Any);
+        push(sender, 0, 2, Turn::Any);
+        let failed_at = [1000, 30_999, 31_000].into_iter().find(|at| {
+            sender.looked_up(&[("t", Err(code))], ms(*at));
+            failure(sender) == Some((1, Failure::Broker(code)))
+        });
+        assert_eq!(failed_at, expected, "{code}");
     }
-    assert_eq!(
-        failure(sender),
-        Some((1, Failure::Broker(UNKNOWN_TOPIC_OR_PARTITION)))
-    );
 }
 
 #[test]

@@ -63,6 +63,7 @@ enum Fault {
     NoLeader,
     FencedBroker,
     StaleMetadata,
+    MetadataError,
     ForgottenProducer,
     Throttling,
     WrappedSequence,

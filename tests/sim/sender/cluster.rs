@@ -198,7 +198,10 @@ impl Cluster {
         Reply::Leaders(
             found
                 .into_iter()
-                .map(|(topic, it)| (topic, Ok(it)))
+                .map(|(topic, it)| match dice.strikes(Fault::MetadataError, 10) {
+                    true => (topic, Err(UNKNOWN_SERVER_ERROR)),
+                    false => (topic, Ok(it)),
+                })
                 .collect(),
         )
     }

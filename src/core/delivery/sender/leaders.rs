@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::codes::{self, Code, Retry, UNKNOWN_TOPIC_OR_PARTITION};
+use super::codes::{self, Code, Patience, UNKNOWN_TOPIC_OR_PARTITION};
 use super::queues::{NO_EPOCH, NO_LEADER};
 use super::{Failure, Next, Sender};
 
@@ -130,8 +130,9 @@ impl<R: Default> Sender<R> {
 
     fn apply_leaders(&mut self, topic: usize, leaders: &TopicLeaders, now: Duration) -> bool {
         let topic = &mut self.queues.topics[topic];
-        // A broker can learn of a new topic late.
-        let is_missing = *leaders == Err(UNKNOWN_TOPIC_OR_PARTITION);
+        // A broker can learn of a new topic late, and an unusual error can pass too.
+        let patience = leaders.as_ref().err().map(|code| codes::of_metadata(*code));
+        let is_missing = patience == Some(Patience::Limited);
         topic.missing_since = is_missing.then(|| topic.missing_since.unwrap_or(now));
         let is_overdue = |since| now >= since + self.limits.missing_topic;
         let is_gone = topic.missing_since.is_some_and(is_overdue);
@@ -148,7 +149,7 @@ impl<R: Default> Sender<R> {
                     continue;
                 }
                 Ok(None) => Some(UNKNOWN_TOPIC_OR_PARTITION),
-                Err(&code) => (is_gone || codes::of_produce(code) == Retry::Never).then_some(code),
+                Err(&code) => (is_gone || patience == Some(Patience::None)).then_some(code),
             };
             // A batch in flight gets its own answer.
             if let Some(code) = error.filter(|_| partition.is_waiting() && !partition.is_in_flight)

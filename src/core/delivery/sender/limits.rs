@@ -15,7 +15,7 @@ pub struct Limits {
     pub backoff: Backoff,
     /// How often the metadata of all topics is fetched.
     pub metadata_age: Duration,
-    /// How long a batch waits for a topic that does not exist.
+    /// How long a batch waits for a topic that does not exist, or whose metadata has an unusual error.
     pub missing_topic: Duration,
     /// The sequence number of each partition's first record. Only a simulation needs another than 0.
     pub first_sequence: i32,
