@@ -33,13 +33,20 @@ const OF_OTHER_CLIENTS: &str = "
     enable.random.seed log.* log_level message.copy.max.bytes statistics.interval.ms
     sticky.partitioning.linger.ms topic.metadata.refresh.fast.* topic.metadata.refresh.sparse";
 
+/// The properties that librdkafka no longer uses, and those of mechanisms that the sender lacks.
+const WITHOUT_EFFECT: &str = "
+    api.version.fallback.ms broker.version.fallback builtin.features https.ca.* internal.termination.signal
+    metadata.recovery.rebootstrap.trigger.ms produce.offset.report queue.buffering.backpressure.threshold
+    reconnect.backoff.jitter.ms socket.blocking.max.ms ssl.ca.certificate.stores";
+
 /// The properties of which it implements only the default.
-const DEFAULTS: [(&str, &str); 5] = [
+const DEFAULTS: [(&str, &str); 6] = [
     ("api.version.request", "true"),
     ("client.dns.lookup", "use_all_dns_ips"),
     ("enable.sasl.oauthbearer.unsecure.jwt", "false"),
     ("metadata.recovery.strategy", "rebootstrap"),
     ("sasl.oauthbearer.method", "default"),
+    ("socket.max.fails", "1"),
 ];
 
 /// What sends the records of a streaming session.
@@ -66,7 +73,9 @@ pub(super) fn check_builtin(
     let is_implemented = |name: &str| match DEFAULTS.iter().find(|(known, _)| *known == name) {
         Some(&(name, default)) => is(name, default),
         None if name == "compression.level" => !is("compression.type", "lz4"),
-        None => is_listed(IMPLEMENTED, name) || is_listed(OF_OTHER_CLIENTS, name),
+        None => [IMPLEMENTED, OF_OTHER_CLIENTS, WITHOUT_EFFECT]
+            .into_iter()
+            .any(|list| is_listed(list, name)),
     };
     let names = properties.keys().map(String::as_str);
     let missing = Vec::from_iter(names.filter(|name| !is_implemented(name))).join(", ");
@@ -101,6 +110,17 @@ mod tests {
                 error.contains(name) && error.contains("\"librdkafka\""),
                 "{error}"
             );
+        }
+    }
+
+    #[test]
+    fn properties_that_cannot_affect_the_sender_are_accepted() {
+        for property in [
+            "'broker.version.fallback' = '0.10.0.0'",
+            "'api.version.fallback.ms' = 0",
+            "'socket.max.fails' = 1",
+        ] {
+            with(&format!("{BASE}properties.{property}\n"), &BUILTIN).unwrap();
         }
     }
 
