@@ -11,7 +11,8 @@
 //! - `observer`: the client that watches topics and offsets.
 //! - `connections`: keeps every client's connections in use, and finds those that fail.
 //! - `health`, `probe`, [`statistics`]: diagnose it. `fenced`: detects a broker that is cut off from the
-//!   controller. `stranding`: detects a client that is cut off from the brokers.
+//!   controller. `stranding`: detects a client that is cut off from the brokers. `silent`: finds
+//!   the broker that does not answer.
 
 pub(crate) mod commits;
 pub(super) mod connections;
@@ -26,6 +27,7 @@ pub(super) mod probe;
 pub(super) mod rejections;
 pub(super) mod reports;
 pub(super) mod setup;
+mod silent;
 pub(crate) mod statistics;
 pub(super) mod stranding;
 pub(crate) mod transactions;

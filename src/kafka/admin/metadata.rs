@@ -58,7 +58,7 @@ pub(crate) fn fetch(
 
 /// Returns the transient error for brokers that do not answer.
 pub(in crate::kafka) fn no_answer(client: &PolledProducer, cause: ConnectionFailure) -> Error {
-    cause.into_error(format!("no answer from Kafka at {}", client.kafka.brokers))
+    Error::transient(cause.no_answer(&client.kafka.brokers))
 }
 
 /// Finds a topic that has partitions. The error is the broker's, or else `UnknownTopicOrPartition`.
@@ -138,7 +138,10 @@ pub(crate) fn probe_leaders(
     for partition in topic.partitions() {
         let leader = partition.leader();
         if leader >= 0 && probed.insert(leader) && is_unreachable(partition.id()) {
-            return Err(client.context().broker_errors.cause(true));
+            let connection = client.context().connected.lock().get(&leader).cloned();
+            let address = connection.as_ref().map(|it| &*it.address);
+            let cause = client.context().broker_errors.cause_at(leader);
+            return Err(cause.at(leader, address));
         }
     }
     Ok(())

@@ -23,6 +23,7 @@ use crate::error::Error;
 /// How long a connection error counts as current. librdkafka repeats an identical error only after
 /// 30 s (`rd_kafka_broker_set_error`).
 const ERROR_LIFETIME: Duration = Duration::from_secs(35);
+const NO_RESPONSE: &str = "no broker responded in time";
 const TIMEOUT_HINT: &str =
     "check whether the broker is overloaded or frozen, or blocked by a firewall";
 pub(in crate::kafka) const RAISE_CONNECTION_LIMIT: &str = "raise the limit on connections, such as the broker's max.connections.per.ip, or that of a firewall or load balancer";
@@ -54,6 +55,8 @@ pub(crate) struct ConnectionFailure {
     /// A description of the problem, including librdkafka's error text.
     description: String,
     steps: Vec<Step>,
+    /// The brokers that do not answer, if others might.
+    silent: Vec<String>,
 }
 
 /// The kinds of connection failure. If several brokers fail differently, the earliest variant is
@@ -147,6 +150,7 @@ impl ConnectionFailureKind {
             kind: self,
             description,
             steps: vec![Step::new(hint)],
+            silent: Vec::new(),
         }
     }
 }
@@ -156,6 +160,27 @@ impl ConnectionFailure {
     pub(crate) fn explain(self, problem: impl Into<Diagnostic>) -> Diagnostic {
         let problem = problem.into().with_detail(self.description);
         problem.with_steps(self.steps)
+    }
+
+    /// Attributes this failure to a broker instead of the whole cluster.
+    pub(in crate::kafka) fn at(mut self, broker: i32, address: Option<&str>) -> Self {
+        self.silent.push(match address {
+            Some(address) => format!("broker {broker} ({address})"),
+            None => format!("broker {broker}"),
+        });
+        if self.description == NO_RESPONSE {
+            self.description = "a request was not answered in time".to_owned();
+        }
+        self
+    }
+
+    /// Reports that Kafka does not answer. It names the silent brokers if they are known, and otherwise `brokers`.
+    pub(crate) fn no_answer(self, brokers: &str) -> Diagnostic {
+        let place = match self.silent.is_empty() {
+            true => brokers.to_owned(),
+            false => self.silent.join(", "),
+        };
+        self.explain(format!("no answer from Kafka at {place}"))
     }
 
     pub(crate) fn into_error(self, message: String) -> Error {
@@ -330,6 +355,20 @@ impl BrokerErrors {
     /// succeeded and a broker from the metadata failed, so errors of advertised addresses take
     /// precedence.
     pub(crate) fn cause(&self, has_metadata: bool) -> ConnectionFailure {
+        self.cause_among(has_metadata, |_| true)
+    }
+
+    /// Returns why a broker from the metadata does not answer.
+    pub(in crate::kafka) fn cause_at(&self, broker: i32) -> ConnectionFailure {
+        let id_in = |name: &str| name.rsplit_once('/')?.1.parse::<i32>().ok();
+        self.cause_among(true, |name| id_in(name).is_none_or(|id| id == broker))
+    }
+
+    fn cause_among(
+        &self,
+        has_metadata: bool,
+        is_relevant: impl Fn(&str) -> bool,
+    ) -> ConnectionFailure {
         let lines = self.lines.lock();
         // librdkafka forgets a broker when it bootstraps again, so the broker's last error is never
         // replaced. It is out of date once its address has refused a connection.
@@ -340,14 +379,12 @@ impl BrokerErrors {
             })
         };
         let current = lines.iter().filter(|(broker, (at, _))| {
-            at.elapsed() < ERROR_LIFETIME && !is_superseded(broker, at)
+            at.elapsed() < ERROR_LIFETIME && is_relevant(broker) && !is_superseded(broker, at)
         });
         let cause = current
             .map(|(broker, (_, reason))| self.classify(broker, reason))
             .min_by_key(|cause| ((cause.kind == Advertised) != has_metadata, cause.kind))
-            .unwrap_or_else(|| {
-                Timeout.with("no broker responded in time".to_owned(), TIMEOUT_HINT)
-            });
+            .unwrap_or_else(|| Timeout.with(NO_RESPONSE.to_owned(), TIMEOUT_HINT));
         let throttling = self.throttling().filter(|_| cause.kind == Timeout);
         throttling.unwrap_or(cause)
     }

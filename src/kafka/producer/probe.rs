@@ -11,6 +11,7 @@ use tokio::task::spawn_blocking;
 
 use super::observer::Observer;
 use super::polled::PolledProducer;
+use super::silent::silent_brokers;
 use crate::core::Diagnostic;
 use crate::kafka::admin::metadata::{self, Leaders, find_topic, probe_leaders};
 use crate::kafka::client::broker_errors::ConnectionFailure;
@@ -95,7 +96,7 @@ impl KafkaHealth {
     fn without_metadata(self, client: &PolledProducer, cause: ConnectionFailure) -> Self {
         KafkaHealth {
             lacks_metadata: true,
-            ..self.unreachable(client, cause)
+            ..self.unreachable(client, silent_brokers(client).unwrap_or(cause))
         }
     }
 

@@ -18,8 +18,9 @@ pub(in crate::kafka) fn enable(config: &mut ClientConfig, interval_ms: u32) {
 }
 
 /// An open connection to a broker.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(in crate::kafka) struct Connection {
+    pub address: String,
     /// Whether no request awaits its response.
     pub is_idle: bool,
     /// Whether the broker has sent something lately. The connection to a frozen broker stays open.
@@ -47,6 +48,7 @@ impl Connection {
                 .get(&broker.nodeid)
                 .and_then(|it| it.throttled_until);
             let connection = Connection {
+                address: broker.nodename.clone(),
                 is_idle: broker.waitresp_cnt == 0,
                 is_answering: (0..Self::SILENT_AFTER_MICROS).contains(&broker.rxidle),
                 throttled_until: Self::end_of_pause(broker).max(known_end),

@@ -215,9 +215,14 @@ impl<'a> Link<'a> {
             }
             let earlier = state.outages.get(&self.peer).and_then(|it| it.down_since);
             let down_since = earlier.or(Some(now));
-            state
-                .outages
-                .insert(self.peer, Outage { cause, down_since });
+            state.outages.insert(
+                self.peer,
+                Outage {
+                    cause,
+                    address: address.clone(),
+                    down_since,
+                },
+            );
             if let Peer::Leader(broker) = self.peer {
                 state.decisions.unreachable(broker);
             }

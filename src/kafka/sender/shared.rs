@@ -38,6 +38,7 @@ pub(super) enum Peer {
 /// Why a connection has failed. It is kept until a request is answered.
 pub(super) struct Outage {
     pub cause: ConnectionFailure,
+    pub address: Address,
     /// `None` once the connection is open again.
     pub down_since: Option<Duration>,
 }
@@ -192,14 +193,20 @@ impl Shared {
         self.state.lock().answers > before
     }
 
-    /// Returns why a connection that the next event would need is down.
+    /// Returns why a connection that the next event would need is down, and names the brokers concerned.
     pub(crate) fn fault(&self) -> Option<ConnectionFailure> {
         let state = self.state.lock();
-        let (_, outage) = state.outages().find(|(peer, outage)| {
+        let down = Vec::from_iter(state.outages().filter(|(peer, outage)| {
             let is_needed = **peer != Peer::Metadata || state.listed.is_empty();
             is_needed && (outage.down_since).is_some_and(|since| since + FAULT_AFTER <= self.now())
-        })?;
-        Some(outage.cause.clone())
+        }));
+        let mut cause = down.first()?.1.cause.clone();
+        for (broker, address) in &state.addresses {
+            if down.iter().any(|(_, outage)| outage.address == *address) {
+                cause = cause.at(*broker, Some(&address.to_string()));
+            }
+        }
+        Some(cause)
     }
 
     /// Returns why the next event could not be sent, although the brokers answer.

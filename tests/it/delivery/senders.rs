@@ -243,7 +243,8 @@ fn an_idle_worker_is_not_ready_while_only_the_senders_connections_are_stuck() {
     });
     let worker = Sender::Builtin.run(|| env.start_and_deliver(1));
     switch.store(true, SeqCst);
-    assert_unready_while(&switch, "did not respond in time", &mut env, worker);
+    let cause = format!("({0}): broker {0} did not respond in time", env.brokers);
+    assert_unready_while(&switch, &cause, &mut env, worker);
 }
 
 #[apply(test)]
