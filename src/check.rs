@@ -16,6 +16,7 @@ pub(crate) mod pass_cost;
 pub(crate) mod publication;
 pub(crate) mod schemas;
 mod security;
+mod sender;
 pub(crate) mod server;
 pub(crate) mod slot;
 pub(crate) mod tables;
@@ -170,6 +171,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
         findings.extend(schemas::check(config, &routed, cluster).await);
     }
     if let Some(brokers) = &brokers {
+        findings.extend(sender::check(config, &brokers.current).await);
         topics::missing(kafka, &routed, brokers, row.is_some()).await;
         brokers::partitioning(kafka, &brokers.current, row).await;
         // Recorded offsets cannot be compared with those of a different cluster.

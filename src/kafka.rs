@@ -31,5 +31,5 @@ pub(crate) use producer::Producer;
 pub(crate) use producer::delivery_errors::unacknowledged;
 pub(crate) use producer::health::WatchedTopics;
 pub(crate) use producer::probe::KafkaHealth;
-pub(crate) use producer::setup::{max_message_bytes, window};
+pub(crate) use producer::setup::{max_message_bytes, try_builtin_sender, window};
 pub(crate) use reading::reader::consumer;

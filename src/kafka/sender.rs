@@ -8,6 +8,7 @@
 //! - `connection`: one socket, with one request at a time. `tls` and `sasl` secure it.
 //! - `messages`, `records`: the bytes of requests and of record batches.
 //! - `settings`: the properties that the sender implements.
+//! - `trial`: tests the connections for `check`.
 
 mod connection;
 mod coordinator;
@@ -21,6 +22,7 @@ mod sasl;
 mod settings;
 mod shared;
 mod tls;
+pub(super) mod trial;
 
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;

@@ -21,10 +21,11 @@ use crate::kafka::admin::cluster::Cluster;
 use crate::kafka::admin::metadata::{self, Leaders};
 use crate::kafka::admin::tools;
 use crate::kafka::admin::topics::{ClusterMetadata, DEFAULT_LIMIT_BYTES, TopicDescription};
+use crate::kafka::client::broker_errors::ConnectionFailure;
 use crate::kafka::client::{REQUEST_TIMEOUT, bootstrap, with_properties};
 use crate::kafka::librdkafka::{Clients, end_txn};
 use crate::kafka::reading::offsets::HIGH_WATERMARK;
-use crate::kafka::sender::Sender;
+use crate::kafka::sender::{Sender, trial};
 use crate::kafka::workarounds::broker_loss::STATISTICS_INTERVAL_MS;
 
 /// The default `transaction.timeout.ms`: how long `read_committed` consumers are blocked if a
@@ -314,6 +315,16 @@ pub(crate) fn max_message_bytes(
 ) -> Result<usize> {
     let config = producer_config(settings, TopicSizeLimits::of(&settings.kafka, topics), None)?;
     Ok(client_limit_bytes(&config))
+}
+
+/// Connects and logs in to the leaders of `topics` with the built-in sender, and returns the failures.
+pub(crate) async fn try_builtin_sender(
+    settings: &Config,
+    topics: &[Arc<str>],
+) -> Result<Vec<ConnectionFailure>> {
+    let config = producer_config(settings, TopicSizeLimits::DEFAULT, None)?;
+    let batches = batch_limits(&config, 1, &settings.kafka);
+    trial::run(config, batches, settings.kafka.clone(), topics).await
 }
 
 fn property(kafka: &KafkaConfig, name: &str) -> Option<usize> {

@@ -47,6 +47,11 @@ impl<'a> Link<'a> {
         self.open.as_ref().map(|(address, _)| address)
     }
 
+    /// Returns how often every address has failed since it last answered.
+    pub(super) fn failed_rounds(&self) -> u32 {
+        self.rotation.failed_rounds()
+    }
+
     pub(super) fn close(&mut self) {
         self.open = None;
     }

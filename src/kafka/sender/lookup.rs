@@ -50,7 +50,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-async fn fetch(link: &mut Link<'_>, topics: &[Arc<str>]) -> Option<MetadataResponse> {
+pub(super) async fn fetch(link: &mut Link<'_>, topics: &[Arc<str>]) -> Option<MetadataResponse> {
     let mut named = Vec::new();
     for topic in topics {
         named.push(MetadataRequestTopic::default().with_name(Some(TopicName(text(topic)))));

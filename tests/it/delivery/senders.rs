@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use serde_json::Value;
 
+use crate::support::findings::report_with_kafka;
 use crate::support::kafka_proxy::{
-    API_VERSIONS, Action, Batch, KafkaProxy, NOT_LEADER_OR_FOLLOWER, Outcome, Request,
+    API_VERSIONS, Action, Batch, KafkaProxy, METADATA, NOT_LEADER_OR_FOLLOWER, Outcome, Request,
     UNKNOWN_PRODUCER_ID,
 };
 use crate::support::monitoring::wait_for_metric;
@@ -485,4 +486,36 @@ fn a_configured_message_size_enlarges_requests_until_one_is_rejected() {
     let reductions = worker.logged("Kafka requests are limited to 1000000 bytes");
     assert_eq!(reductions.len(), 1, "{:#?}", worker.log());
     assert!(worker.logged("reducing the batch size").is_empty());
+}
+
+#[apply(test)]
+fn check_tries_the_builtin_sender_and_only_reads() {
+    let requests = Arc::new(Mutex::new(HashSet::new()));
+    let rejecting = Flag::default();
+    let (seen, rejects, lookup) = (requests.clone(), rejecting.clone(), OnceLock::new());
+    let (env, switch) = with_sender_fault(true, move |request, _| {
+        seen.lock().unwrap().insert(request.api_key);
+        // The first connection finds the leader.
+        if rejects.is_raised() && *lookup.get_or_init(|| request.connection) != request.connection {
+            Action::DropResponse
+        } else {
+            Action::Forward
+        }
+    });
+    switch.store(true, SeqCst);
+    let check = |sender: Sender| sender.run(|| report_with_kafka(&env));
+    check(Sender::Librdkafka);
+    assert!(requests.lock().unwrap().is_empty());
+    let report = check(Sender::Builtin);
+    assert!(!report.contains("built-in sender"), "{report}");
+    rejecting.raise();
+    let report = check(Sender::Builtin);
+    for expected in [
+        "kafka_refused",
+        "the built-in sender does not",
+        "at broker ",
+    ] {
+        assert!(report.contains(expected), "{report}");
+    }
+    assert_eq!(*requests.lock().unwrap(), [API_VERSIONS, METADATA].into());
 }

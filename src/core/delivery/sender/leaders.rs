@@ -14,7 +14,7 @@ use super::{Failure, Next, Sender};
 /// How long a batch or a commit waits before the brokers are looked up again.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
 /// Keeps an answer within the size limit.
-const TOPICS_PER_REQUEST: usize = 100;
+pub const TOPICS_PER_REQUEST: usize = 100;
 
 /// The leader and the leader epoch of each partition, or else the topic's error.
 pub type TopicLeaders = Result<BTreeMap<i32, (i32, i32)>, Code>;
