@@ -37,6 +37,7 @@ pub enum Trait {
     Maintenance,
     /// The topics are compacted, and the version or a numeric id orders the events of a key.
     Compacted,
+    BuiltinSender,
 }
 
 /// Groups of traits that exclude each other, each trait with its probability in percent.
@@ -62,7 +63,12 @@ pub const TRAITS: &[&[(Trait, u32)]] = &[
 ];
 
 /// The traits that [`Schema::draw`] adds to those.
-pub const FURTHER_TRAITS: [Trait; 3] = [Trait::Maintenance, Trait::Compacted, Trait::Versions];
+pub const FURTHER_TRAITS: [Trait; 4] = [
+    Trait::Maintenance,
+    Trait::Compacted,
+    Trait::Versions,
+    Trait::BuiltinSender,
+];
 
 pub const TABLES: [usize; 2] = [0, 1];
 
@@ -74,7 +80,7 @@ impl Schema {
         let draw = |group: &&[(Trait, u32)]| pick(group.iter().copied(), rng.u32(..100));
         let mut traits = BTreeSet::from_iter(TRAITS.iter().filter_map(draw));
         traits.extend(has_maintenance.then_some(Trait::Maintenance));
-        // With a generator of its own, this choice does not change the steps of the other histories.
+        // With a generator of their own, these choices do not change the steps of the other histories.
         let mut rng = rng.clone().fork();
         if rng.u32(..100) < 25 {
             traits.insert(Trait::Compacted);
@@ -83,6 +89,7 @@ impl Schema {
                 traits.insert(Trait::Versions);
             }
         }
+        traits.extend(rng.bool().then_some(Trait::BuiltinSender));
         Schema(traits)
     }
 
@@ -166,6 +173,7 @@ impl Schema {
         let automatic = self.has(Trait::AutomaticRecovery);
         let verify = text_if(Trait::ContinuousVerification, "verify.interval = '1s'");
         let prune = text_if(Trait::WorkerPrunes, "prune.retention = '1s'");
+        let sender = text_if(Trait::BuiltinSender, "kafka.sender = 'builtin'");
         let on_poison = if self.has_dead_letters() {
             format!("on_poison = 'dead_letter'\ndead_letter_topic = '{name}.dead'")
         } else {
@@ -187,6 +195,7 @@ impl Schema {
             "postgres = {{ url = '{url}', slot = '{name}', publication = '{name}', row_filter = {row_filter} }}
              kafka.brokers = '{brokers}'
              kafka.properties.'compression.type' = 'none'
+             {sender}
              {delivery}
              {verify}
              {prune}
