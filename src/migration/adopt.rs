@@ -239,7 +239,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
                 .await?,
         );
     }
-    let compared = compare(config, &mut ctx.sql.client, plan).await;
+    let compared = compare(config, ctx.client(), plan).await;
     noticed.extend(compared.differences.clone());
     say(&compared.to_string())?;
     // Records that match settle the differences that the connector's file could not rule out.
@@ -256,6 +256,8 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
             "-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped"
         );
         position::adopt(ctx, &slot, epoch).await?;
+        // The statements have scrolled the comparison away.
+        print_differences(&compared.differences)?;
         return say(&compared.to_string());
     }
     wait_until_delivered(ctx, barrier_lsn(ctx, plan).await?).await?;
@@ -273,10 +275,10 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     let slot = connector_slot(ctx).await?;
     position::adopt(ctx, &slot, epoch).await?;
     check_no_other_client(ctx).await?;
-    let last = compare(config, &mut ctx.sql.client, plan).await;
-    // Under load, the newest rows were inserted after Debezium stopped, so the last comparison
-    // might find no records.
+    // On a quiet outbox, the first records might have arrived only during the wait.
+    let last = compare(config, ctx.client(), plan).await;
     let compared = if last.records > 0 { last } else { compared };
+    print_differences(&compared.differences)?;
     say(&format!(
         "start the worker with `outbox-tailer run`\n{compared}"
     ))

@@ -656,7 +656,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
     let none = env.run_retrying_timeouts(&["adopt", &connector, "--dry-run"]);
     assert_eq!(none.code, Some(0), "{}", none.stderr);
     assert!(
-        last(&none).starts_with("compared no records: the outbox has no rows"),
+        last(&none).starts_with("compared no records: found none in "),
         "{}",
         none.stdout
     );
@@ -668,7 +668,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
             let none = env.run_retrying_timeouts(&["adopt", &connector, "--dry-run"]);
             assert!(
                 last(&none).starts_with("compared no records: ")
-                    && last(&none).ends_with("newest 1 outbox row"),
+                    && last(&none).ends_with(&env.topic.name),
                 "{}",
                 none.stdout
             );
@@ -684,10 +684,7 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         std::fs::write(&connector, settings.to_string()).unwrap();
         let equal = env.run_retrying_timeouts(&["adopt", &connector, "--dry-run"]);
         assert_eq!(equal.code, Some(0), "{}{}", equal.stdout, equal.stderr);
-        let compared = format!(
-            "compared 3 of Debezium's newest records in {} ",
-            env.topic.name
-        );
+        let compared = format!("compared 3 of the newest 3 records in {} ", env.topic.name);
         assert!(
             last(&equal).starts_with(&compared) && last(&equal).contains("all are equal"),
             "{}",
@@ -699,9 +696,9 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
     publish_as_debezium(&mut env, Some(b"{\"a\":1.5}"));
     let refused = env.assert_usage_error(&["adopt", &connector], &["because of event "]);
     assert!(
-        refused
-            .stdout
-            .contains("the value {\"a\":1.5}, but outbox-tailer would write {\"a\": 1.50}"),
+        refused.stdout.contains(
+            "(1 record): Debezium wrote {\"a\":1.5}, but outbox-tailer would write {\"a\": 1.50}"
+        ),
         "{}",
         refused.stdout
     );
@@ -712,6 +709,28 @@ fn the_last_line_compares_debeziums_newest_records_with_the_workers() {
         last(&accepted).starts_with("compared 4 ") && last(&accepted).ends_with(": 1 differs"),
         "{}",
         accepted.stdout
+    );
+}
+
+#[apply(test)]
+fn a_row_that_only_debezium_can_publish_is_a_difference() {
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    for _ in 0..2 {
+        env.insert(7, 1);
+        publish_as_debezium(&mut env, None);
+    }
+    env.sql(
+        "ALTER TABLE outbox_event ALTER order_id DROP NOT NULL;
+         UPDATE outbox_event SET order_id = NULL WHERE revision = 2",
+    );
+    let refused = env.assert_usage_error(&["adopt", &connector], &["--accept-differences"]);
+    assert!(refused.stdout.contains(": 1 differs"), "{refused:#?}");
+    let accepted = env.run_ok(&["adopt", &connector, "--dry-run", "--accept-differences"]);
+    let difference = accepted.stdout.lines().nth_back(1).unwrap();
+    assert!(
+        difference.starts_with("! event ") && difference.contains("the event key is NULL"),
+        "{accepted:#?}"
     );
 }
 
@@ -768,7 +787,7 @@ fn avro_records_are_compared_with_the_schemas_that_the_worker_would_use() {
     says("all are equal, byte for byte");
     let newer = registry.register(&subject, r#"["null", "string"]"#);
     says(&format!(
-        "the value with schema id {id}, but outbox-tailer would use schema id {newer}"
+        "Debezium wrote schema id {id}, but outbox-tailer would write schema id {newer}"
     ));
     registry.delete(&subject);
     says("outbox-tailer would wait for its schema");
