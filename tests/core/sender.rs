@@ -236,7 +236,7 @@ fn a_commit_without_an_answer_prompts_lookups() {
     let commits = true;
     let end = Call::End { identity, commits };
     assert_eq!(sender.next_call(ms(1000)), Next::Now(end));
-    for due in [4000, 7000] {
+    for due in [4000, 5000, 6000] {
         assert_eq!(sender.next_lookup(ms(due - 1)), Next::At(ms(due)));
         assert_eq!(sender.next_lookup(ms(due)), Next::Now(vec!["t".into()]));
         lead(&mut sender, BROKER, 7);

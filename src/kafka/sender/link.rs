@@ -17,7 +17,7 @@ use crate::kafka::client::{REJECTED_LOGIN_PAUSE, REQUEST_TIMEOUT};
 /// A firewall can forget an idle connection without closing it, and a broker can freeze.
 pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// How often a request without an answer is checked for being in vain.
-const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest text from a broker that a message repeats.
 const REASON_CHARACTERS: usize = 500;
 

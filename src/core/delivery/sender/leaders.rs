@@ -13,6 +13,8 @@ use super::{Failure, Next, Sender};
 
 /// How long a batch or a commit waits before the brokers are looked up again.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
+/// How often that lookup is repeated. A new leader goes unnoticed for up to this long.
+const STALLED_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps an answer within the size limit.
 pub const TOPICS_PER_REQUEST: usize = 100;
 
@@ -108,7 +110,7 @@ impl<R: Default> Sender<R> {
     }
 
     fn overdue_at(&self, expected: Duration) -> Duration {
-        expected.max(self.refreshes.last_of_waiting) + STALLED_AFTER
+        (expected + STALLED_AFTER).max(self.refreshes.last_of_waiting + STALLED_INTERVAL)
     }
 
     /// Applies a Metadata answer, and returns whether a partition has got a new leader.
