@@ -37,7 +37,7 @@ const OF_OTHER_CLIENTS: &str = "
 const WITHOUT_EFFECT: &str = "
     api.version.fallback.ms broker.version.fallback builtin.features https.ca.* internal.termination.signal
     metadata.recovery.rebootstrap.trigger.ms produce.offset.report queue.buffering.backpressure.threshold
-    reconnect.backoff.jitter.ms socket.blocking.max.ms ssl.ca.certificate.stores";
+    reconnect.backoff.jitter.ms sasl.kerberos.* socket.blocking.max.ms ssl.ca.certificate.stores";
 
 /// The properties of which it implements only the default.
 const DEFAULTS: [(&str, &str); 6] = [
@@ -119,6 +119,7 @@ mod tests {
             "'broker.version.fallback' = '0.10.0.0'",
             "'api.version.fallback.ms' = 0",
             "'socket.max.fails' = 1",
+            "'sasl.kerberos.service.name' = 'kafka'",
         ] {
             with(&format!("{BASE}properties.{property}\n"), &BUILTIN).unwrap();
         }
