@@ -179,8 +179,8 @@ impl KafkaCheck {
                 "brokers that are reachable at their bootstrap and advertised addresses",
             ),
         };
-        let silent = format!("no answer from Kafka at {}", self.config.kafka.brokers);
-        self.findings.explain(kind, &cause.explain(silent), needed);
+        let found = cause.no_answer(&self.config.kafka.brokers);
+        self.findings.explain(kind, &found, needed);
     }
 
     /// Returns the shell command that adds the ACLs for a topic.
