@@ -28,8 +28,8 @@ use tokio_postgres::{Client, NoTls};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// The consumer's tables. An id may be deleted once the topic's retention has passed, because it
-/// cannot be redelivered.
+/// The consumer's tables. Keep an id until its outbox row is deleted, and then for the topic's
+/// retention. A backfill can publish the event again for as long as the row exists.
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS applied_event (event_id uuid PRIMARY KEY, applied_at timestamptz NOT NULL DEFAULT now());
     CREATE TABLE IF NOT EXISTS order_total (order_id bigint PRIMARY KEY, revision bigint NOT NULL, amount bigint NOT NULL)";
