@@ -1,44 +1,86 @@
-//! Diagnoses the client that writes to the witness topic: why a write failed, or will never be
-//! acknowledged.
+//! The client that writes to the witness topic, and why a write failed or will never be acknowledged.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::metadata::Metadata;
 use rdkafka::producer::{FutureProducer, Producer as _};
 
 use crate::config::KafkaConfig;
-use crate::error::Error;
-use crate::kafka::client::{ClientState, Detached, ErrorContext};
-use crate::kafka::producer::connections::{self, Partition, Probed};
+use crate::error::{Error, Result};
+use crate::kafka::client::{ClientState, Detached, ErrorContext, with_properties};
+use crate::kafka::producer::connections::{self, Connections, Partition, Probed};
 use crate::kafka::producer::delivery_errors::witness_denied;
-use crate::kafka::producer::fenced;
-use crate::kafka::workarounds::broker_loss::client_lost;
+use crate::kafka::producer::{fenced, statistics};
+use crate::kafka::workarounds::broker_loss::STATISTICS_INTERVAL_MS;
 
 /// How often a pending witness write checks whether its client has lost all brokers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a pending witness write asks whether its client follows a fenced broker.
 const SUSPICION_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Why a client will never get a write acknowledged.
+pub(super) enum Loss {
+    NoBrokers,
+    FencedBroker,
+}
+
 /// The client that writes to the witness topic.
 pub struct WitnessClient {
     pub(super) producer: Detached<FutureProducer<ErrorContext>>,
     pub(super) topic: String,
     pub(super) kafka: KafkaConfig,
-    pub(super) state: Arc<ClientState>,
+    state: Arc<ClientState>,
     /// Whether the client has started from other brokers than `kafka.brokers`, and so cannot return to those.
-    pub(super) avoids_bootstrap_servers: bool,
+    avoids_bootstrap_servers: bool,
+    watched_with: OnceLock<Arc<Mutex<Connections>>>,
 }
 
 impl WitnessClient {
+    pub(super) fn new(kafka: &KafkaConfig, topic: &str) -> Result<Arc<Self>> {
+        let mut client = with_properties(kafka)?;
+        // Witness records are small and written one at a time, so neither lingering nor
+        // compression helps.
+        client
+            .set("acks", "all")
+            .set("linger.ms", "0")
+            .set("compression.type", "none");
+        statistics::enable(&mut client, STATISTICS_INTERVAL_MS);
+        let context = ErrorContext::new(kafka);
+        Ok(Arc::new(WitnessClient {
+            state: context.state.clone(),
+            avoids_bootstrap_servers: client.get("bootstrap.servers") != Some(&kafka.brokers),
+            producer: Detached::new(kafka, client.create_with_context(context))?,
+            topic: topic.to_owned(),
+            kafka: kafka.clone(),
+            watched_with: OnceLock::new(),
+        }))
+    }
+
+    pub(super) fn watch_with(self: &Arc<Self>, connections: &Arc<Mutex<Connections>>) {
+        let watched = Arc::downgrade(self);
+        connections.lock().witness = Some((watched, self.topic.clone()));
+        self.watched_with.get_or_init(|| connections.clone());
+    }
+
+    /// Returns a new client, which is watched instead of this one.
+    pub(super) fn successor(&self) -> Result<Arc<Self>> {
+        let successor = Self::new(&self.kafka, &self.topic)?;
+        if let Some(connections) = self.watched_with.get() {
+            successor.watch_with(connections);
+        }
+        Ok(successor)
+    }
+
     /// Completes only if the client has permanently lost its brokers, or follows a fenced one.
-    pub(super) async fn wait_for_broker_loss(self: &Arc<Self>) -> Error {
+    pub(super) async fn wait_for_broker_loss(self: &Arc<Self>) -> Loss {
         let check = async {
             loop {
                 tokio::time::sleep(CHECK_INTERVAL).await;
                 if self.state.statistics.lock().has_no_brokers {
-                    return client_lost();
+                    return Loss::NoBrokers;
                 }
             }
         };
@@ -46,7 +88,7 @@ impl WitnessClient {
             loop {
                 tokio::time::sleep(SUSPICION_INTERVAL).await;
                 if self.avoids_bootstrap_servers && self.state.statistics.lock().is_disconnected {
-                    return client_lost();
+                    return Loss::NoBrokers;
                 }
                 let this = self.clone();
                 let is_misled = tokio::task::spawn_blocking(move || {
@@ -58,15 +100,13 @@ impl WitnessClient {
                     )
                 });
                 if is_misled.await.unwrap_or(false) {
-                    return Error::transient(
-                        "the witness record is not acknowledged, because its broker is cut off from the controller",
-                    );
+                    return Loss::FencedBroker;
                 }
             }
         };
         tokio::select! {
-            error = check => error,
-            error = suspect => error,
+            loss = check => loss,
+            loss = suspect => loss,
         }
     }
 

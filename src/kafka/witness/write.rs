@@ -7,22 +7,23 @@ use std::time::Duration;
 use rdkafka::producer::FutureRecord;
 use tokio::sync::mpsc;
 
-use super::client::WitnessClient;
+use super::client::{Loss, WitnessClient};
 use super::file::{read_file, write_file};
 use super::record::WitnessRecord;
-use crate::config::{Config, WitnessConfig};
+use crate::config::{Config, SenderKind, WitnessConfig};
 use crate::core::Lsn;
 use crate::core::batches::is_acknowledgement;
 use crate::core::start_check::Checkpoint;
 use crate::error::{Error, Result, blocking};
-use crate::kafka::client::{Detached, ErrorContext, with_properties};
+use crate::kafka::producer::Producer;
 use crate::kafka::producer::delivery_errors::unacknowledged;
-use crate::kafka::producer::{Producer, statistics};
-use crate::kafka::workarounds::broker_loss::STATISTICS_INTERVAL_MS;
+use crate::kafka::workarounds::broker_loss::client_lost;
 
 /// The timeout of a command's witness write. A Kafka cluster can take half a minute to elect a
 /// leader.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+const FENCED_BROKER: &str =
+    "the witness record is not acknowledged, because its broker is cut off from the controller";
 
 /// The destination of witness records: a file or a Kafka topic.
 pub enum WitnessSink {
@@ -33,35 +34,20 @@ pub enum WitnessSink {
 impl WitnessSink {
     /// Creates the configured sink, or returns `None` if the witness is disabled.
     pub fn new(config: &Config) -> Result<Option<Self>> {
-        let topic = match &config.witness {
-            WitnessConfig::None => return Ok(None),
-            WitnessConfig::File(path) => return Ok(Some(WitnessSink::File(path.clone()))),
-            WitnessConfig::Kafka { topic } => topic.clone(),
-        };
-        let mut client = with_properties(&config.kafka)?;
-        // Witness records are small and written one at a time, so neither lingering nor
-        // compression helps.
-        client
-            .set("acks", "all")
-            .set("linger.ms", "0")
-            .set("compression.type", "none");
-        statistics::enable(&mut client, STATISTICS_INTERVAL_MS);
-        let context = ErrorContext::new(&config.kafka);
-        Ok(Some(WitnessSink::Kafka(Arc::new(WitnessClient {
-            state: context.state.clone(),
-            avoids_bootstrap_servers: client.get("bootstrap.servers")
-                != Some(&config.kafka.brokers),
-            producer: Detached::new(&config.kafka, client.create_with_context(context))?,
-            topic,
-            kafka: config.kafka.clone(),
-        }))))
+        Ok(match &config.witness {
+            WitnessConfig::None => None,
+            WitnessConfig::File(path) => Some(WitnessSink::File(path.clone())),
+            WitnessConfig::Kafka { topic } => Some(WitnessSink::Kafka(WitnessClient::new(
+                &config.kafka,
+                topic,
+            )?)),
+        })
     }
 
     /// Has the client's connections watched together with those of `producer`.
     pub(crate) fn watch_with(&self, producer: &Producer) {
         if let WitnessSink::Kafka(client) = self {
-            let watched = Arc::downgrade(client);
-            producer.observer.connections.lock().witness = Some((watched, client.topic.clone()));
+            client.watch_with(&producer.observer.connections);
         }
     }
 
@@ -104,10 +90,32 @@ impl WitnessSink {
         }
     }
 
-    async fn wait_for_broker_loss(&self) -> Error {
-        match self {
-            WitnessSink::File(_) => std::future::pending().await,
-            WitnessSink::Kafka(client) => client.wait_for_broker_loss().await,
+    /// Writes one witness record, unless the client loses its brokers. If an abandoned record still
+    /// arrives, later ones outrank it: see `newer_record`.
+    async fn write_unless_lost(&mut self, record: &WitnessRecord) -> Result<()> {
+        let mut was_replaced = false;
+        loop {
+            let WitnessSink::Kafka(client) = &*self else {
+                return self.write(record).await;
+            };
+            let loss = tokio::select! {
+                written = self.write(record) => return written,
+                loss = client.wait_for_broker_loss() => loss,
+            };
+            match loss {
+                Loss::NoBrokers => return Err(client_lost()),
+                // librdkafka's producers might follow the same broker, so their session ends.
+                Loss::FencedBroker
+                    if was_replaced || client.kafka.sender != SenderKind::Builtin =>
+                {
+                    return Err(Error::transient(FENCED_BROKER));
+                }
+                Loss::FencedBroker => {
+                    tracing::warn!("{FENCED_BROKER}; writing it with a new client");
+                    *self = WitnessSink::Kafka(client.successor()?);
+                    was_replaced = true;
+                }
+            }
         }
     }
 }
@@ -132,7 +140,7 @@ pub struct WitnessWriter {
 
 impl WitnessWriter {
     /// Spawns the task. It ends at the first error, or when the `WitnessWriter` is dropped.
-    pub fn start(sink: WitnessSink, slot: String) -> Self {
+    pub fn start(mut sink: WitnessSink, slot: String) -> Self {
         let (requests, mut receiver) = mpsc::channel::<Box<Checkpoint>>(1);
         let (done, results) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -140,10 +148,7 @@ impl WitnessWriter {
                 let lsn = checkpoint.lsn;
                 let record = WitnessRecord::new(&slot, *checkpoint, false);
                 let written = tokio::select! {
-                    written = sink.write(&record) => written.map(|()| lsn),
-                    // If the abandoned record still arrives, the next session's record outranks it:
-                    // see `newer_record`.
-                    error = sink.wait_for_broker_loss() => Err(error),
+                    written = sink.write_unless_lost(&record) => written.map(|()| lsn),
                     () = done.closed() => break,
                 };
                 let has_failed = written.is_err();

@@ -114,15 +114,18 @@ fn at_least_once_streams_without_a_second_opinion_and_its_witness_leaves_a_fence
     eventually("the slot confirms that WAL", || {
         (env.positions().0 > confirmed + 100_000).then_some(())
     });
-    let has_noticed = !worker
-        .logged("its broker is cut off from the controller")
-        .is_empty();
+    let has_restarted = worker.stream_starts().len() > 1;
+    assert!(
+        !(has_restarted && sender::is_builtin()),
+        "{:#?}",
+        worker.log()
+    );
     env.insert(1, 5);
     env.wait_confirmed();
     // The witness's client can learn of the new leader by itself, if it was still trying to reach
     // broker 1. No new session begins then, so the events' producer can still follow broker 2.
     let misled = brokers.misled.lock().unwrap().len();
-    assert!(misled == 0 || misled == 1 && !has_noticed, "{misled}");
+    assert!(misled == 0 || misled == 1 && !has_restarted, "{misled}");
     worker.stop();
     brokers.has_ended.raise();
 }
