@@ -44,6 +44,7 @@ use crate::core::batches::BatchLimits;
 use crate::core::progress::Seq;
 use crate::core::router::Record;
 use crate::core::sender::queues::{Entry, Turn};
+use crate::core::sender::transaction::Intake;
 use crate::error::{Error, Result, blocking};
 
 /// What librdkafka adds to a record's size before it compares that with `message.max.bytes`
@@ -107,6 +108,10 @@ impl Sender {
         if self.shared.state.lock().pushed_at.take().is_some() {
             self.shared.wake();
         }
+    }
+
+    pub(super) fn intake(&self) -> Intake {
+        self.shared.state.lock().decisions.intake()
     }
 
     /// Connects to the leaders of these partitions, so that no event waits for that.

@@ -33,6 +33,7 @@ use super::carry_over::CarryOver;
 use super::observe::status::WorkerState;
 use super::position_writer::tables::is_table_change;
 use super::position_writer::{PositionWriter, Request, WriterEvent};
+use crate::core::sender::transaction::Intake;
 use crate::core::session_state::{SessionAction, SessionState, SessionTimeout};
 use crate::error::{Error, Result};
 use crate::kafka::admin::tools;
@@ -118,6 +119,8 @@ impl Session {
     ) -> Result<()> {
         let mut ticks = interval(self.tick_interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Whether reading waits for the answer to a Kafka transaction's first AddPartitionsToTxn.
+        let mut awaits_coordinator = false;
         loop {
             let Session {
                 state,
@@ -132,9 +135,14 @@ impl Session {
             let more = pipeline.publish(state, position_writer).await?;
             let behind = u64::from(pipeline.server_end).saturating_sub(state.received().into())
                 > BEHIND_BYTES;
-            let more_follow =
-                transactions.is_some() && (more || behind || pipeline.source.has_more(state));
-            state.caught_up(!more_follow);
+            let intake = pipeline.producer.intake();
+            // What has arrived during that wait belongs to the next Kafka transaction.
+            let is_cut_off = awaits_coordinator && intake != Intake::Free;
+            let more_follow = transactions.is_some()
+                && !is_cut_off
+                && (more || behind || pipeline.source.has_more(state));
+            awaits_coordinator = intake == Intake::Undecided && !more_follow;
+            state.caught_up(!more_follow && intake == Intake::Over);
             let (mut reads, until) = loop {
                 match state.next_action(pipeline.now()) {
                     SessionAction::Commit(checkpoint) => {
@@ -172,7 +180,7 @@ impl Session {
             if position_writer.is_full(state.relay.quarantine()) && !is_in_flight {
                 position_writer.stage(state.relay.quarantine());
             }
-            if pipeline.is_paused(state, position_writer) {
+            if awaits_coordinator || pipeline.is_paused(state, position_writer) {
                 reads = false;
                 pipeline.reset_silence(state); // the server is not silent; the worker has stopped reading
             }

@@ -7,7 +7,7 @@ use outbox_tailer::core::sender::codes::{
     UNKNOWN_TOPIC_OR_PARTITION,
 };
 use outbox_tailer::core::sender::queues::{Entry, NO_LEADER, Turn};
-use outbox_tailer::core::sender::transaction::{Call, Identity, WITNESS};
+use outbox_tailer::core::sender::transaction::{Call, Identity, Intake, WITNESS};
 use outbox_tailer::core::sender::{
     Answer, Backoff, Failure, Limits, Next, Outcome, Request, Sender,
 };
@@ -243,6 +243,33 @@ fn a_commit_without_an_answer_prompts_lookups() {
     }
     sender.ended(NONE, ms(7000));
     assert_eq!(sender.next_lookup(ms(7000)), Next::At(LIMITS.metadata_age));
+}
+
+#[test]
+fn a_transaction_takes_events_until_they_would_need_another_request() {
+    assert_eq!(sender().intake(), Intake::Over);
+    let sender = &mut Sender::<()>::new(LIMITS, Some("t"));
+    let identity = Identity {
+        producer_id: 1,
+        epoch: 0,
+    };
+    let answer = |code| (0..3).map(|id| (("t", id), code)).collect();
+    sender.fence();
+    sender.initialized(Ok(identity), ms(0));
+    sender.prepare("t", 3);
+    lead(sender, BROKER, 7);
+    push(sender, 1, 1, Turn::Any);
+    sender.next_call(ms(0));
+    assert_eq!(sender.intake(), Intake::Undecided);
+    sender.added(&answer(codes::CONCURRENT_TRANSACTIONS), ms(1));
+    assert_eq!(sender.intake(), Intake::Free);
+
+    // This request names every partition.
+    push(sender, 2, 2, Turn::Any);
+    assert!(matches!(sender.next_call(ms(10)), Next::Now(_)));
+    assert_eq!(sender.intake(), Intake::Free);
+    sender.added(&answer(NONE), ms(11));
+    assert_eq!(sender.intake(), Intake::Over);
 }
 
 #[test]

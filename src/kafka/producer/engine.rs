@@ -11,6 +11,7 @@ use super::reports::ReportQueue;
 use super::statistics::ProducerStatistics;
 use crate::core::progress::Seq;
 use crate::core::router::Record;
+use crate::core::sender::transaction::Intake;
 use crate::core::session_state::Report;
 use crate::error::{Error, Result};
 use crate::kafka::admin::metadata::Leaders;
@@ -73,6 +74,13 @@ impl Engine {
         match self {
             Builtin(sender) => sender.fence(),
             Librdkafka(clients) => clients.fence(),
+        }
+    }
+
+    pub(super) fn intake(&self) -> Intake {
+        match self {
+            Builtin(sender) => sender.intake(),
+            Librdkafka(_) => Intake::Over, // it does not tell when it adds partitions
         }
     }
 

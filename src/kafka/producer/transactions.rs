@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use super::Producer;
 use super::commits::{ABORT_TIMEOUT, EncodedWitness, PendingCommit};
+use crate::core::sender::transaction::Intake;
 use crate::error::{Cause, Error, Result};
 
 /// How long a Kafka transaction stays open while more events are waiting. Each commit pauses
@@ -29,6 +30,11 @@ impl Producer {
     /// Fences any other producer with this `transactional.id`, and begins the first transaction.
     pub(crate) async fn fence(&self) -> Result<()> {
         self.engine.fence().done().await.map(drop)
+    }
+
+    /// Returns whether the open transaction should take more events. [`Producer::reported`] returns when that changes.
+    pub(crate) fn intake(&self) -> Intake {
+        self.engine.intake()
     }
 
     /// Writes the witness record and commits the transaction. Every event in it must have been acknowledged, and nothing

@@ -142,6 +142,7 @@ impl<'a> Link<'a> {
                 }
             }
         };
+        let sent = shared.now();
         let result = tokio::select! {
             biased;
             result = within(limit, connection.call(request)) => result,
@@ -149,6 +150,8 @@ impl<'a> Link<'a> {
         };
         match result {
             Ok(response) => {
+                let micros = (shared.now() - sent).as_micros() as u64;
+                tracing::trace!(request = R::NAME, %address, micros, "a broker has answered");
                 self.open = Some((address, connection));
                 self.failures = 0;
                 let mut state = shared.state.lock();

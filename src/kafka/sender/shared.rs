@@ -159,7 +159,11 @@ impl Shared {
     fn with_reports<T>(&self, change: impl FnOnce(&mut State, Duration) -> T) -> T {
         let state = &mut *self.state.lock();
         let request_bytes = state.decisions.request_bytes();
+        let intake = state.decisions.intake();
         let result = change(state, self.now());
+        if state.decisions.intake() != intake {
+            self.queue.ready.notify_one();
+        }
         if state.decisions.request_bytes() < request_bytes {
             tracing::warn!(
                 "Kafka requests are limited to {SAFE_REQUEST_BYTES} bytes until SIGHUP or a restart, because a larger one was rejected or not answered"

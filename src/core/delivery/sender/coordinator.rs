@@ -15,7 +15,7 @@ use super::codes::{
     TOPIC_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use super::queues::{Entry, NO_LEADER, Turn};
-use super::transaction::{Call, Completion, Identity, Phase, Transaction, WITNESS};
+use super::transaction::{Call, Completion, Identity, Intake, Phase, Transaction, WITNESS};
 use super::{Failure, Next, Outcome, Sender};
 
 /// How much the pause grows with each CONCURRENT_TRANSACTIONS. The coordinator answers that for a
@@ -54,6 +54,24 @@ impl<R: Default> Sender<R> {
                 self.transaction.phase = Phase::Aborting;
             }
             _ => self.finish(Ok(Completion::Closed)),
+        }
+    }
+
+    /// Returns whether the open transaction should take more events.
+    ///
+    /// The coordinator adds no partition until it has written the previous transaction's markers.
+    /// An event that joins meanwhile is spared the wait for a whole transaction.
+    pub fn intake(&self) -> Intake {
+        let transaction = &self.transaction;
+        let is_open = transaction.witness.is_some() && transaction.phase == Phase::Open;
+        if !is_open || self.is_closed || !transaction.added.is_empty() {
+            return Intake::Over;
+        }
+        // An event for a partition that the outstanding request omits would need a second one.
+        match transaction.adding.len() {
+            0 => Intake::Free,
+            adding if adding == self.queues.partitions.len() => Intake::Free,
+            _ => Intake::Undecided,
         }
     }
 

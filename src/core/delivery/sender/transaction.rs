@@ -34,6 +34,17 @@ pub enum Completion {
     Closed,
 }
 
+/// Whether more events can join the open transaction without delaying those that it has.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Intake {
+    /// They can, because its first records cannot be sent yet.
+    Free,
+    /// That depends on the coordinator's answer, so the caller should wait for it.
+    Undecided,
+    /// They would need requests of their own.
+    Over,
+}
+
 #[derive(Clone, Copy, PartialEq, Default)]
 pub(super) enum Phase {
     /// The sender must not fence its predecessor yet.
