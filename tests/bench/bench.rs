@@ -22,6 +22,7 @@ mod neighbour;
 mod plan;
 mod poll;
 mod processes;
+mod profile;
 mod readme;
 mod report;
 mod requests;
@@ -43,11 +44,11 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use backlog::{Backlog, Workload};
-use connect::ConnectWorker;
 use contenders::Contender::{
-    Bare, Baseline, Debezium, JavaProducer, Poller, Tailer, TailerAvro, TailerMessages, TailerOnce,
-    TailerVerifying,
+    Bare, Baseline, Debezium, DebeziumOnce, JavaProducer, Poller, Tailer, TailerAvro,
+    TailerMessages, TailerOnce, TailerVerifying,
 };
+use contenders::Running;
 use contenders::Transport::{self, Tls};
 use figures::Figure;
 use plan::{Entry, Plan, once, repeated};
@@ -72,7 +73,9 @@ fn bench(plan: &Plan) -> ExitCode {
         return ExitCode::FAILURE;
     }
     site::stop_servers_on_signals();
-    let wants_connect = plan.wants("*/tls/*/debezium") || plan.wants("model");
+    let wants_connect = ["*/tls/*/debezium", "*/tls/*/debezium-exactly-once", "model"]
+        .iter()
+        .any(|path| plan.wants(path));
     let wants_veth = plan.all && plan.wants("drain/veth");
     let site = BenchEnv::new(wants_veth, wants_connect);
     let about = format!(
@@ -157,11 +160,11 @@ impl Run<'_> {
         &mut self,
         backlog: &mut Backlog,
         entries: &[Entry],
-        connect: &OnceCell<ConnectWorker>,
+        connect: &OnceCell<Running>,
     ) {
         let site = self.site;
         let workload = backlog.workload.name;
-        let connect = || connect.get_or_init(|| ConnectWorker::start(site));
+        let connect = || connect.get_or_init(|| connect::start_for_drains(site));
         if entries.iter().any(|entry| entry.contender == Debezium) {
             self.warm_up("debezium", workload, || {
                 drain::debezium(connect(), backlog, site)
@@ -170,9 +173,15 @@ impl Run<'_> {
         if entries.iter().any(|entry| entry.contender != Debezium) {
             self.warm_up_broker("drain", backlog);
         }
-        self.rounds("drain", workload, entries, |entry| match entry.contender {
-            Debezium => drain::debezium(connect(), backlog, site),
-            other => drain::drain(other, entry.transport, backlog, site),
+        let rounds = match workload {
+            "batched" => self.plan.short_rounds,
+            _ => self.plan.rounds,
+        };
+        self.measure_rounds(rounds, "drain", workload, entries, |entry| {
+            match entry.contender {
+                Debezium => drain::debezium(connect(), backlog, site),
+                other => drain::drain(other, entry.transport, backlog, site),
+            }
         });
     }
 
@@ -292,7 +301,7 @@ impl Run<'_> {
     fn select(&self, experiment: &str, workload: &str, entries: &[Entry]) -> Vec<Entry> {
         let runs = |entry: &Entry| {
             let is_available = match entry.contender {
-                Debezium | JavaProducer => self.site.connect.is_ok(),
+                Debezium | DebeziumOnce | JavaProducer => self.site.connect.is_ok(),
                 Baseline => contenders::baseline().is_some(),
                 _ => true,
             };

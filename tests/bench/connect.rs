@@ -13,17 +13,41 @@ use crate::site::BenchEnv;
 use crate::support::debezium::Connect;
 use crate::support::{eventually, servers};
 
-/// The `linger.ms` of Debezium's producer in a drain.
-const DRAIN_LINGER_MS: u32 = 5;
+/// The values of `poll.interval.ms` from which a latency table takes the better one. All other
+/// runs use the first.
+pub const POLL_INTERVALS_MS: [u32; 2] = [10, 1];
+/// The worker's properties for a drain, and for every other run.
+const FOR_THROUGHPUT: &str = "producer.linger.ms=5";
+pub const FOR_LATENCY: &str = "producer.linger.ms=0";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Returns the command for standalone Kafka Connect, with the fastest settings found that lose no
-/// safety.
+/// Returns the properties of a distributed worker that commits a Kafka transaction after each poll.
+///
+/// A Produce request fails if the previous transaction's markers take long, and the default backoff
+/// would then add 100 ms.
+pub fn exactly_once(group: &str) -> String {
+    format!(
+        "{FOR_LATENCY}
+producer.retry.backoff.ms=5
+exactly.once.source.support=enabled
+group.id={group}
+config.storage.topic={group}_configs
+config.storage.replication.factor=-1
+offset.storage.topic={group}_offsets
+offset.storage.replication.factor=-1
+offset.storage.partitions=1
+status.storage.topic={group}_status
+status.storage.replication.factor=-1
+status.storage.partitions=1"
+    )
+}
+
+/// Returns the command for Kafka Connect, with the fastest settings found that lose no safety.
 pub fn command(
     site: &BenchEnv,
     folder: &Path,
     brokers: &str,
-    linger_ms: u32,
+    properties: &str,
     connectors: &[PathBuf],
 ) -> Command {
     let fetched = site.connect.as_ref();
@@ -35,7 +59,7 @@ topic.creation.enable=false
 producer.acks=all
 producer.enable.idempotence=true
 producer.batch.size=262144
-producer.linger.ms={linger_ms}
+{properties}
 "
     );
     Connect {
@@ -49,32 +73,34 @@ producer.linger.ms={linger_ms}
     .command()
 }
 
-/// A Kafka Connect process that publishes to the shared broker. It is killed when dropped.
-pub struct ConnectWorker {
-    pub process: Running,
-    /// The address of its REST API.
+/// Starts a process without a connector, which drains backlogs to the shared broker.
+pub fn start_for_drains(site: &BenchEnv) -> Running {
+    let folder = servers::folder("connect");
+    let command = command(site, &folder, &site.kafka.brokers(), FOR_THROUGHPUT, &[]);
+    Running::start(command, &folder)
+}
+
+/// The REST API of a Kafka Connect process.
+pub struct RestApi {
     address: String,
 }
 
-impl ConnectWorker {
-    /// Starts the process without a connector, and waits for its REST API.
-    pub fn start(site: &BenchEnv) -> Self {
-        let folder = servers::folder("connect");
-        let command = command(site, &folder, &site.kafka.brokers(), DRAIN_LINGER_MS, &[]);
-        let properties = std::fs::read_to_string(folder.join("worker.properties")).unwrap();
+impl RestApi {
+    /// Waits until the process has started.
+    pub fn of(process: &Running) -> Self {
+        let file = process.folder().join("worker.properties");
+        let properties = std::fs::read_to_string(file).unwrap();
         let address = parse(&properties)["listeners"].replace("http://", "");
-        let process = Running::start(command, &folder);
-        let worker = ConnectWorker { process, address };
+        let api = RestApi { address };
         eventually("Kafka Connect responds", || {
-            let process = &worker.process;
             assert!(!process.has_ended(), "{}", process.last_log_line());
-            worker.request("GET", "/connectors", "").ok()
+            api.request("GET", "/health", "").ok()
         });
-        worker
+        api
     }
 
-    /// Creates a connector from the text of a properties file.
-    pub fn create_connector(&self, properties: &str) {
+    /// Creates or restarts a connector, from the text of a properties file.
+    pub fn put_connector(&self, properties: &str) {
         let config = parse(properties);
         let path = format!("/connectors/{}/config", config["name"]);
         let body = serde_json::to_string(&config).unwrap();

@@ -9,13 +9,13 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use crate::backlog::{Backlog, PREFIX, PUBLICATION, SCHEMA};
-use crate::connect;
-use crate::processes;
+use crate::connect::{self, FOR_LATENCY, POLL_INTERVALS_MS};
 use crate::site::BenchEnv;
 use crate::steady::KEYS;
 use crate::support::kafka_proxy::JAVA_CLIENT_ID;
 use crate::support::servers::{self, Postgres};
 use crate::support::{within, worker};
+use crate::{processes, profile};
 
 /// The default headers, and the trace context.
 const TRACED_HEADERS: &str = "headers = [
@@ -61,6 +61,8 @@ pub enum Contender {
     /// The worker with `observe.traces = true`.
     TailerTracing,
     Debezium,
+    /// Debezium in a distributed Connect worker with `exactly.once.source.support=enabled`.
+    DebeziumOnce,
     /// Debezium's Kafka producer alone. The writers send it the number of each committed event.
     JavaProducer,
     /// See [`crate::poll`].
@@ -69,7 +71,14 @@ pub enum Contender {
 
 impl Contender {
     pub fn is_exactly_once(self) -> bool {
-        matches!(self, Contender::TailerOnce | Contender::BuiltinOnce)
+        matches!(
+            self,
+            Contender::TailerOnce | Contender::BuiltinOnce | Contender::DebeziumOnce
+        )
+    }
+
+    pub fn is_debezium(self) -> bool {
+        matches!(self, Contender::Debezium | Contender::DebeziumOnce)
     }
 
     pub fn name(self) -> &'static str {
@@ -93,6 +102,7 @@ impl Contender {
             Contender::Discard => "discarding-reader",
             Contender::Bare => "bare-producer",
             Contender::Debezium => "debezium",
+            Contender::DebeziumOnce => "debezium-exactly-once",
             Contender::Poller => "poller",
         }
     }
@@ -155,9 +165,12 @@ impl Job<'_> {
             Contender::Discard => unreachable!("it runs in this process"),
             Contender::Debezium => {
                 let file = folder.join("connector.properties");
-                std::fs::write(&file, self.connector()).unwrap();
-                let linger_ms = 0;
-                connect::command(self.site, folder, self.brokers, linger_ms, &[file])
+                std::fs::write(&file, self.connector(contender, POLL_INTERVALS_MS[0])).unwrap();
+                connect::command(self.site, folder, self.brokers, FOR_LATENCY, &[file])
+            }
+            Contender::DebeziumOnce => {
+                let properties = connect::exactly_once(self.topic);
+                connect::command(self.site, folder, self.brokers, &properties, &[])
             }
             Contender::JavaProducer => self.java_producer(),
             Contender::Poller => crate::poll::prepare(self.backlog, self.brokers, self.topic),
@@ -168,7 +181,15 @@ impl Job<'_> {
                 let output = self.in_namespace(init).output().unwrap();
                 let stderr = String::from_utf8_lossy(&output.stderr);
                 assert!(output.status.success(), "init: {stderr}");
-                program(contender, &config, &["--log-format", "json", "run"])
+                let log = match contender {
+                    Contender::BuiltinOnce => profile::LOG_FILTER,
+                    _ => "info",
+                };
+                program(
+                    contender,
+                    &config,
+                    &["--log-format", "json", "--log", log, "run"],
+                )
             }
         };
         self.in_namespace(command)
@@ -266,7 +287,11 @@ topic = {topic:?}
 
     /// Returns the properties of a connector with Debezium's outbox event router. It is named after
     /// the slot, so that it finds no offsets of an earlier run.
-    pub fn connector(&self) -> String {
+    pub fn connector(&self, contender: Contender, poll_interval_ms: u32) -> String {
+        let delivery = match contender {
+            Contender::DebeziumOnce => "exactly.once.support=required",
+            _ => "",
+        };
         format!(
             "name={slot}
 connector.class=io.debezium.connector.postgresql.PostgresConnector
@@ -286,7 +311,8 @@ table.include.list=public.outbox_event
 tombstones.on.delete=false
 max.batch.size=8192
 max.queue.size=32768
-poll.interval.ms=10
+poll.interval.ms={poll_interval_ms}
+{delivery}
 transforms=outbox
 transforms.outbox.type=io.debezium.transforms.outbox.EventRouter
 transforms.outbox.table.field.event.id=event_id
@@ -439,6 +465,10 @@ impl Running {
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+    }
+
+    pub fn folder(&self) -> &Path {
+        self.log.parent().unwrap()
     }
 
     pub fn log(&self) -> String {

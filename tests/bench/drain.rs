@@ -4,7 +4,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::arrivals::{self, Arrivals, Counter};
 use crate::backlog::Backlog;
-use crate::connect::ConnectWorker;
+use crate::connect::{POLL_INTERVALS_MS, RestApi};
 use crate::contenders::{Contender, Job, Running, Transport};
 use crate::discard;
 use crate::figures::Figure;
@@ -135,7 +135,8 @@ pub fn drain_to(
 
 /// Drains over TLS with a new Debezium connector. The peak memory includes the earlier drains of
 /// `connect`.
-pub fn debezium(connect: &ConnectWorker, backlog: &mut Backlog, site: &BenchEnv) -> Figure {
+pub fn debezium(process: &Running, backlog: &mut Backlog, site: &BenchEnv) -> Figure {
+    let connect = RestApi::of(process);
     let slot = backlog.copy_slot();
     let mut figure = Figure {
         events: backlog.workload.events,
@@ -152,8 +153,8 @@ pub fn debezium(connect: &ConnectWorker, backlog: &mut Backlog, site: &BenchEnv)
         brokers: &topic.brokers,
         topic: &topic.name,
     };
-    connect.create_connector(&job.connector());
-    let (broker, process) = (site.kafka.pid(), &connect.process);
+    connect.put_connector(&job.connector(Contender::Debezium, POLL_INTERVALS_MS[0]));
+    let broker = site.kafka.pid();
     let streaming = publish(&mut figure, backlog, &slot, &topics, broker, process);
     connect.delete_connector(&slot);
     check(&mut figure, backlog, &topics, Some(streaming.since_ms));
@@ -239,7 +240,7 @@ fn publish(
     figure.walsender_cpu_us_per_event = walsender.map(|current| current + ended);
     figure.broker_cpu_us_per_event = per_event(broker, broker_before);
     figure.rss_peak_bytes = processes::rss_peak_bytes(process.pid());
-    if figure.contender == Contender::TailerOnce.name() {
+    if figure.contender.ends_with("exactly-once") {
         // Transaction markers have offsets too, so the count is reached early.
         within(STALL_TIMEOUT, "the rest is confirmed", &mut || {
             (backlog.confirmed(slot) >= backlog.end).then_some(())

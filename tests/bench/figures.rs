@@ -47,6 +47,10 @@ pub struct Figure {
     pub max_ms: Option<f64>,
     /// The duration of the writer's INSERT and COMMIT, which is part of the latency.
     pub p99_commit_ms: Option<f64>,
+    /// The `poll.interval.ms` with which Debezium's latency was measured.
+    pub poll_interval_ms: Option<u32>,
+    /// The mean time that an event spends in each phase of a Kafka transaction; see [`crate::profile`].
+    pub phases_ms: Vec<f64>,
     /// The share of the machine's CPU time that was idle while latency was measured.
     pub idle_share: Option<f64>,
     /// The Produce requests that the brokers have received, including those for the witness.
@@ -151,6 +155,9 @@ impl Figure {
         add("WAL ", self.wal_bytes_per_event, " B");
         add("dead rows ", self.dead_rows_per_event, "");
         add("reordered ", self.reordered_share.map(|s| s * 100.0), " %");
+        if !self.phases_ms.is_empty() {
+            line.push_str(&format!("  phases {:.1?} ms", self.phases_ms));
+        }
         if let Some(why) = &self.failed {
             line.push_str(&format!("  FAILED: {why}"));
         }
@@ -174,7 +181,12 @@ impl Figure {
         let largest =
             |get: fn(&Figure) -> Option<f64>| rounds.iter().filter_map(get).reduce(f64::max);
         let shares = rounds.iter().map(|f| f.within_two_transactions_share);
+        let phase = |at: usize| {
+            let times = rounds.iter().filter_map(|f| f.phases_ms.get(at).copied());
+            median(&Vec::from_iter(times))
+        };
         Figure {
+            phases_ms: (0..).map_while(phase).collect(),
             rounds: rounds.len(),
             events_per_s: numbers(|f| f.events_per_s),
             events_per_s_of_each_round: rounds.iter().filter_map(|f| f.events_per_s).collect(),

@@ -9,14 +9,16 @@ use rdkafka::consumer::BaseConsumer;
 
 use crate::arrivals;
 use crate::backlog::Workload;
+use crate::connect::{POLL_INTERVALS_MS, RestApi};
 use crate::contenders::{Contender, Running};
-use crate::figures::{Figure, quantile};
+use crate::figures::{Figure, median, quantile};
 use crate::latency::Load;
-use crate::processes;
 use crate::site::BenchEnv;
 use crate::steady::{Bench, KEYS, Route, Schedule};
+use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::tally::{Counts, Tally};
+use crate::{processes, profile};
 
 /// The number of events that a lane can write.
 const CAPACITY: u64 = 10_000_000;
@@ -35,6 +37,8 @@ pub struct Lane {
     written: u64,
     /// The events that did not arrive in their round, including those of the warm-up.
     lost: u64,
+    /// Debezium's `poll.interval.ms`.
+    poll_interval_ms: Option<u32>,
 }
 
 /// The times of one event, in microseconds on its round's [`Schedule`].
@@ -70,6 +74,10 @@ impl Lane {
         };
         let mut bench = Bench::with_route(workload, route);
         let process = bench.start(contender, site);
+        if contender == Contender::DebeziumOnce {
+            let connector = bench.job(site).connector(contender, POLL_INTERVALS_MS[0]);
+            RestApi::of(&process).put_connector(&connector);
+        }
         bench.wait_until_streaming(contender, &process);
         let topics = std::slice::from_ref(&bench.topic);
         // Behind a proxy, only the append times count.
@@ -87,7 +95,44 @@ impl Lane {
             tally: Tally::new(CAPACITY, KEYS),
             written: 0,
             lost: 0,
+            poll_interval_ms: contender.is_debezium().then_some(POLL_INTERVALS_MS[0]),
         }
+    }
+
+    /// Gives Debezium the `poll.interval.ms` with the lower median latency in alternating rounds.
+    pub fn tune(&mut self, rounds: u64, seconds: u64, site: &BenchEnv) -> Figure {
+        let mut trials = POLL_INTERVALS_MS.map(|interval_ms| (interval_ms, Vec::new()));
+        for _ in 0..rounds {
+            for (interval_ms, latencies) in &mut trials {
+                self.set_poll_interval(*interval_ms, site);
+                latencies.extend(self.measure(seconds).p50_ms);
+            }
+            trials.reverse();
+        }
+        println!("p50 by poll.interval.ms: {trials:.1?}");
+        let [(first, a), (second, b)] = trials;
+        let better = if median(&a) <= median(&b) {
+            first
+        } else {
+            second
+        };
+        self.set_poll_interval(better, site);
+        self.measure(seconds)
+    }
+
+    /// Restarts Debezium's connector in its warm JVM, and waits until it has published again.
+    fn set_poll_interval(&mut self, interval_ms: u32, site: &BenchEnv) {
+        if self.poll_interval_ms.replace(interval_ms) == Some(interval_ms) {
+            return;
+        }
+        let connector = self.bench.job(site).connector(self.contender, interval_ms);
+        let Bench { backlog, slot, .. } = &mut self.bench;
+        let previous = backlog.walsender(slot);
+        RestApi::of(&self.process).put_connector(&connector);
+        eventually("Debezium streams again", || {
+            backlog.walsender(slot).filter(|pid| Some(*pid) != previous)
+        });
+        self.round(Duration::ZERO, 2);
     }
 
     pub fn pid(&self) -> i32 {
@@ -207,6 +252,8 @@ impl Lane {
             p99_ms: round.quantile_ms(latency, 0.99),
             max_ms: round.quantile_ms(latency, 1.0),
             p99_commit_ms: round.quantile_ms(|event| event.committed - event.sent, 0.99),
+            poll_interval_ms: self.poll_interval_ms,
+            phases_ms: profile::phases_ms(&round, &self.process.log()),
             ..round.figure
         }
     }
@@ -257,19 +304,19 @@ fn consume(
 /// Loads the lanes for about `seconds`, as one step of a warm-up. Debezium is loaded throughout, and
 /// the others take turns. The result has only the first failure, if there is one.
 pub fn load(lanes: &mut [Lane], seconds: u64) -> Figure {
-    let (mut debezium, others): (Vec<&mut Lane>, Vec<&mut Lane>) = lanes
+    let (debezium, others): (Vec<&mut Lane>, Vec<&mut Lane>) = lanes
         .iter_mut()
-        .partition(|lane| lane.contender == Contender::Debezium);
+        .partition(|lane| lane.contender.is_debezium());
     let failed = std::thread::scope(|scope| {
-        let debezium = debezium
-            .pop()
+        let debezium = (debezium.into_iter())
             .map(|lane| scope.spawn(move || lane.round(Duration::ZERO, seconds)));
+        let threads = Vec::from_iter(debezium);
         let turn = seconds.div_ceil(others.len().max(1) as u64);
         let mut rounds = Vec::new();
         for lane in others {
             rounds.push(lane.round(Duration::ZERO, turn));
         }
-        rounds.extend(debezium.map(|thread| thread.join().unwrap()));
+        rounds.extend(threads.into_iter().map(|thread| thread.join().unwrap()));
         rounds.into_iter().find_map(|round| round.figure.failed)
     });
     Figure {

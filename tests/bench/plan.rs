@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `ONLY=drain/tls/single,latency` | runs the parts whose path starts like this; `*` matches any segment |
 //! | `QUICK=1` | uses a tenth of the events, shorter runs, and one step of each warm-up |
-//! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional |
+//! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional, but `batched` has at least a million events |
 //! | `ROUNDS=n` | sets the rounds of the runs whose results are close to each other |
 //! | `SPARE_RATE=n` | sets the events per second at which the cluster should leave the processors time to spare |
 //! | `WARM_UP=n` | sets the seconds after which a warm-up starts no further step, and the longest step of a steady load |
@@ -28,7 +28,7 @@ pub struct Plan {
     /// Whether to add the runs that the manual does not report.
     pub all: bool,
     pub rounds: u64,
-    /// The number of rounds in [`crate::side_by_side`].
+    /// The number of rounds in [`crate::side_by_side`], and of the `batched` drain.
     pub short_rounds: u64,
     /// The number of events in a backlog of small events. The other sizes are proportional to it.
     pub events: u64,
@@ -129,12 +129,22 @@ impl Plan {
         self.only.is_empty() || self.only.iter().any(matches)
     }
 
+    /// Returns the size of the `batched` backlog. A smaller one drains within seconds, and its
+    /// rounds then differ more than the contenders do.
+    fn batched_events(&self) -> u64 {
+        if self.quick {
+            self.events
+        } else {
+            self.events.max(1_000_000)
+        }
+    }
+
     /// Returns each backlog with the contenders that drain it. One round is enough where they differ
     /// by far more than the noise.
     pub fn drains(&self) -> Vec<(Workload, Vec<Entry>)> {
         use Contender::{
-            Baseline, Builtin, Debezium, Discard, Floor, Tailer, TailerOnce, TailerScraped,
-            TailerTopics, TailerTracing, TailerUnstreamed,
+            Baseline, Builtin, BuiltinOnce, Debezium, Discard, Floor, Tailer, TailerOnce,
+            TailerScraped, TailerTopics, TailerTracing, TailerUnstreamed,
         };
         use Transport::{Remote, Tcp, Tls, Unix, Veth};
         let events = self.events;
@@ -142,6 +152,7 @@ impl Plan {
             repeated(Tcp, Tailer),
             repeated(Tls, Baseline),
             repeated(Tls, TailerOnce),
+            repeated(Tls, BuiltinOnce),
             repeated(Tls, Builtin),
             repeated(Tls, Tailer),
             repeated(Tls, Debezium),
@@ -171,7 +182,7 @@ impl Plan {
         };
         let mut drains = vec![
             (Workload::single("single", events), single),
-            (Workload::batched("batched", events), batched),
+            (Workload::batched("batched", self.batched_events()), batched),
             (
                 large,
                 vec![

@@ -173,6 +173,6 @@ pub fn machine() -> String {
         cpus.lines().filter(|l| l.starts_with("processor")).count(),
         model.map_or("unknown processor", |(_, name)| name.trim()),
         memory / 1_000_000,
-        kernel.trim()
+        Vec::from_iter(kernel.trim().split('.').take(2)).join(".")
     )
 }

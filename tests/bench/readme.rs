@@ -1,5 +1,8 @@
 //! The rows of the README's two comparisons.
 
+use crate::contenders::Contender::{
+    Builtin, BuiltinOnce, Debezium, DebeziumOnce, Tailer, TailerOnce,
+};
 use crate::figures::Figure;
 use crate::report::{Results, cell, cluster_load, megabytes};
 
@@ -57,9 +60,6 @@ fn latency(figure: &Figure) -> String {
 fn poller() -> Vec<Row> {
     let costs = |label, format| row("poller", label, "costs/tls/steady", format);
     vec![
-        costs("keys out of commit order", |f| {
-            cell(f.reordered_share.map(|share| share * 100.0), 0) + " %"
-        }),
         costs("WAL per event, including the INSERT", |f| {
             cell(f.wal_bytes_per_event, 0) + " bytes"
         }),
@@ -91,14 +91,23 @@ fn debezium(figures: &[Figure]) -> Vec<Row> {
     loads.dedup();
     for (partitions, rate) in loads {
         let shown = cell(Some(rate as f64), 0);
-        let label = format!("latency at {shown} events/s to {partitions} partitions, p50 / p99");
         let workload = format!("cluster/tls/{partitions}_partitions_{rate}_per_s");
-        let builtin = "the same with the built-in sender";
-        rows.push(row("debezium", &label, &workload, latency));
-        rows.push(Row {
-            own: "outbox-tailer-builtin",
-            ..row("debezium", builtin, &workload, latency)
-        });
+        let label = format!("latency at {shown} events/s to {partitions} partitions, p50 / p99");
+        for (label, own, rival) in [
+            (label.as_str(), Tailer, Debezium),
+            ("the same with the built-in sender", Builtin, Debezium),
+            ("the same, exactly once", TailerOnce, DebeziumOnce),
+            (
+                "the same, exactly once with the built-in sender",
+                BuiltinOnce,
+                DebeziumOnce,
+            ),
+        ] {
+            rows.push(Row {
+                own: own.name(),
+                ..row(rival.name(), label, &workload, latency)
+            });
+        }
     }
     rows
 }

@@ -7,12 +7,12 @@ use std::path::Path;
 
 use crate::figures::Figure;
 use crate::support::servers::ROOT;
-use crate::{readme, targets};
+use crate::{profile, readme, targets};
 
 type Table = fn(&Results<'_>) -> Vec<String>;
 
 /// The tables, as (name in the page, column headings, function that returns the rows).
-const TABLES: [(&str, &str, Table); 15] = [
+const TABLES: [(&str, &str, Table); 16] = [
     (
         "cluster",
         "partitions | events/s | contender | p50 ms | p99 ms | idle CPU, % | Produce requests/event",
@@ -28,6 +28,7 @@ const TABLES: [(&str, &str, Table); 15] = [
         "contender | serial round trips per transaction, median/most | events committed within two transactions, %",
         transactions,
     ),
+    ("profile", profile::HEADINGS, phases),
     ("pool", "workload | partitions | producers | peak MB", pool),
     (
         "drain",
@@ -160,13 +161,41 @@ fn cluster(results: &Results<'_>) -> Vec<String> {
         Some(vec![
             partitions.to_string(),
             cell(Some(rate as f64), 0),
-            f.contender.clone(),
+            tuned_name(f),
             cell(f.p50_ms, 1),
             cell(f.p99_ms, 1),
             cell(f.idle_share.map(|share| share * 100.0), 0),
             cell(f.requests_per_event, 2),
         ])
     })
+}
+
+fn tuned_name(figure: &Figure) -> String {
+    match figure.poll_interval_ms {
+        Some(ms) => format!("{}, polls after {ms} ms", figure.contender),
+        None => figure.contender.clone(),
+    }
+}
+
+fn phases(results: &Results<'_>) -> Vec<String> {
+    let cells = |f: &Figure| {
+        let load = match cluster_load(f) {
+            Some((partitions, rate)) => {
+                format!(
+                    "{partitions} partitions, {} events/s",
+                    cell(Some(rate as f64), 0)
+                )
+            }
+            None => "one broker".to_owned(),
+        };
+        let times = f.phases_ms.iter().map(|ms| cell(Some(*ms), 1));
+        (!f.phases_ms.is_empty()).then(|| [load].into_iter().chain(times).collect())
+    };
+    [
+        results.rows("latency", cells),
+        results.rows("cluster", cells),
+    ]
+    .concat()
 }
 
 fn model(results: &Results<'_>) -> Vec<String> {
@@ -255,7 +284,7 @@ fn latency(results: &Results<'_>) -> Vec<String> {
     results.rows("latency", |f| {
         Some(vec![
             f.workload.replace("000_per_s", ",000 events/s"),
-            f.contender.clone(),
+            tuned_name(f),
             cell(f.p50_ms, 1),
             cell(f.p99_ms, 1),
             cell(f.p99_commit_ms, 1),

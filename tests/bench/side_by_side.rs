@@ -4,8 +4,8 @@
 use crate::Run;
 use crate::backlog::{self, Backlog, Workload};
 use crate::contenders::Contender::{
-    self, Bare, Baseline, Builtin, BuiltinOnce, Debezium, JavaProducer, Poller, Tailer, TailerOnce,
-    TailerPool, TailerUnpooled,
+    self, Bare, Baseline, Builtin, BuiltinOnce, Debezium, DebeziumOnce, JavaProducer, Poller,
+    Tailer, TailerOnce, TailerPool, TailerUnpooled,
 };
 use crate::contenders::Transport::{Remote, Tls};
 use crate::drain;
@@ -25,6 +25,7 @@ const LARGEST_POOL_PARTITIONS: i32 = 300;
 const WARM_UP_STEP_S: u64 = 60;
 /// In the model, each lane is warmed up alone.
 const MODEL_WARM_UP_STEP_S: u64 = 20;
+const TUNING_ROUNDS_MAX: u64 = 3;
 
 impl Run<'_> {
     /// Measures at a rate that leaves the processors no idle time, and at one that does.
@@ -44,7 +45,15 @@ impl Run<'_> {
             };
             let workloads = [LIGHT.rate_per_s, self.plan.spare_rate_per_s]
                 .map(|rate| (rate, format!("{partitions}_partitions_{rate}_per_s")));
-            let entries = over_tls(&[Tailer, Builtin, Debezium, Baseline, TailerOnce, BuiltinOnce]);
+            let entries = over_tls(&[
+                Tailer,
+                Builtin,
+                Debezium,
+                Baseline,
+                TailerOnce,
+                BuiltinOnce,
+                DebeziumOnce,
+            ]);
             let selected = workloads
                 .iter()
                 .flat_map(|(_, name)| self.select("cluster", name, &entries));
@@ -85,6 +94,7 @@ impl Run<'_> {
             BuiltinOnce,
             Poller,
             Debezium,
+            DebeziumOnce,
         ];
         let streams = [Bare, Tailer, Builtin, Debezium];
         let mut loads = vec![(LIGHT, &everyone[..]), (OLTP, &streams)];
@@ -191,6 +201,7 @@ impl Run<'_> {
         lanes
     }
 
+    /// Warms up the JVMs, and then tunes Debezium for this load.
     fn warm_up_lanes(
         &mut self,
         experiment: &str,
@@ -205,6 +216,12 @@ impl Run<'_> {
         self.warm_up(experiment, workload, || {
             with_compiler_share(pids, || lane::load(lanes, seconds))
         });
+        let (plan, site) = (self.plan, self.site);
+        for lane in lanes.iter_mut().filter(|lane| lane.contender.is_debezium()) {
+            let path = format!("tuning/{experiment}/{workload}/{}", lane.contender.name());
+            let rounds = plan.rounds.min(TUNING_ROUNDS_MAX);
+            self.must(&path, || lane.tune(rounds, plan.seconds(3), site));
+        }
     }
 
     pub(crate) fn end_lanes(&mut self, experiment: &str, lanes: Vec<Lane>) {

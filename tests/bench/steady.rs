@@ -88,7 +88,11 @@ impl Schedule {
 
     /// Converts a record's timestamp, which is rounded down to milliseconds, to this clock.
     pub fn micros_of_timestamp(&self, unix_ms: i64) -> i64 {
-        unix_ms * 1_000 + 500 - self.began_unix_micros
+        self.micros_of_unix(unix_ms * 1_000 + 500)
+    }
+
+    pub fn micros_of_unix(&self, unix_micros: i64) -> i64 {
+        unix_micros - self.began_unix_micros
     }
 
     pub fn write<'s>(&'s self, scope: &'s Scope<'s, '_>, backlog: &Backlog) {

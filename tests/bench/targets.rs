@@ -3,7 +3,7 @@
 
 use self::Limit::{AtLeast, AtMost, Below};
 use crate::contenders::Contender::{
-    self, Builtin, BuiltinOnce, Debezium, JavaProducer, Tailer, TailerOnce,
+    self, Builtin, BuiltinOnce, Debezium, DebeziumOnce, JavaProducer, Tailer, TailerOnce,
 };
 use crate::figures::Figure;
 use crate::latency::LIGHT;
@@ -35,10 +35,12 @@ pub fn lines(figures: &[Figure]) -> Vec<String> {
     for figure in figures.iter().filter(|f| f.failed.is_none()) {
         if figure.contender == Builtin.name() {
             targets.builtin(figure);
-        } else if figure.contender == BuiltinOnce.name()
-            && matches!(cluster_load(figure), Some((72, _)))
-        {
-            targets.compare(figure, "p50", |f| f.p50_ms, TailerOnce, AtMost(1.0 / 3.0));
+        } else if figure.contender == BuiltinOnce.name() {
+            targets.compare(figure, "p50", |f| f.p50_ms, DebeziumOnce, AtMost(0.5));
+            targets.compare(figure, "rate", |f| f.events_per_s, TailerOnce, AtLeast(0.9));
+            if matches!(cluster_load(figure), Some((72, _))) {
+                targets.compare(figure, "p50", |f| f.p50_ms, TailerOnce, AtMost(1.0 / 3.0));
+            }
         }
     }
     targets.lines

@@ -1,4 +1,4 @@
-//! Runs standalone Kafka Connect with Debezium's PostgreSQL connector.
+//! Runs Kafka Connect with Debezium's PostgreSQL connector.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -24,7 +24,8 @@ pub struct Connect<'a> {
     pub fetched: &'a Path,
     pub folder: &'a Path,
     pub brokers: &'a str,
-    /// Additional properties for the Connect worker.
+    /// Additional properties for the Connect worker. With a `group.id`, it runs in distributed mode,
+    /// and takes connectors only through its REST API.
     pub worker: &'a str,
     pub connectors: &'a [PathBuf],
     /// JVM options.
@@ -41,15 +42,20 @@ impl Connect<'_> {
             brokers,
             ..
         } = self;
+        let (mode, offsets) = if self.worker.contains("\ngroup.id=") {
+            ("Distributed", String::new())
+        } else {
+            let file = format!("offset.storage.file.filename={}/offsets", folder.display());
+            ("Standalone", file)
+        };
         let worker = format!(
             "bootstrap.servers={brokers}
-offset.storage.file.filename={folder}/offsets
+{offsets}
 offset.flush.interval.ms=1000
 plugin.path={plugins}
 plugin.discovery=service_load
 listeners=http://127.0.0.1:{port}
 {more}",
-            folder = folder.display(),
             plugins = fetched.join("plugins").display(),
             port = servers::free_port(),
             more = self.worker,
@@ -72,7 +78,7 @@ rootLogger.appenderRef.out.ref=out
             .arg(format!("-Dlog4j2.configurationFile={}", logging.display()))
             .arg("-cp")
             .arg(format!("{}/*", fetched.join("libs").display()))
-            .arg("org.apache.kafka.connect.cli.ConnectStandalone")
+            .arg(format!("org.apache.kafka.connect.cli.Connect{mode}"))
             .arg(self.worker_file())
             .args(self.connectors)
             .current_dir(folder);
