@@ -266,12 +266,7 @@ impl Error {
         Self::new(ErrorKind::Refusal(refusal), why)
     }
 
-    /// Creates a refusal that is stored across restarts, because no later check could detect its
-    /// cause.
-    pub fn persistent_refusal(refusal: Refusal, why: impl Into<Diagnostic>) -> Self {
-        Self::refusal(refusal, why).into_persistent()
-    }
-
+    /// Has this refusal stored across restarts, because no later check could detect its cause.
     pub fn into_persistent(self) -> Self {
         self.with_detail(json!({ "lasting": true }))
     }

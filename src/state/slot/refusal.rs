@@ -226,8 +226,8 @@ mod tests {
     fn a_refusal_is_stored_in_the_format_of_other_releases() {
         let changed =
             Diagnostic::new("changed").with_hint_after(": ", "run `outbox-tailer recover`");
-        let error =
-            Error::persistent_refusal(Refusal::Gap, changed.suggesting(Command::tailer("recover")));
+        let error = Error::refusal(Refusal::Gap, changed.suggesting(Command::tailer("recover")))
+            .into_persistent();
         let mut stored =
             serde_json::to_value(refusal_record(Refusal::Gap, &error, Some(7))).unwrap();
         assert_eq!(
