@@ -195,7 +195,10 @@ impl SamplerState {
             (self.history.back()).map_or(INTERVAL.as_secs_f64(), |last| (at - last.at).max(0.1));
         let point = HistoryPoint {
             at,
-            lag_seconds: self.lag_seconds(&sample, status),
+            // As in `status`, a lost slot has no lag.
+            lag_seconds: self
+                .lag_seconds(&sample, status)
+                .filter(|_| !sample.is_gone()),
             unconfirmed_bytes: sample.unconfirmed_bytes(),
             retained_bytes: sample.retained_bytes(),
             events_per_second: (status.counts.acknowledged - before.acknowledged) as f64 / seconds,
@@ -405,6 +408,17 @@ mod tests {
         let (recent, within) = seen.recent_latency(&status);
         assert_eq!((recent.count(), within.as_secs()), (10, 300));
         assert!(recent.quantile_ms(0.99).unwrap() <= 2.0);
+    }
+
+    #[test]
+    fn the_chart_has_no_lag_once_the_slot_is_lost() {
+        for (wal_status, has_lag) in [("reserved", true), ("lost", false)] {
+            let mut sample = slot::tests::sample();
+            sample.slot.as_mut().unwrap().wal_status = Some(wal_status.to_owned());
+            let mut seen = SamplerState::default();
+            seen.record(sample, &Status::default());
+            assert_eq!(seen.history[0].lag_seconds.is_some(), has_lag);
+        }
     }
 
     #[test]

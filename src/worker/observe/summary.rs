@@ -9,12 +9,15 @@ use futures_util::future::LocalBoxFuture;
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::check::worker::WorkerStatus;
+use crate::check::worker::{WorkerState, WorkerStatus};
 use crate::config::Config;
 use crate::core::Step;
 
 /// How long a result is reused, unless the worker's readiness changes.
 const LIFETIME: Duration = Duration::from_secs(5);
+/// A standby worker does not know whether events are pending. To find out, it decodes a temporary
+/// copy of the slot, which takes one of the server's free slots.
+const STANDBY_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The `/summary.json` document.
 #[derive(Clone, Serialize)]
@@ -31,6 +34,33 @@ pub(crate) type Summarize = for<'a> fn(&'a Config, WorkerStatus) -> LocalBoxFutu
 
 type Request = oneshot::Sender<Summary>;
 
+/// How the worker was running when a summary was computed.
+#[derive(Clone, Copy, PartialEq)]
+enum Readiness {
+    Ready,
+    Standby,
+    NotReady,
+}
+
+impl Readiness {
+    fn of(state: WorkerState) -> Self {
+        match state {
+            WorkerState::Standby => Self::Standby,
+            _ if state.is_ready() => Self::Ready,
+            _ => Self::NotReady,
+        }
+    }
+
+    /// Returns how long that summary can be reused, given the current readiness.
+    fn lifetime(self, now: Self) -> Duration {
+        match self {
+            _ if self != now => Duration::ZERO,
+            Self::Standby => STANDBY_LIFETIME,
+            Self::Ready | Self::NotReady => LIFETIME,
+        }
+    }
+}
+
 /// Asks [`serve`] for a recent summary.
 pub(super) async fn request(requests: &mpsc::Sender<Request>) -> Option<Summary> {
     let (request, reply) = oneshot::channel();
@@ -45,18 +75,33 @@ pub(super) async fn serve(
     config: &Config,
     worker: impl Fn() -> WorkerStatus,
 ) {
-    let mut last: Option<(Instant, bool, Summary)> = None;
+    let mut last: Option<(Instant, Readiness, Summary)> = None;
     while let Some(request) = requests.recv().await {
         let worker = worker();
-        let is_ready = worker.ready;
-        last.take_if(|(at, was_ready, _)| at.elapsed() >= LIFETIME || *was_ready != is_ready);
+        let readiness = Readiness::of(worker.state);
+        last.take_if(|(at, then, _)| at.elapsed() >= then.lifetime(readiness));
         let (.., summary) = match &last {
             Some(recent) => recent,
             None => {
                 let summary = summarize(config, worker).await;
-                &*last.insert((Instant::now(), is_ready, summary))
+                &*last.insert((Instant::now(), readiness, summary))
             }
         };
         let _ = request.send(summary.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use WorkerState::{CatchingUp, Refused, Standby, Streaming};
+
+    #[test]
+    fn a_summary_lasts_a_minute_only_while_the_worker_stays_on_standby() {
+        let seconds = |then, now| Readiness::of(then).lifetime(Readiness::of(now)).as_secs();
+        assert_eq!(seconds(Standby, Standby), 60);
+        assert_eq!(seconds(Standby, Refused), 0);
+        assert_eq!(seconds(Standby, Streaming), 0);
+        assert_eq!(seconds(CatchingUp, Streaming), 5);
     }
 }

@@ -212,9 +212,12 @@ fn the_page_is_incomplete_while_an_event_is_parked() {
     });
     let url = format!("http://{}/", worker.address());
     // The worker is blocked while Kafka answers slowly.
-    eventually("the page says so", || {
-        dom(&url).contains(">INCOMPLETE<").then_some(())
+    let page = eventually("the page says so", || {
+        Some(dom(&url)).filter(|page| page.contains(">INCOMPLETE<"))
     });
+    let (banner, rest) = page.split_once("</section>").unwrap();
+    assert!(!banner.contains('`'), "{banner}");
+    assert!(rest.contains("only some of the checks"), "{rest}");
     worker.stop();
 }
 
