@@ -18,6 +18,7 @@ pub(crate) mod offline;
 mod outbox;
 mod patterns;
 mod postgres;
+mod properties;
 mod registry;
 mod secret;
 mod sender;
@@ -276,7 +277,7 @@ impl Sections {
         let mut config = Config {
             worker: self.worker.validate().map_err(at_key)?,
             postgres: self.postgres.validate(has_file).map_err(at_key)?,
-            kafka: self.kafka.validate().map_err(at_key)?,
+            kafka: self.kafka.validate(lines)?,
             schema_registry: self.schema_registry.validate().map_err(at_key)?,
             witness: self.witness.validate().map_err(at_key)?,
             observe: self.observe,
@@ -311,6 +312,8 @@ impl Sections {
             table.outbox.topic.reserve(Arc::clone(&reserved));
             config.add(&name, table);
         }
+        config.kafka.reads_events =
+            config.verify.is_some() || config.verifies_implicitly() || config.recover.automatic;
         config.check_combinations().map_err(at_key)?;
         Ok(config)
     }

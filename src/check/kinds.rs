@@ -343,6 +343,8 @@ pub(crate) enum Note {
     EncryptionRules,
     /// Another replication slot is inactive, and retains more WAL than `max_wal_size`.
     InactiveSlot,
+    /// `security.protocol` disables the configured Kafka login or TLS settings.
+    KafkaSecurityIgnored,
     /// A key subject has a newer version than the one that keys stay with.
     KeySchema,
     /// Logical decoding messages cannot be recovered or verified.

@@ -1,6 +1,6 @@
 //! The checks that need no server, run no command and create no Kafka client.
 
-use super::{finding::Finding, kinds::Note, traces};
+use super::{finding::Finding, kinds::Note, security, traces};
 use crate::config::{Config, offline::Unchecked};
 use crate::error::Result;
 use crate::kafka::client::check_properties;
@@ -17,6 +17,7 @@ pub(crate) fn run(config: &Config, mut unchecked: Unchecked) -> Result<Vec<Findi
         }
         settings.check_tls()
     });
+    findings.extend(security::ignored_by_kafka(config));
     findings.extend(unchecked.0.into_iter().map(|found| {
         Finding::new(
             Note::NotChecked,

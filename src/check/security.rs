@@ -2,6 +2,7 @@
 
 use tokio_postgres::config::Host;
 
+use super::finding::Finding;
 use super::kinds::Note;
 use super::owners::TABLES;
 use super::{grants::Purpose, server::Server};
@@ -70,6 +71,13 @@ pub(crate) async fn worker_as_owner(
             .with_detail(format!("postgres.worker_role grants privileges to {intended}, but does not select the login"))
             .with_hint(format!("name {intended}, or a member of it, in the worker's postgres.url, and check that OUTBOX_TAILER_DATABASE_URL does not override that"))
     }))
+}
+
+/// Notes a Kafka login or TLS settings that have no effect.
+pub(super) fn ignored_by_kafka(config: &Config) -> Option<Finding> {
+    let ignored = config.kafka.ignored_security()?;
+    let needed = "a security.protocol that uses these settings";
+    Some(Finding::of(Note::KafkaSecurityIgnored, &ignored, needed))
 }
 
 /// Notes where the worker accepts a certificate that psql would reject.

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize as _, Serialize};
-use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};
 
 use super::layers::{dotted, leaves};
@@ -57,7 +56,7 @@ struct SettingList(BTreeMap<String, (Value, String)>);
 
 /// Returns the settings, sorted by key. `config` is the result of validating `merged`.
 pub(super) fn settings(merged: &Merged, config: &Config) -> Result<Vec<Setting>> {
-    let lines = key_lines(merged.text.as_deref().unwrap_or_default());
+    let lines = &merged.lines.by_path;
     let source = |path: &str| {
         // One variable sets all `[[outbox]]` sections.
         let origin = merged
@@ -222,29 +221,4 @@ fn preset_header(header: &Header) -> Value {
         keys.insert("value".into(), value.clone().into());
     }
     keys.into()
-}
-
-/// Returns the line of each key of the file, by its path.
-fn key_lines(text: &str) -> BTreeMap<String, usize> {
-    let mut lines = BTreeMap::new();
-    let Ok(document) = DeTable::parse(text) else {
-        return lines;
-    };
-    let breaks = Vec::from_iter(text.match_indices('\n').map(|(at, _)| at));
-    let root = DeValue::Table(document.into_inner());
-    let mut left = vec![(String::new(), &root)];
-    while let Some((parent, value)) = left.pop() {
-        for (index, item) in value.as_array().into_iter().flatten().enumerate() {
-            left.push((format!("{parent}[{index}]"), item.get_ref()));
-        }
-        for (key, value) in value.as_table().into_iter().flatten() {
-            let path = dotted(&parent, key.get_ref());
-            lines.insert(
-                path.clone(),
-                1 + breaks.partition_point(|at| *at < key.span().start),
-            );
-            left.push((path, value.get_ref()));
-        }
-    }
-    lines
 }

@@ -1,35 +1,25 @@
 //! The `[kafka]` section: broker addresses, authentication and librdkafka properties.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::Deserialize;
 
-use super::misplaced::move_hint;
+use super::lines::Lines;
+use super::properties::{self, MECHANISM, Properties};
 use super::secret::{Secret, SecretCommand, TokenProvider, TokenSource, if_empty, read_secret};
-use super::sender::{SenderKind, check_builtin};
+use super::sender::{OTHER_SENDER, SenderKind};
 use super::text::check_size;
 use super::validation::{
     is_host_name, is_listed, reject_if, reject_with_hint, usage_error, within,
 };
-use crate::core::router::Partitioner;
+use crate::core::{Diagnostic, router::Partitioner};
 use crate::error::{Error, Result};
 
 const PREFIX_MAX_BYTES: usize = 128;
 
-/// The librdkafka properties that the user cannot set, because idempotence, stopping after a failed
-/// delivery and the worker's limits depend on them.
-const FIXED_PROPERTIES: &str = "
-    acks allow.auto.create.topics bootstrap.servers delivery.report.only.error delivery.timeout.ms
-    enable.gapless.guarantee enable.idempotence message.send.max.retries message.timeout.ms
-    metadata.broker.list partitioner partitioner_cb queuing.strategy request.required.acks retries
-    sasl.password topic.blacklist transactional.id";
-const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
-const MECHANISM: &str = "sasl.mechanism";
 const METHOD: &str = "sasl.oauthbearer.method";
-
-type Properties = BTreeMap<String, String>;
+const PROTOCOL: &str = "security.protocol";
 
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -75,6 +65,12 @@ pub struct KafkaConfig {
     /// The witness topic, which needs more ACLs than the others.
     #[serde(skip)]
     pub witness_topic: Option<String>,
+    /// Whether the worker verifies or recovers events, and so needs the Read ACL on their topics.
+    #[serde(skip)]
+    pub reads_events: bool,
+    /// Describes all properties that librdkafka will reject when a client is created.
+    #[serde(skip)]
+    pub(super) rejected_properties: Option<Diagnostic>,
     /// Whether any table takes the record timestamp from a column.
     #[serde(skip)]
     pub has_column_timestamps: bool,
@@ -180,6 +176,14 @@ impl KafkaConfig {
         if_empty(&self.sasl_password_file)
     }
 
+    /// Fails if librdkafka rejects any property. Its own error would name only one.
+    pub(crate) fn check_rejected_properties(&self) -> Result<()> {
+        match &self.rejected_properties {
+            Some(rejected) => Err(Error::usage(rejected.clone())),
+            None => Ok(()),
+        }
+    }
+
     /// Fails if SASL with PLAIN or SCRAM lacks a credential. librdkafka's own error would ask for
     /// `sasl.password`, which cannot be set.
     pub(crate) fn check_login(&self) -> Result<()> {
@@ -259,7 +263,13 @@ impl KafkaConfig {
         Ok(())
     }
 
-    pub(super) fn validate(mut self) -> Result<Self> {
+    pub(super) fn validate(mut self, lines: &Lines) -> Result<Self> {
+        (self.properties, self.rejected_properties) =
+            properties::validate(&self.properties, self.sender, lines)?;
+        self.validate_keys().map_err(|e| lines.at_key(e))
+    }
+
+    fn validate_keys(mut self) -> Result<Self> {
         reject_with_hint(
             self.brokers
                 .split(',')
@@ -268,10 +278,11 @@ impl KafkaConfig {
             "set it in the configuration file, in OUTBOX_TAILER_KAFKA_BROKERS or with --brokers",
         )?;
         let schemes = check_brokers(&self.brokers)?;
-        self.properties = within("kafka.properties", canonical(self.properties))?;
-        if self.sender == SenderKind::Builtin {
-            check_builtin(&self.properties, self.producers)?;
-        }
+        reject_with_hint(
+            self.sender == SenderKind::Builtin && self.producers > Some(1),
+            "kafka.producers is above 1, but the built-in sender has no pool",
+            format!("remove kafka.producers, {OTHER_SENDER}"),
+        )?;
         if let Some(NewTopics {
             partitions,
             replication_factor,
@@ -386,12 +397,7 @@ impl KafkaConfig {
     /// Checks `security.protocol` against the other settings. Without that property, librdkafka neither
     /// encrypts nor authenticates, whatever else is set.
     fn check_protocol(&self, schemes: &[String]) -> Result<()> {
-        const PROTOCOL: &str = "security.protocol";
-        let protocol = self
-            .properties
-            .get(PROTOCOL)
-            .map_or("PLAINTEXT", String::as_str)
-            .to_uppercase();
+        let protocol = self.protocol();
         if let Some(scheme) = schemes.iter().find(|scheme| **scheme != protocol) {
             return Err(usage_error(
                 format!("kafka.brokers uses {scheme}://, but {PROTOCOL} is {protocol}"),
@@ -400,15 +406,37 @@ impl KafkaConfig {
                 ),
             ));
         }
-        let is_security = |name: &String| is_listed("sasl.* ssl.*", name);
-        if protocol == "PLAINTEXT"
-            && (self.sasl_password.is_some() || self.properties.keys().any(is_security))
-        {
-            tracing::warn!(
-                "kafka.properties: SASL or SSL settings are ignored because {PROTOCOL} is PLAINTEXT (the default), so Kafka connections are unauthenticated and unencrypted; set it to SASL_SSL, SSL or SASL_PLAINTEXT"
-            );
+        if let Some(ignored) = self.ignored_security() {
+            tracing::warn!("{ignored}");
         }
         Ok(())
+    }
+
+    fn protocol(&self) -> String {
+        let given = self.properties.get(PROTOCOL);
+        given.map_or("PLAINTEXT", String::as_str).to_uppercase()
+    }
+
+    /// Describes a login or TLS settings that have no effect with the configured `security.protocol`.
+    pub(crate) fn ignored_security(&self) -> Option<Diagnostic> {
+        let has = |names| self.properties.keys().any(|name| is_listed(names, name));
+        let has_login = self.sasl_password.is_some()
+            || self.sasl_password_file.is_some()
+            || self.tokens.is_some()
+            || has("sasl.username sasl.oauthbearer.client.id");
+        let (found, protocols) = match self.protocol().trim() {
+            "PLAINTEXT" if has_login || has("sasl.* ssl.*") => (
+                "SASL or SSL settings are ignored because security.protocol is PLAINTEXT (the default), so Kafka connections are unauthenticated and unencrypted",
+                "SASL_SSL, SSL or SASL_PLAINTEXT",
+            ),
+            "SSL" if has_login => (
+                "the SASL login is ignored because security.protocol is SSL",
+                "SASL_SSL",
+            ),
+            _ => return None,
+        };
+        let hint = format!("set {PROTOCOL} to {protocols}, or remove the ignored settings");
+        Some(Diagnostic::new(format!("kafka.properties: {found}")).with_hint(hint))
     }
 
     pub fn compresses(&self) -> bool {
@@ -416,55 +444,6 @@ impl KafkaConfig {
             .get("compression.type")
             .is_some_and(|codec| codec != "none")
     }
-}
-
-/// Validates the properties, and replaces librdkafka's aliases with their canonical names. If both
-/// are set, librdkafka does not define which one applies.
-fn canonical(given: Properties) -> Result<Properties> {
-    let mut properties = Properties::new();
-    for (name, value) in given {
-        reject_with_hint(
-            is_listed(FIXED_PROPERTIES, &name),
-            format!(
-                "{name} cannot be set, because outbox-tailer manages it to guarantee delivery and ordering"
-            ),
-            match &*name {
-                "bootstrap.servers" | "metadata.broker.list" => "use kafka.brokers",
-                "sasl.password" => {
-                    "use kafka.sasl_password or kafka.sasl_password_file, which are never printed"
-                }
-                "partitioner" => "use kafka.partitioner",
-                "transactional.id" => "use kafka.transactional_id_prefix",
-                _ => "",
-            },
-        )?;
-        if let Some(hint) = move_hint(&name) {
-            return Err(usage_error(
-                format!("{name} is not a librdkafka property"),
-                hint,
-            ));
-        }
-        let name = match &*name {
-            "compression.codec" => "compression.type",
-            "max.in.flight" => IN_FLIGHT,
-            "queue.buffering.max.ms" => "linger.ms",
-            "sasl.mechanisms" => MECHANISM,
-            name => name,
-        };
-        reject_if(
-            properties.insert(name.to_owned(), value).is_some(),
-            format!("{name} is set twice, once through a librdkafka alias"),
-        )?;
-    }
-    if let Some(value) = properties.get(IN_FLIGHT) {
-        reject_if(
-            !matches!(value.parse(), Ok(1..=5_u32)),
-            format!(
-                "{IN_FLIGHT} = {value}: an idempotent producer allows 1 to 5 requests in flight"
-            ),
-        )?;
-    }
-    Ok(properties)
 }
 
 /// Returns the protocol prefix, the host and the port of a broker's address.
@@ -504,23 +483,19 @@ mod tests {
     use super::super::tests::{BASE, error_of, with};
 
     #[test]
-    fn properties_that_delivery_guarantees_depend_on_cannot_be_set() {
-        let file = format!("{BASE}[kafka.properties]\n\"enable.idempotence\" = false\n");
-        assert!(error_of(&file, &[]).contains("enable.idempotence cannot be set"));
-        let file = format!("{BASE}[kafka.properties]\n\"max.in.flight\" = 6\n");
-        assert!(error_of(&file, &[]).contains("1 to 5"));
-        let file = format!("{BASE}[kafka.properties]\n\"linger.ms\" = 5\n");
-        assert_eq!(with(&file, &[]).unwrap().kafka.properties["linger.ms"], "5");
-    }
-
-    #[test]
-    fn both_broker_list_properties_point_to_the_setting() {
-        for name in ["bootstrap.servers", "metadata.broker.list"] {
-            let message = error_of(&format!("{BASE}[kafka.properties]\n'{name}' = 'b'\n"), &[]);
-            assert!(
-                message.contains("ordering; use kafka.brokers; correct line"),
-                "{message}"
-            );
+    fn a_login_is_ignored_without_a_sasl_protocol() {
+        for (protocol, setting, is_ignored) in [
+            ("plaintext", "", false),
+            ("plaintext", "sasl_password_file = '/absent'", true),
+            ("plaintext", "properties.ssl.ca.location = 'probe'", true),
+            ("SSL", "properties.ssl.ca.location = 'probe'", false),
+            ("SSL", "properties.sasl.username = 'u'", true),
+            ("SSL", "oauth_token_file = '/absent'", true),
+            ("SASL_SSL", "sasl_password = 'p'", false),
+        ] {
+            let file = format!("{BASE}properties.security.protocol = '{protocol}'\n{setting}");
+            let found = with(&file, &[]).unwrap().kafka.ignored_security();
+            assert_eq!(found.is_some(), is_ignored, "{file}");
         }
     }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use toml::de::DeTable;
+use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};
 
-use super::layers::{Origin, Origins, env_name, variables};
+use super::layers::{Origin, Origins, dotted, env_name, variables};
 use crate::error::Error;
 
 /// Where the file sets the values that are in effect.
@@ -15,6 +15,8 @@ pub(super) struct Lines {
     file: String,
     /// The values that do not come from the file.
     pub origins: Origins,
+    /// The line of every key of the file, even if another layer overrides it.
+    pub by_path: BTreeMap<String, usize>,
     /// The name and the line of each section.
     sections: Vec<(String, usize)>,
     /// The section, the name and the line of each key outside `[[outbox]]`.
@@ -63,7 +65,16 @@ impl Lines {
                 }
             }
         }
+        lines.by_path = key_lines(document.into_inner(), line_at);
         lines
+    }
+
+    /// Names the variable, the flag or the line that sets the key at `path`.
+    pub(super) fn place(&self, path: &str) -> Option<String> {
+        Some(match self.origins.get(path) {
+            Some(origin) => origin.name.clone(),
+            None => format!("line {} of {}", self.by_path.get(path)?, self.file),
+        })
     }
 
     /// Adds the line of the first key that the error names. If the file has none of them, it adds a variable or flag.
@@ -114,6 +125,24 @@ impl Lines {
         let line = self.outboxes.get(index);
         OutboxSection(line.map(|line| (self.file.clone(), *line)))
     }
+}
+
+/// Returns the line of each key of the file, by its path.
+fn key_lines(document: DeTable<'_>, line_at: impl Fn(usize) -> usize) -> BTreeMap<String, usize> {
+    let mut lines = BTreeMap::new();
+    let root = DeValue::Table(document);
+    let mut left = vec![(String::new(), &root)];
+    while let Some((parent, value)) = left.pop() {
+        for (index, item) in value.as_array().into_iter().flatten().enumerate() {
+            left.push((format!("{parent}[{index}]"), item.get_ref()));
+        }
+        for (key, value) in value.as_table().into_iter().flatten() {
+            let path = dotted(&parent, key.get_ref());
+            lines.insert(path.clone(), line_at(key.span().start));
+            left.push((path, value.get_ref()));
+        }
+    }
+    lines
 }
 
 fn has_variable(value: &Value) -> bool {

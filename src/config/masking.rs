@@ -25,7 +25,9 @@ const HARMLESS_PROPERTIES: &str = "
     *.ms *.bytes *.kbytes *.messages *.location batch.size broker.address.family cleanup.policy client.id client.rack
     compression.codec compression.level compression.type debug enable.ssl.certificate.verification max.in.flight
     max.in.flight.requests.per.connection message.timestamp.type min.insync.replicas sasl.mechanism sasl.mechanisms
-    sasl.oauthbearer.method security.protocol ssl.endpoint.identification.algorithm";
+    sasl.oauthbearer.method security.protocol ssl.endpoint.identification.algorithm
+    acks allow.auto.create.topics delivery.report.only.error enable.gapless.guarantee enable.idempotence
+    message.send.max.retries queuing.strategy request.required.acks retries";
 
 /// Returns the validated `value` of the setting at `path`, without anything that might be secret.
 pub(super) fn masked(path: &str, value: &Value) -> Value {

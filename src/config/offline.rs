@@ -4,6 +4,7 @@ use std::io::ErrorKind::{InvalidFilename, NotFound};
 use std::path::{Path, PathBuf};
 
 use super::effective::{self, Setting};
+use super::properties::PLUGINS;
 use super::validation::is_listed;
 use super::{Config, KafkaConfig, Merged, Overrides, PostgresConfig, RegistryConfig, text, tls};
 use crate::error::Result;
@@ -104,6 +105,7 @@ fn check_postgres(postgres: &mut PostgresConfig, unchecked: &mut Unchecked) -> R
 }
 
 fn check_kafka(kafka: &mut KafkaConfig, unchecked: &mut Unchecked) -> Result<()> {
+    kafka.check_rejected_properties()?;
     kafka.check_mechanism()?;
     kafka.check_login()?;
     unchecked.read(
@@ -114,8 +116,7 @@ fn check_kafka(kafka: &mut KafkaConfig, unchecked: &mut Unchecked) -> Result<()>
     if kafka.oauth_token_command.is_some() {
         unchecked.add("kafka.oauth_token_command", "that would run it");
     }
-    // librdkafka loads plugins as soon as the property is set, and they can define further properties.
-    if kafka.properties.contains_key("plugin.library.paths") {
+    if kafka.properties.contains_key(PLUGINS) {
         unchecked.add(
             "kafka.properties",
             "that would run the code in plugin.library.paths",

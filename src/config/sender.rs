@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
-use super::validation::{is_listed, reject_with_hint};
-use crate::error::Result;
+use super::validation::is_listed;
+
+pub(super) const OTHER_SENDER: &str = "or set kafka.sender to \"librdkafka\"";
 
 /// The properties that the built-in sender implements. Its one request in flight is within any
 /// `max.in.flight`, and the size of the queue limits the window.
@@ -58,32 +59,16 @@ pub enum SenderKind {
     Builtin,
 }
 
-/// Fails if the built-in sender would have to ignore a setting.
-pub(super) fn check_builtin(
-    properties: &BTreeMap<String, String>,
-    producers: Option<usize>,
-) -> Result<()> {
-    const OTHER: &str = "or set kafka.sender to \"librdkafka\"";
-    reject_with_hint(
-        producers > Some(1),
-        "kafka.producers is above 1, but the built-in sender has no pool",
-        format!("remove kafka.producers, {OTHER}"),
-    )?;
+/// Returns whether the built-in sender implements the property `name`, or can safely ignore it.
+pub(super) fn builtin_accepts(properties: &BTreeMap<String, String>, name: &str) -> bool {
     let is = |name, value| (properties.get(name)).is_some_and(|it| it.eq_ignore_ascii_case(value));
-    let is_implemented = |name: &str| match DEFAULTS.iter().find(|(known, _)| *known == name) {
+    match DEFAULTS.iter().find(|(known, _)| *known == name) {
         Some(&(name, default)) => is(name, default),
         None if name == "compression.level" => !is("compression.type", "lz4"),
         None => [IMPLEMENTED, OF_OTHER_CLIENTS, WITHOUT_EFFECT]
             .into_iter()
             .any(|list| is_listed(list, name)),
-    };
-    let names = properties.keys().map(String::as_str);
-    let missing = Vec::from_iter(names.filter(|name| !is_implemented(name))).join(", ");
-    reject_with_hint(
-        !missing.is_empty(),
-        format!("kafka.properties: {missing}: unknown, or not implemented by the built-in sender"),
-        format!("correct [kafka.properties], {OTHER}"),
-    )
+    }
 }
 
 #[cfg(test)]

@@ -37,8 +37,8 @@ pub(super) const REJECTED_LOGIN_PAUSE: Duration = Duration::from_secs(8);
 /// The property that makes a client return to the bootstrap servers when all its brokers are down.
 pub(super) const RECOVERY_STRATEGY: &str = "metadata.recovery.strategy";
 
-/// Returns the base client configuration with `[kafka.properties]` applied. Fails if the login
-/// is incomplete, or the password file is unreadable.
+/// Returns the base client configuration with `[kafka.properties]` applied. Fails if a property
+/// is invalid, the login is incomplete, or the password file is unreadable.
 pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
     let mut config = ClientConfig::new();
     config
@@ -67,6 +67,7 @@ pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
     config
         .set("reconnect.backoff.ms", first_ms.to_string())
         .set("reconnect.backoff.max.ms", max_ms.to_string());
+    kafka.check_rejected_properties()?;
     kafka.check_login()?;
     if let Some(password) = kafka.sasl_password()? {
         config.set("sasl.password", password.reveal());
@@ -79,6 +80,7 @@ pub(crate) fn with_properties(kafka: &KafkaConfig) -> Result<ClientConfig> {
 
 /// Has librdkafka validate the name and the value of each property. Reads no password.
 pub(crate) fn check_properties(kafka: &KafkaConfig) -> Result<()> {
+    kafka.check_rejected_properties()?;
     ClientConfig::from_iter(kafka.properties.clone())
         .create_native_config()
         .map(drop)

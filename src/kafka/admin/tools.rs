@@ -39,7 +39,7 @@ pub(crate) fn allow_topic(kafka: &KafkaConfig, topic: &str, reads: bool) -> Comm
     let mut operations = vec!["Write", "Describe", "DescribeConfigs"];
     if kafka.witness_topic.as_deref() == Some(topic) {
         operations.extend(["Read", "Create"]);
-    } else if reads {
+    } else if reads || kafka.reads_events {
         operations.push("Read");
     }
     allow(kafka, &operations).option("--topic", topic)
@@ -82,4 +82,25 @@ pub(crate) fn raise_limit(
 /// Returns whether the remedy for a problem is a command of [`allow`].
 pub(crate) fn needs_acl(problem: &Diagnostic) -> bool {
     (problem.commands().iter()).any(|command| command.to_string().starts_with(ACL_TOOL))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tests::{BASE, with};
+
+    #[test]
+    fn read_is_granted_if_the_worker_reads_its_events() {
+        for (section, reads) in [
+            ("", false),
+            ("[verify]\ninterval = '1h'", true),
+            ("[prune]\nretention = '7d'", true),
+            ("[prune]\nretention = '7d'\nverify = false", false),
+            ("[recover]\nautomatic = true", true),
+        ] {
+            let kafka = with(&format!("{BASE}{section}"), &[]).unwrap().kafka;
+            let command = allow_topic(&kafka, "orders", false).to_string();
+            assert_eq!(command.contains("--operation Read"), reads, "{section}");
+        }
+    }
 }

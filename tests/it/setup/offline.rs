@@ -137,6 +137,10 @@ fn the_exit_code_says_whether_the_configuration_is_valid() {
         ("postgres.tls_ca_file = '/dev/null'", 2, "not a PEM file"),
         ("postgres.password_file = '/'", 2, "could not read"),
         ("kafka.properties.lingerms = 5", 2, "lingerms"),
+        ("kafka.properties.acks = 'all'", 0, "no problems found"),
+        ("kafka.properties = { a = 1, b = 2 }", 2, "cannot use a, b"),
+        ("kafka.sasl_password = 'p'", 0, "kafka_security_ignored"),
+        ("kafka.sasl_password = 'p'", 0, "0 warnings, but Kafka"),
         (sasl, 2, "kafka.sasl_password"),
         (
             sasl.replace("PLAIN", "SCRAM-512").as_str(),

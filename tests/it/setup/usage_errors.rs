@@ -423,10 +423,10 @@ fn bad_configuration_is_rejected_before_any_connection() {
     }
     env.settings = good;
     env.write_config();
-    // Only librdkafka can validate this property, when the first Kafka client is created.
+    // Unknown properties are reported only when the first Kafka client is created.
     env.init();
-    env.configure(set().properties("'no.such.property' = 1"));
-    env.assert_usage_error(&["run"], &["no.such.property"]);
+    env.configure(set().properties("'no.such.property' = 1\n'nor.this' = 1"));
+    env.assert_usage_error(&["run"], &["no.such.property", "nor.this"]);
     std::fs::write(&env.config, "[postgres\nurl = 1").unwrap();
     let place = format!("{}, line 1", env.config.display());
     env.assert_usage_error(&["init"], &[&place]);
