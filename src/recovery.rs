@@ -293,7 +293,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
 async fn write_position(
     client: &mut Client,
     rows: &OutboxRows<'_>,
-    sender: Republisher,
+    mut sender: Republisher,
     report: &RecoveryReport,
     descriptor: Descriptor,
     TemporarySlot {
@@ -403,9 +403,7 @@ async fn write_position(
     {
         position::keep_former_partitions(&transaction, slot, &row.descriptor).await?;
     }
-    if let Some(quarantined) = sender.publisher.quarantined() {
-        quarantined.commit_with(&transaction, slot).await?;
-    }
+    sender.publisher.commit_quarantined(&transaction).await?;
     for detail in rows.skips.audit_records() {
         AuditAction::Skip
             .record(&transaction, slot, &detail)

@@ -7,6 +7,7 @@
 //! - `window` limits the records in flight, and `batches` keeps one batch unresolved in each partition.
 //! - `sender` decides on the requests of the built-in sender, which takes the place of `batches`.
 //! - `quarantine` tracks parked and dead-lettered events.
+//! - `resend` decides what a publisher of stored rows sends again after a failed delivery.
 //! - `published` describes the last event of a Kafka transaction.
 
 #[doc(hidden)]
@@ -18,6 +19,8 @@ pub mod progress;
 pub mod published;
 pub mod quarantine;
 pub mod relay;
+#[doc(hidden)]
+pub mod resend;
 #[doc(hidden)]
 pub mod sender;
 pub mod session_state;

@@ -15,6 +15,7 @@ use crate::core::hazards::{Hazard, Hazards};
 use crate::core::logical::MessageSource;
 use crate::core::pgoutput::{Message, Relation, decode};
 use crate::core::quarantine::QuarantinedEvent;
+use crate::core::resend::{QueuedRow, Resend};
 use crate::core::router::Unpublishable;
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
@@ -41,7 +42,7 @@ mod offsets;
 mod resend;
 
 use offsets::OffsetKeeper;
-use resend::{QueuedRow, Resend};
+use resend::Staging;
 
 /// How long to wait for Kafka before printing a note about the delay.
 const NOTE_INTERVAL: Duration = Duration::from_secs(10);
@@ -105,8 +106,6 @@ pub(crate) struct Publisher {
     schemas: SchemaFetcher,
     config: Config,
     began: Instant,
-    /// The number of rows that were sent or parked.
-    rows: u64,
     /// The outbox tables, and the topics that have been resolved so far.
     pub sources: Sources,
     /// The row format of each table, by table OID.
@@ -114,6 +113,7 @@ pub(crate) struct Publisher {
     /// Topics that cannot be created, each with the reason.
     rejected_topics: Vec<(String, String)>,
     resend: Resend,
+    staging: Staging,
     offsets: OffsetKeeper,
     /// Whether rows are only routed, to find unpublishable ones, and not sent.
     only_checks: bool,
@@ -177,11 +177,11 @@ impl Publisher {
             schemas: SchemaFetcher::new(config),
             config: config.clone(),
             began,
-            rows: 0,
             sources,
             formats: BTreeMap::new(),
             rejected_topics: Vec::new(),
             resend: Resend::default(),
+            staging: Staging::default(),
             offsets: OffsetKeeper::default(),
             only_checks: false,
             partition_counts: BTreeMap::new(),
@@ -242,7 +242,7 @@ impl Publisher {
         parked: &[ParkedCopy],
         witness: Option<EncodedWitness>,
     ) -> (usize, Result<()>) {
-        let before = self.rows;
+        let before = self.resend.rows;
         let mut result = self.submit_parked(parked).await;
         // After an error, a Kafka transaction is left uncommitted. Without one, the earlier events
         // are already in flight and are awaited.
@@ -285,7 +285,7 @@ impl Publisher {
         self.marker = Some(CommitMarker {
             topic: topic.to_owned(),
             key: key.to_owned(),
-            rows_before: self.rows,
+            rows_before: self.resend.rows,
             mark: CommitMark {
                 in_transaction: true,
                 batch,
@@ -345,7 +345,7 @@ impl Publisher {
     async fn commit(&mut self, witness: Option<EncodedWitness>) -> Result<()> {
         let mut mark = None;
         if let Some(marker) = &mut self.marker {
-            marker.mark.rows = self.rows - marker.rows_before;
+            marker.mark.rows = self.resend.rows - marker.rows_before;
             marker.mark.offsets = self.producer.offsets().highest();
             let value =
                 serde_json::to_vec(&marker.mark).expect("numbers and strings can be serialized");
@@ -380,7 +380,7 @@ impl Publisher {
         committed_at: SystemTime,
         room: Goal,
     ) -> Result<Option<Arc<QuarantinedEvent>>> {
-        let origin = EventOrigin::stored(self.rows + 1, postgres_micros(committed_at));
+        let origin = EventOrigin::stored(self.resend.rows + 1, postgres_micros(committed_at));
         let event = Event::new(format, row, origin).ok_or_else(|| {
             Error::bug("a stored row does not match its table's column definitions")
         })?;
@@ -429,9 +429,12 @@ impl Publisher {
             }
             break quarantined;
         };
-        self.rows += 1;
+        self.resend.rows += 1;
         if let (Some(marker), Some(_)) = (&mut self.marker, &quarantined) {
-            marker.mark.except.push(self.rows - marker.rows_before);
+            marker
+                .mark
+                .except
+                .push(self.resend.rows - marker.rows_before);
         }
         Ok(quarantined)
     }
@@ -439,8 +442,8 @@ impl Publisher {
     /// Counts the hazards of the row that is about to be dispatched, and warns of a new one.
     fn count_hazards(&mut self) {
         let found = std::mem::take(&mut self.driver.hazards);
-        if !found.is_empty() && self.rows >= self.next_hazard_row {
-            self.next_hazard_row = self.rows + 1;
+        if !found.is_empty() && self.resend.rows >= self.next_hazard_row {
+            self.next_hazard_row = self.resend.rows + 1;
             for warning in self.hazards.add(found) {
                 tracing::warn!("{warning}");
             }
@@ -578,15 +581,12 @@ impl Publisher {
 
     /// Returns the number of rows that were sent or parked.
     pub(crate) fn rows(&self) -> u64 {
-        self.rows
+        self.resend.rows
     }
 
     /// Returns the number of leading rows that have all been acknowledged.
     pub(crate) fn acknowledged(&self) -> u64 {
-        self.driver
-            .progress()
-            .front()
-            .map_or(self.rows, |oldest| u64::from(oldest.place.commit_lsn) - 1)
+        self.resend.acknowledged(&self.driver)
     }
 
     async fn keep_pace(&mut self) {
@@ -615,7 +615,8 @@ impl Publisher {
             self.producer.dispatch(true);
             return Ok(());
         };
-        self.prepare_resend(&fault);
+        self.resend
+            .delivery_failed(&self.driver, &fault, self.producer.rejected_size());
         self.producer.purge();
         Err(match fault {
             DeliveryFault::Event(poison) | DeliveryFault::ToSetAside(poison) => {

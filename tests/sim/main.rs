@@ -12,6 +12,7 @@
 //! - [`world`]: the scheduler, external changes, and the invariants at each step and at the end.
 //! - [`world::automatic`]: slots that are lost repeatedly, and workers that recover by themselves.
 //! - [`sender`]: a separate simulation of the built-in sender.
+//! - [`resend`]: a separate simulation of the commands that publish stored rows.
 //!
 //! ```text
 //! make sim SEEDS=1000000 SEED=1      run many histories
@@ -21,6 +22,7 @@
 mod broker;
 mod quarantine;
 mod recovery;
+mod resend;
 mod sender;
 mod server;
 mod streaming;
@@ -64,6 +66,17 @@ fn variable(name: &str, default: u64) -> u64 {
         .ok()
         .and_then(|value| value.parse().ok())
         .unwrap_or(default)
+}
+
+/// Runs a history of a separate simulation, and adds its seed to a panic.
+fn with_seed(seed: u64, history: impl FnOnce()) {
+    if let Err(why) = catch_unwind(AssertUnwindSafe(history)) {
+        let formatted = why.downcast_ref::<String>().map(String::as_str);
+        let why = formatted
+            .or(why.downcast_ref::<&str>().copied())
+            .unwrap_or_default();
+        panic!("sim: seed {seed}: {why}\nsim:   again: make sim SEEDS=1 SEED={seed} TRACE=1");
+    }
 }
 
 /// A feature that only some histories have.

@@ -11,14 +11,13 @@ mod network;
 mod session;
 
 use std::collections::BTreeSet;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::PoisonError;
 use std::time::Duration;
 
 use fastrand::Rng;
 use outbox_tailer::core::sender::queues::Turn;
 
-use crate::{RUN_LOCK, variable};
+use crate::{RUN_LOCK, variable, with_seed};
 
 const BROKERS: i32 = 3;
 /// The models identify a partition by its index here.
@@ -110,17 +109,10 @@ fn every_history_of_the_builtin_sender_satisfies_the_invariants() {
     let mut occurred = BTreeSet::new();
     for seed in first..first + seeds {
         let mut network = network::Network::new(seed);
-        let history = AssertUnwindSafe(|| {
+        with_seed(seed, || {
             addresses::run(seed);
             network.run(variable("TRACE", 0) > 0);
         });
-        if let Err(why) = catch_unwind(history) {
-            let formatted = why.downcast_ref::<String>().map(String::as_str);
-            let why = formatted
-                .or(why.downcast_ref::<&str>().copied())
-                .unwrap_or_default();
-            panic!("sim: seed {seed}: {why}\nsim:   again: make sim SEEDS=1 SEED={seed} TRACE=1");
-        }
         occurred.append(&mut network.dice.occurred);
     }
     println!("sim: builtin sender: seeds={seeds} first={first}");
