@@ -2,6 +2,7 @@
 //! and which entries of `outbox_tailer.not_streamed` it clears.
 
 pub(crate) mod args;
+mod dead_letters;
 pub(crate) mod plan;
 pub(crate) mod publish;
 pub(crate) mod rollback;
@@ -13,6 +14,7 @@ use serde::Serialize;
 use tokio_postgres::types::Json;
 use tokio_postgres::{Client, Row, Transaction};
 
+use self::args::BackfillArgs;
 use crate::core::plural::counted;
 use crate::error::Result;
 use crate::outbox::reading::READ_TABLE;
@@ -32,7 +34,7 @@ const REASONS: [(&str, &str); 7] = [
     ),
     (
         "dead_letter",
-        "dead letters, which backfill does not republish; if the dead-letter topic has lost them, the rows are the last copy (`outbox-tailer parked` lists them)",
+        "dead letters; to publish one, fix the cause and add --include-dead-letters to its --id, which `outbox-tailer parked` lists",
     ),
     (
         "parked",
@@ -59,6 +61,14 @@ pub(crate) fn omission(standing: Standing, includes_skipped: bool) -> Option<&'s
         | Standing::Unproven
         | Standing::Disputed
         | Standing::Acknowledged => None,
+    }
+}
+
+/// Works like [`omission`], for a backfill with these arguments.
+fn omission_with(args: &BackfillArgs, standing: Standing) -> Option<&'static str> {
+    match standing {
+        Standing::DeadLetter | Standing::PartialDeadLetter if args.include_dead_letters => None,
+        _ => omission(standing, args.include_skipped),
     }
 }
 
@@ -89,7 +99,7 @@ impl BackfillCounts {
         client: &Client,
         table: &StoredTable,
         condition: &str,
-        includes_skipped: bool,
+        args: &BackfillArgs,
     ) -> Result<()> {
         let StoredTable {
             id,
@@ -112,7 +122,7 @@ impl BackfillCounts {
         for group in groups {
             let reason = match group.get(0) {
                 true => Some("delayed"),
-                false => omission(Standing::of(&group, 1), includes_skipped).or(group.get(2)),
+                false => omission_with(args, Standing::of(&group, 1)).or(group.get(2)),
             };
             let count = reason.and_then(|reason| self.omitted.get_mut(reason));
             *count.unwrap_or(&mut self.events) += group.get::<_, i64>(3) as u64;

@@ -40,7 +40,7 @@ pub(crate) async fn accept(ctx: &mut Context<'_>, topic: &str) -> Result<()> {
         .with_hint("run this command without --accept-lost-topic to set it up"));
     }
     let given_up = if lost_topics::has_dead_letters(&ctx.config.tables, topic) {
-        "the outbox rows of its dead letters, which are the last copy because backfill does not republish dead letters"
+        "the outbox rows of its dead letters, which are the last copy unless backfill --include-dead-letters has published them"
     } else {
         "their outbox rows, which are the last copy of any event that was not republished"
     };

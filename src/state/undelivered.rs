@@ -1,5 +1,6 @@
 //! The events that Kafka is not known to have, although the slot has passed them. [`owed`] lists them.
 
+pub(crate) mod dead_letters;
 pub(crate) mod expired;
 pub(crate) mod lost_topics;
 pub(crate) mod not_streamed;

@@ -10,6 +10,7 @@ use crate::postgres::catalog::columns::check_columns;
 use crate::republish::backfill::{args::BackfillArgs, plan::BackfillPlan, publish::publish};
 use crate::state::context::Context;
 use crate::state::slot::position;
+use crate::state::undelivered::dead_letters;
 
 /// Republishes the selected events, or resumes an interrupted backfill of the same selection.
 ///
@@ -33,6 +34,9 @@ pub(crate) async fn backfill(
     check_columns(client, &config.tables).await?;
     if !args.dry_run {
         require_privileges(config, Purpose::Backfill).await?;
+        if args.releases_dead_letters() {
+            dead_letters::require_delete_privilege(client).await?;
+        }
     }
     let mut plan = BackfillPlan::read(ctx, args).await?;
     if args.dry_run {

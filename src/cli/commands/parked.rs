@@ -20,7 +20,7 @@ use crate::core::{
     quote,
 };
 use crate::error::{Destructive, Error, Refusal, Result};
-use crate::output::{Waiter, outln, print, seconds, visible};
+use crate::output::{Waiter, note, outln, print, seconds, visible};
 use crate::postgres::encoding::storable;
 use crate::postgres::{self, CouldNot, Query};
 use crate::state::audit::AuditAction;
@@ -62,6 +62,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
         };
         return report_outcome(client, slot, args.wait, is_meant).await;
     }
+    note_dead_letters(&parked::list(client, slot).await?);
     if let Some(key) = key {
         return Err(Error::usage(format!(
             "no event with key {} is parked",
@@ -286,5 +287,17 @@ fn list(events: &[QuarantineEntry], json: bool) -> Result<()> {
             visible(why)
         );
     }
-    print(&text).map(drop)
+    print(&text)?;
+    note_dead_letters(events);
+    Ok(())
+}
+
+/// Prints how to publish a dead letter, if there is one. A logical decoding message has no row to publish.
+fn note_dead_letters(events: &[QuarantineEntry]) {
+    if (events.iter()).any(|event| !event.is_parked() && !event.table.starts_with("prefix:")) {
+        let backfill = Command::tailer("backfill --id EVENT_ID --include-dead-letters");
+        note(&format!(
+            "note: a dead letter is not retried; to publish its row late, fix the cause and run `{backfill}`, with --table and --key if the id is not unique"
+        ));
+    }
 }

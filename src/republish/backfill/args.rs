@@ -14,8 +14,16 @@ pub struct BackfillArgs {
     /// Publish the events with these IDs although an operator has skipped them
     #[arg(long, hide_short_help = true, requires = "id")]
     pub include_skipped: bool,
-    /// Let --not-streamed publish to a compacted topic, although an old event can then replace its
-    /// key's current state
+    /// Publish the events with these IDs although dead letters have replaced them
+    #[arg(
+        long,
+        hide_short_help = true,
+        requires = "id",
+        conflicts_with = "not_streamed"
+    )]
+    pub include_dead_letters: bool,
+    /// Let --not-streamed or --include-dead-letters publish to a compacted topic, although an old
+    /// event can then replace its key's current state
     #[arg(long)]
     pub allow_rollback: bool,
     /// Publish to this topic instead of the configured one
@@ -36,4 +44,11 @@ pub struct BackfillArgs {
     /// Seconds to wait for the worker to publish the events committed before this command started
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     pub wait: u64,
+}
+
+impl BackfillArgs {
+    /// Returns whether published dead letters are released. After `--topic`, their own topic still lacks them.
+    pub(crate) fn releases_dead_letters(&self) -> bool {
+        self.include_dead_letters && self.topic.is_none()
+    }
 }

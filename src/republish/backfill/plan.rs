@@ -7,10 +7,11 @@ use tokio_postgres::Client;
 
 use super::args::BackfillArgs;
 use super::rollback::{self, Destination};
-use super::{BackfillCounts, omission};
+use super::{BackfillCounts, omission_with};
 use crate::config::{Config, TableConfig};
 use crate::core::event::NullKey;
-use crate::error::Result;
+use crate::core::{Step, quote};
+use crate::error::{Error, Result};
 use crate::outbox::reading::{self, READ_TABLE};
 use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::probe;
@@ -46,6 +47,9 @@ impl BackfillPlan {
         snapshot.rollback().await.could_not(READ_TABLE)?;
         check_encoding(config, &mut selected).await?;
         ctx.disable_statement_timeout().await?;
+        if args.include_dead_letters {
+            require_rows(client, args, &selected).await?;
+        }
         let counts = count(client, args, &selected).await?;
         let destinations = destinations(ctx, args, &selected).await?;
         Ok(BackfillPlan {
@@ -68,7 +72,8 @@ impl BackfillPlan {
             .reduce(|a, b| a + " OR " + &b)
     }
 
-    /// Warns that the events can be out of order. Refuses `--not-streamed` on a compacted topic.
+    /// Warns that the events can be out of order. Refuses `--not-streamed` and
+    /// `--include-dead-letters` on a compacted topic.
     pub(crate) async fn check_rollback(&self, config: &Config, args: &BackfillArgs) -> Result<()> {
         // Only `repair` has `id_keys`, and it checks all its tables at once.
         if self.destinations.is_empty() || !args.selection.id_keys.is_empty() {
@@ -108,13 +113,22 @@ async fn destinations(
     } in selected
     {
         let StoredTable { topic, from, .. } = stored;
-        let has_rows = format!("SELECT EXISTS (SELECT FROM {from} WHERE {condition})");
-        if client.one(READ_TABLE, &has_rows, &[]).await? {
-            let is_guarded = args.not_streamed && !args.allow_rollback && !keyless;
+        if has_rows(client, stored, condition).await? {
+            let release = if args.not_streamed {
+                Some(not_streamed::release_step(
+                    ctx.slot_name(),
+                    stored.oid,
+                    &stored.name,
+                ))
+            } else {
+                let name = quote::text(&stored.name);
+                let leave = format!("leave the dead letters of {name} unpublished");
+                args.include_dead_letters.then(|| Step::new(leave).lossy())
+            };
+            let is_guarded = !args.allow_rollback && !keyless;
             destinations.push(Destination {
                 topics: topics_of_matching_rows(client, ctx.config, topic, from, condition).await?,
-                release: is_guarded
-                    .then(|| not_streamed::release_step(ctx.slot_name(), stored.oid, &stored.name)),
+                release: release.filter(|_| is_guarded),
             });
         }
     }
@@ -155,9 +169,7 @@ async fn select(
                 };
             }
             let has_key = format!("{key} IS {}NULL", if keyless { "" } else { "NOT " });
-            let is_due = standings.any("true", |standing| {
-                omission(standing, args.include_skipped).is_none()
-            });
+            let is_due = standings.any("true", |standing| omission_with(args, standing).is_none());
             // An event with a NULL id can never have been published.
             let condition = format!(
                 "{id} IS NOT NULL AND {has_key} AND {selection} AND NOT {is_delayed} AND {is_due}"
@@ -180,6 +192,39 @@ async fn select(
         }
     }
     Ok(selected)
+}
+
+/// Fails with a usage error if an `--id` selects no row, as after `prune` has deleted that of a dead letter.
+async fn require_rows(
+    client: &Client,
+    args: &BackfillArgs,
+    selected: &[TableSelection],
+) -> Result<()> {
+    let mut found = BTreeSet::new();
+    for TableSelection {
+        stored, selection, ..
+    } in selected
+    {
+        if has_rows(client, stored, selection).await? {
+            found.extend(args.selection.matched(client, stored, selection).await?);
+        }
+    }
+    let absent =
+        (args.selection.values()).filter(|value| value.0 == "id" && !found.contains(value));
+    let absent = Vec::from_iter(absent.map(|(_, id)| quote::value(&id)));
+    if absent.is_empty() {
+        return Ok(());
+    }
+    let message = format!("no selected row has the id {}", absent.join(" or "));
+    Err(Error::usage(message)
+        .because("backfill reads the outbox table, and neither dead letters nor their kept copies")
+        .with_hint("if the row was deleted, let the application write the event again"))
+}
+
+async fn has_rows(client: &Client, table: &StoredTable, condition: &str) -> Result<bool> {
+    let from = &table.from;
+    let sql = format!("SELECT EXISTS (SELECT FROM {from} WHERE {condition})");
+    client.one(READ_TABLE, &sql, &[]).await
 }
 
 /// Rejects selected rows that the server cannot convert to UTF-8. Rows that an operator has skipped
@@ -238,12 +283,7 @@ pub(super) async fn count(
     let mut counts = BackfillCounts::new();
     for part in selected {
         counts
-            .add(
-                client,
-                &part.stored,
-                &part.remaining(&part.selection),
-                args.include_skipped,
-            )
+            .add(client, &part.stored, &part.remaining(&part.selection), args)
             .await?;
     }
     Ok(counts)

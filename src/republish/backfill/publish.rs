@@ -12,8 +12,9 @@ use serde_json::{Value, json};
 use tokio_postgres::{Client, Portal, Transaction};
 
 use super::args::BackfillArgs;
+use super::dead_letters::DeadLetterRelease;
 use super::plan::{BackfillPlan, TableSelection, count};
-use super::{BackfillCounts, Clearing};
+use super::{BackfillCounts, Clearing, PLACE};
 use crate::config::Config;
 use crate::core::{Lsn, event::Header, outbox::ColumnName, plural::counted, quote};
 use crate::error::Result;
@@ -83,7 +84,9 @@ pub(crate) async fn publish(
             .pause(Duration::from_millis(100), || given_up)
             .await?;
     }
-    let mut run = BackfillRun::begin(client, config, &selection(config, args), args.again).await?;
+    // Only the run that has sent a row can release its dead letter.
+    let again = args.again || args.releases_dead_letters();
+    let mut run = BackfillRun::begin(client, config, &selection(config, args), again).await?;
     run.destination.cluster = cluster;
     let total = if skip_published(&run, &mut plan.selected) {
         count(client, args, &plan.selected).await?.events
@@ -102,6 +105,7 @@ pub(crate) async fn publish(
         publisher,
         keys: VecDeque::new(),
         clearing: Clearing::default(),
+        dead_letters: args.releases_dead_letters().then(Default::default),
         sent: Vec::new(),
         saved: Instant::now(),
         progress: ProgressMeter::new("events published", Some(total)),
@@ -161,6 +165,9 @@ fn selection(config: &Config, args: &BackfillArgs) -> Value {
     if args.include_skipped {
         selection["include_skipped"] = true.into();
     }
+    if args.include_dead_letters {
+        selection["include_dead_letters"] = true.into();
+    }
     selection
 }
 
@@ -173,6 +180,7 @@ struct Backfill<'a> {
     keys: VecDeque<(u64, String)>,
     /// With `--not-streamed`, the entries of the published events.
     clearing: Clearing,
+    dead_letters: Option<DeadLetterRelease>,
     /// The id and the key of each published event, if the selection has `id_keys`.
     sent: Vec<(String, String)>,
     run: BackfillRun,
@@ -186,13 +194,20 @@ impl Backfill<'_> {
         reader: &mut Client,
         selected: &mut [TableSelection],
     ) -> Result<()> {
-        let mut left = VecDeque::from_iter(selected);
+        let mut left = VecDeque::from_iter(&mut *selected);
         let mut restarts = Restarts::default();
         while !left.is_empty() {
             let snapshot = reading::snapshot(reader).await?;
             match self.publish_tables(&snapshot, &mut left).await {
                 Ok(()) => restarts = Restarts::default(),
                 Err(error) => restarts.allow(error)?,
+            }
+        }
+        if let Some(letters) = &mut self.dead_letters {
+            let ids = &self.args.selection.id;
+            // Each table has one part with keys.
+            for part in selected.iter().filter(|part| !part.keyless) {
+                letters.release(self.ctx, &part.stored, ids).await?;
             }
         }
         self.run
@@ -235,6 +250,8 @@ impl Backfill<'_> {
             let mut entries = String::new();
             if args.not_streamed {
                 entries = self.clearing.begin(snapshot, table).await?;
+            } else if self.dead_letters.is_some() {
+                entries = format!(", {PLACE}");
             }
             let portal = snapshot
                 .bind(&table.select_with(&entries, &condition), &[])
@@ -313,6 +330,8 @@ impl Backfill<'_> {
                 }
                 if self.args.not_streamed {
                     self.clearing.sent(self.publisher.rows(), &row);
+                } else if let Some(letters) = &mut self.dead_letters {
+                    letters.sent(&row);
                 }
                 self.save_resume_point(part).await?;
             }
@@ -391,7 +410,10 @@ impl Backfill<'_> {
         let (published, expired) = (self.published(), self.expired());
         let BackfillRun { id, boundary, .. } = &self.run;
         let text = if self.args.json {
-            let report = json!({ "backfill": id, "published": published, "expired_events": expired, "boundary": boundary, "omitted": counts.omitted });
+            let mut report = json!({ "backfill": id, "published": published, "expired_events": expired, "boundary": boundary, "omitted": counts.omitted });
+            if let Some(letters) = &self.dead_letters {
+                report["dead_letters"] = json!(letters);
+            }
             format!("{report}\n")
         } else if published == 0 && !counts.omitted_lines().is_empty() {
             format!(
@@ -400,13 +422,15 @@ impl Backfill<'_> {
             )
         } else {
             let omitted = counts.omitted_lines();
+            let letters = self.dead_letters.as_ref().map(DeadLetterRelease::lines);
             let rest = boundary.as_ref().map_or(String::new(), |lsn| {
                 format!("rows that were committed after LSN {lsn} are left to the worker\n")
             });
             format!(
-                "published {} from the outbox; each has the header {HEADER}={id}, which identifies this run\n{rest}{omitted}{}",
+                "published {} from the outbox; each has the header {HEADER}={id}, which identifies this run\n{rest}{omitted}{}{}",
                 counted(published, "event"),
-                expired::line(expired)
+                expired::line(expired),
+                letters.unwrap_or_default()
             )
         };
         print(&text).map(drop)

@@ -269,13 +269,20 @@ impl Story {
             None => (state.replace('_', " "), description.to_owned()),
         };
         writeln!(f, "{committed}\n  {label}: {description}")?;
-        if event.has_row && event.verdict == Some(Verdict::Skipped) {
+        let include = match event.verdict {
+            Some(Verdict::Skipped) => Some(("after all", "--include-skipped")),
+            Some(Verdict::DeadLetter) => {
+                Some(("once the cause is fixed", "--include-dead-letters"))
+            }
+            _ => None,
+        };
+        if let Some((when, flag)) = include.filter(|_| event.has_row) {
             let mut undo = quote::Command::tailer("backfill").option("--id", id);
             if !key.is_empty() {
                 undo = undo.option("--key", key);
             }
-            let undo = undo.option("--table", table).flag("--include-skipped");
-            writeln!(f, "  to publish it after all, run `{undo}`")?;
+            let undo = undo.option("--table", table).flag(flag);
+            writeln!(f, "  to publish it {when}, run `{undo}`")?;
         }
         if event.verdict == Some(Verdict::Missing) {
             let repair = quote::Command::tailer("repair").option("--id", id);

@@ -1,6 +1,7 @@
 //! `backfill` republishes stored events, byte for byte, while a worker is streaming.
 
 mod consumers;
+mod dead_letters;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

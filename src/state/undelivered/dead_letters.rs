@@ -1,0 +1,50 @@
+//! Reads and deletes the entries of dead letters, for a backfill that publishes their events.
+
+use super::quarantine;
+use crate::core::{Step, quote::Command};
+use crate::error::{Error, Result};
+use crate::postgres::{Query, apply, from_row};
+
+/// A dead letter as `outbox_tailer.set_aside` records it.
+#[apply(from_row)]
+pub(crate) struct DeadLetterEntry {
+    pub row_id: i64,
+    pub event_id: String,
+    /// A NULL key is empty.
+    pub key: Vec<u8>,
+    /// Whether the entry has a copy of the row, because the dead letter lacks the value.
+    pub is_kept: bool,
+}
+
+/// Returns the entries of one table that have one of these event ids.
+pub(crate) async fn read(
+    client: &impl Query,
+    slot: &str,
+    table: u32,
+    ids: &[&str],
+) -> Result<Vec<DeadLetterEntry>> {
+    let sql = "SELECT id AS row_id, event_id, coalesce(key, '') AS key, message IS NOT NULL AS is_kept FROM outbox_tailer.set_aside
+               WHERE slot = $1 AND way = 'dead_letter' AND table_oid::oid = $2 AND event_id = ANY ($3)";
+    quarantine::select(client, sql, &[&slot, &table, &ids]).await
+}
+
+/// Fails with a usage error if the role may not call [`delete`]. No other backfill needs that privilege.
+pub(crate) async fn require_delete_privilege(client: &impl Query) -> Result<()> {
+    let sql = "SELECT quote_ident(current_user) WHERE NOT has_table_privilege('outbox_tailer.set_aside', 'DELETE')";
+    let Some(role) = quarantine::select::<String>(client, sql, &[]).await?.pop() else {
+        return Ok(());
+    };
+    let grant = format!("GRANT DELETE ON outbox_tailer.set_aside TO {role};");
+    Err(Error::usage(
+        "--include-dead-letters needs the DELETE privilege on outbox_tailer.set_aside",
+    )
+    .with_hint("run this command as the table owner")
+    .with_step(Step::with("or run", Command::sql(&grant))))
+}
+
+/// Deletes entries together with their kept copies.
+pub(crate) async fn delete(client: &impl Query, row_ids: &[i64]) -> Result<()> {
+    let sql = "DELETE FROM outbox_tailer.set_aside WHERE id = ANY ($1)";
+    let what = "release the published dead letters";
+    client.write(what, sql, &[&row_ids]).await
+}
