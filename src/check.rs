@@ -173,7 +173,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
     }
     if let Some(brokers) = &brokers {
         findings.extend(sender::check(config, &brokers.current).await);
-        topics::missing(kafka, &routed, brokers, row.is_some()).await;
+        topics::missing(kafka, &routed, brokers, row).await;
         brokers::partitioning(kafka, &brokers.current, row).await;
         // Recorded offsets cannot be compared with those of a different cluster.
         if let Some(row) = row

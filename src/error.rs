@@ -141,9 +141,9 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 /// Adds the hint for a server that might not be the recorded one.
 pub(crate) fn with_wrong_server_hint(diagnostic: impl Into<Diagnostic>) -> Diagnostic {
-    let diagnostic = diagnostic
-        .into()
-        .with_hint("connect to the original server");
+    let diagnostic = diagnostic.into().with_hint(
+        "connect to the original server; a worker needs a restart if that changes postgres.url",
+    );
     Destructive::AcceptIdentity.suggest(diagnostic, "or, if this server replaces it")
 }
 
@@ -413,7 +413,8 @@ pub(crate) fn from_relay_error(error: RelayError) -> Error {
         RelayError::Unmet(_) => Error::refusal(Refusal::Identity, with_wrong_server_hint(problem))
             .with_detail(json!({ LAST_EVENT_NOT_REPLAYED: true })),
         RelayError::Unfenced { .. } => Error::refusal(Refusal::Fence, problem)
-            .with_step(Step::with("to publish the rows that the pollers own and resume streaming, rerun", Command::tailer("cutover"))),
+            .with_step(Step::with("to publish the rows that the pollers own and resume streaming, rerun", Command::tailer("cutover")).followed_by(" while a poller is running"))
+            .with_step(Step::with("if none is, run", Command::tailer("cutover --drain"))),
         RelayError::Poison(poison) => poison_error(&poison, []),
     }
 }

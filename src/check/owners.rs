@@ -183,9 +183,13 @@ impl Owners {
 
     /// Replaces the advice of a privilege error, if the wrong login or a [mismatch](Self::mismatch) explains it.
     fn explain(&self, error: &Error) -> Option<Error> {
-        let is_init = COMMAND.get().is_some_and(|name| name == "init");
-        if is_init && self.has_tables() && !self.is_table_owner() {
-            return Some(Error::usage(error.cause()).with_hint(self.log_in_hint()));
+        let command = COMMAND.get().map(String::as_str);
+        let is_for_worker_role = matches!(command, None | Some("run" | "status" | "peek"));
+        if !is_for_worker_role && self.has_tables() && !self.is_table_owner() {
+            let lead = "or, unless the worker uses this role, give it what it lacks; for the statements, run";
+            let grant = (command != Some("init")).then(|| Step::with(lead, check_command()));
+            let log_in = Error::usage(error.cause()).with_hint(self.log_in_hint());
+            return Some(log_in.with_steps(grant));
         }
         if self.foreign.first()?.is_publication() && !error.cause().contains("publication") {
             return None;

@@ -14,7 +14,7 @@ use super::finding::Findings;
 use super::kinds::{Fault, Note, Warning};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::event::{OnPoison, Time};
-use crate::core::{plural::counted, quote};
+use crate::core::{Diagnostic, plural::counted, quote};
 use crate::error::{ErrorKind, Result};
 use crate::kafka::admin::cluster::TopicConfigs;
 use crate::kafka::admin::tools;
@@ -28,7 +28,7 @@ use crate::outbox::topics::{
 use crate::postgres::catalog::{columns::read_columns, members::MemberSql};
 use crate::postgres::{self, Query};
 use crate::state::audit;
-use crate::state::slot::position;
+use crate::state::slot::position::{self, PositionRow};
 use crate::state::undelivered::lost_topics::{self, TopicNotes};
 
 const WEEK_MS: i64 = 7 * 24 * 3600 * 1000;
@@ -345,14 +345,15 @@ fn replication(
     }
 }
 
-/// Reports missing topics. `is_set_up` means that `init` has been run, so the topics that it creates
+/// Reports missing topics. With a position `row`, `init` has been run, so the topics that it creates
 /// should exist.
 pub(super) async fn missing(
     check: &KafkaCheck,
     routed: &RoutedTopics,
     brokers: &Brokers,
-    is_set_up: bool,
+    row: Option<&PositionRow>,
 ) {
+    let is_set_up = row.is_some();
     let KafkaCheck {
         config, findings, ..
     } = check;
@@ -368,8 +369,11 @@ pub(super) async fn missing(
         let create = tools::command(kafka, "kafka-topics.sh")
             .flag("--create")
             .option("--topic", topic);
+        // Fewer partitions than the recorded ones would halt the worker.
+        let recorded = row.and_then(|row| row.partitions.get(topic).copied());
         // The command asks for no more replicas than there are brokers.
-        let by_hand = |partitions: u32| {
+        let by_hand = |usual_partitions| {
+            let partitions = recorded.unwrap_or(usual_partitions);
             let in_sync = if brokers.count >= 3 {
                 " --config min.insync.replicas=2"
             } else {
@@ -480,14 +484,21 @@ pub(super) async fn lost(check: &KafkaCheck) {
         TopicNotes::read(&sql.client, config, &config.postgres.slot).await
     };
     if let Ok(Ok(notes)) = timeout(TIME_LIMIT, read).await {
-        for topic in notes.compare(config, TIME_LIMIT).await.lost {
-            check.findings.list().push(lost_topic(config, &topic));
-        }
+        let lost = notes.compare(config, TIME_LIMIT).await.lost;
+        let losses = lost_topics::describe_remaining(config, &lost, TIME_LIMIT).await;
+        check
+            .findings
+            .list()
+            .extend(losses.iter().map(loss_finding));
     }
 }
 
 pub(crate) fn lost_topic(config: &Config, topic: &str) -> Finding {
-    let loss = lost_topics::describe(&Vec::from_iter(config.outboxes().cloned()), topic);
+    let tables = Vec::from_iter(config.outboxes().cloned());
+    loss_finding(&lost_topics::describe(&tables, topic))
+}
+
+fn loss_finding(loss: &Diagnostic) -> Finding {
     let needed = "a topic that still contains the events it has acknowledged";
-    Finding::of(Warning::TopicLostEvents, &loss, needed)
+    Finding::of(Warning::TopicLostEvents, loss, needed)
 }

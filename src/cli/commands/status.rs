@@ -30,7 +30,7 @@ use crate::kafka::ClusterMetadata;
 use crate::output::{Report, bytes, print_verbatim, seconds, visible};
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning};
 use crate::state::rows::ownership::held_back;
-use crate::state::undelivered::owed::Owed;
+use crate::state::undelivered::{lost_topics, owed::Owed};
 use crate::worker::observe::summary::Summary;
 
 /// The worker's sample of the slot is ignored if it is older than this.
@@ -220,8 +220,10 @@ struct StatusReport<'a> {
     missing_witness: Option<&'a str>,
     /// Topics that have lost acknowledged events.
     lost_topics: BTreeSet<String>,
-    /// Whether a topic that the slot has used no longer exists.
-    has_deleted_topic: bool,
+    /// The description and the remaining steps for each of them.
+    losses: Vec<Diagnostic>,
+    /// A topic that the slot has used, and that no longer exists.
+    deleted_topic: Option<String>,
     /// What verification passes read, if that is much.
     pass_cost: Option<Diagnostic>,
 }
@@ -282,7 +284,8 @@ impl<'a> StatusReport<'a> {
             failover_risks,
             missing_witness,
             lost_topics,
-            has_deleted_topic: false,
+            losses: Vec::new(),
+            deleted_topic: None,
             pass_cost,
         };
         report.investigate().await
@@ -315,7 +318,8 @@ impl<'a> StatusReport<'a> {
             failover_risks: Vec::new(),
             missing_witness,
             lost_topics,
-            has_deleted_topic: false,
+            losses: Vec::new(),
+            deleted_topic: None,
             pass_cost: None,
         };
         report.investigate().await
@@ -324,11 +328,17 @@ impl<'a> StatusReport<'a> {
     /// Runs the queries that only some responses call for.
     async fn investigate(mut self) -> Self {
         let config = self.config;
-        if let Ok(server) = &self.server
-            && (self.kafka.is_err() || self.blocked_reason(server).is_some())
-        {
-            self.has_deleted_topic =
-                query::has_deleted_topic(config, server, &self.kafka, &self.lost_topics).await;
+        if let Ok(server) = &self.server {
+            (self.deleted_topic, self.losses) = tokio::join!(
+                query::deleted_topic(config, server, &self.kafka, &self.lost_topics),
+                lost_topics::describe_remaining(config, &self.lost_topics, query::TIME_LIMIT)
+            );
+        }
+        // The usual advice for a missing topic is for one that never existed.
+        if let (Err(missing), Some(create)) = (&self.kafka, self.recreating_step()) {
+            let other = "if it was not deleted, correct kafka.brokers and restart the worker";
+            let missing = Error::transient(missing.cause());
+            self.kafka = Err(missing.with_step(create).with_hint(other));
         }
         // Probing decodes WAL, so skip it if the worker is known to be halted, blocked or caught up.
         let lag = self.worker_slot_metrics().and_then(|slot| slot.lag_seconds);
@@ -352,6 +362,23 @@ impl<'a> StatusReport<'a> {
 
     fn worker(&self) -> Option<&WorkerStatus> {
         self.worker.as_ref().ok()
+    }
+
+    /// Returns the step that creates the deleted topic again, if there is one.
+    fn recreating_step(&self) -> Option<Step> {
+        let topic = self.deleted_topic.as_ref()?;
+        let partitions = *self.server()?.partition_counts.get(topic)?;
+        Some(advice::recreate_topic(self.config, topic, partitions))
+    }
+
+    /// Begins the steps of `problem` with [`Self::recreating_step`], unless they have it.
+    fn after_recreating(&self, problem: Diagnostic) -> Diagnostic {
+        match self.recreating_step() {
+            Some(step) if !problem.steps().contains(&step) => {
+                problem.with_step_before(step, |_| true)
+            }
+            _ => problem,
+        }
     }
 
     /// Returns what the slot still owes, with the lost topics that no worker has recorded yet.
@@ -553,10 +580,14 @@ impl<'a> StatusReport<'a> {
                 }
                 _ => "publishing is halted: ",
             };
+            let mut refusal = refusal.without_advice_to_run("status");
+            if self.worker.is_err() && self.server().is_some_and(|it| it.is_refusal_recorded) {
+                refusal = refusal.with_step_before(advice::start_after_halt(), Step::gives_up);
+            }
             return Err(Box::new(Failure {
                 level: Refused,
                 lead,
-                problem: Problem::of_halt(kind, refusal.without_advice_to_run("status")),
+                problem: Problem::of_halt(kind, refusal),
             }));
         }
         let lost = self
@@ -585,8 +616,8 @@ impl<'a> StatusReport<'a> {
                 None => return Ok(self.lag_summary(server, &lost)),
             },
         };
-        let mut failure = Failure::delay(obstacle, &lost);
-        if self.has_deleted_topic {
+        let mut failure = Failure::delay(self.after_recreating(obstacle), &lost);
+        if self.deleted_topic.is_some() {
             failure.problem.runbook = Some(advice::LOST_TOPIC);
         }
         Err(failure)
@@ -692,7 +723,11 @@ impl<'a> StatusReport<'a> {
         }
         match (&server.altered, &stalled, &self.progress) {
             (Some(altered), ..) => {
-                let advice = Advice::new(altered.diagnostic().steps(), advice::NOT_READY);
+                let mut advice = Advice::new(altered.diagnostic().steps(), advice::NOT_READY);
+                // A worker that is checking the WAL does not have the slot yet.
+                if !sample.is_active() && self.worker.is_err() {
+                    advice.steps.splice(..0, Advice::no_worker().steps);
+                }
                 Headline::new(Waiting, altered.line(), advice)
             }
             (_, None, _) => Headline::fine(format!("{activity}, {behind}")),
@@ -811,7 +846,8 @@ mod tests {
             failover_risks: Vec::new(),
             missing_witness: None,
             lost_topics: BTreeSet::new(),
-            has_deleted_topic: false,
+            losses: Vec::new(),
+            deleted_topic: None,
             pass_cost: None,
         })
     }
@@ -916,12 +952,14 @@ mod tests {
             Ok(SlotProgress::Advancing),
             |mut report| {
                 let link = |report: &StatusReport<'_>| report.summary().advice.unwrap().runbook;
+                let loss = lost_topics::describe(&[], "orders");
                 report.lost_topics.insert("orders".to_owned());
+                report.losses.push(loss);
                 assert_eq!(link(&report), advice::LOST_TOPIC);
                 assert_eq!(report.to_string().matches("\n  fix ").count(), 1);
                 report.kafka = Err(Error::transient("unavailable"));
                 assert_eq!(link(&report), OUTAGE_RUNBOOK);
-                report.has_deleted_topic = true;
+                report.deleted_topic = Some("orders".to_owned());
                 assert_eq!(link(&report), advice::LOST_TOPIC);
             },
         );

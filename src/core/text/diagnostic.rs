@@ -67,6 +67,15 @@ impl Diagnostic {
         steps.into_iter().fold(self, Diagnostic::with_step)
     }
 
+    /// Inserts a step before the first one that `follows` selects, or else last. The line stays as it is.
+    #[cfg(feature = "worker")]
+    pub(crate) fn with_step_before(mut self, step: Step, follows: fn(&Step) -> bool) -> Self {
+        self.steps = self.steps();
+        let at = self.steps.iter().position(follows);
+        self.steps.insert(at.unwrap_or(self.steps.len()), step);
+        self
+    }
+
     fn with_step_after(mut self, separator: &str, step: Step) -> Self {
         self.steps = self.steps();
         self.reason += &format!("{separator}{}", step.text());

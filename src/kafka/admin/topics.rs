@@ -168,8 +168,9 @@ pub(crate) fn fewer_partitions(
 /// Returns the refusal for a change that moves keys or events, and that an operator must accept.
 pub(crate) fn kafka_changed(change: Diagnostic) -> Error {
     let accept = Command::tailer("init --accept-kafka");
-    Error::refusal(Refusal::Kafka, change)
-        .with_step(Step::with("if this change is intended, run", accept))
+    let accept = Step::with("if this change is intended, run", accept)
+        .giving_up("lets new events overtake the unconsumed ones of their key");
+    Error::refusal(Refusal::Kafka, change).with_step(accept)
 }
 
 /// Returns a refusal if the cluster id has changed.
@@ -181,7 +182,8 @@ pub(crate) fn check_cluster(recorded_cluster: Option<&str>, now: &ClusterMetadat
         let changed = format!(
             "the brokers belong to Kafka cluster {found}, but earlier events were published to cluster {cluster}"
         );
-        return Err(kafka_changed(changed.into()));
+        let revert = "set kafka.brokers to the earlier cluster, and restart the worker";
+        return Err(kafka_changed(Diagnostic::new(changed).with_hint(revert)));
     }
     Ok(())
 }

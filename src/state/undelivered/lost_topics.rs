@@ -6,7 +6,7 @@
 mod journal;
 mod marks;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use self::journal::JournalEntry;
@@ -21,13 +21,17 @@ use crate::kafka::existing_topics;
 use crate::kafka::reading::offsets::checks::compare_all;
 use crate::kafka::reading::offsets::last_records::{self, LastRecords};
 use crate::kafka::reading::offsets::{ComparedTopics, PartitionOffsets, UnstoredOffsets, raise};
-use crate::postgres::Query;
+use crate::postgres::{self, Query};
 use crate::state::audit::{AuditAction, actions_sql};
 use crate::state::notes::NoteKind;
 use crate::state::slot::forks::full_xid;
+use crate::state::tables::{self, Scope};
 
 /// The time limit of each step of [`check_last_records`] that asks Kafka.
 const CHECK_LIMIT: Duration = Duration::from_secs(30);
+
+/// More tables than this share one step, whose command has a placeholder.
+const BACKFILL_STEPS_MAX: usize = 5;
 
 /// The stored offsets and recorded losses of a slot's topics.
 #[derive(Debug, Clone, Default)]
@@ -210,13 +214,76 @@ pub(crate) fn has_dead_letters(tables: &[TableConfig], topic: &str) -> bool {
         .any(|table| matches!(&table.on_poison, OnPoison::DeadLetter(letters) if letters == topic))
 }
 
-/// Describes the loss and the operator's two choices.
+/// Describes the loss and all of its steps.
 pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
-    let remedy = if has_dead_letters(tables, topic) {
+    describe_after(tables, topic, &[])
+}
+
+/// Describes the loss of each topic with the steps that remain. It has all steps if the servers do
+/// not show within `limit` which are done.
+pub(crate) async fn describe_remaining(
+    config: &Config,
+    topics: &BTreeSet<String>,
+    limit: Duration,
+) -> Vec<Diagnostic> {
+    if topics.is_empty() {
+        return Vec::new();
+    }
+    let read = async {
+        let sql = postgres::connect(&config.postgres).await?;
+        let (client, slot) = (&sql.client, &config.postgres.slot);
+        let streamed = tables::expand(client, config, Scope::Streamed).await?;
+        let tables = Vec::from_iter(streamed.outboxes().cloned());
+        let mut found = BTreeMap::new();
+        for topic in topics {
+            found.insert(topic, backfilled_tables(client, slot, topic).await?);
+        }
+        found.retain(|_, tables| !tables.is_empty());
+        // A topic can have lost the backfill too, without a worker to record that.
+        let mut notes = TopicNotes::read_all(client, slot).await?;
+        notes.lost.clear();
+        notes.marks.retain(|topic, _| found.contains_key(topic));
+        let lost_again = notes.compare_offsets(config, limit / 2).await.lost;
+        found.retain(|topic, _| !lost_again.contains(*topic));
+        Result::<_>::Ok((tables, found))
+    };
+    let (tables, backfilled) = match tokio::time::timeout(limit, Box::pin(read)).await {
+        Ok(Ok(found)) => found,
+        _ => (config.entries().cloned().collect(), BTreeMap::new()),
+    };
+    let describe = |topic: &String| {
+        let done = backfilled.get(topic).map_or(&[][..], Vec::as_slice);
+        describe_after(&tables, topic, done)
+    };
+    topics.iter().map(describe).collect()
+}
+
+/// Describes the loss, given the names of the tables that were `backfilled` since.
+fn describe_after(tables: &[TableConfig], topic: &str, backfilled: &[String]) -> Diagnostic {
+    let is_affected = |table: &&TableConfig| table.prefix.is_none() && publishes_to(table, topic);
+    let affected = tables.iter().filter(is_affected).map(|table| table.name());
+    let (done, left): (Vec<_>, Vec<_>) = affected.partition(|name| backfilled.contains(name));
+    let (remedies, condition) = if has_dead_letters(tables, topic) {
         let lead = "backfill does not republish dead letters, so their outbox rows are the last copy: list them with";
-        Step::with(lead, Command::tailer("parked")).followed_by(" and save those that you need")
+        let list = Step::with(lead, Command::tailer("parked"));
+        (
+            vec![list.followed_by(" and save those that you need")],
+            "after that",
+        )
+    } else if !left.is_empty() {
+        (
+            backfill_steps(&left),
+            "once verify finds the events, or if you do not need them",
+        )
+    } else if !done.is_empty() {
+        let lead = "the backfill is complete; to check that Kafka has the events, run";
+        (
+            vec![Step::with(lead, Command::tailer("verify"))],
+            "if no event is missing",
+        )
     } else {
-        backfill_step(tables, topic)
+        let emit = "if you need the events, have the application emit them again";
+        (vec![Step::new(emit)], "after that")
     };
     let message = format!(
         "topic {topic} has lost events that Kafka had acknowledged (it was deleted, recreated or truncated), so prune keeps their outbox rows"
@@ -227,26 +294,23 @@ pub(crate) fn describe(tables: &[TableConfig], topic: &str) -> Diagnostic {
         diagnostic = diagnostic
             .with_detail("logical decoding messages have no rows, and cannot be republished");
     }
-    Destructive::AcceptLostTopic(topic).suggest(diagnostic.with_step(remedy), "after that")
+    Destructive::AcceptLostTopic(topic).suggest(diagnostic.with_steps(remedies), condition)
 }
 
-/// Returns the step that republishes the rows of the tables that publish to `topic`, and no others.
-fn backfill_step(tables: &[TableConfig], topic: &str) -> Step {
-    let is_affected = |table: &&TableConfig| table.prefix.is_none() && publishes_to(table, topic);
-    let (lead, table) = match Vec::from_iter(tables.iter().filter(is_affected))[..] {
-        [] => return Step::new("if you need the events, have the application emit them again"),
-        // The name of a pattern selects no table.
-        [table] if !table.name().contains('*') => {
-            ("if you need the events, republish them with", table.name())
-        }
-        _ => (
-            "if you need the events, republish each table that publishes to this topic with",
-            "TABLE".to_owned(),
-        ),
+/// Returns the steps that republish the rows of these tables, and no others.
+fn backfill_steps(tables: &[String]) -> Vec<Step> {
+    let step = |lead, table: &str| {
+        Step::with(lead, Command::tailer("backfill").option("--table", table)).giving_up(
+            "puts the table's rows behind newer events, repeats those that Kafka has, and can roll back the keys of a compacted topic",
+        )
     };
-    Step::with(lead, Command::tailer("backfill").option("--table", table)).giving_up(
-        "puts the table's rows behind newer events, repeats those that Kafka has, and can roll back the keys of a compacted topic",
-    )
+    // The name of a pattern selects no table.
+    if tables.len() > BACKFILL_STEPS_MAX || tables.iter().any(|name| name.contains('*')) {
+        let lead = "if you need the events, republish each table that publishes to this topic with";
+        return vec![step(lead, "TABLE")];
+    }
+    let lead = "if you need the events, republish them with";
+    tables.iter().map(|table| step(lead, table)).collect()
 }
 
 /// What the current role may do with notes.
@@ -278,10 +342,20 @@ pub(crate) async fn store(client: &impl Query, slot: &str, new: &UnstoredOffsets
     marks::store_ends(client, slot, new).await
 }
 
+/// Replaces the note of an earlier loss, because [`backfilled_tables`] needs the transaction id of
+/// the last one.
 async fn record_losses(client: &impl Query, slot: &str, topics: &[&str]) -> Result<()> {
-    NoteKind::Lost
-        .write(client, slot, topics.iter().zip(std::iter::repeat("")))
-        .await?;
+    if topics.is_empty() {
+        return Ok(());
+    }
+    // The worker's role may not update a note. The count makes the DELETE run before the INSERT.
+    let sql = "WITH earlier AS (DELETE FROM outbox_tailer.watermark WHERE slot = ANY ($1) RETURNING 1)
+               INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
+               SELECT unnest($1::text[]), '0/0', '1:1:', 'epoch' WHERE (SELECT count(*) FROM earlier) >= 0
+               ON CONFLICT DO NOTHING";
+    let (what, prefix) = (NoteKind::Lost.what("record"), NoteKind::Lost.prefix(slot));
+    let notes = Vec::from_iter(topics.iter().map(|topic| format!("{prefix}{topic}/")));
+    client.write(&what, sql, &[&notes]).await?;
     NoteKind::Offset.delete(client, slot, topics).await
 }
 
@@ -299,7 +373,7 @@ pub(crate) async fn store_in_audit(
     journal::append(client, slot, &entry).await
 }
 
-/// Returns the tables of which a backfill of all rows has finished since the topic's loss was first
+/// Returns the tables of which a backfill of all rows has finished since a loss of the topic was last
 /// recorded. A role without access to the audit records gets none.
 pub(crate) async fn backfilled_tables(
     client: &impl Query,
@@ -313,7 +387,7 @@ pub(crate) async fn backfilled_tables(
            UNION ALL
            SELECT {xid} FROM outbox_tailer.audit r WHERE {is_journaled})
          SELECT DISTINCT jsonb_array_elements_text(detail->'selection'->'tables') FROM outbox_tailer.audit r
-         WHERE slot = $1 AND action = 'backfill' AND detail->>'done' = 'true' AND {xid} > (SELECT min(xid) FROM loss)
+         WHERE slot = $1 AND action = 'backfill' AND detail->>'done' = 'true' AND {xid} > (SELECT max(xid) FROM loss)
            AND coalesce(detail->'selection'->>'topic', $2) = $2
            AND NOT EXISTS (SELECT FROM jsonb_each(detail->'selection') criterion
                            WHERE criterion.key NOT IN ('tables', 'topic') AND criterion.value::text NOT IN ('null', '[]', 'false'))",

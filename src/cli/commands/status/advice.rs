@@ -1,6 +1,8 @@
 //! The steps and the section of the manual that follow the first line of `status`.
 
-use crate::core::{Step, quote::Command, step::Role};
+use crate::config::Config;
+use crate::core::{Step, plural::counted, quote::Command, step::Role};
+use crate::kafka::admin::tools;
 use crate::setup::open_transactions::OpenTransaction;
 
 pub(super) const CONFIGURATION: &str = "docs/configuration.md";
@@ -104,6 +106,32 @@ impl Advice {
         self.runbook = "docs/operations.md#outboxtailerslotunreserved-outboxslotunreserved";
         self
     }
+}
+
+/// Returns the step for a recorded halt whose worker does not respond, perhaps only on this host.
+pub(super) fn start_after_halt() -> Step {
+    Step::new(
+        "start a worker if none is running, because this halt is shown until a worker finds its cause gone",
+    )
+}
+
+/// Returns the step that creates a deleted topic. With fewer `partitions`, the worker would halt.
+pub(super) fn recreate_topic(config: &Config, topic: &str, partitions: i32) -> Step {
+    let lead = format!(
+        "to recreate topic {topic}, which had {}, run",
+        counted(partitions, "partition")
+    );
+    // `init` knows the settings of the topics that it creates.
+    if config.dead_letter_topics().any(|it| it == topic)
+        || config.kafka.new_topics.is_some() && config.topics().iter().any(|it| it == topic)
+    {
+        return Step::with(&lead, Command::tailer("init"));
+    }
+    let create = tools::command(&config.kafka, "kafka-topics.sh")
+        .flag("--create")
+        .option("--topic", topic)
+        .option("--partitions", partitions);
+    Step::with(&lead, create).followed_by(", with its former --replication-factor and --config unless those were the brokers' defaults")
 }
 
 /// Returns a step without a statement, because the free disk space is unknown.

@@ -7,7 +7,6 @@ use crate::error::Destructive;
 use crate::state::rows::ownership;
 use crate::state::rows::ownership::OwnershipPhase::{Returned, Returning};
 use crate::state::tables;
-use crate::state::undelivered::lost_topics;
 
 pub(super) struct Alarm {
     /// The name under `problems` in JSON.
@@ -65,14 +64,13 @@ impl StatusReport<'_> {
                 Some(advice::PARKED),
             );
         }
-        let entries = Vec::from_iter(self.config.entries().cloned());
         let mut remark = self.lost_topics_remark();
-        for topic in &self.lost_topics {
+        for loss in &self.losses {
             add(
                 "lost_topic",
                 Incomplete,
                 remark.take(),
-                lost_topics::describe(&entries, topic),
+                self.after_recreating(loss.clone()),
                 Some(advice::LOST_TOPIC),
             );
         }

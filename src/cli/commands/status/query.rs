@@ -35,7 +35,7 @@ use crate::worker::observe::slot::{self, IDLE_BYTES, SampledSlot, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 
 /// The timeout for all queries to PostgreSQL, or to Kafka.
-const TIME_LIMIT: Duration = Duration::from_secs(4);
+pub(super) const TIME_LIMIT: Duration = Duration::from_secs(4);
 /// The timeout for connecting, and for each request to Kafka. It is shorter, so that the client can
 /// report why it failed.
 pub(super) const CONNECT_LIMIT: Duration = Duration::from_secs(3);
@@ -69,6 +69,8 @@ pub(super) struct PostgresStatus {
     /// Set if nothing has pruned for so long that old rows will appear to be new.
     pub never_pruned: Option<Diagnostic>,
     pub refusal: Option<Error>,
+    /// Whether only a worker's record shows the refusal, whose cause might be gone.
+    pub is_refusal_recorded: bool,
     /// Whether a worker or a command is recovering the slot. Only read with `recover.automatic`.
     pub is_recovering: bool,
     /// The oldest transaction that the recovery or the walsender is waiting for.
@@ -241,7 +243,9 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
         }
     }
     let (mut refusal, mut altered) = (None, None);
-    match snapshot.problems().into_iter().next() {
+    let problem = snapshot.problems().into_iter().next();
+    let is_refusal_recorded = matches!(problem, Some(StartProblem::Recorded(_)));
+    match problem {
         // A missing slot is expected after a handback.
         _ if snapshot.phase == Some(OwnershipPhase::Returned) => snapshot.row = None,
         None | Some(StartProblem::NotReady(_)) => {}
@@ -325,32 +329,34 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
         partition_counts,
         cluster,
         refusal,
+        is_refusal_recorded,
         altered,
     })
 }
 
-/// Returns whether Kafka says that a topic which the slot has used does not exist. `configured` and
+/// Returns a topic that the slot has used, and that Kafka says does not exist. `configured` and
 /// `lost` are results of [`servers`].
-pub(super) async fn has_deleted_topic(
+pub(super) async fn deleted_topic(
     config: &Config,
     server: &PostgresStatus,
     configured: &Result<ClusterMetadata>,
     lost: &BTreeSet<String>,
-) -> bool {
+) -> Option<String> {
     if let Err(e) = configured {
         let Some(Cause::MissingTopic(topic)) = e.typed_cause() else {
-            return false;
+            return None;
         };
-        return lost.contains(topic) || server.partition_counts.contains_key(topic);
+        let was_used = lost.contains(topic) || server.partition_counts.contains_key(topic);
+        return was_used.then(|| topic.clone());
     }
     if lost.is_empty() {
-        return false;
+        return None;
     }
     // The topics that column values choose are not among the configured ones.
     let cluster = Cluster::new(&config.kafka).with_timeout(CONNECT_LIMIT);
     let existing = cluster.existing_topics(lost.iter().cloned().collect());
-    let existing = timeout(TIME_LIMIT, existing).await;
-    matches!(existing, Ok(Ok(found)) if found.topics.len() < lost.len())
+    let existing = timeout(TIME_LIMIT, existing).await.ok()?.ok()?.topics;
+    lost.iter().find(|it| !existing.contains_key(*it)).cloned()
 }
 
 /// Returns the witness topic if Kafka says that it does not exist.
@@ -516,6 +522,7 @@ pub(super) mod tests {
             retention_too_long: None,
             never_pruned: None,
             refusal: None,
+            is_refusal_recorded: false,
             is_recovering: false,
             blocking: None,
             retaining: None,

@@ -121,7 +121,7 @@ impl PositionRow {
         Err(kafka_changed(
             Diagnostic::new(format!("kafka.partitioner is {configured}, but the stream uses {recorded}"))
                 .with_detail("keys would move to other partitions, where new events can overtake unconsumed ones")
-                .with_hint(format!("set it to {recorded} again, at least until a lost slot is replaced")),
+                .with_hint(format!("set it to {recorded} again, at least until a lost slot is replaced, and restart the worker")),
         ))
     }
 

@@ -141,6 +141,13 @@ fn the_workers_role_is_sent_to_the_owner_and_offered_no_privileges() {
     env.log_in_as(&role);
     env.configure(set().worker("[verify]\ninterval = '1h'"));
     let later = env.assert_usage_error(&["init"], &[&log_in]).stderr;
+    env.configure(set().worker(""));
+    env.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
+    env.sql(r#"UPDATE outbox_tailer.position SET refusal = '{"kind": "poison", "detail": {"event_id": "1"}}'"#);
+    for command in [&["cutover"][..], &["skip", "1"]] {
+        let text = env.assert_usage_error(command, &[&log_in]).stderr;
+        assert!(!text.contains("grant"), "{text}");
+    }
     for text in [unnamed, named, later, format!("{faults:?}")] {
         assert!(text.contains(&log_in) && !text.contains("GRANT"), "{text}");
     }
