@@ -334,12 +334,12 @@ fn restoring_the_partitions_ends_the_halt_but_not_the_alarm() {
     env.wait_refusal_recorded();
     let halt = &status(&env)["problems"][0];
     let restore = format!("--alter --topic {} --partitions 6", env.topic.name);
-    let (first, second) = (&halt["steps"][0], &halt["steps"][1]);
+    let (first, last) = (&halt["steps"][0], &halt["steps"][2]);
     assert!(
         first["command"].as_str().unwrap().ends_with(&restore)
             && first["role"] == "kafka_administrator"
             && first["gives_up"] == false
-            && second["gives_up"] == true,
+            && last["gives_up"] == true,
         "{halt:#}"
     );
 

@@ -130,6 +130,9 @@ fn the_workers_role_is_sent_to_the_owner_and_offered_no_privileges() {
     let log_in = format!("connect as owner_{}", env.database);
     let role = with_roles(&mut env, "LOGIN REPLICATION");
     env.log_in_as(&role);
+    env.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
+    let cutover = env.assert_usage_error(&["cutover"], &[&log_in]).stderr;
+    env.sql("ALTER TABLE outbox_event DROP published_at");
     let unnamed = env.assert_usage_error(&["init"], &[&log_in]).stderr;
     env.configure(set().postgres(format!("worker_role = '{role}'")));
     let named = env.assert_usage_error(&["init"], &[&log_in]).stderr;
@@ -142,13 +145,9 @@ fn the_workers_role_is_sent_to_the_owner_and_offered_no_privileges() {
     env.configure(set().worker("[verify]\ninterval = '1h'"));
     let later = env.assert_usage_error(&["init"], &[&log_in]).stderr;
     env.configure(set().worker(""));
-    env.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
     env.sql(r#"UPDATE outbox_tailer.position SET refusal = '{"kind": "poison", "detail": {"event_id": "1"}}'"#);
-    for command in [&["cutover"][..], &["skip", "1"]] {
-        let text = env.assert_usage_error(command, &[&log_in]).stderr;
-        assert!(!text.contains("grant"), "{text}");
-    }
-    for text in [unnamed, named, later, format!("{faults:?}")] {
+    let skip = env.assert_usage_error(&["skip", "1"], &[&log_in]).stderr;
+    for text in [cutover, unnamed, named, later, skip, format!("{faults:?}")] {
         assert!(text.contains(&log_in) && !text.contains("GRANT"), "{text}");
     }
 }
