@@ -89,13 +89,21 @@ pub(crate) fn for_page(config: &Config, worker: WorkerStatus) -> LocalBoxFuture<
             Ok(_) => Diagnostic::new(line),
             Err(failure) => failure.problem.diagnostic,
         };
-        Summary {
+        let mut summary = Summary {
             word: level.to_string().to_uppercase(),
             message: cause.message().to_owned(),
             detail: cause.detail().map(str::to_owned),
             runbook: advice.as_ref().map(|advice| advice.runbook),
             steps: advice.map(|advice| advice.steps).unwrap_or_default(),
+            other_problems: Vec::new(),
+        };
+        if let Err(e) = &report.kafka {
+            summary.add(&e.diagnostic(), None);
         }
+        for alarm in report.alarms() {
+            summary.add(&alarm.diagnostic, alarm.runbook);
+        }
+        summary
     })
 }
 

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::check::worker::{WorkerState, WorkerStatus};
 use crate::config::Config;
-use crate::core::Step;
+use crate::core::{Diagnostic, Step};
 
 /// How long a result is reused, unless the worker's readiness changes.
 const LIFETIME: Duration = Duration::from_secs(5);
@@ -27,6 +27,32 @@ pub(crate) struct Summary {
     pub detail: Option<String>,
     pub steps: Vec<Step>,
     pub runbook: Option<&'static str>,
+    pub other_problems: Vec<OtherProblem>,
+}
+
+/// A problem that needs attention besides the headline's.
+#[derive(Clone, Serialize)]
+pub(crate) struct OtherProblem {
+    cause: String,
+    steps: Vec<Step>,
+    runbook: Option<&'static str>,
+}
+
+impl Summary {
+    /// Adds the parts of a problem that the headline does not have.
+    pub(crate) fn add(&mut self, problem: &Diagnostic, runbook: Option<&'static str>) {
+        let mut steps = problem.steps();
+        if steps == self.steps {
+            steps.clear();
+        }
+        if !steps.is_empty() || !self.message.contains(problem.message()) {
+            self.other_problems.push(OtherProblem {
+                cause: problem.cause(),
+                steps,
+                runbook: runbook.filter(|_| runbook != self.runbook),
+            });
+        }
+    }
 }
 
 /// Returns what `status` would say, given this worker's own status.

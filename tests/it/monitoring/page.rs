@@ -218,6 +218,24 @@ fn the_page_is_incomplete_while_an_event_is_parked() {
     let (banner, rest) = page.split_once("</section>").unwrap();
     assert!(!banner.contains('`'), "{banner}");
     assert!(rest.contains("only some of the checks"), "{rest}");
+    assert_eq!(banner.matches("parked --retry").count(), 1, "{banner}");
+    worker.stop();
+
+    // A halt does not hide it.
+    let publication: String = env.value("SELECT quote_ident(pubname) FROM pg_publication");
+    env.sql(&format!(
+        "ALTER PUBLICATION {publication} SET (publish = 'update')"
+    ));
+    let mut worker = env.start();
+    worker.wait_for_refusal("publication");
+    let url = format!("http://{}/", worker.address());
+    let page = eventually("the page shows the halt", || {
+        Some(dom(&url)).filter(|page| page.contains(">REFUSED<"))
+    });
+    let (banner, _) = page.split_once("</section>").unwrap();
+    for text in ["1 event is parked", "parked --retry"] {
+        assert!(banner.contains(text), "{banner}");
+    }
     worker.stop();
 }
 
