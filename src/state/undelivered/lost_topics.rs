@@ -264,7 +264,7 @@ fn describe_after(tables: &[TableConfig], topic: &str, backfilled: &[String]) ->
     let affected = tables.iter().filter(is_affected).map(|table| table.name());
     let (done, left): (Vec<_>, Vec<_>) = affected.partition(|name| backfilled.contains(name));
     let (remedies, condition) = if has_dead_letters(tables, topic) {
-        let lead = "backfill does not republish dead letters, so their outbox rows are the last copy: list them with";
+        let lead = "a plain backfill omits dead letters, so their outbox rows are the last copy: list them with";
         let list = Step::with(lead, Command::tailer("parked"));
         (
             vec![list.followed_by(" and save those that you need")],
