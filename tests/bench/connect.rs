@@ -133,7 +133,7 @@ impl RestApi {
     }
 }
 
-/// Parses a properties file that has no comments or escapes.
+/// Parses a properties file that has no comments or escapes. The last value of a name applies.
 fn parse(properties: &str) -> BTreeMap<&str, &str> {
     let lines = properties.lines();
     lines.filter_map(|line| line.split_once('=')).collect()

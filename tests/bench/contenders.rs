@@ -165,7 +165,7 @@ impl Job<'_> {
             Contender::Discard => unreachable!("it runs in this process"),
             Contender::Debezium => {
                 let file = folder.join("connector.properties");
-                std::fs::write(&file, self.connector(contender, POLL_INTERVALS_MS[0])).unwrap();
+                std::fs::write(&file, self.connector(contender)).unwrap();
                 connect::command(self.site, folder, self.brokers, FOR_LATENCY, &[file])
             }
             Contender::DebeziumOnce => {
@@ -287,7 +287,8 @@ topic = {topic:?}
 
     /// Returns the properties of a connector with Debezium's outbox event router. It is named after
     /// the slot, so that it finds no offsets of an earlier run.
-    pub fn connector(&self, contender: Contender, poll_interval_ms: u32) -> String {
+    pub fn connector(&self, contender: Contender) -> String {
+        let [poll_interval_ms, _] = POLL_INTERVALS_MS;
         let delivery = match contender {
             Contender::DebeziumOnce => "exactly.once.support=required",
             _ => "",

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use crate::arrivals::{self, Arrivals, Counter};
 use crate::backlog::Backlog;
-use crate::connect::{POLL_INTERVALS_MS, RestApi};
+use crate::connect::RestApi;
 use crate::contenders::{Contender, Job, Running, Transport};
 use crate::discard;
 use crate::figures::Figure;
@@ -153,7 +153,7 @@ pub fn debezium(process: &Running, backlog: &mut Backlog, site: &BenchEnv) -> Fi
         brokers: &topic.brokers,
         topic: &topic.name,
     };
-    connect.put_connector(&job.connector(Contender::Debezium, POLL_INTERVALS_MS[0]));
+    connect.put_connector(&job.connector(Contender::Debezium));
     let broker = site.kafka.pid();
     let streaming = publish(&mut figure, backlog, &slot, &topics, broker, process);
     connect.delete_connector(&slot);

@@ -37,7 +37,8 @@ pub struct Lane {
     written: u64,
     /// The events that did not arrive in their round, including those of the warm-up.
     lost: u64,
-    /// Debezium's `poll.interval.ms`.
+    /// The properties of Debezium's connector, and its current `poll.interval.ms`.
+    connector: String,
     poll_interval_ms: Option<u32>,
 }
 
@@ -74,8 +75,8 @@ impl Lane {
         };
         let mut bench = Bench::with_route(workload, route);
         let process = bench.start(contender, site);
+        let connector = bench.job(site).connector(contender);
         if contender == Contender::DebeziumOnce {
-            let connector = bench.job(site).connector(contender, POLL_INTERVALS_MS[0]);
             RestApi::of(&process).put_connector(&connector);
         }
         bench.wait_until_streaming(contender, &process);
@@ -95,16 +96,17 @@ impl Lane {
             tally: Tally::new(CAPACITY, KEYS),
             written: 0,
             lost: 0,
+            connector,
             poll_interval_ms: contender.is_debezium().then_some(POLL_INTERVALS_MS[0]),
         }
     }
 
     /// Gives Debezium the `poll.interval.ms` with the lower median latency in alternating rounds.
-    pub fn tune(&mut self, rounds: u64, seconds: u64, site: &BenchEnv) -> Figure {
+    pub fn tune(&mut self, rounds: u64, seconds: u64) -> Figure {
         let mut trials = POLL_INTERVALS_MS.map(|interval_ms| (interval_ms, Vec::new()));
         for _ in 0..rounds {
             for (interval_ms, latencies) in &mut trials {
-                self.set_poll_interval(*interval_ms, site);
+                self.set_poll_interval(*interval_ms);
                 latencies.extend(self.measure(seconds).p50_ms);
             }
             trials.reverse();
@@ -116,16 +118,25 @@ impl Lane {
         } else {
             second
         };
-        self.set_poll_interval(better, site);
+        self.set_poll_interval(better);
         self.measure(seconds)
     }
 
+    /// Loads Debezium with each `poll.interval.ms`. The JVM recompiles much after the first changes
+    /// of it, which would otherwise count against the new value.
+    fn load_with_each_interval(&mut self, seconds: u64) -> [Round; 2] {
+        POLL_INTERVALS_MS.map(|interval_ms| {
+            self.set_poll_interval(interval_ms);
+            self.round(Duration::ZERO, seconds.div_ceil(2))
+        })
+    }
+
     /// Restarts Debezium's connector in its warm JVM, and waits until it has published again.
-    fn set_poll_interval(&mut self, interval_ms: u32, site: &BenchEnv) {
+    fn set_poll_interval(&mut self, interval_ms: u32) {
         if self.poll_interval_ms.replace(interval_ms) == Some(interval_ms) {
             return;
         }
-        let connector = self.bench.job(site).connector(self.contender, interval_ms);
+        let connector = format!("{}poll.interval.ms={interval_ms}", self.connector);
         let Bench { backlog, slot, .. } = &mut self.bench;
         let previous = backlog.walsender(slot);
         RestApi::of(&self.process).put_connector(&connector);
@@ -309,14 +320,18 @@ pub fn load(lanes: &mut [Lane], seconds: u64) -> Figure {
         .partition(|lane| lane.contender.is_debezium());
     let failed = std::thread::scope(|scope| {
         let debezium = (debezium.into_iter())
-            .map(|lane| scope.spawn(move || lane.round(Duration::ZERO, seconds)));
+            .map(|lane| scope.spawn(move || lane.load_with_each_interval(seconds)));
         let threads = Vec::from_iter(debezium);
         let turn = seconds.div_ceil(others.len().max(1) as u64);
         let mut rounds = Vec::new();
         for lane in others {
             rounds.push(lane.round(Duration::ZERO, turn));
         }
-        rounds.extend(threads.into_iter().map(|thread| thread.join().unwrap()));
+        rounds.extend(
+            threads
+                .into_iter()
+                .flat_map(|thread| thread.join().unwrap()),
+        );
         rounds.into_iter().find_map(|round| round.figure.failed)
     });
     Figure {

@@ -216,11 +216,11 @@ impl Run<'_> {
         self.warm_up(experiment, workload, || {
             with_compiler_share(pids, || lane::load(lanes, seconds))
         });
-        let (plan, site) = (self.plan, self.site);
+        let plan = self.plan;
         for lane in lanes.iter_mut().filter(|lane| lane.contender.is_debezium()) {
             let path = format!("tuning/{experiment}/{workload}/{}", lane.contender.name());
             let rounds = plan.rounds.min(TUNING_ROUNDS_MAX);
-            self.must(&path, || lane.tune(rounds, plan.seconds(3), site));
+            self.must(&path, || lane.tune(rounds, plan.seconds(3)));
         }
     }
 

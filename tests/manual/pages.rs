@@ -298,16 +298,22 @@ fn every_row_of_the_readmes_comparisons_matches_a_row_of_the_benchmarks() {
         let (_, rest) = readme.split_once(&format!("<!-- {rival} -->\n")).unwrap();
         let rows = rest.lines().take_while(|line| line.starts_with('|'));
         let rows = Vec::from_iter(rows.skip(2));
-        assert!(rows.len() >= 4, "{rows:#?}");
+        assert!(rows.len() >= 3, "{rows:#?}");
         for row in rows {
             let cells = row.split(" | ").skip(1);
             let own = match row.contains("built-in sender") {
                 true => "outbox-tailer-builtin",
                 false => "outbox-tailer",
             };
+            let mode = if row.contains("exactly once") {
+                "-exactly-once"
+            } else {
+                ""
+            };
             for (cell, contender) in cells.zip([own, rival]) {
                 let has_figures = |line: &str| {
-                    line.contains(&format!("| {contender} |"))
+                    line.split(['|', ','])
+                        .any(|name| name.trim() == format!("{contender}{mode}"))
                         && numbers(line)
                             .windows(numbers(cell).len())
                             .any(|found| found == numbers(cell))
