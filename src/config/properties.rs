@@ -97,7 +97,10 @@ pub(super) fn validate(
 
 /// Adds a property, unless it only repeats a fixed value. The error says why no sender can use it.
 fn add(properties: &mut Properties, name: &str, value: &str) -> Result<(), String> {
-    if let Some((_, own, hint)) = FIXED.iter().find(|(names, ..)| is_listed(names, name)) {
+    // librdkafka also takes a topic's property with this prefix (`rd_kafka_topic_conf_set`).
+    let unprefixed = name.strip_prefix("topic.").unwrap_or(name);
+    let has_name = |names: &str| is_listed(names, name) || is_listed(names, unprefixed);
+    if let Some((_, own, hint)) = FIXED.iter().find(|(names, ..)| has_name(names)) {
         if is_listed(own, &value.trim().to_ascii_lowercase()) {
             return Ok(());
         }
@@ -206,6 +209,7 @@ mod tests {
             ("sasl.jaas.config = 'S3cr3t'", "JAAS"),
             ("sasl.password = 'S3cr3t'", "use kafka.sasl_password"),
             ("ssl.truststore.location = 'a.jks'", "ssl.ca.location"),
+            ("topic.message.timeout.ms = 6", "anything but \"0\""),
         ];
         let file = file(&cases.map(|(line, _)| line).join("\n"));
         for sender in SENDERS {
