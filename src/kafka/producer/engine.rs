@@ -80,7 +80,7 @@ impl Engine {
     pub(super) fn intake(&self) -> Intake {
         match self {
             Builtin(sender) => sender.intake(),
-            Librdkafka(_) => Intake::Over, // it does not tell when it adds partitions
+            Librdkafka(_) => Intake::Over, // it does not report when it adds partitions
         }
     }
 
