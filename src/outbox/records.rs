@@ -2,7 +2,6 @@
 //!
 //! `verify`, `recover` and `adopt` ask different questions, but all answer them in these terms.
 
-use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
 use sha2::{Digest as _, Sha256};
 use tokio_postgres::Row;
 
@@ -171,16 +170,6 @@ pub(crate) fn is_event_header(&(name, value): &RecordHeader<'_>) -> bool {
 /// record. A header that carries the event id does not count.
 pub(crate) fn is_trace_header(name: &str, id_headers: &[String]) -> bool {
     matches!(name, "traceparent" | "tracestate") && !id_headers.iter().any(|id| id == name)
-}
-
-/// Returns the headers of a record that was read from Kafka.
-pub(crate) fn headers_of<'a>(
-    message: &'a BorrowedMessage<'_>,
-) -> impl Iterator<Item = RecordHeader<'a>> {
-    let headers = message.headers().into_iter();
-    headers
-        .flat_map(|headers| headers.iter())
-        .map(|header| (header.key, header.value))
 }
 
 /// The first 128 bits of a SHA-256 hash, enough to make collisions negligible.

@@ -10,13 +10,13 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::records::headers_of;
 use crate::config::KafkaConfig;
 use crate::core::fork::RecordOrigin;
 use crate::error::{Error, Result};
 use crate::kafka::client::REQUEST_TIMEOUT;
 use crate::kafka::reading::offsets::ask_twice;
 use crate::kafka::reading::reader::{IfUnknown, PartitionReader, current_consumer};
+use crate::kafka::workarounds::headers::headers_of;
 use crate::kafka::workarounds::watchdog::reading;
 use crate::output::{ProgressMeter, Waiter};
 

@@ -18,8 +18,9 @@ use crate::config::Config;
 use crate::core::router::{Partitioner, Record};
 use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::error::Result;
+use crate::kafka::workarounds::headers::headers_of;
 use crate::outbox::record_schemas::{RecordSchemas, key_encodings, key_schema_id};
-use crate::outbox::records::{RecordBuilder, headers_of};
+use crate::outbox::records::RecordBuilder;
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
 
 /// Chooses the key schema with which a row is searched for. That is the current version, or else the

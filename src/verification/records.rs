@@ -23,7 +23,7 @@ use crate::error::{Error, Result};
 use crate::kafka::admin::cluster::retention;
 use crate::kafka::admin::topics::Retention;
 use crate::kafka::reading::offsets::ask_twice;
-use crate::outbox::records::headers_of;
+use crate::kafka::workarounds::headers::headers_of;
 use crate::outbox::topic::{Offsets, TopicReader, high_watermarks, wait_until_stable};
 use crate::output::ProgressMeter;
 use crate::postgres::time::now_ms;

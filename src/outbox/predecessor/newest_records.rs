@@ -9,7 +9,8 @@ use rdkafka::message::Message as _;
 use super::sample::{ComparedRecord, Sample, event_headers};
 use crate::core::plural::counted;
 use crate::error::Result;
-use crate::outbox::{records::headers_of, topic::TopicReader};
+use crate::kafka::workarounds::headers::headers_of;
+use crate::outbox::topic::TopicReader;
 
 /// The number of records, which the topics and their partitions share equally.
 const RECORDS: usize = 2_000;

@@ -1,5 +1,7 @@
 //! Changes a topic without the worker's knowledge.
 
+use std::ffi::CStr;
+use std::ptr;
 use std::time::Duration;
 
 use rdkafka::admin::{AdminClient, AdminOptions};
@@ -100,4 +102,24 @@ pub fn produce(topic: &Topic, messages: &[Message]) {
         producer.send(record).map_err(|(e, _)| e).unwrap();
     }
     producer.flush(Duration::from_secs(60)).unwrap();
+}
+
+/// Writes a record with one null header, whose name need not be UTF-8.
+#[allow(unsafe_code)] // `OwnedHeaders` accepts only a `str`
+pub fn produce_with_header_name(topic: &Topic, partition: i32, name: &CStr) {
+    let headers = OwnedHeaders::new();
+    let list = ptr::from_ref(headers.as_borrowed()).cast_mut().cast();
+    // SAFETY: `BorrowedHeaders` has the address of librdkafka's list, which copies the name.
+    unsafe { rdkafka::bindings::rd_kafka_header_add(list, name.as_ptr(), -1, ptr::null(), 0) };
+    let producer: BaseProducer = ClientConfig::new()
+        .set("bootstrap.servers", &topic.brokers)
+        .create()
+        .unwrap();
+    let record = BaseRecord::to(&topic.name)
+        .partition(partition)
+        .key("other")
+        .payload("")
+        .headers(headers);
+    producer.send(record).map_err(|(e, _)| e).unwrap();
+    producer.flush(TIMEOUT).unwrap();
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rdkafka::consumer::Consumer as _;
 use rdkafka::error::KafkaError;
-use rdkafka::message::{BorrowedMessage, Headers as _, Message as _};
+use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 use sha2::{Digest as _, Sha256};
 
@@ -19,6 +19,7 @@ use crate::kafka::admin::cluster::existing_topics;
 use crate::kafka::admin::metadata::find_topic;
 use crate::kafka::client::REQUEST_TIMEOUT;
 use crate::kafka::reading::reader::{IfUnknown, PartitionReader, current_consumer};
+use crate::kafka::workarounds::headers::headers_of;
 use crate::kafka::workarounds::watchdog::reading;
 
 /// How many offsets before its end a partition is searched, in successive attempts. Transaction
@@ -53,8 +54,8 @@ impl LastRecord {
         };
         add(message.key());
         add(message.payload());
-        for header in message.headers().into_iter().flat_map(|all| all.iter()) {
-            add(header.value);
+        for (_, value) in headers_of(message) {
+            add(value);
         }
         let digest = digest.finalize();
         LastRecord {

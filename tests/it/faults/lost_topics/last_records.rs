@@ -4,13 +4,14 @@ use serde_json::json;
 
 use super::partitions::losing;
 use super::{LOST, status};
+use crate::support::eventually;
 use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::Message;
 use crate::support::pruning::{prune, stored, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
-use crate::support::topics::{delete_records, produce, recreate};
-use crate::support::verification::next_pass;
+use crate::support::topics::{delete_records, produce, produce_with_header_name, recreate};
+use crate::support::verification::{next_pass, verify};
 use crate::support::worker::Worker;
 
 const HASHED: &str = "SELECT split_part(slot, '/', 5) FROM outbox_tailer.watermark WHERE slot LIKE '%/offset/%' AND lsn <> '0/0'";
@@ -82,6 +83,18 @@ fn prune_finds_a_refilled_partition_without_a_worker() {
 }
 
 #[apply(test)]
+fn a_header_name_that_is_not_utf8_stops_neither_a_pass_nor_verify() {
+    let (mut env, mut worker) = verified("");
+    produce_with_header_name(&env.topic, env.topic.read()[0].partition, c"gr\xF6\xDFe");
+    eventually("a pass hashes the record", || {
+        next_pass(&mut env);
+        (env.texts::<Vec<String>>(HASHED) == ["6"]).then_some(())
+    });
+    assert_eq!(verify(&env, &[], 0)["verdicts"]["present"], 5);
+    worker.stop();
+}
+
+#[apply(test)]
 fn a_transaction_marker_in_the_place_of_the_last_record_is_a_loss_unless_the_topic_is_compacted() {
     use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 
@@ -107,7 +120,7 @@ fn a_transaction_marker_in_the_place_of_the_last_record_is_a_loss_unless_the_top
     assert_prune_keeps_the_rows(&mut env);
     // To a reader, a record that compaction has removed leaves the same gap.
     env.topic.set("cleanup.policy", "compact");
-    crate::support::eventually("prune deletes the rows", || {
+    eventually("prune deletes the rows", || {
         prune(&env, &[]);
         stored(&mut env).is_empty().then_some(())
     });
