@@ -24,13 +24,15 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Returns the properties of a distributed worker that commits a Kafka transaction after each poll.
 ///
 /// A Produce request fails if the previous transaction's markers take long, and the default backoff
-/// would then add 100 ms.
+/// would then add 100 ms. The group's timeouts outlast the suspension in the others' rounds.
 pub fn exactly_once(group: &str) -> String {
     format!(
         "{FOR_LATENCY}
 producer.retry.backoff.ms=5
 exactly.once.source.support=enabled
 group.id={group}
+session.timeout.ms=300000
+rebalance.timeout.ms=300000
 config.storage.topic={group}_configs
 config.storage.replication.factor=-1
 offset.storage.topic={group}_offsets

@@ -456,9 +456,7 @@ impl Running {
 
     pub fn stop(&mut self) -> Result<(), String> {
         if !self.has_ended() {
-            let _ = Command::new("kill")
-                .args(["-s", "TERM", &self.pid().to_string()])
-                .status();
+            processes::signal(self.pid(), "TERM");
         }
         self.wait()
     }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// `USER_HZ`: the unit of times in /proc, whatever the kernel's own tick.
 const TICKS_PER_S: f64 = 100.0;
@@ -175,4 +176,11 @@ pub fn machine() -> String {
         memory / 1_000_000,
         Vec::from_iter(kernel.trim().split('.').take(2)).join(".")
     )
+}
+
+/// Sends a signal, such as `TERM`. The process might have ended, so a failure is ignored.
+pub fn signal(pid: i32, signal: &str) {
+    let _ = Command::new("kill")
+        .args(["-s", signal, &pid.to_string()])
+        .status();
 }

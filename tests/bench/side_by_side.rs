@@ -14,9 +14,10 @@ use crate::lane::{self, Lane};
 use crate::latency::{HEAVY, LIGHT, Load, OLTP};
 use crate::model::{self, ProxiedLane};
 use crate::plan::{Entry, once, repeated};
-use crate::processes::Compilers;
+use crate::processes::{self, Compilers};
 use crate::requests::RequestCounter;
 use crate::steady::Route;
+use crate::support::Defer;
 use crate::support::servers::Kafka;
 
 const CLUSTER_PARTITIONS: [i32; 2] = [18, 72];
@@ -69,9 +70,10 @@ impl Run<'_> {
                 }
                 self.warm_up_lanes("cluster", &workload, &mut lanes, &pids);
                 self.short_rounds("cluster", &workload, &entries, |entry| {
-                    let lane = lane_of(&mut lanes, entry);
                     let before = requests.total();
-                    let mut figure = with_compiler_share(&pids, || lane.measure(seconds));
+                    let mut figure = alone(&mut lanes, entry.contender, |lane| {
+                        with_compiler_share(&pids, || lane.measure(seconds))
+                    });
                     let sent = requests.total() - before;
                     figure.requests_per_event = Some(sent as f64 / figure.events as f64);
                     figure
@@ -105,8 +107,9 @@ impl Run<'_> {
             let pids = pids_of(&[self.site.kafka.pid()], &lanes);
             self.warm_up_lanes("latency", load.name, &mut lanes, &pids);
             self.short_rounds("latency", load.name, &entries, |entry| {
-                let lane = lane_of(&mut lanes, entry);
-                with_compiler_share(&pids, || lane.measure(plan.seconds(3)))
+                alone(&mut lanes, entry.contender, |lane| {
+                    with_compiler_share(&pids, || lane.measure(plan.seconds(3)))
+                })
             });
             self.end_lanes("latency", lanes);
         }
@@ -217,10 +220,13 @@ impl Run<'_> {
             with_compiler_share(pids, || lane::load(lanes, seconds))
         });
         let plan = self.plan;
-        for lane in lanes.iter_mut().filter(|lane| lane.contender.is_debezium()) {
-            let path = format!("tuning/{experiment}/{workload}/{}", lane.contender.name());
+        let contenders = Vec::from_iter(lanes.iter().map(|lane| lane.contender));
+        for contender in contenders.into_iter().filter(|one| one.is_debezium()) {
+            let path = format!("tuning/{experiment}/{workload}/{}", contender.name());
             let rounds = plan.rounds.min(TUNING_ROUNDS_MAX);
-            self.must(&path, || lane.tune(rounds, plan.seconds(3)));
+            self.must(&path, || {
+                alone(lanes, contender, |lane| lane.tune(rounds, plan.seconds(3)))
+            });
         }
     }
 
@@ -268,11 +274,24 @@ fn with_compiler_share(pids: &[i32], measure: impl FnOnce() -> Figure) -> Figure
     figure
 }
 
-fn lane_of(lanes: &mut [Lane], entry: Entry) -> &mut Lane {
-    let lane = lanes
-        .iter_mut()
-        .find(|lane| lane.contender == entry.contender);
-    lane.expect("the contender has started")
+/// Measures one contender while the other lanes' Debezium is suspended. With `poll.interval.ms=1`,
+/// an idle Debezium takes almost a third of a processor, which would count against this contender.
+fn alone(
+    lanes: &mut [Lane],
+    contender: Contender,
+    measure: impl FnOnce(&mut Lane) -> Figure,
+) -> Figure {
+    let is_suspended = |lane: &&Lane| lane.contender != contender && lane.contender.is_debezium();
+    let suspended = Vec::from_iter(lanes.iter().filter(is_suspended).map(Lane::pid));
+    let signal_all = |signal| {
+        suspended
+            .iter()
+            .for_each(|pid| processes::signal(*pid, signal))
+    };
+    signal_all("STOP");
+    let _resume = Defer(|| signal_all("CONT"));
+    let lane = lanes.iter_mut().find(|lane| lane.contender == contender);
+    measure(lane.expect("the contender has started"))
 }
 
 pub(crate) fn over_tls(contenders: &[Contender]) -> Vec<Entry> {
