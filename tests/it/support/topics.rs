@@ -77,12 +77,16 @@ pub fn delete_records(env: &TestEnv, left: i64) {
         .unwrap();
 }
 
-pub fn produce(topic: &Topic, messages: &[Message]) {
+fn ordered_producer(topic: &Topic) -> BaseProducer {
     let mut config = ClientConfig::new();
     config
         .set("bootstrap.servers", &topic.brokers)
         .set("max.in.flight", "1");
-    let producer: BaseProducer = config.create().unwrap();
+    config.create().unwrap()
+}
+
+pub fn produce(topic: &Topic, messages: &[Message]) {
+    let producer = ordered_producer(topic);
     for message in messages {
         let headers = message
             .headers
@@ -111,10 +115,7 @@ pub fn produce_with_header_name(topic: &Topic, partition: i32, name: &CStr) {
     let list = ptr::from_ref(headers.as_borrowed()).cast_mut().cast();
     // SAFETY: `BorrowedHeaders` has the address of librdkafka's list, which copies the name.
     unsafe { rdkafka::bindings::rd_kafka_header_add(list, name.as_ptr(), -1, ptr::null(), 0) };
-    let producer: BaseProducer = ClientConfig::new()
-        .set("bootstrap.servers", &topic.brokers)
-        .create()
-        .unwrap();
+    let producer = ordered_producer(topic);
     let record = BaseRecord::to(&topic.name)
         .partition(partition)
         .key("other")
