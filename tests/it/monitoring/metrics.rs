@@ -21,6 +21,14 @@ fn slot_value(env: &mut TestEnv, what: &str) -> f64 {
     ))
 }
 
+/// Keeps the worker from streaming until `outbox_tailer.hidden` has its old name again.
+fn hide_position_and_disconnect(env: &mut TestEnv) {
+    // After the commit, a failed update of the position could end the session first.
+    env.sql("BEGIN; ALTER TABLE outbox_tailer.position RENAME TO hidden");
+    env.terminate("walsender");
+    env.sql("COMMIT");
+}
+
 #[apply(test)]
 #[before_release]
 fn the_metrics_agree_with_those_of_the_servers() {
@@ -163,8 +171,7 @@ fn limits_positions_and_partitions_agree_with_those_of_the_servers() {
     });
     assert_eq!(all[&format!("topic_placed_partitions{topic}")], 6.0);
 
-    env.sql("ALTER TABLE outbox_tailer.position RENAME TO hidden");
-    env.terminate("walsender");
+    hide_position_and_disconnect(&mut env);
     let all = wait_for_metric(
         &mut worker,
         "slot_seconds_until_idle_timeout",
@@ -220,9 +227,7 @@ fn the_lag_grows_while_disconnected_but_not_with_the_wal_of_other_tables() {
         (all["slot_sampled_timestamp_seconds"] > before + 10.0 && all["slot_lag_seconds"] < 9.0)
             .then_some(())
     });
-    // Hide the position table, so that the worker cannot stream while the WAL grows.
-    env.sql("ALTER TABLE outbox_tailer.position RENAME TO hidden");
-    env.terminate("walsender");
+    hide_position_and_disconnect(&mut env);
     wait_for_readyz(&mut worker, 503, "disconnected: ");
     env.sql("INSERT INTO noise SELECT repeat('x', 900) FROM generate_series(1, 5000)");
     let all = wait_for_metric(&mut worker, "slot_lag_seconds", |lag| lag > 6.0);
