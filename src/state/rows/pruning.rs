@@ -94,9 +94,12 @@ impl KeepReason {
             Self::RepeatedId => Step::run(Command::tailer("verify")),
             Self::Unverified => list("unverified"),
             Self::UnmatchedEntry => {
-                let release = Command::tailer("unverified --release");
-                Step::with("once it is resolved, run", release)
-                    .giving_up("lets prune delete what might be its last copy")
+                let release = Command::tailer("unverified --release --table TABLE --id EVENT_ID");
+                Step::with(
+                    "once consumers have every unverified event with that id, or do not need it, run",
+                    release.option("--reason", "resolved"),
+                )
+                .giving_up("lets prune delete what might be its last copy")
             }
             _ => return None,
         })

@@ -565,7 +565,17 @@ fn a_missing_event_keeps_no_row_of_another_key_with_its_id() {
     eventually("status says why", || {
         (env.status()["pruning"]["kept"]["unmatched_entry"] == 2).then_some(())
     });
-    env.run_ok(&["unverified", "--release", "--reason", "a test"]);
+    let screen = env.run(&["status"]).stdout;
+    let (_, advice) = screen.split_once("any might be its row").expect(&screen);
+    let advised = advice.split('`').nth(1).expect(&screen);
+    let release = |id: &str| {
+        let command = advised.replace("TABLE", "outbox_event");
+        let command = command.replace("EVENT_ID", id);
+        env.run(&Vec::from_iter(command.split_whitespace().skip(1)))
+    };
+    let other = release("2");
+    assert!(other.stderr.contains("nothing was released"), "{other:#?}");
+    assert_eq!(release("1").code, Some(0));
     wait_pruned_to(&mut env, 0);
     worker.stop();
 }
