@@ -128,6 +128,20 @@ fn recover_publishes_reused_ids_after_a_restore_with_exactly_once() {
 
 #[apply(test)]
 #[before_release]
+fn the_sequence_can_be_advanced_between_a_dry_run_and_the_recovery() {
+    let mut env = environment(IDENTITY, "", "at_least_once");
+    let before = fail_over(&mut env, Failure::Restore, LOST);
+    let first = reissue(&mut env, 20);
+    let (dry_run, _) = recover(&env, &["--accept-identity", "--dry-run"]);
+    check_warning(&mut env, &dry_run.stderr, first, 20);
+    let (ended, _) = recover(&env, &["--accept-identity"]);
+    let ids = format!("Possibly reused ids: {first} to {}.", first + 19);
+    assert!(ended.stderr.contains(&ids), "{ended:#?}");
+    assert_eq!(env.topic.wait_for_count(before + 20).len(), before + 20);
+}
+
+#[apply(test)]
+#[before_release]
 fn recover_lists_reused_ids_that_are_members_of_a_json_column() {
     let mut env = environment(IDENTITY, "", "at_least_once");
     env.sql(
