@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use outbox_tailer::core::driver::{DeliveryError, Driver, Goal, NextStep, Outcome, Report};
+use outbox_tailer::core::driver::{
+    DeliveryError, DeliveryFault, Driver, Goal, NextStep, Outcome, Report,
+};
 use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::outbox::ColumnName;
 use outbox_tailer::core::pgoutput::{Column, Relation};
@@ -192,4 +194,27 @@ fn a_rejected_topic_parks_its_event_and_a_rejected_dead_letter_topic_halts() {
 #[should_panic(expected = "0/A#0 is still pending")]
 fn the_stream_cannot_be_read_past_a_pending_event() {
     let _ = relay_with_pending_event(OnPoison::Stop).read(&wire::commit(10, 15), NOW);
+}
+
+#[test]
+fn one_by_one_reaches_the_last_event_of_a_full_kafka_transaction() {
+    let mut driver = driver();
+    driver.window.send_one_by_one();
+    driver.window.use_transactions(Duration::from_secs(1));
+    let mut number = 1;
+    let mut seq = publish(&mut driver, number);
+    while !driver.window.is_commit_due(NOW) {
+        driver.report(Report::Acked(seq)).unwrap();
+        number += 1;
+        seq = publish(&mut driver, number);
+    }
+    let why = Box::new(DeliveryError::Rejected {
+        size: false,
+        event_id: "1".into(),
+        key: None,
+        bytes: 1,
+        reason: "invalid".into(),
+    });
+    let fault = driver.report(Report::Failed { seq, why });
+    assert!(matches!(fault, Err(DeliveryFault::Event(_))), "{fault:?}");
 }

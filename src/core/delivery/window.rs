@@ -222,7 +222,9 @@ impl Window {
 
     /// Returns whether too much is queued behind the oldest event in flight.
     pub(in crate::core) fn is_full(&self) -> bool {
-        let windows = if self.is_transactional() {
+        // A Kafka transaction must commit before batching resumes. Otherwise the same batch could
+        // abort it in every attempt.
+        let windows = if self.is_transactional() && self.one_by_one == 0 {
             TRANSACTION_WINDOWS
         } else {
             QUEUED_WINDOWS
