@@ -80,6 +80,14 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     }
 
     let events = Vec::from_iter((summary.events.iter()).filter(|event| is_repaired(event.verdict)));
+    let listed = if args.dry_run { EVENTS_MAX } else { LISTED_MAX };
+    for event in events.iter().take(listed) {
+        outln!("{}: {event}", event.verdict.class().label());
+    }
+    if events.len() > listed {
+        outln!("and {} more", events.len() - listed);
+    }
+
     let mut by_table: BTreeMap<&str, Vec<&ComparedEvent>> = BTreeMap::new();
     for &event in &events {
         by_table.entry(&event.table).or_default().push(event);
@@ -93,13 +101,6 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     }
     rollback::check(&config.kafka, &destinations, args.dry_run).await?;
 
-    let listed = if args.dry_run { EVENTS_MAX } else { LISTED_MAX };
-    for event in events.iter().take(listed) {
-        outln!("{}: {event}", event.verdict.class().label());
-    }
-    if events.len() > listed {
-        outln!("and {} more", events.len() - listed);
-    }
     match events.iter().filter(|event| event.has_newer).count() {
         0 if events.is_empty() => {}
         0 => rollback::warn_of_order("the republished events can"),
@@ -157,13 +158,14 @@ fn backfill_args(args: &RepairArgs, table: &str, events: &[&ComparedEvent]) -> B
     }
 }
 
+/// Returns the step that gives up one event. The table can have listed events that were not selected.
 fn release_step(table: &str) -> Step {
-    let release = Command::tailer("unverified --release --verdict missing")
+    let release = Command::tailer("unverified --release --verdict missing --id EVENT_ID")
         .option("--table", table)
         .option("--reason", "compacted");
     Step::with(
-        "to release the rows, if continuous verification has listed them, run",
+        "if continuous verification has listed an event, and consumers have its key's state or do not need it, run",
         release,
     )
-    .giving_up("lets prune delete them unpublished")
+    .giving_up("lets prune delete the listed rows with that id unpublished, whatever their key")
 }

@@ -34,7 +34,11 @@ pub(crate) fn release_step(slot: &str, table: u32, name: &str) -> Step {
         "WITH released AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = {slot} AND table_oid = {table}::oid RETURNING 1) \
          INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT {slot}, '{action}', jsonb_build_object('rows_not_streamed', -count(*)) FROM released;"
     ));
-    Step::with(&format!("to release all such rows of {}, run", quote::text(name)), release)
+    let lead = format!(
+        "to release all never streamed rows of {}, including any that you have not selected, run",
+        quote::text(name)
+    );
+    Step::with(&lead, release)
         .by(Role::TableOwner)
         .giving_up("lets prune delete them unpublished, except any that verification lists as missing until `outbox-tailer unverified --release`")
 }

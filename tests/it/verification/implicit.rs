@@ -581,6 +581,33 @@ fn a_missing_event_keeps_no_row_of_another_key_with_its_id() {
 }
 
 #[apply(test)]
+fn a_refused_repair_advises_no_release_of_other_events() {
+    let mut env = unjudged(calm());
+    env.topic.set("cleanup.policy", "compact");
+    prune_in_worker(&mut env);
+    env.init();
+    env.insert(1, 1);
+    let selected: String = env.value("SELECT event_id::text FROM outbox_event");
+    let other = miss_event(&mut env);
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    eventually("both events are listed", || {
+        (unverified_ids(&env).len() == 2).then_some(())
+    });
+
+    let refused = env.run_retrying_timeouts(&["repair", "--key", "1"]);
+    assert_eq!(refused.code, Some(2), "{refused:#?}");
+    let mut quoted = refused.stderr.split('`');
+    let advised = quoted.find(|text| text.contains("unverified --release"));
+    let command = advised.unwrap().replace("EVENT_ID", &selected);
+    env.run_ok(&Vec::from_iter(command.split_whitespace().skip(1)));
+    assert_eq!(unverified_ids(&env), [&*other]);
+    assert!(refused.stdout.contains(&selected), "{refused:#?}");
+    wait_pruned_to(&mut env, 1);
+    worker.stop();
+}
+
+#[apply(test)]
 fn rows_that_were_not_streamed_are_kept_when_their_entries_no_longer_match() {
     let mut env = unjudged(calm());
     let use_id = |env: &mut TestEnv, id: &str| {
