@@ -86,6 +86,7 @@ release!(release_81a38d31, "tests/compat/81a38d31", "");
 release!(release_a8700472, "tests/compat/a8700472", "");
 release!(release_bc2948ad, "tests/compat/bc2948ad", "");
 release!(release_58f2b5d2, "tests/compat/58f2b5d2", "");
+release!(release_0e46f41c, "tests/compat/0e46f41c", "");
 
 /// Orders are parked, invoices halt the worker, and the topic of refunds loses its records.
 const TABLES: &str = "
