@@ -9,6 +9,7 @@ pub(crate) mod order;
 mod order_check;
 pub(crate) mod order_sequence;
 pub(crate) mod predecessor;
+pub(crate) mod read_back;
 pub(crate) mod reading;
 pub(crate) mod record_schemas;
 pub(crate) mod records;

@@ -17,6 +17,7 @@ mod flag_values;
 mod old_rows;
 mod permanent;
 mod preflight;
+mod read_back;
 mod rerun;
 pub(super) mod shared;
 mod trial;
@@ -131,6 +132,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     }
     if let Some(id) = &args.after_id {
         after_id::cutover(ctx, setup, id, args.id_column.as_deref()).await?;
+        read_back::warn(ctx).await?;
         return grant_to_worker(ctx, setup).await.map(drop);
     }
     if args.for_good {
@@ -197,6 +199,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         if ownership.phase != OwnershipPhase::Streaming {
             needs_trigger = !is_intact;
         } else if is_intact && is_done(ctx, ownership, tables).await? {
+            read_back::warn(ctx).await?;
             return grant_to_worker(ctx, setup).await.map(drop);
         } else {
             rerun::require_stream_caught_up(ctx).await?;
@@ -419,6 +422,12 @@ async fn take_over(ctx: &mut Context<'_>, tables: &[CutoverTable], drain: bool) 
     let ownership = Ownership::read(ctx.client(), ctx.slot_name()).await?;
     let mut ownership = ownership.ok_or_else(|| Error::bug(NO_OWNERSHIP))?;
     settle_pollers_rows(ctx, tables, &ownership, drain).await?;
+    if read_back::warn(ctx).await? {
+        outln!(
+            "the cutover stays unfinished, so that `outbox-tailer handback` can cancel it; a worker would finish it"
+        );
+        return Ok(());
+    }
     ownership.take_over(ctx.client()).await?;
     outln!("{}", boundary(ctx, &ownership, tables).await?);
     require_no_gap(ctx).await?;

@@ -362,6 +362,7 @@ impl Session {
             }
         }
         pipeline.counters.tick(state);
+        pipeline.read_back.tick();
         health.tick(state, pipeline, carry);
         Ok(())
     }

@@ -15,6 +15,7 @@ use super::destination::connect;
 use super::new_topic::TopicResolver;
 use super::position_writer::PositionWriter;
 use super::position_writer::notes::NoteWriter;
+use super::read_back::ReadBack;
 use super::schemas::SchemaResolver;
 use super::session::Session;
 use super::session::counters::Counters;
@@ -182,6 +183,7 @@ pub(super) async fn start(
         state.publish_in_transactions(TRANSACTION_MAX);
     }
     let pipeline = Pipeline {
+        read_back: ReadBack::start(config, stream.walsender, carry.status.clone()),
         source: Source {
             stream,
             encoding,

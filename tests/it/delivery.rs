@@ -17,6 +17,7 @@ pub mod partitioners;
 pub mod patterns;
 pub mod pool;
 pub mod quarantine;
+pub mod read_back;
 pub mod record_bytes;
 pub mod senders;
 pub mod sharding;

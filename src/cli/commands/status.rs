@@ -113,8 +113,8 @@ pub(crate) fn for_page(config: &Config, worker: WorkerStatus) -> LocalBoxFuture<
 enum StatusLevel {
     /// Events are being published, and none is known to be missing from Kafka.
     Fine,
-    /// Events are being published, but some are parked, lost or unverified. JSON and the exit code
-    /// do not distinguish this from `Fine`.
+    /// Events are being published, but some are parked, lost, unverified or without their final
+    /// values. JSON and the exit code do not distinguish this from `Fine`.
     Incomplete,
     /// Publishing has stalled or cannot be verified, but not for long yet; or the worker has yet to
     /// check an altered publication, or `init` to add a table.

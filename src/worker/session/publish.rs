@@ -18,6 +18,7 @@ use crate::postgres::encoding::is_untranslatable;
 use crate::postgres::time::now_ms;
 use crate::worker::new_topic::{TopicResolution, TopicResolver};
 use crate::worker::position_writer::PositionWriter;
+use crate::worker::read_back::ReadBack;
 use crate::worker::schemas::SchemaResolver;
 
 /// The number of messages decoded before other work gets a turn. The server ends the connection if
@@ -37,6 +38,7 @@ pub(crate) struct Pipeline {
     pub topics: TopicResolver,
     pub schemas: SchemaResolver,
     pub counters: Counters,
+    pub read_back: ReadBack,
     pub outcome: SessionOutcome,
     /// The configured outbox tables, for the hints in errors about their columns.
     pub tables: Vec<TableConfig>,
@@ -129,7 +131,11 @@ impl Pipeline {
                     _ => data,
                 };
                 let read = state.read(lsn, &message, now);
-                let Some(outcome) = read.map_err(|e| stream_error(&self.tables, e))? else {
+                let read = read.map_err(|e| stream_error(&self.tables, e))?;
+                if !matches!(read, Some(Outcome::Ignored(_))) {
+                    self.read_back.observe(&message);
+                }
+                let Some(outcome) = read else {
                     continue;
                 };
                 outcome

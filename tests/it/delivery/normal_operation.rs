@@ -101,7 +101,10 @@ fn a_unix_socket_works_for_both_sessions() {
     let unix =
         "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'outbox-tailer' AND client_port = -1
                 AND datname = current_database()";
-    assert_eq!(env.value::<i64>(unix), 2);
+    // The connection that reads back a row is short-lived.
+    eventually("the worker has two sessions", || {
+        (env.value::<i64>(unix) == 2).then_some(())
+    });
     worker.stop();
 }
 

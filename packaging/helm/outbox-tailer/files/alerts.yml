@@ -157,6 +157,13 @@ groups:
           summary: "Unpublishable events were parked or dead-lettered; other events are still being published"
           runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailersetaside'
 
+      - alert: OutboxTailerChangedBeforeCommit
+        expr: max by (job) (outbox_tailer_columns_changed_before_commit) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: The application updates a row before its INSERT commits, so records lack the final values
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerchangedbeforecommit'
+
       - alert: OutboxTailerPartitionsGrown
         expr: |
           max by (job, topic) (outbox_tailer_topic_partitions)

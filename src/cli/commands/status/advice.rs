@@ -5,6 +5,7 @@ use crate::core::{Step, plural::counted, quote::Command, step::Role};
 use crate::kafka::admin::tools;
 use crate::setup::open_transactions::OpenTransaction;
 
+pub(super) const CHANGED_BEFORE_COMMIT: &str = "docs/operations.md#outboxtailerchangedbeforecommit";
 pub(super) const CONFIGURATION: &str = "docs/configuration.md";
 pub(super) const HANDBACK: &str = "docs/commands.md#handback";
 pub(super) const LOST_COMMITS: &str = "docs/operations.md#outboxtailerlostcommits";

@@ -50,6 +50,18 @@ impl StatusReport<'_> {
                 Some(advice::UNSTREAMED_TABLES),
             );
         }
+        if let Some(found) = self
+            .worker()
+            .and_then(|it| it.changed_before_commit.as_ref())
+        {
+            add(
+                "changed_before_commit",
+                Incomplete,
+                Some(found.message().to_owned()),
+                found.clone(),
+                Some(advice::CHANGED_BEFORE_COMMIT),
+            );
+        }
         if let count @ 1.. = server.parked_events() {
             let parked = parked(count);
             let remark = format!(
