@@ -234,12 +234,12 @@ impl Config {
                 self.system_topics().any(|system| system == topic)
                     || self
                         .entries()
-                        .any(|table| table.topic.fixed() == Some(topic)),
+                        .any(|table| table.topic.named().any(|named| named == topic)),
                 format!("dead_letter_topic {topic} is already used for events or witness records"),
                 "choose a different topic",
             )?;
         }
-        for topic in self.entries().filter_map(|table| table.topic.fixed()) {
+        for topic in self.entries().flat_map(|table| table.topic.named()) {
             reject_with_hint(
                 self.system_topics().any(|system| system == topic),
                 format!("topic {topic} is reserved for witness records or for Kafka itself"),

@@ -29,7 +29,7 @@ pub use mapping::{
     dead_letter, outbox_config as event, outbox_event as outbox, record as router, topics,
 };
 #[doc(hidden)]
-pub use mapping::{hazards, member, router as routing, row};
+pub use mapping::{hazards, key_template, member, router as routing, row, value_map};
 #[doc(hidden)]
 pub use start::{fork, recovery};
 pub use start::{start_check, startup};

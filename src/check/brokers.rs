@@ -191,11 +191,13 @@ impl KafkaCheck {
     /// Returns a shell command that adds the ACLs for every table's topics and for the witness topic.
     fn allow_all(&self) -> String {
         let allow = |topic: &str| self.allow(topic, self.reads);
-        let of_table = |table: &TableConfig| match (table.topic.fixed(), table.topic.prefix()) {
-            (None, Some(prefix)) => allow(prefix) + " --resource-pattern-type prefixed",
-            (topic, _) => allow(topic.unwrap_or("<each topic>")),
-        };
-        let of_tables = BTreeSet::from_iter(self.config.outboxes().map(of_table));
+        let of_table =
+            |table: &TableConfig| match (table.topic.named().next(), table.topic.prefix()) {
+                (Some(_), _) => Vec::from_iter(table.topic.named().map(allow)),
+                (None, Some(prefix)) => vec![allow(prefix) + " --resource-pattern-type prefixed"],
+                (None, None) => vec![allow("<each topic>")],
+            };
+        let of_tables = BTreeSet::from_iter(self.config.outboxes().flat_map(of_table));
         Vec::from_iter(
             of_tables
                 .into_iter()

@@ -152,9 +152,9 @@ pub(super) async fn columns(server: &Server, now: &Descriptor) -> Result<()> {
         if table.on_poison != OnPoison::Stop {
             continue;
         }
-        let mut names = Vec::from_iter(&table.id.0);
+        let mut names = table.id.0.clone();
         if table.null_key == NullKey::Refuse {
-            names.extend(&table.key.0);
+            names.extend(table.key_parts().into_iter().flat_map(|part| part.0));
         }
         let sql = "SELECT a.attname::text FROM pg_attribute a JOIN pg_type t ON t.oid = a.atttypid
                    WHERE a.attrelid = $1 AND a.attname = ANY($2::text[]) AND NOT a.attnotnull AND NOT t.typnotnull";

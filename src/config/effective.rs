@@ -156,7 +156,10 @@ impl SettingList {
         let mut add =
             |key: &str, value: Value, source: &str| self.add(&dotted(entry, key), value, source);
         let preset = &table.preset;
-        add("topic", table.topic.to_string().into(), preset);
+        // A map is listed entry by entry.
+        if table.topic.map().is_none() {
+            add("topic", table.topic.to_string().into(), preset);
+        }
         add("id_header", table.id_header.clone().into(), preset);
         add(
             "headers",

@@ -83,8 +83,16 @@ fn program(command: &Value) -> Option<Value> {
 
 fn without_constants(mut headers: Value) -> Option<Value> {
     for header in headers.as_array_mut()? {
-        if let Some(constant) = header.as_table_mut()?.get_mut("value") {
-            *constant = MASK.into();
+        for (key, value) in header.as_table_mut()? {
+            match (&**key, value) {
+                ("value" | "default", constant) => *constant = MASK.into(),
+                ("map", Value::Table(map)) => {
+                    for (_, constant) in map {
+                        *constant = MASK.into();
+                    }
+                }
+                _ => {}
+            }
         }
     }
     Some(headers)
@@ -93,6 +101,20 @@ fn without_constants(mut headers: Value) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_values_of_a_mapped_header_are_masked() {
+        let headers = |text: &str| {
+            let file = format!(
+                "headers = [{{ name = 'n', map = {{ a = '{text}' }}, default = '{text}' }}]"
+            );
+            file.parse::<toml::Table>().unwrap()["headers"].clone()
+        };
+        assert_eq!(
+            masked("outbox[0].headers", &headers("secret")),
+            headers(MASK)
+        );
+    }
 
     #[test]
     fn a_connection_string_keeps_only_its_servers_and_database() {

@@ -1,12 +1,14 @@
 //! The keys of an `[[outbox]]` section: a table or a prefix of logical decoding messages, and how its
 //! columns map to Kafka records.
 
+mod maps;
 mod members;
 
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
 
+use self::maps::TopicKeys;
 use self::members::{DelayedKeys, MemberKeys, Names};
 use super::table::{DEFAULT_TOPIC, TableConfig, split_name};
 use super::validation::{
@@ -15,6 +17,7 @@ use super::validation::{
 use crate::core::convert::{Decimals, EmptyArrays, Format, Nulls, Precision, Unit};
 use crate::core::event::{Header, NullKey, OnPoison, Outbox, Time};
 use crate::core::hazards::OWN_PREFIX;
+use crate::core::key_template::KeyTemplate;
 use crate::core::member::Member;
 use crate::core::outbox::ColumnName;
 use crate::core::router::ID_HEADER;
@@ -23,6 +26,8 @@ use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
 
 const PREFIX_BYTES_MAX: usize = 200;
+/// SQL builds the key with one function call, which can have 100 arguments.
+const KEY_PLACEHOLDERS_MAX: usize = 32;
 pub(super) const DEFAULT_DEAD_LETTER_TOPIC: &str = "outbox-tailer.dead-letters";
 /// The header whose column numbers the events of a key, unless `order` names another column.
 pub(crate) const ORDER_HEADER: &str = "revision";
@@ -33,7 +38,7 @@ pub(super) struct OutboxKeys {
     pub table: String,
     prefix: Option<String>,
     preset: Option<Preset>,
-    topic: Option<String>,
+    topic: Option<TopicKeys>,
     topic_regex: Option<String>,
     topic_replacement: Option<String>,
     topics: Option<Vec<String>>,
@@ -79,6 +84,8 @@ struct HeaderKeys {
     name: String,
     column: Option<Names>,
     value: Option<String>,
+    map: Option<BTreeMap<String, String>>,
+    default: Option<String>,
     spread: bool,
     span_context: bool,
     base64: bool,
@@ -88,7 +95,7 @@ struct HeaderKeys {
 #[derive(Deserialize)]
 #[serde(
     untagged,
-    expecting = "expected a column name, a list of names, or false"
+    expecting = "expected a column name, a template, a list of names, or false"
 )]
 enum KeyColumn {
     Column(Names),
@@ -318,7 +325,7 @@ impl OutboxKeys {
         outbox.id = column(&self.id, "id")?.unwrap_or_else(|| from_preset("id", id));
         outbox.key = match &self.key {
             None => from_preset("key", key),
-            Some(KeyColumn::Column(names)) => names.column("key")?,
+            Some(KeyColumn::Column(names)) => key_column(names)?,
             Some(KeyColumn::Exists(exists)) => {
                 reject_with_hint(
                     *exists,
@@ -445,11 +452,34 @@ impl OutboxKeys {
     }
 
     fn topic(&self, default: Option<&str>) -> Result<TopicPattern> {
-        let text = self
-            .topic
-            .as_deref()
-            .or(default)
-            .ok_or(Error::usage("topic is missing"))?;
+        let pattern = match &self.topic {
+            Some(TopicKeys::Map(keys)) => {
+                reject_with_hint(
+                    self.topic_regex.is_some() || self.topic_replacement.is_some(),
+                    "topic_regex and topic_replacement cannot be combined with a map of topics",
+                    "write the final names in the map",
+                )?;
+                keys.validate()?
+            }
+            Some(TopicKeys::Template(text)) => self.topic_template(text)?,
+            None => self.topic_template(default.ok_or(Error::usage("topic is missing"))?)?,
+        };
+        let Some(only) = self.topics.clone() else {
+            return Ok(pattern);
+        };
+        for topic in &only {
+            check_topic_name(topic, "topics")?;
+        }
+        for topic in pattern.named() {
+            reject_if(
+                !only.contains(&topic.into()),
+                format!("topics: the list does not include the configured topic {topic}"),
+            )?;
+        }
+        Ok(pattern.only(only))
+    }
+
+    fn topic_template(&self, text: &str) -> Result<TopicPattern> {
         let invalid = |key, text: &str, why| Error::usage(format!("{key}: {text:?}: {why}"));
         let mut pattern = TopicPattern::parse(text).map_err(|why| invalid("topic", text, why))?;
         for column in pattern.columns() {
@@ -476,19 +506,7 @@ impl OutboxKeys {
                 .check_constant_text()
                 .map_err(|why| invalid(key, constant, why)),
         }?;
-        let Some(only) = self.topics.clone() else {
-            return Ok(pattern);
-        };
-        for topic in &only {
-            check_topic_name(topic, "topics")?;
-        }
-        if let Some(fixed) = pattern.fixed() {
-            reject_if(
-                !only.contains(&fixed.into()),
-                format!("topics: the list does not include the configured topic {fixed}"),
-            )?;
-        }
-        Ok(pattern.only(only))
+        Ok(pattern)
     }
 
     /// Sets the formats of the key, the payload and the headers, and their Avro schemas.
@@ -576,6 +594,28 @@ impl HeaderKeys {
             format!("header {name:?}: json is only for envelope fields"),
         )?;
         let is_named = !name.is_empty();
+        let invalid = |hint| {
+            usage_error(
+                format!("header {name:?} has an invalid combination of keys"),
+                hint,
+            )
+        };
+        if let Some(entries) = &self.map {
+            let has_others =
+                self.value.is_some() || self.spread || self.span_context || self.base64;
+            let column = column
+                .filter(|_| is_named && !has_others)
+                .ok_or_else(|| invalid("write { name, column, map }, with an optional default"))?;
+            let map = within(
+                &format!("header {name:?}"),
+                maps::value_map(entries, &self.default),
+            )?;
+            return Ok(Header::Mapped(name, column, map));
+        }
+        reject_if(
+            self.default.is_some(),
+            format!("header {name:?}: default requires map"),
+        )?;
         Ok(
             match (
                 column,
@@ -604,10 +644,7 @@ impl HeaderKeys {
                     } else {
                         "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }"
                     };
-                    return Err(usage_error(
-                        format!("header {name:?} has an invalid combination of keys"),
-                        hint,
-                    ));
+                    return Err(invalid(hint));
                 }
             },
         )
@@ -618,6 +655,10 @@ impl HeaderKeys {
         reject_if(
             self.base64,
             format!("envelope field {name:?}: base64 is only for headers"),
+        )?;
+        reject_if(
+            self.map.is_some() || self.default.is_some(),
+            format!("envelope field {name:?}: map and default are only for headers and the topic"),
         )?;
         let column = column(&self.column, "envelope")?
             .filter(|_| !name.is_empty())
@@ -641,6 +682,24 @@ impl HeaderKeys {
 /// Validates the column that `key` names, if the key is set.
 fn column(names: &Option<Names>, key: &str) -> Result<Option<ColumnName>> {
     names.as_ref().map(|names| names.column(key)).transpose()
+}
+
+/// Validates the key's column, or its template, which may be longer than a column's name.
+fn key_column(names: &Names) -> Result<ColumnName> {
+    let key = ColumnName(names.to_vec());
+    let Some(template) = KeyTemplate::parse(&key) else {
+        return names.column("key");
+    };
+    reject_if(
+        template.columns().len() > KEY_PLACEHOLDERS_MAX || template.name().contains('\0'),
+        format!(
+            "key: a template can have at most {KEY_PLACEHOLDERS_MAX} placeholders, and no NUL character"
+        ),
+    )?;
+    for column in template.columns() {
+        check_identifier(column, "key")?;
+    }
+    Ok(key)
 }
 
 /// Returns the Avro schema of `part`, which is `key` or `payload`, or `None` if it has another format.

@@ -3,14 +3,17 @@
 //! - `router` decides whether a `row` is published, parked, dead-lettered or skipped.
 //! - `plan` binds an `outbox_config` to a table's columns, extracts each `outbox_event`, and drafts
 //!   its `record`. `compose` builds the parts that are not PostgreSQL's text, and `member` reads
-//!   values inside JSON columns.
-//! - `topics`, `template` and `regex_router` choose the topic.
+//!   values inside JSON columns. `key_template` joins columns into a key.
+//! - `topics`, `template` and `regex_router` choose the topic. A `value_map` chooses it, or a
+//!   header's value, by the value of a column.
 //! - `limits`, `unpublishable`, `dead_letter` and `hazards` concern the events that go wrong.
 
 pub(super) mod compose;
 pub mod dead_letter;
 #[doc(hidden)]
 pub mod hazards;
+#[doc(hidden)]
+pub mod key_template;
 pub(super) mod limits;
 #[doc(hidden)]
 pub mod member;
@@ -26,3 +29,5 @@ pub mod row;
 pub(super) mod template;
 pub mod topics;
 pub(super) mod unpublishable;
+#[doc(hidden)]
+pub mod value_map;

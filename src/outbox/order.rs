@@ -223,7 +223,8 @@ pub(crate) async fn order_of(
                       coalesce(d.expression ~* '\\m(gen_random_uuid|uuidv4|uuid_generate_v4|random)\\(\\)', false) AS is_random,
                       a.attidentity = '' AND coalesce(strpos(d.expression, '('), 0) = 0 AND NOT EXISTS (
                         SELECT FROM pg_index u WHERE u.indrelid = $1 AND u.indisunique AND a.attnum = ANY (u.indkey) AND u.indexprs IS NULL
-                          AND NOT u.indkey::int2[] && ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = $1 AND attname = ANY ($2))) AS is_per_key
+                          AND EXISTS (SELECT FROM jsonb_array_elements($2) key_part (names) WHERE NOT u.indkey::int2[] &&
+                                        ARRAY(SELECT attnum FROM pg_attribute WHERE attrelid = $1 AND names ? attname::text))) AS is_per_key
                FROM pg_attribute a
                LEFT JOIN LATERAL (SELECT oid, pg_get_expr(adbin, adrelid) AS expression FROM pg_attrdef
                                   WHERE adrelid = a.attrelid AND adnum = a.attnum AND a.attgenerated = '') d ON true
@@ -236,11 +237,12 @@ pub(crate) async fn order_of(
                LEFT JOIN LATERAL (SELECT array_position(i.indkey::int2[], a.attnum) AS place) k ON true
                WHERE a.attrelid = $1 AND a.attnum > 0 AND NOT a.attisdropped
                ORDER BY k.place, a.attnum";
+    let key_parts = Vec::from_iter(table.key_parts().into_iter().map(|part| part.0));
     let found: Vec<OrderColumn> = client
         .rows(
             "read the columns of the outbox table",
             sql,
-            &[&oid, &table.key.0],
+            &[&oid, &serde_json::json!(key_parts)],
         )
         .await?;
     if let Some(order) = &table.order {
@@ -288,8 +290,10 @@ pub(crate) async fn order_of(
     // partitioning requires. Table-wide ids do not qualify: each application process may take its
     // own block of them (Hibernate's pooled optimizer).
     let primary = found.into_iter().filter(|column| column.is_primary);
-    let (key, others): (Vec<_>, _) = primary.partition(|column| table.key.0.contains(&column.name));
-    let is_accepted = !key.is_empty()
+    let (key, others): (Vec<_>, _) =
+        primary.partition(|column| key_parts.concat().contains(&column.name));
+    let is_primary = |names: &Vec<String>| key.iter().any(|column| names.contains(&column.name));
+    let is_accepted = key_parts.iter().all(is_primary)
         && others
             .iter()
             .all(|column| (column.is_integer || column.is_time) && column.sequence.is_none());

@@ -107,6 +107,14 @@ impl StoredTable {
             .iter()
             .filter(|member| member.kind != MemberType::Base64);
         found.extend(computed.map(|member| (member.name.clone(), member.kind.type_oid(), false)));
+        let template = table
+            .key_template()
+            .filter(|key| members.computes(key.name()));
+        found.extend(
+            template
+                .iter()
+                .map(|key| (key.name().to_owned(), Type::TEXT.oid(), false)),
+        );
         let name = table.name();
         let find = |column: &ColumnName| {
             let at = column
@@ -144,7 +152,11 @@ impl StoredTable {
             .key_schema
             .iter()
             .flat_map(|key| key.subject.columns());
-        for name in table.topic.columns().chain(key_subject) {
+        let key_parts = template
+            .iter()
+            .flat_map(|key| key.columns())
+            .map(String::as_str);
+        for name in table.topic.columns().chain(key_subject).chain(key_parts) {
             wanted.insert(find(&ColumnName::new(name))?);
         }
         let order_source = order_of(client, table, oid).await?;

@@ -7,11 +7,12 @@ use std::ops::Range;
 use sha2::{Digest as _, Sha256};
 use tokio_postgres::{Client, Transaction};
 
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
 use crate::core::fork::is_random_id;
+use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::logical::LogicalMessage;
-use crate::core::pgoutput::{self, Message, Value};
+use crate::core::pgoutput::{self, Column, Message, Value};
 use crate::error::{Error, Result};
 use crate::outbox::reading::disable_timeouts;
 use crate::postgres::catalog::descriptor::Descriptor;
@@ -127,8 +128,8 @@ async fn decoded_events(
             .iter()
             .map(|dropped| (dropped.oid, &dropped.table)),
     );
-    // Each table with the indexes of the columns that are or contain its id, key and payload, by OID.
-    let mut relations = BTreeMap::new();
+    // Each table with its columns, by OID.
+    let mut relations: BTreeMap<u32, (&TableConfig, Vec<Column>)> = BTreeMap::new();
     let mut is_in_range = false;
     let undecodable = |e| {
         Error::transient("could not decode a pgoutput message from the replication slot")
@@ -160,36 +161,28 @@ async fn decoded_events(
                     let Some(&table) = tables.get(&relation.oid) else {
                         continue;
                     };
-                    let places = [&table.id, &table.key, &table.payload].map(|column| {
-                        let column = table
-                            .member(column)
-                            .map_or(Some(column), |member| member.column.as_ref())?;
-                        column.0.iter().find_map(|name| {
-                            relation.columns.iter().position(|has| has.name == *name)
-                        })
-                    });
-                    relations.insert(relation.oid, (table, places));
+                    relations.insert(relation.oid, (table, relation.columns));
                 }
                 Message::Insert { relation, new } if is_in_range => {
-                    let Some(&(table, [id, key, payload])) = relations.get(&relation) else {
+                    let Some((table, columns)) = relations.get(&relation) else {
                         continue;
                     };
-                    // An event without one of the columns still counts.
-                    let value = |at: Option<usize>, column| match (
-                        at.and_then(|at| new.values().nth(at)),
-                        table.member(column),
-                    ) {
-                        (Some(Value::Text(text)), None) => text.to_vec(),
-                        (Some(Value::Text(json)), Some(member)) => {
-                            member.value_in(Some(json)).unwrap_or_default()
-                        }
-                        _ => Vec::new(),
+                    let position = |column: &ColumnName| {
+                        let named =
+                            |name: &String| columns.iter().position(|has| has.name == *name);
+                        column.0.iter().find_map(named)
                     };
-                    let id = value(id, &table.id);
+                    let text = |at| match new.values().nth(at)? {
+                        Value::Text(text) => Some(text),
+                        _ => None,
+                    };
+                    // An event without one of the columns still counts.
+                    let value =
+                        |column| table.value_in(column, &position, &text).unwrap_or_default();
+                    let id = value(&table.id);
                     let is_compared = table.member(&table.payload).is_none() && !is_random_id(&id);
-                    let hash = is_compared
-                        .then(|| Sha256::digest(value(payload, &table.payload)).to_vec());
-                    events.push((relation, id, value(key, &table.key), hash));
+                    let hash = is_compared.then(|| Sha256::digest(value(&table.payload)).to_vec());
+                    events.push((relation, id, value(&table.key), hash));
                 }
                 _ => {}
             }

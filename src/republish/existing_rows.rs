@@ -16,6 +16,7 @@ use tokio_postgres::{Client, Row, Transaction};
 use super::publisher::{CommitMark, Publisher};
 use crate::config::{Config, TableConfig};
 use crate::core::Step;
+use crate::core::topics::TopicPattern;
 use crate::error::{Cause, Error, ErrorKind, Refusal, Result};
 use crate::kafka::reading::offsets::checks::Destination;
 use crate::kafka::witness;
@@ -25,6 +26,7 @@ use crate::outbox::rows::StoredTable;
 use crate::outbox::topics::topics_of_matching_rows;
 use crate::output::ProgressMeter;
 use crate::postgres::catalog::descriptor::{Descriptor, describe};
+use crate::postgres::catalog::event::output;
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::{self, CouldNot, Query, SqlSession};
@@ -454,7 +456,25 @@ fn digest(table: &StoredTable) -> String {
                 .map(|column| reading::column(&column.name))
         )
         .join(", "),
-        escape_literal(&table.topic.route())
+        route(&table.topic)
+    )
+}
+
+/// Returns SQL for the route of row `r`. With a map, that is the row's own topic, so that a new entry
+/// does not publish the other rows again.
+fn route(topic: &TopicPattern) -> String {
+    let Some((column, map)) = topic.map() else {
+        return escape_literal(&topic.route());
+    };
+    let entries = escape_literal(&serde_json::json!(map.spellings()).to_string());
+    let default = map.default.as_deref().map_or("NULL".into(), escape_literal);
+    let column = reading::column(column);
+    let value = format!(
+        "CASE WHEN num_nulls({column}) = 0 THEN {} END",
+        output(&column)
+    );
+    format!(
+        "coalesce({entries}::jsonb ->> {value}, {entries}::jsonb ->> rtrim({value}), {default})"
     )
 }
 

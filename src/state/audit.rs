@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::action::AuditAction;
 pub(super) use self::action::actions_sql;
-use crate::config::Config;
+use crate::config::{Config, TableConfig};
 use crate::core::{EventPosition, router::Partitioner};
 use crate::error::{Error, Result};
 use crate::kafka::reading::offsets::checks::Destination;
@@ -402,11 +402,19 @@ impl BackfillRun {
             .optional(TRACK_BACKFILL, &sql, &[slot, selection])
             .await?;
         let routes = Value::from_iter(config.tables.iter().map(|table| table.topic.route()));
+        let are_kept = |known: &Vec<Value>| {
+            let is_kept = |(route, table): (&Value, &TableConfig)| {
+                route
+                    .as_str()
+                    .is_some_and(|route| table.topic.keeps_route(route))
+            };
+            known.len() == config.tables.len() && known.iter().zip(&config.tables).all(is_kept)
+        };
         if let Some((id, detail)) = last
             && !again
             && detail["done"] != true
             // Earlier releases did not record the topic settings.
-            && detail.get("routes").is_none_or(|known| *known == routes)
+            && detail["routes"].as_array().is_none_or(are_kept)
         {
             let run = Self::read(id, &detail);
             if run.destination.is_intact(&config.kafka).await? {

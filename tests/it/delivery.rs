@@ -1,5 +1,6 @@
 //! The stream: which records are published, and in which order.
 
+pub mod computed;
 pub mod consumers;
 pub mod encodings;
 pub mod error_causes;

@@ -24,7 +24,7 @@ pub(super) enum Names {
 }
 
 impl Names {
-    fn to_vec(&self) -> Vec<String> {
+    pub(super) fn to_vec(&self) -> Vec<String> {
         match self {
             Names::One(name) => vec![name.clone()],
             Names::Several(names) => names.clone(),
@@ -173,9 +173,10 @@ pub(super) fn check_uses(outbox: &Outbox, order: Option<&ColumnName>) -> Result<
         )?;
     }
     let topic = Vec::from_iter(outbox.topic.columns().map(ColumnName::new));
+    let key = outbox.key_parts();
     let selecting = [
         ("id", vec![&outbox.id]),
-        ("key", vec![&outbox.key]),
+        ("key", Vec::from_iter(&key)),
         ("topic", Vec::from_iter(&topic)),
         ("partition", Vec::from_iter(&outbox.partition)),
         ("delay", Vec::from_iter(delayed)),

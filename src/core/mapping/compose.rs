@@ -13,6 +13,7 @@ use crate::core::mapping::outbox_event::OutboxEvent;
 use crate::core::mapping::plan::TablePlan;
 use crate::core::mapping::record::{Headers, Unpublishable};
 use crate::core::mapping::row::RowFormat;
+use crate::core::mapping::value_map::{self, ValueMap};
 
 type Converted<T> = Result<T, ConvertError>;
 
@@ -60,9 +61,10 @@ pub(in crate::core) fn compose<'a>(
         .map_err(failed(&outbox.id_header))?;
     let mut indexes = layout.headers.clone();
     for header in &outbox.headers {
-        composer
-            .header(header, header.column().and_then(|_| indexes.next()))
-            .map_err(failed(header.name()))?;
+        match (header, header.column().and_then(|_| indexes.next())) {
+            (Header::Mapped(name, _, map), Some(at)) => composer.mapped_header(name, map, at)?,
+            (_, at) => composer.header(header, at).map_err(failed(header.name()))?,
+        }
     }
     if outbox.omits_null_headers {
         composer
@@ -141,6 +143,29 @@ impl<'e, 'a> Composer<'e, 'a> {
         let value = self.convert(self.outbox.header_form, column, value)?;
         self.headers
             .push((Part::Borrowed(Some(name.as_bytes())), value));
+        Ok(())
+    }
+
+    /// Adds the text that `map` has for the layout's column at index `at`. Like a constant, it is not converted.
+    fn mapped_header(
+        &mut self,
+        name: &'a str,
+        map: &'a ValueMap,
+        at: usize,
+    ) -> Result<(), Unpublishable> {
+        let Some((column, value)) = self.column(at) else {
+            return Ok(());
+        };
+        let text = map.get(value).map(str::as_bytes);
+        if let (None, Some(value)) = (text, value) {
+            return Err(value_map::unlisted(
+                &format!("header {name}"),
+                &column.name,
+                value,
+            ));
+        }
+        self.headers
+            .push((Part::Borrowed(Some(name.as_bytes())), Part::Borrowed(text)));
         Ok(())
     }
 

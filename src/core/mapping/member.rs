@@ -1,5 +1,5 @@
 //! Derives values from the members of a row's JSON columns. The router appends them to the row, so
-//! a member can be used wherever a column can.
+//! a member can be used wherever a column can. A key that has a template follows them.
 //!
 //! `postgres::catalog::members` computes the same values in SQL, for the commands that select stored rows.
 
@@ -9,9 +9,10 @@ use std::ops::Range;
 
 use crate::core::formats::bytes::{self, count_digits};
 use crate::core::formats::convert::{ConvertError, JsonObject, JsonValue};
+use crate::core::mapping::key_template::KeyTemplate;
 use crate::core::mapping::outbox_event::{BYTEA_OID, BindError, ColumnName};
 use crate::core::text::quote;
-use crate::core::wal::pgoutput::{Column, Relation};
+use crate::core::wal::pgoutput::{Column, Relation, texts};
 
 /// A named value inside a column that holds a JSON object.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,13 +152,15 @@ fn bytea<'a>(bytes: &[u8]) -> Cow<'a, [u8]> {
     b"\\x".iter().copied().chain(digits).collect()
 }
 
-/// A table's members and its condition for delayed rows, bound to one Relation message.
+/// A table's members, its key's template and its condition for delayed rows, bound to one Relation message.
 pub(in crate::core) struct BoundMembers {
     /// Each member, with the index of its column.
     members: Vec<(Member, Option<usize>)>,
     /// The member that is the payload and nothing else. If it cannot be read, its whole column
     /// takes its place, so that the dead letter has the event's content.
     payload: Option<usize>,
+    /// The template, with the index of each of its columns among the row's columns and members.
+    key: Option<(KeyTemplate, Vec<usize>)>,
     /// The condition, with the index of its column among the row's columns and members.
     delayed: Option<(Delayed, usize)>,
     column_count: usize,
@@ -175,11 +178,12 @@ pub(in crate::core) struct MemberValues {
 }
 
 impl BoundMembers {
-    /// Binds the members, and adds a column for each to `relation`. `payload` is the member that is
-    /// only used as the payload, if there is one. Returns `None` if there is nothing to bind.
+    /// Binds the members and the `key`, and adds a column for each to `relation`. `payload` is the member
+    /// that is only used as the payload, if there is one. Returns `None` if there is nothing to bind.
     pub(in crate::core) fn bind(
         members: &[Member],
         payload: Option<&Member>,
+        key: Option<KeyTemplate>,
         delayed: Option<&Delayed>,
         relation: &mut Relation,
     ) -> Result<Option<Box<Self>>, BindError> {
@@ -204,8 +208,11 @@ impl BoundMembers {
             name: member.name.clone(),
             type_oid: member.kind.type_oid(),
         }));
+        let key = key.map(|key| bind_key(key, relation)).transpose()?;
+        let is_needed = !members.is_empty() || key.is_some() || delayed.is_some();
         let bound = BoundMembers {
             members: bound,
+            key,
             payload: members.iter().position(|member| Some(member) == payload),
             delayed: delayed.cloned().zip(
                 delayed
@@ -214,17 +221,22 @@ impl BoundMembers {
             ),
             column_count,
         };
-        Ok((!members.is_empty() || delayed.is_some()).then(|| bound.into()))
+        Ok(is_needed.then(|| bound.into()))
     }
 
-    /// Returns the value of one member. `column` returns a value of the row by its index.
+    /// Returns the value of one member, or of the key that follows them. `column` returns a value of
+    /// the row by its index.
     pub(in crate::core) fn one<'a>(
         &self,
         index: usize,
         column: impl Fn(usize) -> Option<&'a [u8]>,
     ) -> Option<Vec<u8>> {
-        let (member, at) = &self.members[index];
-        member.value_in(at.and_then(column))
+        if let Some((member, at)) = self.members.get(index) {
+            return member.value_in(at.and_then(column));
+        }
+        let mut values = MemberValues::default();
+        self.read(column, &mut values);
+        values.get(index).map(Vec::from)
     }
 
     /// Reads all members of a row into `values`, parsing each JSON column once.
@@ -260,20 +272,61 @@ impl BoundMembers {
             } else if is_payload && let (None, Ok(Some(object))) = (&value, parsed) {
                 values.lacks_payload = member.paths.iter().all(|path| object.get(path).is_none());
             }
-            let from = values.bytes.len();
-            values.bytes.extend(value.as_deref().unwrap_or_default());
-            values
-                .ranges
-                .push(value.and(Some(from..values.bytes.len())));
+            values.push(value.as_deref());
+        }
+        if let Some((template, parts)) = &self.key {
+            let parts = parts.iter().map(|at| self.value(*at, &column, values));
+            let key = key_of(template, parts);
+            values.push(key.as_deref());
         }
         if let (Some((delayed, at)), None) = (&self.delayed, &values.problem) {
-            let value = match at.checked_sub(self.column_count) {
-                Some(member) => values.iter().nth(member).flatten(),
-                None => column(*at),
-            };
+            let value = self.value(*at, &column, values);
             values.problem = value.and_then(|value| delayed.problem(value));
         }
     }
+
+    /// Returns the value at an index among the row's columns and members.
+    fn value<'a: 'v, 'v>(
+        &self,
+        at: usize,
+        column: impl Fn(usize) -> Option<&'a [u8]>,
+        members: &'v MemberValues,
+    ) -> Option<&'v [u8]> {
+        match at.checked_sub(self.column_count) {
+            Some(member) => members.get(member),
+            None => column(at),
+        }
+    }
+}
+
+/// Finds the template's columns in `relation`, and adds the key's own column.
+fn bind_key(
+    template: KeyTemplate,
+    relation: &mut Relation,
+) -> Result<(KeyTemplate, Vec<usize>), BindError> {
+    let find = |name: &String| ColumnName::new(name).find(relation);
+    let parts = template
+        .columns()
+        .iter()
+        .map(find)
+        .collect::<Result<_, _>>()?;
+    relation.columns.push(Column {
+        name: template.name().to_owned(),
+        type_oid: MemberType::Text.type_oid(),
+    });
+    Ok((template, parts))
+}
+
+/// Builds a key. If a part cannot be converted to UTF-8, the whole key is marked as such a value.
+fn key_of<'a>(
+    template: &KeyTemplate,
+    parts: impl Iterator<Item = Option<&'a [u8]>> + Clone,
+) -> Option<Vec<u8>> {
+    let key = template.key(parts.clone().map(|part| part.map(texts::unmarked)))?;
+    let is_marked = parts
+        .flatten()
+        .any(|part| texts::unmarked(part).len() < part.len());
+    Some(if is_marked { texts::marked(&key) } else { key })
 }
 
 impl Delayed {
@@ -300,6 +353,16 @@ fn comparable(value: &[u8]) -> &[u8] {
 }
 
 impl MemberValues {
+    fn push(&mut self, value: Option<&[u8]>) {
+        let from = self.bytes.len();
+        self.bytes.extend(value.unwrap_or_default());
+        self.ranges.push(value.and(Some(from..self.bytes.len())));
+    }
+
+    fn get(&self, index: usize) -> Option<&[u8]> {
+        Some(&self.bytes[self.ranges[index].clone()?])
+    }
+
     pub(in crate::core) fn iter(&self) -> impl Iterator<Item = Option<&[u8]>> {
         self.ranges
             .iter()

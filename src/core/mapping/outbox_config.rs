@@ -7,10 +7,12 @@ use num_bigint::BigInt;
 
 use crate::core::formats::convert::{self, Column, Format, Unit};
 use crate::core::formats::subject::{SchemaChoice, SubjectTemplate};
+use crate::core::mapping::key_template::KeyTemplate;
 use crate::core::mapping::member::{Delayed, Member};
 use crate::core::mapping::outbox_event::{BYTEA_OID, ColumnName};
 use crate::core::mapping::record::{ID_HEADER, Partitioner};
 use crate::core::mapping::topics::TopicPattern;
+use crate::core::mapping::value_map::ValueMap;
 
 /// Returns the [name](Outbox::name) of the outbox that has this prefix instead of a table.
 pub fn prefix_name(prefix: &str) -> String {
@@ -31,6 +33,8 @@ pub struct Outbox {
     pub id: ColumnName,
     /// The name of the header that carries the event id.
     pub id_header: String,
+    /// The key's column. If the table has none of that name, the name can be a template such as
+    /// `{tenant_id}:{user_id}`.
     pub key: ColumnName,
     pub key_form: Format,
     /// The schema with which the key is encoded as Avro.
@@ -124,6 +128,9 @@ pub enum Header {
     Base64(String, ColumnName),
     /// A column like that of [`Header::Spread`], whose values are in base64.
     SpreadBase64(ColumnName),
+    /// A column whose value chooses the header's value.
+    #[doc(hidden)]
+    Mapped(String, ColumnName, ValueMap),
 }
 
 /// The source of a record's Kafka timestamp.
@@ -223,6 +230,54 @@ impl Outbox {
         self.members.iter().find(|member| member.name == *name)
     }
 
+    /// Returns the template from which the key is built, unless the table has a column of that name.
+    #[doc(hidden)]
+    pub fn key_template(&self) -> Option<KeyTemplate> {
+        KeyTemplate::parse(&self.key).filter(|_| self.member(&self.key).is_none())
+    }
+
+    /// Returns the columns and members that make up the key. A template's column also has the
+    /// template as its first name, because a column of that name replaces the template.
+    #[doc(hidden)]
+    pub fn key_parts(&self) -> Vec<ColumnName> {
+        let Some(template) = self.key_template() else {
+            return vec![self.key.clone()];
+        };
+        let part = |name: &String| match self.member(&ColumnName::new(name)) {
+            Some(_) => ColumnName::new(name),
+            None => ColumnName(vec![template.name().to_owned(), name.clone()]),
+        };
+        template.columns().iter().map(part).collect()
+    }
+
+    /// Returns the column that `column` names, or the one that contains the member of that name.
+    #[doc(hidden)]
+    pub fn container<'a>(&'a self, column: &'a ColumnName) -> Option<&'a ColumnName> {
+        self.member(column)
+            .map_or(Some(column), |member| member.column.as_ref())
+    }
+
+    /// Returns the text of a column, a member or the key in one row. `position` finds a column of the
+    /// row, and `value` returns the text at a position. A missing column counts as NULL.
+    #[doc(hidden)]
+    pub fn value_in<'a>(
+        &self,
+        column: &ColumnName,
+        position: &impl Fn(&ColumnName) -> Option<usize>,
+        value: &impl Fn(usize) -> Option<&'a [u8]>,
+    ) -> Option<Vec<u8>> {
+        if let Some(member) = self.member(column) {
+            return member.value_in(value(position(member.column.as_ref()?)?));
+        }
+        if let Some(at) = position(column) {
+            return value(at).map(Vec::from);
+        }
+        let template = self.key_template().filter(|_| *column == self.key)?;
+        let part = |name: &String| self.value_in(&ColumnName::new(name), position, value);
+        let parts = Vec::from_iter(template.columns().iter().map(part));
+        template.key(parts.iter().map(Option::as_deref))
+    }
+
     /// Returns every column that publishing reads, each with whether it is optional. In place of a
     /// member, that is the column which contains it.
     pub fn columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
@@ -241,10 +296,16 @@ impl Outbox {
     /// Returns the columns and members that make up a record, starting with id, key and payload,
     /// each with whether it is optional.
     pub(crate) fn named_columns(&self) -> impl Iterator<Item = (ColumnName, bool)> {
-        let own = [&self.id, &self.key, &self.payload].map(|column| (column.clone(), false));
+        let own = [
+            vec![self.id.clone()],
+            self.key_parts(),
+            vec![self.payload.clone()],
+        ];
         let (layout, extra) = ColumnLayout::new(self);
         let extra = extra.into_iter().enumerate();
         own.into_iter()
+            .flatten()
+            .map(|column| (column, false))
             .chain(extra.map(move |(at, (_, column))| (column, at < layout.optional)))
     }
 }
@@ -308,7 +369,10 @@ impl Header {
     /// Returns the header's name, or an empty string if the names come from the column's value.
     pub fn name(&self) -> &str {
         match self {
-            Header::Column(name, _) | Header::Constant(name, _) | Header::Base64(name, _) => name,
+            Header::Column(name, _)
+            | Header::Constant(name, _)
+            | Header::Base64(name, _)
+            | Header::Mapped(name, ..) => name,
             Header::Spread(_) | Header::SpanContext(_) | Header::SpreadBase64(_) => "",
         }
     }
@@ -319,6 +383,7 @@ impl Header {
             | Header::Spread(column)
             | Header::SpanContext(column)
             | Header::Base64(_, column)
+            | Header::Mapped(_, column, _)
             | Header::SpreadBase64(column) => Some(column),
             Header::Constant(..) => None,
         }

@@ -170,10 +170,13 @@ impl TablePlan {
             .delayed
             .as_ref()
             .filter(|delayed| !is_absent(&delayed.column));
-        let payload = outbox
-            .member(&outbox.payload)
-            .filter(|_| outbox.payload != outbox.id && outbox.payload != outbox.key);
-        let members = BoundMembers::bind(&outbox.members, payload, delayed, &mut extended)?;
+        let payload = outbox.member(&outbox.payload).filter(|_| {
+            outbox.payload != outbox.id && !outbox.key_parts().contains(&outbox.payload)
+        });
+        let key = outbox
+            .key_template()
+            .filter(|_| outbox.key.find(&relation).is_err());
+        let members = BoundMembers::bind(&outbox.members, payload, key, delayed, &mut extended)?;
         let binding = Binding::with_missing(&self.mapping, &extended, self.layout.optional)?;
 
         let column = |names: &ColumnName| {

@@ -28,7 +28,7 @@ pub struct RowFormat {
     /// Whether any part of the record differs from PostgreSQL's text output.
     pub(in crate::core) converts: bool,
     /// The members that follow the relation's columns in `binding`, or `None` if the table has
-    /// neither members nor delayed rows.
+    /// no members, no template for its key and no delayed rows.
     pub(in crate::core) members: Option<Box<BoundMembers>>,
     /// The reason why no row of this format can be published.
     pub(in crate::core) defect: Option<String>,

@@ -1,5 +1,5 @@
-//! The topics that a session knows, and the template that derives an event's topic from its
-//! columns.
+//! The topics that a session knows, and the template or map that derives an event's topic from
+//! its columns.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use crate::core::mapping::record::{TopicMetadata, Unpublishable};
 use crate::core::mapping::regex_router::RegexRouter;
 use crate::core::mapping::template::Template;
+use crate::core::mapping::value_map::{self, ValueMap};
 
 /// The maximum number of cache entries for each table.
 const CACHE_MAX: usize = 10_000;
@@ -80,10 +81,12 @@ impl TopicCache {
 }
 
 /// A template for topic names with placeholders for columns, such as
-/// `outbox.event.{aggregatetype}`.
+/// `outbox.event.{aggregatetype}`, or a map from one column's values to topics.
 #[derive(Debug, Clone)]
 pub struct TopicPattern {
     template: Template,
+    /// The topics for the values of the template's only column.
+    map: Option<Arc<ValueMap>>,
     rewrite: Option<RegexRouter>,
     /// The only topics that events may go to.
     allowed: Option<Arc<BTreeSet<String>>>,
@@ -98,6 +101,7 @@ impl TopicPattern {
         TopicPattern {
             fixed: template.columns.is_empty().then(|| template.source.clone()),
             template,
+            map: None,
             rewrite: None,
             allowed: None,
             reserved: Arc::default(),
@@ -119,6 +123,37 @@ impl TopicPattern {
         Template::parse(text)
             .map(Self::new)
             .map_err(|what| format!("the topic template has {what}"))
+    }
+
+    /// Creates a pattern that gives the topic which `map` has for the value of `column`.
+    #[doc(hidden)]
+    pub fn mapped(column: &str, map: ValueMap) -> Self {
+        let pattern = Self::new(Template {
+            source: format!(
+                "{} by {{{column}}}",
+                Vec::from_iter(map.texts()).join(" or ")
+            ),
+            texts: vec![String::new(); 2],
+            columns: vec![column.to_owned()],
+        });
+        let pattern = pattern.only(map.texts().into_iter().map(str::to_owned));
+        TopicPattern {
+            map: Some(Arc::new(map)),
+            ..pattern
+        }
+    }
+
+    /// Returns the column and the map, if a map chooses the topic.
+    #[doc(hidden)]
+    pub fn map(&self) -> Option<(&str, &ValueMap)> {
+        Some((self.template.columns.first()?, self.map.as_deref()?))
+    }
+
+    /// Returns the fixed topic, or the topics of the map. A template with a column has none.
+    #[doc(hidden)]
+    pub fn named(&self) -> impl Iterator<Item = &str> {
+        let mapped = self.map.iter().flat_map(|map| map.texts());
+        mapped.chain(self.fixed())
     }
 
     /// Adds a rewrite like that of Kafka's `RegexRouter`. `replacement` may contain `$1`, `${name}`
@@ -183,12 +218,13 @@ impl TopicPattern {
 
     /// Returns whether this pattern and `other` might route events to the same topic.
     pub fn may_overlap(&self, other: &TopicPattern) -> bool {
-        match (self.fixed(), other.fixed()) {
-            (Some(topic), _) => other.may_route_to(topic),
-            (None, Some(topic)) => self.may_route_to(topic),
-            (None, None) => (self.prefix().zip(other.prefix()))
-                .is_none_or(|(a, b)| a.starts_with(b) || b.starts_with(a)),
+        for (one, another) in [(self, other), (other, self)] {
+            if one.named().next().is_some() {
+                return one.named().any(|topic| another.may_route_to(topic));
+            }
         }
+        (self.prefix().zip(other.prefix()))
+            .is_none_or(|(a, b)| a.starts_with(b) || b.starts_with(a))
     }
 
     /// Returns the prefix that all of this pattern's topic names share, if it is known.
@@ -205,9 +241,23 @@ impl TopicPattern {
     /// Returns a text that differs between patterns that give a row different topics.
     #[doc(hidden)]
     pub fn route(&self) -> String {
+        if let Some((column, map)) = self.map() {
+            return map_heading(column) + &map.stored_text();
+        }
         match self.rewrite.as_ref().filter(|_| self.fixed.is_none()) {
             Some(rewrite) => format!("{self} {} {:?}", rewrite.first, rewrite.replacement),
             None => self.to_string(),
+        }
+    }
+
+    /// Returns whether every row that had a topic under the [`TopicPattern::route`] `earlier` still has
+    /// that topic. A map may have gained values that were unpublishable.
+    #[doc(hidden)]
+    pub fn keeps_route(&self, earlier: &str) -> bool {
+        match self.map() {
+            Some((column, map)) => (earlier.strip_prefix(&map_heading(column)))
+                .is_some_and(|entries| map.extends(entries)),
+            None => self.route() == earlier,
         }
     }
 
@@ -225,7 +275,7 @@ impl TopicPattern {
     }
 
     /// Returns the topic for a row with these values in [`TopicPattern::columns`]. Fails if a value
-    /// is NULL, or if the name is invalid or not allowed.
+    /// is NULL or not in the map, or if the name is invalid or not allowed.
     pub fn topic<'a>(
         &self,
         values: impl Iterator<Item = Option<&'a [u8]>>,
@@ -238,18 +288,28 @@ impl TopicPattern {
         self.name(&text).map(Cow::Owned)
     }
 
-    /// Writes the template with the column `values` filled in, before any rewrite.
+    /// Writes the template with the column `values` filled in, before any rewrite, or the map's topic.
     fn write<'a>(
         &self,
-        values: impl Iterator<Item = Option<&'a [u8]>>,
+        mut values: impl Iterator<Item = Option<&'a [u8]>>,
         out: &mut Vec<u8>,
     ) -> Result<(), Unpublishable> {
+        let no_topic = |column: &str| Unpublishable::NoTopic {
+            column: column.to_owned(),
+        };
+        if let Some((column, map)) = self.map() {
+            let value = values.next().flatten();
+            let topic = map.get(value).ok_or_else(|| match value {
+                Some(value) => value_map::unlisted("the topic", column, value),
+                None => no_topic(column),
+            })?;
+            topic.as_bytes().clone_into(out);
+            return Ok(());
+        }
         let written = self
             .template
             .write(values, |text, out| out.extend(text.as_bytes()), out);
-        written.map_err(|column| Unpublishable::NoTopic {
-            column: column.to_owned(),
-        })
+        written.map_err(no_topic)
     }
 
     /// Rewrites and validates the output of [`TopicPattern::write`], and returns the topic name.
@@ -278,6 +338,11 @@ impl std::fmt::Display for TopicPattern {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.fixed().unwrap_or(&self.template.source))
     }
+}
+
+/// Returns the first line of a map's route.
+fn map_heading(column: &str) -> String {
+    format!("map of {}\n", column.as_bytes().escape_ascii())
 }
 
 /// Returns whether `topic` is a valid Kafka topic name (`org.apache.kafka.common.internals.Topic`).

@@ -258,10 +258,7 @@ impl Prefix {
             name: self.text.clone(),
             columns,
         };
-        let payload = self
-            .outbox
-            .member(&self.outbox.payload)
-            .map_or(Some(&self.outbox.payload), |member| member.column.as_ref());
+        let payload = self.outbox.container(&self.outbox.payload);
         let lacks_payload = payload.is_some_and(|names| names.find(&relation).is_err());
         for (names, is_optional) in self.outbox.columns() {
             if is_optional || names.find(&relation).is_ok() {

@@ -87,13 +87,10 @@ impl PublishedTable {
         column.0.iter().find_map(position)
     }
 
-    /// Returns the text of a column or a member.
+    /// Returns the text of a column, a member or the key.
     pub(super) fn value(&self, row: &SampledRow, column: &ColumnName) -> Option<Vec<u8>> {
-        let stored = |column| row.values[self.position(column)?].as_deref();
-        match self.config.member(column) {
-            Some(member) => member.value_in(stored(member.column.as_ref()?)),
-            None => stored(column).map(Vec::from),
-        }
+        let position = |column: &ColumnName| self.position(column);
+        (self.config).value_in(column, &position, &|at| row.values[at].as_deref())
     }
 
     pub(super) fn id(&self, row: &SampledRow) -> String {

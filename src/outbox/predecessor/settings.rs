@@ -81,6 +81,17 @@ pub(super) fn header(header: &Header) -> String {
     match header {
         Header::Column(..) => {}
         Header::Constant(_, value) => keys.push(format!("value = {}", string(value))),
+        Header::Mapped(_, _, map) => {
+            let entry =
+                |(value, text): (&String, &String)| format!("{} = {}", string(value), string(text));
+            let entries = Vec::from_iter(map.entries.iter().map(entry));
+            keys.push(format!("map = {{ {} }}", entries.join(", ")));
+            keys.extend(
+                map.default
+                    .iter()
+                    .map(|text| format!("default = {}", string(text))),
+            );
+        }
         Header::Spread(_) => keys.push("spread = true".into()),
         Header::SpanContext(_) => keys.push("span_context = true".into()),
         Header::Base64(..) => keys.push("base64 = true".into()),

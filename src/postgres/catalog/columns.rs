@@ -175,9 +175,13 @@ pub(crate) async fn ambiguous_lists(
                     "the {key} of table {} is only column {used:?}, although {unused:?} exists too",
                     table.entry()
                 );
+                let remedy = match key {
+                    "key" => r#"write a template such as key = "{a}:{b}""#,
+                    _ => "have the application write them into one column",
+                };
                 let note = Diagnostic::new(quote::text(&found))
                     .with_detail(format!("a list gives alternative names for one column, and not a composite {key}"))
-                    .with_hint("if you need both values, have the application write them into one column; but a new key can reorder the events of a running stream, and a new id hides duplicates");
+                    .with_hint(format!("if you need both values, {remedy}; but a new key can reorder the events of a running stream, and a new id hides duplicates"));
                 if !notes.contains(&note) {
                     notes.push(note);
                 }

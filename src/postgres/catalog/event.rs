@@ -22,6 +22,8 @@ pub(crate) struct EventSql {
     pub is_id_unique: bool,
     pub key: String,
     pub key_name: String,
+    /// The names of the columns and members that make up the key.
+    pub key_parts: Vec<String>,
     /// The key and the columns that choose the topic, as one text.
     route: String,
     pub payload: String,
@@ -51,9 +53,11 @@ impl EventSql {
                           EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indisunique AND indisvalid
                                     AND indpred IS NULL AND indnkeyatts = 1 AND indkey[0] = attnum)
                    FROM pg_attribute WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped";
-        let columns: Vec<(String, String, bool)> = client
+        let mut columns: Vec<(String, String, bool)> = client
             .rows("read the columns of the outbox table", sql, &[&oid])
             .await?;
+        let computed_key = table.key.0.iter().filter(|name| members.computes(name));
+        columns.extend(computed_key.map(|name| (name.clone(), "text".to_owned(), false)));
         let column = |names: &ColumnName| {
             names
                 .0
@@ -83,6 +87,11 @@ impl EventSql {
         let topic = table.topic.columns().map(ColumnName::new);
         let route = [table.key.clone()].into_iter().chain(topic);
         let route = route.map(|names| format!("format('%L,', {}) COLLATE \"C\"", value(&names)));
+        let key_name = find(&table.key).unwrap_or_default().0;
+        let key_parts = match table.key_template() {
+            Some(template) if members.computes(&key_name) => template.columns().to_vec(),
+            _ => vec![key_name.clone()],
+        };
         Ok(EventSql {
             table: oid,
             id: value(&table.id),
@@ -90,7 +99,8 @@ impl EventSql {
             id_type,
             is_id_unique,
             key: value(&table.key),
-            key_name: find(&table.key).unwrap_or_default().0,
+            key_name,
+            key_parts,
             route: Vec::from_iter(route).join(" || "),
             payload: value(&table.payload),
             is_payload_member: table.member(&table.payload).is_some(),

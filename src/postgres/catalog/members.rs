@@ -1,4 +1,5 @@
-//! Computes the members of JSON columns in SQL, with the same results as `core::member`.
+//! Computes the members of JSON columns, and a key that has a template, in SQL. The results are those
+//! of `core::member`.
 //!
 //! No value may make these expressions fail, because one bad row would make its whole table
 //! unreadable. A member that cannot be read is NULL.
@@ -13,6 +14,8 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 
 use super::attributes;
 use crate::config::{TableConfig, qualified};
+use crate::core::convert::Format;
+use crate::core::key_template::KeyTemplate;
 use crate::core::member::{Member, MemberType};
 use crate::error::{Error, Result};
 use crate::postgres::Query;
@@ -20,7 +23,7 @@ use crate::postgres::Query;
 /// The SQL expressions for a table's members, on the alias `r`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct MemberSql {
-    /// The expression of each member, by name. Members in base64
+    /// The expression of each member and of the key's template, by name. Members in base64
     /// are omitted, because they cannot identify or route an event.
     members: BTreeMap<String, String>,
 }
@@ -29,7 +32,8 @@ impl MemberSql {
     /// Reads the types of the members' columns. Returns a configuration error if a column is missing
     /// or cannot hold JSON, or if a member has the name of a column.
     pub(crate) async fn read(client: &impl Query, table: &TableConfig) -> Result<Self> {
-        if table.members.is_empty() {
+        let template = table.key_template();
+        if table.members.is_empty() && template.is_none() {
             return Ok(Self::default());
         }
         let columns = attributes::read(client, std::slice::from_ref(table), false)
@@ -100,7 +104,38 @@ impl MemberSql {
             };
             members.insert(member.name.clone(), format!("({value})"));
         }
-        Ok(MemberSql { members })
+        let mut sql = MemberSql { members };
+        // A missing column of the template is reported with the other missing columns.
+        let exists = |name: &String| find(name).is_some() || sql.computes(name);
+        if let Some(template) = template
+            && !table.key.0.iter().any(exists)
+            && template.columns().iter().all(exists)
+        {
+            check_key_template(table, &template, &encoding)?;
+            sql.members
+                .insert(template.name().to_owned(), sql.key(&template));
+        }
+        Ok(sql)
+    }
+
+    /// Returns whether `name` is a member or the key's template, and not a column of the table.
+    pub(crate) fn computes(&self, name: &str) -> bool {
+        self.members.contains_key(name)
+    }
+
+    /// Returns the key that a template gives. `concat` uses each type's output function, as pgoutput
+    /// does. A cast to `text` would spell a `boolean` differently, and remove the padding of a `char(n)`.
+    fn key(&self, template: &KeyTemplate) -> String {
+        let values = Vec::from_iter(template.columns().iter().map(|name| self.value(name)));
+        let mut pieces = vec![escape_literal(&template.texts()[0])];
+        for (value, text) in values.iter().zip(&template.texts()[1..]) {
+            pieces.extend([value.clone(), escape_literal(text)]);
+        }
+        format!(
+            "(CASE WHEN num_nulls({}) = 0 THEN concat({}) END COLLATE \"default\")",
+            values.join(", "),
+            pieces.join(", ")
+        )
     }
 
     /// Returns the value of a column or member in a row of the table itself.
@@ -139,6 +174,28 @@ impl MemberSql {
             qualified(table)
         )
     }
+}
+
+/// Checks the limits of a template, which do not apply to a column whose name has braces.
+fn check_key_template(table: &TableConfig, template: &KeyTemplate, encoding: &str) -> Result<()> {
+    let unusable = |detail: &str, hint| {
+        let fact = format!("key {} of table {} cannot be used", table.key, table.name());
+        Err(Error::usage(fact).because(detail).with_hint(hint))
+    };
+    if table.key_form == Format::Integer {
+        return unusable(
+            r#"a template gives text, and key_format is "integer""#,
+            "choose another key_format",
+        );
+    }
+    // Some commands compare keys in the database's encoding.
+    if encoding != "UTF8" && !template.texts().concat().is_ascii() {
+        return unusable(
+            &format!("its constant text is not ASCII, and the database encoding is {encoding}"),
+            "use only ASCII characters outside the braces",
+        );
+    }
+    Ok(())
 }
 
 /// Returns the text at the first of the member's paths that has a value in `document`.

@@ -55,7 +55,7 @@ impl RowFilters {
             .map_or_else(|| "true".to_owned(), |filter| format!("({filter})"))
     }
 
-    /// Returns whether a row filter of the table has another column than the key, so that an UPDATE
+    /// Returns whether a row filter of the table has a column that is not the key's, so that an UPDATE
     /// can make a row match it that was never published.
     pub(crate) async fn has_other_columns(
         &self,
@@ -66,12 +66,13 @@ impl RowFilters {
         if !self.0.contains_key(&oid) {
             return Ok(false);
         }
-        let key = table.member(&table.key).and_then(|key| key.column.as_ref());
+        let parts = table.key_parts();
+        let columns = parts.iter().filter_map(|part| table.container(part));
+        let key = Vec::from_iter(columns.flat_map(|column| &column.0));
         let sql = "SELECT EXISTS (
                      SELECT FROM pg_publication_rel p, regexp_matches(p.prqual::text, ':varattno ([0-9]+)', 'g') used, pg_attribute a
                      WHERE p.prrelid = $1 AND a.attrelid = $1 AND a.attnum = used[1]::integer AND a.attname::text <> ALL ($2))";
-        let key = &key.unwrap_or(&table.key).0;
-        client.one(READ, sql, &[&oid, key]).await
+        client.one(READ, sql, &[&oid, &key]).await
     }
 }
 
@@ -112,22 +113,24 @@ pub(crate) async fn check_keys(client: &impl Query, config: &Config) -> Result<(
                 .with_hint("set postgres.row_filter, and create a publication with a row filter that selects the events")
                 .with_hint("or remove other_rows if every row is an event"));
         }
-        if config.postgres.row_filter
-            && !table.has_other_rows
-            && let Some((column, fix, false)) = client
-                .optional::<(String, String, _)>(
-                    "read the columns of an outbox table",
-                    sql,
-                    &[&table.schema, &table.table, &table.key.0],
+        if !config.postgres.row_filter || table.has_other_rows {
+            continue;
+        }
+        for part in table.key_parts() {
+            let what = "read the columns of an outbox table";
+            let found: Option<(String, String, bool)> = client
+                .optional(what, sql, &[&table.schema, &table.table, &part.0])
+                .await?;
+            if let Some((column, fix, false)) = found {
+                return Err(Error::usage(format!(
+                    "key column {} of table {name} allows NULL",
+                    quote::text(&column)
+                ))
+                .because(
+                    "an event with a NULL key matches no row filter and would be lost silently",
                 )
-                .await?
-        {
-            return Err(Error::usage(format!(
-                "key column {} of table {name} allows NULL",
-                quote::text(&column)
-            ))
-            .because("an event with a NULL key matches no row filter and would be lost silently")
-            .with_step(Step::run(Command::sql(&fix))));
+                .with_step(Step::run(Command::sql(&fix))));
+            }
         }
     }
     Ok(())

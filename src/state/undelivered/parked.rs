@@ -67,9 +67,9 @@ impl ParkedCopy {
         // A default cannot stand in for the id, key or payload that the event was written with.
         let is_usable = |added: &&TableColumn| {
             added.is_known
-                && ![&outbox.id, &outbox.key, &outbox.payload]
-                    .into_iter()
-                    .filter_map(|own| outbox.member(own).map_or(Some(own), |m| m.column.as_ref()))
+                && !(outbox.key_parts().iter())
+                    .chain([&outbox.id, &outbox.payload])
+                    .filter_map(|own| outbox.container(own))
                     .any(|own| own.0.contains(&added.name))
         };
         let mut values = Vec::new();

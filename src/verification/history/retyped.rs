@@ -78,10 +78,7 @@ impl Alterations {
         let part = |columns: Vec<&ColumnName>| {
             let containers = columns
                 .into_iter()
-                .filter_map(|column| match table.member(column) {
-                    Some(member) => member.column.as_ref(),
-                    None => Some(column),
-                });
+                .filter_map(|column| table.container(column));
             let names = BTreeSet::from_iter(containers.flat_map(|column| &column.0));
             let mut part = AlteredColumns::default();
             for (_, xid, is_timestamp) in altered.iter().filter(|(name, ..)| names.contains(name)) {
@@ -90,11 +87,12 @@ impl Alterations {
             }
             part
         };
+        let key_parts = table.key_parts();
         let envelope = table.envelope.iter().map(|(_, column)| column);
         Ok(Alterations {
             rewrites: BTreeSet::from_iter(rewrites),
             filled_until,
-            identity: part(vec![&table.id, &table.key]),
+            identity: part(key_parts.iter().chain([&table.id]).collect()),
             value: part(envelope.chain([&table.payload]).collect()),
             headers: part(
                 table

@@ -193,7 +193,9 @@ impl Search<'_> {
         let definition_age = ages.min().unwrap_or(i64::MAX);
         let is_identity_altered = definition.iter().any(|(name, xid)| {
             let mut older = strays.iter().filter(|stray| stray.age > self.age(*xid));
-            older.any(|stray| *name == event.id_name || (*name == event.key_name && stray.has_key))
+            older.any(|stray| {
+                *name == event.id_name || (event.key_parts.contains(name) && stray.has_key)
+            })
         });
         let rewrites = Vec::from_iter(definition.iter().map(|(_, xid)| xid.to_string()));
         let others = other_id_columns(client, self.table, event).await?;

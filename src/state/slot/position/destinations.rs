@@ -6,6 +6,9 @@
 //! workers have confirmed only rows of older transactions.
 //!
 //! The same holds for an entry's format: the settings by which the record of a row is recognized.
+//!
+//! A map of topics that only gains values which were unpublishable has moved no event, so it is no
+//! change. `init` still stores it, to recognize a later edit of the new entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -164,6 +167,15 @@ impl Destinations {
         }
     }
 
+    /// Returns the value of a setting for each entry. A route that keeps the accepted one counts as that one.
+    fn in_use(&self, setting: Setting, config: &Config) -> BTreeMap<String, String> {
+        let value = |table: &TableConfig| match (setting, self.has_route(table)) {
+            (Setting::Route, Some(true)) => (table.entry(), self.routes[&table.entry()].clone()),
+            _ => setting.of(table),
+        };
+        config.entries().map(value).collect()
+    }
+
     /// Returns the entries that have another format than the accepted one.
     pub(crate) fn reformatted<'a>(&self, config: &'a Config) -> Vec<&'a TableConfig> {
         let is_changed = |table: &&TableConfig| {
@@ -176,7 +188,7 @@ impl Destinations {
     /// Returns whether a table's route is the accepted one, or `None` if its entry has none.
     pub(crate) fn has_route(&self, table: &TableConfig) -> Option<bool> {
         let accepted = self.routes.get(&table.entry())?;
-        Some(*accepted == table.topic.route())
+        Some(table.topic.keeps_route(accepted))
     }
 
     /// Returns the entries whose route is not the accepted one.
@@ -235,6 +247,24 @@ impl Destinations {
         })
     }
 
+    /// Copies the note of each accepted route to the map that extends it, which is about to be recorded.
+    /// Otherwise, the last change of topic would seem to take effect only with the next worker.
+    pub(crate) async fn copy_notes(&self, client: &impl Query, config: &Config) -> Result<()> {
+        let configured = Setting::Route.configured(config);
+        let mut extended = self.in_use(Setting::Route, config);
+        extended.retain(|entry, accepted| *accepted != configured[entry]);
+        if extended.is_empty() {
+            return Ok(());
+        }
+        let slot = &config.postgres.slot;
+        let notes = NoteKind::Route.read(client, slot).await?;
+        let copies = Vec::from_iter(extended.iter().filter_map(|(entry, accepted)| {
+            let note = notes.get(&note_name(entry, accepted))?;
+            Some((note_name(entry, &configured[entry]), note))
+        }));
+        NoteKind::Route.write(client, slot, copies).await
+    }
+
     /// Writes the audit record, and deletes the notes of other routes and formats.
     pub(crate) async fn record(&self, client: &impl Query, slot: &str) -> Result<()> {
         let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail)
@@ -273,7 +303,7 @@ impl Destinations {
         let notes = NoteKind::Route.read(client, &config.postgres.slot).await?;
         for setting in Setting::ALL {
             let (accepted, changes) = self.of(setting);
-            for (entry, value) in setting.configured(config) {
+            for (entry, value) in self.in_use(setting, config) {
                 let is_accepted = accepted.get(&entry) == Some(&value);
                 let Some(change) = changes.get(&entry).filter(|_| is_accepted) else {
                     continue;
@@ -403,7 +433,7 @@ async fn write_notes(
     let mut begun = BTreeSet::new();
     for setting in Setting::ALL {
         let (accepted, changes) = recorded.of(setting);
-        for (entry, value) in setting.configured(config) {
+        for (entry, value) in recorded.in_use(setting, config) {
             begun.insert(note_name(&entry, &value));
             // A value that was never accepted also ends the time of the earlier ones.
             if let Some((change, accepted)) = changes.get(&entry).zip(accepted.get(&entry))
