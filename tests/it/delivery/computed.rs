@@ -104,7 +104,8 @@ fn the_stream_and_every_command_build_the_same_topic_key_and_header() {
         summary(&other.read()[6..], "rank"),
         sorted([3, 7, 11].map(|id| format!("{id} [{low}] low")))
     );
-    env.run_ok(&["check"]);
+    let checked = env.run(&["check"]).stdout;
+    assert!(checked.contains("0 faults"), "{checked}");
     watermark_passed(&mut env);
     prune(&env, &[]);
     assert_eq!(env.value::<i64>("SELECT count(*) FROM events"), 0);
@@ -211,11 +212,13 @@ fn init_records_an_edited_map_or_template_but_no_new_entry() {
 
     // The new entry neither forgets the earlier change, nor excuses the loss after it.
     let assert_verdicts = |env: &TestEnv| {
-        let verdicts = &verify(env, &[], 3)["verdicts"];
+        let report = verify(env, &[], 3);
         assert_eq!(
-            [&verdicts["earlier_topic"], &verdicts["missing"]],
-            [&json!(1); 2]
+            report["reasons"]["cannot_tell"],
+            json!({ "earlier_topic": 1 }),
+            "{report:#}"
         );
+        assert_eq!(report["verdicts"]["missing"], 1);
     };
     edit(&mut env, "paid = 'TOPIC', sent = 'TOPIC'", key);
     assert!(!env.run(&["check"]).stdout.contains("topic_changed"));
