@@ -418,6 +418,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_template_gives_the_key_unless_a_column_has_its_name() {
+        let mut outbox = Outbox::new("public", "o", TopicPattern::constant("t"));
+        outbox.key = ColumnName::new("<{a}:{b}>");
+        let key = |row: &[(&str, Option<&'static str>)]| {
+            let position = |column: &ColumnName| row.iter().position(|it| it.0 == column.0[0]);
+            let key = outbox.value_in(&outbox.key, &position, &|at| row[at].1.map(str::as_bytes));
+            key.map(|key| String::from_utf8(key).unwrap())
+        };
+        let a = ("a", Some("x"));
+        assert_eq!(key(&[("b", Some("")), a]).unwrap(), "<x:>");
+        assert_eq!(key(&[a, ("b", None)]), None);
+        assert_eq!(key(&[a, ("<{a}:{b}>", Some("own"))]).unwrap(), "own");
+    }
+
+    #[test]
     fn a_key_is_decoded_from_every_format() {
         let json = |schema| Format::Json {
             schema,

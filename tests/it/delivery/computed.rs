@@ -298,8 +298,14 @@ fn a_row_filter_requires_each_column_of_the_key() {
     env.sql("ALTER TABLE events ADD PRIMARY KEY (tenant, account, n)");
     env.run_ok(&["init"]);
     env.sql("INSERT INTO events VALUES ('c', 1, 1, 1), ('b', 1, 1, 2), ('a', 1, 2, 1)");
+    // The filter has only the key's columns, so an update casts no doubt on the row that it leaves out.
+    env.sql("UPDATE events SET payload = 'new' WHERE id = 'a'");
     env.drop_slot();
-    env.run_ok(&["recover", "--wait", "100"]);
+    let output = env.run_ok(&["recover", "--wait", "100"]);
+    assert!(
+        !format!("{output:?}").contains("might have matched"),
+        "{output:#?}"
+    );
     let messages = env.topic.read();
     let published = Vec::from_iter(
         messages
