@@ -102,7 +102,7 @@ streamed AS MATERIALIZED (
   SELECT lsn, xid, count(*) AS rows
   FROM pg_logical_slot_peek_binary_changes($1::text::name, (SELECT lsn FROM upto), NULL,
          'proto_version', '1', 'publication_names', quote_ident($3))
-  WHERE get_byte(data, 0) = 73 AND substring(data FROM 2 FOR 4) IN (SELECT int4send(oid::bigint::int) FROM unnest($4::oid[]) oid)
+  WHERE get_byte(data, 0) = 73 AND substring(data FROM 2 FOR 4) IN (SELECT oidsend(oid) FROM unnest($4::oid[]) oid)
   GROUP BY 1, 2),
 written AS (
   SELECT lsn, xid, count(*) AS rows

@@ -201,7 +201,7 @@ fn a_subtransaction_that_was_open_at_the_watermark_is_not_treated_as_finished() 
     open.batch_execute(insert).unwrap();
     let row = open
         .query_one(
-            "SELECT xmin::text::bigint FROM outbox_event WHERE order_id = 5",
+            "SELECT pg_current_xact_id()::text::bigint - age(xmin) FROM outbox_event WHERE order_id = 5",
             &[],
         )
         .unwrap();

@@ -223,7 +223,7 @@ fn events_committed_while_the_new_slot_waits_are_published() {
     let began = |client: &mut postgres::Client| -> i64 {
         client.batch_execute("BEGIN").unwrap();
         client
-            .query_one("SELECT pg_current_xact_id()::text::bigint", &[])
+            .query_one("SELECT pg_current_xact_id()::xid::text::bigint", &[])
             .unwrap()
             .get(0)
     };

@@ -182,7 +182,7 @@ impl ManualEnv {
         self.sql("SELECT pg_logical_emit_message(false, 'manual', repeat(' ', 100000))"); // without more WAL, the watermark takes half a minute
         self.wait_until(
             "EXISTS (SELECT FROM outbox_tailer.watermark w JOIN pg_replication_slots ON slot_name = slot
-             WHERE lsn <= confirmed_flush_lsn AND pg_snapshot_xmin(snapshot)::text::bigint > (SELECT max(xmin::text::bigint) FROM outbox))",
+             WHERE lsn <= confirmed_flush_lsn AND age(pg_snapshot_xmin(snapshot)::xid) < (SELECT min(age(xmin)) FROM outbox))",
         );
         self.sql("UPDATE outbox_tailer.watermark SET taken_at = taken_at - interval '8 days'");
     }

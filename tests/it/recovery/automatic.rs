@@ -775,7 +775,7 @@ fn with_exactly_once_an_expired_event_after_the_watermark_is_repeated_with_a_war
     env.insert(1, 5);
     watermark_passed(&mut env);
     worker.stop();
-    env.sql("DELETE FROM outbox_tailer.watermark WHERE pg_snapshot_xmax(snapshot)::text::bigint > (SELECT min(xmin::text::bigint) FROM outbox_event)");
+    env.sql("DELETE FROM outbox_tailer.watermark WHERE age(pg_snapshot_xmax(snapshot)::xid) < (SELECT max(age(xmin)) FROM outbox_event)");
     delete_records(&env, 0);
     drop_slot(&mut env);
     let mut worker = env.start();

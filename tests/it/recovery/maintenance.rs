@@ -96,7 +96,7 @@ fn a_recovery_discards_the_watermarks_of_a_logical_copy() {
         "ALTER TABLE outbox_tailer.watermark DROP CONSTRAINT watermark_pkey, ADD PRIMARY KEY (slot, lsn)",
         "UPDATE outbox_tailer.position SET system_identifier = '1'",
         "UPDATE outbox_tailer.watermark SET lsn = lsn + 1e12",
-        "UPDATE outbox_tailer.watermark SET snapshot = '4000000000:4000000000:'",
+        "UPDATE outbox_tailer.watermark SET snapshot = '1000000000000:1000000000000:'",
     ] {
         let mut env = environment();
         deliver_and_lose_slot(&mut env, |env| env.insert(1, 5));

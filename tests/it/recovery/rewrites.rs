@@ -32,7 +32,7 @@ fn environment(tables: &str) -> TestEnv {
 fn begin(env: &TestEnv) -> (Client, String) {
     let mut client = env.connect();
     client.batch_execute("BEGIN").unwrap();
-    let row = client.query_one("SELECT pg_current_xact_id()::text", &[]);
+    let row = client.query_one("SELECT pg_current_xact_id()::xid::text", &[]);
     let xid: String = row.unwrap().get(0);
     (client, format!("transactionid::text = '{xid}'"))
 }

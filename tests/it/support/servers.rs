@@ -364,13 +364,15 @@ impl Postgres {
             String::from_utf8_lossy(&vacuumed.stderr)
         );
         self.stop("fast");
-        let data = self.data.to_str().unwrap();
-        let next = next.to_string();
-        run_script(
-            "postgres.sh",
-            &["run", &self.version, data, "pg_resetwal", "-x", &next],
-        );
+        self.reset_wal(&["-x", &next.to_string()]);
         self.start_again();
+    }
+
+    /// Runs `pg_resetwal` on a stopped server.
+    fn reset_wal(&self, options: &[&str]) {
+        let data = self.data.to_str().unwrap();
+        let command = ["run", &self.version, data, "pg_resetwal"];
+        run_script("postgres.sh", &[&command, options].concat());
     }
 
     pub fn url(&self, database: &str) -> String {
@@ -687,12 +689,16 @@ fn lease_postgres() -> Arc<Postgres> {
         // A test has left a prepared transaction or an active slot behind.
         all().retain(|other| !Arc::ptr_eq(other, &server));
     }
-    let server = Arc::new(Postgres::start(&[
+    let settings = [
         "max_replication_slots=100",
         "max_wal_senders=100",
         "max_prepared_transactions=10",
         "autovacuum=off",
-    ]));
+    ];
+    let server = Arc::new(Postgres::stopped(&DEFAULT_VERSION, &settings));
+    // As on an old server, no transaction id fits in 32 bits, and no new OID in a signed integer.
+    server.reset_wal(&["--epoch=3", "--next-oid=3000000000"]);
+    server.start_again();
     all().push(Arc::clone(&server));
     server
 }

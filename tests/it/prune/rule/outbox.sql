@@ -15,7 +15,7 @@ END $$;
 CREATE TRIGGER list_row BEFORE DELETE ON outbox FOR EACH ROW EXECUTE FUNCTION list_row();
 
 -- Returns a transaction id that precedes all rows.
-CREATE FUNCTION first_xid() RETURNS bigint LANGUAGE sql AS 'SELECT xmin::text::bigint FROM planned LIMIT 1';
+CREATE FUNCTION first_xid() RETURNS bigint LANGUAGE sql AS 'SELECT txid_current() - age(xmin) FROM planned LIMIT 1';
 
 CREATE PROCEDURE begin_history(slot_name text) LANGUAGE sql AS $$
     DELETE FROM outbox_tailer.watermark;
