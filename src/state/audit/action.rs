@@ -165,9 +165,9 @@ impl AuditAction {
     /// Returns whether its detail has the LSN at which the present stream began.
     pub(in crate::state) fn begins_stream(self) -> bool {
         match self {
-            InitDone | Recover | Handover => true,
-            Init | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
+            Init | AdoptSlot | Recover | Handover => true,
+            InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
+            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Fork | Seal
             | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => {
                 false
@@ -277,7 +277,7 @@ mod tests {
         );
         check(
             AuditAction::begins_stream,
-            "'init-done', 'recover', 'handover'",
+            "'init', 'adopt-slot', 'recover', 'handover'",
         );
         check(
             AuditAction::decides_start_over,

@@ -21,6 +21,11 @@ use crate::state::audit::{AuditAction, actions_sql, last_sql};
 
 const DETERMINE: &str = "determine whether the database has lost published events";
 
+/// The LSN in an audit record that begins a stream. A slot that was split off another has none,
+/// because it continues that stream, and shares its forks.
+const BEGAN_AT_SQL: &str = "CASE WHEN NOT detail ? 'split_from'
+    THEN coalesce(detail->>'lsn', detail->>'position', detail->>'confirmed_lsn')::pg_lsn END";
+
 /// The clocks of producers, brokers and PostgreSQL may differ by this much.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
@@ -102,7 +107,7 @@ impl DatabaseEvidence {
             full_xid("k.xmin"),
             full_xid(WRITTEN_BY_SQL),
             milliseconds("updated_at"),
-            last_sql("coalesce(detail->>'lsn', detail->>'position')::pg_lsn", &format!("action IN ({})", actions_sql(AuditAction::begins_stream))),
+            last_sql(BEGAN_AT_SQL, &format!("action IN ({})", actions_sql(AuditAction::begins_stream))),
             last_sql(&milliseconds("CASE action WHEN 'start-over' THEN at END"), &format!("action IN ({})", actions_sql(AuditAction::decides_start_over))),
             keeps_update_credible = actions_sql(AuditAction::keeps_update_credible),
         );

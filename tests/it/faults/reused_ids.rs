@@ -14,7 +14,7 @@ use crate::support::reused_ids::{
 };
 use crate::support::servers::{self, Postgres, before_postgres_17};
 use crate::support::settings::set;
-use crate::support::test_env::{TestEnv, unique};
+use crate::support::test_env::{EVENTS, POSITIONS, TestEnv, unique};
 use crate::support::topics::{TIMEOUT, open_transaction};
 use crate::support::worker::{self, CommandOutput};
 
@@ -515,4 +515,49 @@ fn a_switchover_and_a_switchover_back_cause_no_warning() {
         assert!(worker.logged(WARNING).is_empty(), "{:#?}", worker.log());
     }
     worker.stop();
+}
+
+#[apply(test)]
+fn a_promotion_from_before_the_stream_began_is_no_doubt_of_its_recovery() {
+    let server = Postgres::start(&[]);
+    server.stop("fast");
+    std::fs::write(server.data.join("standby.signal"), "").unwrap();
+    server.start_again();
+    let mut client = server.connect("postgres");
+    client.batch_execute("SELECT pg_promote()").unwrap();
+    let server = Arc::new(server);
+    let table = format!(
+        "CREATE TABLE outbox_event (event_id {IDENTITY} PRIMARY KEY, order_id bigint NOT NULL, revision bigint NOT NULL,
+           event_type text NOT NULL, payload jsonb NOT NULL)"
+    );
+    for is_adopted in [true, false] {
+        let mut env = TestEnv::with(server.clone(), servers::shared_kafka(), &table, &[]);
+        env.exempt(EVENTS, "the topic's count is checked");
+        env.exempt(POSITIONS, "the slot is replaced");
+        let (slot, publication) = (env.slot.clone(), env.publication.clone());
+        if is_adopted {
+            env.sql(&format!(
+                "CREATE PUBLICATION {publication} FOR TABLE outbox_event"
+            ));
+            env.sql(&format!(
+                "SELECT pg_create_logical_replication_slot('{slot}', 'pgoutput')"
+            ));
+            env.run_ok(&["init", "--adopt-slot", &slot]);
+        } else {
+            // The second run completes an `init` that was interrupted before its last record.
+            env.run_ok(&["init", "--wait", "100"]);
+            env.sql("DELETE FROM outbox_tailer.audit WHERE action = 'init-done'");
+            env.run_ok(&["init"]);
+        }
+        let mut worker = env.start_streaming();
+        publish(&mut env, KEPT);
+        worker.stop();
+        env.insert(1, 3);
+        env.drop_slot();
+        let (output, _) = recover(&env, &[]);
+        assert!(!output.stderr.contains("reused ids"), "{output:#?}");
+        assert_eq!(env.topic.count(), 13);
+        let forks = "SELECT count(*) FROM outbox_tailer.audit WHERE action = 'fork' AND detail->'forks' <> '[]'";
+        assert_eq!(env.value::<i64>(forks), 0, "adopted: {is_adopted}");
+    }
 }
