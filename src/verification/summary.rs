@@ -231,6 +231,13 @@ impl Summary {
         }
     }
 
+    /// Returns whether an unknown order is the only verdict that keeps the events from being verified.
+    fn lacks_only_order(&self) -> bool {
+        let is_open = |verdict: &&Verdict| verdict.is_discrepancy() || verdict.is_inconclusive();
+        let open = self.counts.keys().filter(is_open);
+        open.eq([&Verdict::UnknownOrder]) && self.not_compared().is_empty()
+    }
+
     /// Returns a line for each selected id, key and outbox that was not compared.
     pub(crate) fn not_compared(&self) -> String {
         let mut text = String::new();
@@ -276,7 +283,11 @@ impl fmt::Display for Summary {
             0 => String::new(),
             _ => format!(", as well as {similar}"),
         };
-        let without_record = match self.count(|verdict| !verdict.has_record()) {
+        let remark = match self.count(|verdict| !verdict.has_record()) {
+            _ if self.lacks_only_order() => {
+                let events = counted(self.counts[&Verdict::UnknownOrder], "event");
+                format!("; nothing is missing, but the order of {events} cannot be judged")
+            }
             count @ 1.. if conclusion == Conclusion::Verified => {
                 format!(
                     "; {} no record, for the reasons below",
@@ -287,7 +298,7 @@ impl fmt::Display for Summary {
         };
         writeln!(
             f,
-            "{conclusion}: compared {} with {} and found {discrepancies}{}{also_found}{without_record}",
+            "{conclusion}: compared {} with {} and found {discrepancies}{}{also_found}{remark}",
             counted(self.count(|_| true), "event"),
             counted(self.topics.len(), "topic"),
             counted(self.duplicates, "duplicate record"),
@@ -348,5 +359,34 @@ impl Serialize for Summary {
             "lsn": self.lsn, "position": self.position,
         })
         .serialize(to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn text(verdicts: &[Verdict]) -> String {
+        let summary = Summary {
+            counts: verdicts.iter().map(|&verdict| (verdict, 2)).collect(),
+            ..Summary::default()
+        };
+        summary.to_string()
+    }
+
+    #[test]
+    fn nothing_is_missing_if_only_the_order_is_unknown() {
+        let remark = "nothing is missing, but the order of 2 events cannot be judged";
+        let healthy = text(&[Verdict::Present, Verdict::UnknownOrder]);
+        assert!(healthy.starts_with("INCOMPLETE") && healthy.contains(remark));
+        for other in [Verdict::Missing, Verdict::Retention, Verdict::Pending] {
+            assert!(!text(&[Verdict::UnknownOrder, other]).contains(remark));
+        }
+    }
+
+    #[test]
+    fn the_events_of_the_pollers_call_for_no_backfill() {
+        let polled = text(&[Verdict::Pollers]);
+        assert!(polled.starts_with("VERIFIED") && !polled.contains("backfill"));
     }
 }

@@ -124,7 +124,7 @@ impl Verdict {
             ),
             Verdict::UnknownOrder => cannot_tell(
                 "order",
-                "the record is there, but no column establishes the commit order of its key",
+                "the event is in the topic, but its order cannot be judged, because no column shows in which order its key's events were committed",
             ),
             Verdict::OpenTransaction => cannot_tell(
                 "open_transaction",
@@ -175,7 +175,7 @@ impl Verdict {
             ),
             Verdict::Pollers => accounted_for(
                 "pollers",
-                "left to the pollers; no record matches, but theirs can have another format",
+                "the pollers' events; their records count only if they equal the worker's, so this is no sign of a loss",
             ),
         }
     }
@@ -188,15 +188,8 @@ impl Verdict {
                 Command::tailer("status"),
             )),
             Verdict::UnknownOrder => Some(Step::new(
-                "set order in [[outbox]] to a per-key revision number",
+                "nothing needs doing, but if the table has a per-key revision number, name it as order in [[outbox]]",
             )),
-            Verdict::Pollers => Some(
-                Step::with(
-                    "if consumers lack such an event, run",
-                    Command::tailer("backfill --id ID"),
-                )
-                .giving_up("puts it behind newer events"),
-            ),
             _ => None,
         };
         Diagnostic::new(self.describe().2).with_steps(step)

@@ -67,7 +67,7 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
     }
     if let Some(polled) = summary.counts.get(&Verdict::Pollers) {
         outln!(
-            "not republishing {} of the pollers without a matching record, because theirs can have another format; if consumers lack such events, run `outbox-tailer backfill`",
+            "not republishing {} of the pollers, whose records can have another format than the worker's",
             counted(polled, "event")
         );
     }
