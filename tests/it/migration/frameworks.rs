@@ -293,6 +293,28 @@ fn the_recipes_publish_what_the_frameworks_would() {
 }
 
 #[apply(test)]
+fn the_takeover_from_watermill_publishes_the_pending_rows_below_its_offset() {
+    let mut site = RecipeEnv::new(&[("Watermill", watermill)]);
+    (0..4).for_each(|_| site.insert());
+    // The Forwarder has sent offsets 2 and 3. The rest of that transaction and a younger one remain.
+    site.env.sql(
+        r#"UPDATE watermill_outbox SET transaction_id = (ARRAY['12', '10', '11', '11'])["offset"]::xid8;
+           CREATE TABLE watermill_offsets_outbox AS SELECT 3 AS offset_acked, '11'::xid8 AS last_processed_transaction_id"#,
+    );
+    let query = printed("Watermill", "`SELECT ", "`").unwrap();
+    let id: i64 = site.env.value(&format!("SELECT {query}"));
+    let command = printed("Watermill", "`outbox-tailer ", " N`").unwrap();
+    let command = format!("{command} {id} --wait 100");
+    site.env.run_ok(&Vec::from_iter(command.split(' ')));
+
+    let (_, topic, records) = &mut site.recipes[0];
+    records.remove(1);
+    let mut found = Vec::from_iter(topic.read().into_iter().map(parts));
+    found.sort();
+    assert_eq!(found, *records);
+}
+
+#[apply(test)]
 #[before_release]
 fn the_recipes_rows_can_be_recovered_and_backfilled() {
     let mut site = RecipeEnv::new(&UNFILTERED);
