@@ -171,7 +171,7 @@ pub(crate) enum Warning {
     ClientSizeLimit,
     /// CloudNativePG does not synchronize the replication slot to its standby servers.
     CloudnativepgSlot,
-    /// The payload is a large object, or a `spread` column cannot hold a JSON object.
+    /// A column cannot be the payload, a `spread` header or `delayed` because of its type.
     ColumnType,
     /// A dead-letter topic deletes old records.
     DeadLetterRetention,
@@ -337,6 +337,8 @@ pub(crate) enum Note {
     CommitMarkers,
     /// A password or token is configured for a connection without TLS.
     CredentialsWithoutTls,
+    /// Every row has a due time, which the worker ignores.
+    DelayedRows,
     /// The database encoding is not UTF-8.
     Encoding,
     /// An Avro schema has encryption rules, which the worker does not execute.

@@ -192,14 +192,14 @@ pub(super) async fn rows(server: &Server, now: &Descriptor) -> Result<()> {
             "on_poison in [[outbox]], which keeps such an event and lets the stream continue",
         );
     }
-    let mut delayed = delayed::warnings(client, config).await?;
-    delayed.extend(overwritten_delayed_values(client, &config.tables).await?);
-    for warning in &delayed {
-        findings.explain(
-            Warning::DelayedRows,
-            warning,
-            "no event is published before it is due",
-        );
+    let delayed = delayed::Signs::read(client, config).await?;
+    let overwritten = overwritten_delayed_values(client, &config.tables).await?;
+    let needed = "no event is published before it is due";
+    for warning in delayed.warnings.iter().chain(&overwritten) {
+        findings.explain(Warning::DelayedRows, warning, needed);
+    }
+    for note in &delayed.notes {
+        findings.explain(Note::DelayedRows, note, needed);
     }
     repeated_ids(server, now).await?;
     let columns = read_all_columns(client, &config.tables).await?;

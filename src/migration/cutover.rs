@@ -38,7 +38,7 @@ use crate::kafka;
 use crate::outbox::predecessor::PublishedTable;
 use crate::output::with_notes_last;
 use crate::output::{ProgressMeter, note, out_sql, outln};
-use crate::postgres::catalog::{delayed, descriptor::check_table_kinds};
+use crate::postgres::catalog::{columns::ambiguous_lists, delayed, descriptor::check_table_kinds};
 use crate::postgres::{self, Query};
 use crate::setup::errors::handback_unfinished;
 use crate::setup::locks::{alter_tables, lock_command, lock_out_writers};
@@ -127,8 +127,13 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     require_worker_role(ctx, setup).await?;
     refuse_other_stream(ctx).await?;
     ctx.disable_statement_timeout().await?;
-    for warning in delayed::warnings(ctx.client(), config).await? {
+    let delayed = delayed::Signs::read(ctx.client(), config).await?;
+    // After the cutover, no poller waits for a due time any more.
+    for warning in delayed.warnings.iter().chain(&delayed.notes) {
         note(&format!("warning: {warning}"));
+    }
+    for list in ambiguous_lists(ctx.client(), &config.tables).await? {
+        note(&format!("note: {list}"));
     }
     if let Some(id) = &args.after_id {
         after_id::cutover(ctx, setup, id, args.id_column.as_deref()).await?;

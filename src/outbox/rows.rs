@@ -21,8 +21,8 @@ use crate::core::member::MemberType;
 use crate::core::outbox::ColumnName;
 use crate::core::pgoutput::texts::{display, marked};
 use crate::core::pgoutput::{Column, Relation};
-use crate::core::quote;
 use crate::core::topics::TopicPattern;
+use crate::core::{Step, quote, router::Unpublishable};
 use crate::error::{Cause, Error, Refusal, Result};
 use crate::postgres::catalog::{delayed::delayed_sql, members::MemberSql, row_filters::RowFilters};
 use crate::postgres::encoding::{AS_STORED_SQL, Utf8Converter};
@@ -429,6 +429,15 @@ pub(crate) fn unpublishable(table: &str, id: &str, key: &str, why: String) -> Er
         table: table.to_owned(),
         event_id: id.to_owned(),
         why,
+    })
+}
+
+/// Returns the step that lets rows be published, if the reason against that is a NULL key.
+pub(crate) fn null_key_remedy(why: &Unpublishable) -> Option<Step> {
+    (*why == Unpublishable::NullKey).then(|| {
+        Step::new(
+            r#"if such events need no order, set null_key = "spread" in [[outbox]], or key = false if no event has a key"#,
+        )
     })
 }
 

@@ -27,7 +27,7 @@ use crate::kafka::producer::commits::{CommitOutcome, EncodedWitness};
 use crate::kafka::producer::transactions::{TRANSACTION_MAX, transactional_id};
 use crate::kafka::reading::offsets::OffsetMark;
 use crate::kafka::{self, ClusterMetadata, Producer};
-use crate::outbox::rows::{StoredTable, unpublishable};
+use crate::outbox::rows::{StoredTable, null_key_remedy, unpublishable};
 use crate::outbox::schemas::{Purpose, SchemaFetcher};
 use crate::output::note;
 use crate::postgres;
@@ -457,7 +457,7 @@ impl Publisher {
 
     /// Returns the refusal for an event that has no record. A stored row can be older than its schema.
     fn not_routed(&self, event: &UnpublishableEvent) -> Error {
-        let error = unpublishable_error(event);
+        let error = unpublishable_error(event).with_steps(null_key_remedy(&event.why));
         if let Some(raise) =
             tools::raise_limit(&self.config.kafka, self.driver.halted_topic(), &event.why)
         {

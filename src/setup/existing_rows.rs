@@ -4,11 +4,14 @@ use tokio_postgres::Transaction;
 
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::plural::counted;
-use crate::core::{Step, convert::Column, quote::Command};
+use crate::core::quote::{self, Command};
+use crate::core::{Diagnostic, Step, convert::Column, event::NullKey, router::Unpublishable};
 use crate::error::{Error, Result};
+use crate::outbox::reading::READ_TABLE;
+use crate::outbox::rows::{StoredTable, null_key_remedy};
 use crate::output::{note, outln};
 use crate::postgres::Query;
-use crate::postgres::catalog::columns::read_all_columns;
+use crate::postgres::catalog::columns::{has_default, read_all_columns};
 use crate::postgres::catalog::{descriptor::Descriptor, event::EventSql, row_filters::RowFilters};
 use crate::republish::existing_rows::{self, ExistingRows};
 use crate::setup::options::{InitOptions, Policy, RowCounts};
@@ -46,6 +49,9 @@ async fn starting_points(ctx: &Context<'_>, table: &TableConfig) -> Result<Vec<S
         steps.push(cutover(
             "to migrate from pollers that mark delivered rows, run",
         ));
+        steps.push(Step::new(
+            "if pollers delete the rows that they publish, stop them before you add --publish-existing",
+        ));
     }
     Ok(steps)
 }
@@ -55,14 +61,8 @@ pub(crate) async fn with_pollers_column(
     ctx: &Context<'_>,
     tables: &[TableConfig],
 ) -> Result<Vec<String>> {
-    let is_marker = |column: &Column| {
-        // PostgreSQL stores DEFAULT NULL for a type with a precision.
-        let has_default = column
-            .default
-            .as_ref()
-            .is_some_and(|sql| !sql.starts_with("NULL"));
-        column.name == POLLERS_COLUMN && column.optional && !has_default
-    };
+    let is_marker =
+        |column: &Column| column.name == POLLERS_COLUMN && column.optional && !has_default(column);
     let tables = tables
         .iter()
         .zip(read_all_columns(ctx.client(), tables).await?);
@@ -132,7 +132,36 @@ pub(super) async fn check(
         topics.retain(|topic| !config.dead_letter_topics().any(|other| other == topic));
         crate::kafka::preflight(&config.kafka, topics).await?;
     }
+    if ctx.dry_run {
+        warn_of_null_keys(ctx, &config.tables).await?;
+    }
     existing_rows::check(&config, args.any_order).await
+}
+
+/// Warns of the rows that are unpublishable because their key is NULL.
+async fn warn_of_null_keys(ctx: &Context<'_>, tables: &[TableConfig]) -> Result<()> {
+    let client = ctx.client();
+    let filters = RowFilters::of(client, ctx.config).await?;
+    ctx.disable_statement_timeout().await?;
+    let needs_key = |table: &&TableConfig| table.null_key == NullKey::Refuse;
+    for table in tables.iter().filter(needs_key) {
+        let Some(stored) = StoredTable::find(client, table).await? else {
+            continue;
+        };
+        let StoredTable { from, key, .. } = stored.with_row_filters(&filters);
+        let sql = format!("SELECT count(*), count(*) - count({key}) FROM {from}");
+        if let (all, keyless @ 1..) = client.one::<(i64, i64)>(READ_TABLE, &sql, &[]).await? {
+            let warning = Diagnostic::new(format!(
+                "{keyless} of {} in table {} cannot be published",
+                counted(all, "row"),
+                quote::text(&table.name())
+            ))
+            .with_detail(Unpublishable::NullKey)
+            .with_steps(null_key_remedy(&Unpublishable::NullKey));
+            note(&format!("warning: {warning}"));
+        }
+    }
+    Ok(())
 }
 
 /// Returns a publisher for the tables whose rows are to be published, if there are any.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::sleep;
-use tokio_postgres::{Client, Transaction};
+use tokio_postgres::{Client, Transaction, error::SqlState};
 
 use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result};
@@ -97,7 +97,8 @@ impl TemporarySlot {
             "SET TRANSACTION SNAPSHOT {}",
             escape_literal(&self.snapshot)
         );
-        transaction.script(what, &import).await?;
+        let imported = transaction.script(what, &import).await;
+        imported.map_err(explain_ended_session)?;
         disable_timeouts(&transaction).await?;
         let ending = "SELECT min(xid) FROM pg_current_snapshot() seen,
                         generate_series(pg_snapshot_xmin(seen)::text::bigint, pg_snapshot_xmax(seen)::text::bigint - 1) xid
@@ -126,7 +127,8 @@ impl TemporarySlot {
                 copy,
                 &[&self.name, &slot],
             )
-            .await?;
+            .await
+            .map_err(explain_ended_session)?;
         enable_failover(ctx, &mut self.replication).await?;
         // Drop it explicitly, because the server would drop it only shortly after this process
         // exits.
@@ -136,6 +138,24 @@ impl TemporarySlot {
             .await?;
         Ok(())
     }
+}
+
+/// Explains the error of a statement that uses a temporary slot or its snapshot, if those are gone.
+fn explain_ended_session(error: Error) -> Error {
+    // Older servers report a missing snapshot as an invalid parameter.
+    let gone = [
+        SqlState::UNDEFINED_OBJECT,
+        SqlState::INVALID_PARAMETER_VALUE,
+    ];
+    if !gone
+        .iter()
+        .any(|code| error.sqlstate() == Some(code.code()))
+    {
+        return error;
+    }
+    Error::transient(error.diagnostic())
+        .because("the replication connection has ended, and its temporary slot with it")
+        .with_hint("run this command again")
 }
 
 pub(super) fn create_command(ctx: &Context<'_>, name: &str) -> String {

@@ -32,6 +32,14 @@ const READ_CONSTRAINTS: &str = "read the constraints of the outbox table";
 /// last.
 const TRIGGER: &str = "~outbox_tailer";
 
+/// Follows any advice to use `--flag`, whose default values suit only a boolean.
+pub(crate) const FLAG_VALUES: &str =
+    "unless the --flag column is a boolean, also give its values with --pending and --delivered";
+
+/// The advice once a value has proven wrong.
+pub(crate) const SPECIFY_VALUES: &str =
+    "specify the pollers' values with --pending and --delivered";
+
 /// A flag or status column by which pollers distinguish pending from delivered rows. The cutover
 /// trigger keeps it consistent with the ownership column. It is stored as JSON in the comment on
 /// the trigger function.
@@ -108,7 +116,8 @@ impl FlagColumn {
             None if has_cutover_trigger(client, table).await? => return Ok(Some(
                 Diagnostic::new("--flag: this cutover was started without that option, so pollers that select rows by the flag also publish every event")
                     .with_step(Step::with("to undo it, run", Command::tailer("handback")))
-                    .with_hint("then repeat the cutover with --flag"),
+                    .with_hint("then repeat the cutover with --flag")
+                    .with_hint(FLAG_VALUES),
             )),
             None => {}
         }
@@ -490,7 +499,9 @@ pub(crate) async fn check_ownership_column(
         return Ok(Err(
             Diagnostic::new(format!("the table has no column {column:?} in which pollers mark delivered rows"))
                 .with_hint("use --column to name another column, or --after-id if the pollers track the highest published id")
-                .with_hint("if they set a flag or a status, add the column with type timestamptz and name their column with --flag"),
+                .with_hint("if they set a flag or a status, add the column with type timestamptz and name their column with --flag")
+                .with_hint(FLAG_VALUES)
+                .with_hint("if they delete the rows that they publish, stop them, and run `outbox-tailer init --publish-existing` instead of a cutover"),
         ));
     };
     let comment = read_comment(client, table).await?;
@@ -508,6 +519,7 @@ pub(crate) async fn check_ownership_column(
             "column {column:?} has type {type_name}, but the ownership column, which holds the time of delivery, must be timestamptz, timestamp or date"
         ))
         .with_hint("if it is a flag or a status, name it with --flag, add a separate timestamptz column, and name that with --column")
+        .with_hint(FLAG_VALUES)
     } else if found.attnotnull {
         Diagnostic::new(format!(
             "column {column:?} is NOT NULL, but pending rows are identified by NULL"
@@ -575,6 +587,8 @@ const SAMPLE: u32 = 1000;
 struct CheckConstraint {
     name: String,
     expression: String,
+    /// One of the constraint's columns.
+    attname: String,
     /// The table or partition that has the constraint.
     holder: String,
     root: String,
@@ -586,7 +600,7 @@ impl CheckConstraint {
     /// Lists the constraints of a table and of its partitions that involve one of `columns`.
     async fn on(client: &impl Query, table: u32, columns: &[&str]) -> Result<Vec<Self>> {
         let sql = format!(
-            "SELECT conname::text AS name, pg_get_expr(conbin, conrelid) AS expression, conrelid::regclass::text AS holder,
+            "SELECT conname::text AS name, pg_get_expr(conbin, conrelid) AS expression, attname::text, conrelid::regclass::text AS holder,
                     $1::oid::regclass::text AS root, has_table_privilege($1::oid, 'SELECT'), cardinality(conkey) > 1 AS has_several_columns
              FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
              WHERE contype = 'c' AND attname::text = ANY ($2) AND conrelid IN {TREE}"
@@ -653,20 +667,39 @@ async fn conflicting_constraint(
             format!(" with {} = {}", flag.column, flag.delivered)
         });
         let value = format!("the value that the cutover trigger writes, {marker}{written}");
-        let with_flag = (flag.is_none() && found.has_several_columns).then(|| {
-            Step::new(
-                "if the constraint requires a status column to change too, name that with --flag",
-            )
-        });
-        return Ok(Some(match holds {
-            Some(true) => continue,
-            Some(false) => Diagnostic::new(format!("constraint {name:?} rejects {value}"))
+        let new_flag = given.filter(|_| known.is_none());
+        let with_flag = match flag {
+            _ if !found.has_several_columns => Vec::new(),
+            None => vec![
+                Step::new(
+                    "if the constraint requires a status column to change too, name that with --flag",
+                ),
+                Step::new(FLAG_VALUES),
+            ],
+            Some(_) => vec![Step::new(
+                "check that --pending and --delivered are the values that the pollers use",
+            )],
+        };
+        return Ok(Some(match (holds, new_flag) {
+            (Some(true), _) => continue,
+            // The pollers' own updates satisfy this constraint, so the value is not theirs.
+            (Some(false), Some(flag))
+                if !found.has_several_columns && found.attname == flag.column =>
+            {
+                Diagnostic::new(format!(
+                    "constraint {name:?} rejects --delivered {:?}",
+                    flag.delivered
+                ))
+                .with_detail(format!("it requires {}", quote::text(check)))
+                .with_hint(SPECIFY_VALUES)
+            }
+            (Some(false), _) => Diagnostic::new(format!("constraint {name:?} rejects {value}"))
                 .with_steps(with_flag)
                 .with_hint(
                     "if the pollers mark delivered rows in another column, name that with --column",
                 )
                 .with_hint("otherwise change the constraint to allow that value"),
-            None => Diagnostic::new(format!(
+            (None, _) => Diagnostic::new(format!(
                 "no existing row can be used to test whether constraint {name:?} allows {value}"
             ))
             .with_hint("try again while an event is pending")

@@ -8,7 +8,7 @@ use crate::core::quote::{self, Command};
 use crate::error::Result;
 use crate::outbox::predecessor::{self, PublishedTable};
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
-use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
+use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, slot::database};
 use crate::republish::existing_rows::faulty_table;
 use crate::setup::options::{InitOptions, Policy};
@@ -98,10 +98,17 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     if !args.dry_run {
         kafka::report_missing_topics(&ctx).await?;
     }
-    let mut warnings = delayed::warnings(ctx.client(), config).await?;
+    let delayed::Signs {
+        mut warnings,
+        mut notes,
+    } = delayed::Signs::read(ctx.client(), config).await?;
     warnings.extend(unsuitable_types(ctx.client(), &config.tables).await?);
     for warning in warnings {
         note(&visible(&format!("warning: {warning}")));
+    }
+    notes.extend(ambiguous_lists(ctx.client(), &config.tables).await?);
+    for line in notes {
+        note(&visible(&format!("note: {line}")));
     }
     if args.dry_run {
         // Standard output is an SQL script, in which excerpts of records have no place.

@@ -7,11 +7,12 @@ use std::time::Duration;
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 use tokio::time::sleep;
 
-use crate::core::{Step, plural::counted_as, quote::Command, step::Role};
+use crate::core::quote::{self, Command};
+use crate::core::{Step, plural::counted_as, step::Role};
 use crate::error::{Error, Result};
 use crate::output::note;
 use crate::postgres::Query;
-use crate::setup::trigger::{CutoverTable, FlagColumn};
+use crate::setup::trigger::{CutoverTable, FLAG_VALUES, FlagColumn, SPECIFY_VALUES};
 use crate::state::audit;
 use crate::state::context::Context;
 use crate::state::rows::ownership;
@@ -42,7 +43,7 @@ pub(super) async fn check(
                 .await?;
             if let Some(column) = found {
                 note(&format!(
-                    "warning: if the pollers select pending rows by column {column}, name it with --flag; otherwise every event will be published twice"
+                    "warning: if the pollers select pending rows by column {column}, name it with --flag, or every event will be published twice; {FLAG_VALUES}"
                 ));
             }
         }
@@ -155,30 +156,41 @@ impl<'a> FlagValues<'a> {
             delivered,
             ..
         } = self;
-        if self
+        let has_values = self
             .values(&format!("r.{flag} IN ({pending}, {delivered})"))
             .await?
-            .is_none()
-            && let Some(found) = self.values("true").await?
-        {
+            .is_some();
+        if !has_values && let Some(found) = self.values("true").await? {
             return Err(Error::usage(format!(
                 "no row of {} has {pending} or {delivered} in column {flag}",
                 target.table
             ))
             .because(format!("the values found are {found}"))
-            .with_hint("specify the pollers' values with --pending and --delivered"));
+            .with_hint(SPECIFY_VALUES));
         }
         self.refuse_undelivered_with_timestamp().await?;
         self.wait_for_rows_in_progress().await?;
         // Neither a row nor the column default need confirm the --pending value, because pollers
         // that keep up leave no pending row.
-        let is_default = "SELECT a.atttypid = 'bool'::regtype OR split_part(pg_get_expr(d.adbin, d.adrelid), '::', 1) IN ($3, btrim($3, '''')) IS TRUE
+        let sql = "SELECT a.atttypid = 'bool'::regtype OR split_part(pg_get_expr(d.adbin, d.adrelid), '::', 1) IN ($3, btrim($3, '''')) IS TRUE,
+                          pg_get_expr(d.adbin, d.adrelid)
                    FROM pg_attribute a LEFT JOIN pg_attrdef d ON (d.adrelid, d.adnum) = (a.attrelid, a.attnum)
                    WHERE a.attrelid = $1 AND a.attname::text = $2";
-        let is_default: bool = ctx
+        let (is_default, default): (bool, Option<String>) = ctx
             .client()
-            .one(READ_COLUMNS, is_default, &[&target.oid, name, pending])
+            .one(READ_COLUMNS, sql, &[&target.oid, name, pending])
             .await?;
+        // In an empty table, only the default can show that `--flag` lacks its values.
+        if let Some(default) = default.filter(|_| !is_default && !has_values)
+            && (&**pending, &**delivered) == ("'false'", "'true'")
+        {
+            return Err(Error::usage(format!(
+                "column {flag} of {} is no boolean, but --pending is false and --delivered is true",
+                target.table
+            ))
+            .because(format!("its default is {}", quote::text(&default)))
+            .with_hint(SPECIFY_VALUES));
+        }
         if !is_default
             && self
                 .values(&format!("r.{flag} = {pending}"))
@@ -302,6 +314,7 @@ impl<'a> FlagValues<'a> {
         Error::usage(format!("events are stuck with {found} in column {flag}"))
             .because("that is neither the --pending nor the --delivered value, and streaming cannot start until they are resolved")
             .with_step(Step::with("to list them, run", Command::sql(&list)))
+            .with_hint("if the pollers use that value for pending or delivered rows, specify it with --pending or --delivered")
             .with_hint(format!("set {flag} = {pending} in the rows that should be published"))
             .with_step(self.give_up("to give a row up"))
     }

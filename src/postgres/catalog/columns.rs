@@ -129,6 +129,16 @@ pub(crate) async fn unsuitable_types(
                     .with_hint("store the payload in a bytea, text or jsonb column (see docs/frameworks.md)"),
             );
         }
+        if let Some(delayed) = &table.delayed
+            && delayed.values.is_empty()
+            && let Some(column) = find(&delayed.column).filter(|column| column.required)
+        {
+            problems.push(
+                describe(column)
+                    .with_detail("it is NOT NULL, and delayed counts every value but NULL as meant for later, so no event can be published")
+                    .with_hint("remove delayed from [[outbox]], or list the values of the delayed rows in it"),
+            );
+        }
         for header in &table.headers {
             if let Header::Spread(names) | Header::SpreadBase64(names) = header
                 && let Some(column) = find(names).filter(|column| !can_hold_object(column))
@@ -189,6 +199,12 @@ pub(crate) async fn ambiguous_lists(
         }
     }
     Ok(notes)
+}
+
+/// Returns whether a column gets a value if an INSERT omits it.
+pub(crate) fn has_default(column: &Column) -> bool {
+    // PostgreSQL stores DEFAULT NULL for a type with a precision.
+    (column.default.as_ref()).is_some_and(|sql| !sql.starts_with("NULL"))
 }
 
 /// Returns whether a column's text can be a JSON object. That of an extension's type might be.

@@ -6,7 +6,7 @@ use postgres_protocol::escape::escape_literal;
 use postgres_types::Type;
 use regex::Regex;
 
-use super::columns::{read_all_columns, read_columns};
+use super::columns::{has_default, read_all_columns, read_columns};
 use super::members::MemberSql;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, convert::Column, member::Delayed};
@@ -74,55 +74,88 @@ pub(crate) fn delayed_sql(column: &str, values: &[String]) -> String {
     format!("((rtrim({column}::text) IN ({list})) IS TRUE)")
 }
 
-/// Returns a warning for each table whose columns suggest delayed rows, unless the configuration
-/// provides for them.
-pub(crate) async fn warnings(client: &impl Query, config: &Config) -> Result<Vec<Diagnostic>> {
-    let columns = read_all_columns(client, &config.tables).await?;
-    let tables = config.tables.iter().zip(&columns);
-    Ok(tables
-        .filter_map(|(table, columns)| warning(table, columns))
-        .collect())
+/// What the tables' columns suggest about delayed rows that the configuration does not provide for.
+#[derive(Default)]
+pub(crate) struct Signs {
+    /// A setting would recognize the rows, and end the warning.
+    pub warnings: Vec<Diagnostic>,
+    /// No setting would, so only the application's author can judge these.
+    pub notes: Vec<Diagnostic>,
 }
 
-fn warning(table: &TableConfig, columns: &[Column]) -> Option<Diagnostic> {
-    let has = |name: &str| columns.iter().any(|column| column.name == name);
-    let status = columns
+impl Signs {
+    pub(crate) async fn read(client: &impl Query, config: &Config) -> Result<Self> {
+        let columns = read_all_columns(client, &config.tables).await?;
+        let mut signs = Signs::default();
+        for (table, columns) in config.tables.iter().zip(&columns) {
+            if !table.has_other_rows {
+                signs.add(table, columns);
+            }
+        }
+        Ok(signs)
+    }
+
+    fn add(&mut self, table: &TableConfig, columns: &[Column]) {
+        const ROW_FILTER: &str = "or, unless you need cutover, leave those rows out with a row filter (see docs/frameworks.md)";
+        let fact = Diagnostic::new(format!(
+            "table {} might hold rows that are meant for later, which the worker would publish immediately",
+            table.name()
+        ));
+        let has = |name: &str| columns.iter().any(|column| column.name == name);
+        let delayed = table.delayed.as_ref().map(|delayed| &delayed.column);
+        if has("StatusName") && has("ExpiresAt") && has("Content") {
+            if delayed.is_none_or(|column| table.member(column).is_none()) {
+                let warning = fact
+                    .with_detail("it has the columns of CAP's outbox, in which a message gets the status Delayed only after it was inserted")
+                    .with_hint("follow the recipe for CAP in docs/frameworks.md");
+                self.warnings.push(warning);
+            }
+            return;
+        }
+        if delayed.is_some() {
+            return;
+        }
+        if let Some((column, label)) = delayed_status(columns) {
+            let warning = fact
+                .with_detail(format!("column {column:?} can have the value {label:?}"))
+                .with_hint(format!(
+                    "set delayed = {{ column = {column:?}, values = [{label:?}] }} in [[outbox]]"
+                ));
+            self.warnings.push(warning.with_hint(ROW_FILTER));
+        } else if let Some(due) = columns.iter().find(|column| is_due_time(column)) {
+            let name = &due.name;
+            let fact = fact.with_detail(format!("column {name:?} suggests a due time"));
+            // `delayed` compares no times: it would stop every row that has one.
+            if due.optional && !has_default(due) {
+                let warning = fact.with_hint(format!(
+                    "if it is NULL in every new event that is due at once, set delayed = {{ column = {name:?} }} in [[outbox]], which makes any other row unpublishable"
+                ));
+                self.warnings.push(warning.with_hint(ROW_FILTER));
+            } else {
+                let note = fact
+                    .with_hint("if only the pollers' retries move it into the future, nothing needs doing")
+                    .with_hint("otherwise have the application insert each event only once it is due, because no setting compares times");
+                self.notes.push(note);
+            }
+        }
+    }
+}
+
+/// Returns a status column, and its label that suggests a delay.
+fn delayed_status(columns: &[Column]) -> Option<(&String, &String)> {
+    columns
         .iter()
         .filter(|column| STATUS_COLUMN.is_match(&column.name))
         .find_map(|column| {
-            Some((
-                &column.name,
-                column.labels.iter().find(|label| STATUS.is_match(label))?,
-            ))
-        });
-    let mut hint = "set delayed in [[outbox]], or leave those rows out with a row filter (see docs/frameworks.md)";
-    let delayed = table.delayed.as_ref().map(|delayed| &delayed.column);
-    let sign = if table.has_other_rows {
-        return None;
-    } else if has("StatusName") && has("ExpiresAt") && has("Content") {
-        if delayed.is_some_and(|column| table.member(column).is_some()) {
-            return None;
-        }
-        hint = "follow the recipe for CAP in docs/frameworks.md";
-        "it has the columns of CAP's outbox, in which a message gets the status Delayed only after it was inserted".to_owned()
-    } else if delayed.is_some() {
-        return None;
-    } else if let Some((column, label)) = status {
-        format!("column {column:?} can have the value {label:?}")
-    } else {
-        let times = [
-            Type::TIMESTAMP.oid(),
-            Type::TIMESTAMPTZ.oid(),
-            Type::INT8.oid(),
-        ];
-        let due = columns
-            .iter()
-            .find(|column| times.contains(&column.type_oid) && DUE_TIME.is_match(&column.name))?;
-        format!("column {:?} suggests a due time", due.name)
-    };
-    let fact = format!(
-        "table {} might hold rows that are meant for later, which the worker would publish immediately",
-        table.name()
+            let label = column.labels.iter().find(|label| STATUS.is_match(label))?;
+            Some((&column.name, label))
+        })
+}
+
+fn is_due_time(column: &Column) -> bool {
+    let is_time = matches!(
+        Type::from_oid(column.type_oid),
+        Some(Type::TIMESTAMP | Type::TIMESTAMPTZ | Type::INT8)
     );
-    Some(Diagnostic::new(fact).with_detail(sign).with_hint(hint))
+    is_time && DUE_TIME.is_match(&column.name)
 }

@@ -385,7 +385,10 @@ pub(crate) fn missing_publication(
             "replication slot {slot} exists but publication {publication} does not"
         ))
         .because("the slot could not decode WAL that was written before the publication is created")
-        .with_hint("choose another name for postgres.slot")
+        .with_hint("to take over the slot, set postgres.publication to the publication that its previous reader has used")
+        .with_step(Step::with("to list the publications, run", Command::sql("SELECT pubname, schemaname, tablename FROM pg_publication_tables;")))
+        .with_step(Step::with("if the slot belongs to a Debezium connector, instead run", Command::tailer("adopt CONNECTOR_FILE")))
+        .with_step(Step::new("if it has another purpose, choose another name for postgres.slot").giving_up("leaves the events in this slot unpublished"))
     };
     now.publication
         .is_none()

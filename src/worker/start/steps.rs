@@ -268,7 +268,10 @@ impl<'a> Steps<'a> {
         let accepted = publication::check(client, config, row, self.carry).await?;
         check_columns(client, &config.tables).await?;
         row_filters::check_keys(client, config).await?;
-        let mut warnings = delayed::warnings(client, config).await?;
+        let delayed::Signs {
+            mut warnings,
+            mut notes,
+        } = delayed::Signs::read(client, config).await?;
         warnings.extend(overwritten_delayed_values(client, &config.tables).await?);
         warnings.extend(unsuitable_types(client, &config.tables).await?);
         let is_first_session = self.carry.status.lock().sessions == 0;
@@ -276,7 +279,8 @@ impl<'a> Steps<'a> {
             if let Some(note) = worker_as_owner(client, config, None).await? {
                 tracing::info!("{note}");
             }
-            for note in ambiguous_lists(client, &config.tables).await? {
+            notes.extend(ambiguous_lists(client, &config.tables).await?);
+            for note in notes {
                 tracing::info!("{note}");
             }
         }

@@ -264,7 +264,7 @@ fn pollers_that_use_a_status_column_need_no_changes() {
     );
     env.assert_usage_error(
         &["cutover", "--flag", "status"],
-        &["constraint", "rejects", "with status = true"],
+        &["constraint", "rejects --delivered \"true\""],
     );
     (0..3).for_each(|_| pay_all(&mut env, 1..11));
     let plan = [&cutover[..], &["--dry-run"]].concat();

@@ -532,3 +532,26 @@ fn a_missing_topic_is_found_before_anything_is_created() {
     assert!(output.stderr.contains("no_such_topic"), "{output:#?}");
     assert_eq!(env.inventory(), before);
 }
+
+#[apply(test)]
+fn the_dry_run_and_the_refusal_name_the_settings_for_null_keys() {
+    let mut env = without_observer(TestEnv::new());
+    env.sql("ALTER TABLE outbox_event ADD tenant text");
+    env.insert(1, 3);
+    env.configure(set().outbox(section(&env, "outbox_event", "key = 'tenant'")));
+    let dry_run = ["init", "--publish-existing", "--dry-run"];
+    let plan = env.run_ok(&dry_run).stderr;
+    assert!(
+        plan.contains("3 of 3 rows") && plan.contains("key = false"),
+        "{plan}"
+    );
+    let refused = env.run_retrying_timeouts(INIT);
+    assert!(
+        refused.code == Some(3) && refused.stderr.contains("key = false"),
+        "{refused:#?}"
+    );
+
+    env.configure(set().outbox(section(&env, "outbox_event", "key = false")));
+    assert!(!env.run_ok(&dry_run).stderr.contains("key is NULL"));
+    assert_eq!(json(&env, INIT)["existing_rows"]["published"], 3);
+}

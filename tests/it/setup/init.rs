@@ -706,7 +706,11 @@ fn an_existing_slot_is_adopted_only_on_request() {
     // Without the publication, the slot's WAL could never be decoded.
     env.assert_usage_error(
         &["init", "--adopt-slot", &slot],
-        &[&format!("publication {publication} does not")],
+        &[
+            &format!("publication {publication} does not"),
+            "set postgres.publication",
+            "leaves the events in this slot unpublished",
+        ],
     );
     env.sql(&format!("SELECT pg_drop_replication_slot('{slot}'); CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert')"));
     env.sql(&created);
@@ -729,6 +733,31 @@ fn an_existing_slot_is_adopted_only_on_request() {
     let mut worker = env.start_streaming();
     assert_eq!(env.wait_delivered().0.len(), 3);
     worker.stop();
+}
+
+#[apply(test)]
+fn init_can_be_run_again_after_its_replication_connection_has_ended() {
+    let mut env = TestEnv::new();
+    let init = ["init", "--wait", "100"];
+    env.run_ok(&init);
+    env.run_ok(&["drop"]);
+    // This record is written while the temporary slot exists.
+    env.sql(
+        "CREATE FUNCTION disconnect() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
+           PERFORM pg_terminate_backend(active_pid, 60000) FROM pg_replication_slots WHERE temporary AND database = current_database();
+           RETURN NULL; END$$;
+         CREATE TRIGGER disconnect AFTER INSERT ON outbox_tailer.audit FOR EACH ROW WHEN (NEW.action = 'init') EXECUTE FUNCTION disconnect()",
+    );
+    let failed = env.run(&init);
+    assert!(
+        failed.code == Some(4)
+            && failed.stderr.contains("replication connection has ended")
+            && failed.stderr.contains("run this command again"),
+        "{failed:#?}"
+    );
+    env.sql("DROP FUNCTION disconnect CASCADE");
+    let created = env.run_ok(&init).stdout;
+    assert!(created.contains("created replication slot"), "{created}");
 }
 
 fn insert_extra(client: &mut postgres::Client, key: i64) {

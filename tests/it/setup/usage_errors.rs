@@ -111,6 +111,8 @@ fn a_list_in_key_gets_a_note_if_several_of_its_columns_exist() {
         found.contains("note  column_list") && found.contains(NOTE),
         "{found}"
     );
+    let noted = env.run_ok(&["init"]).stderr;
+    assert!(noted.contains(NOTE), "{noted}");
     let mut worker = env.start_streaming();
     assert_eq!(worker.wait_for_log("not a composite key")["level"], "INFO");
     worker.stop();

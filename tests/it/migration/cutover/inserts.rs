@@ -214,3 +214,31 @@ fn a_cutover_and_its_dry_run_refuse_before_anything_is_created() {
         "ownership of table public.outbox_event",
     );
 }
+
+#[apply(test)]
+fn a_status_column_without_its_values_is_refused_with_the_options_that_give_them() {
+    let mut env = env();
+    env.sql("ALTER TABLE outbox_event DROP sent, ADD status text DEFAULT 'NEW'");
+    let plan = env.run_ok(&["cutover", "--dry-run"]).stderr;
+    assert!(plan.contains("--pending and --delivered"), "{plan}");
+
+    let flag = ["cutover", "--flag", "status"];
+    let advice = "specify the pollers' values with --pending and --delivered";
+    env.assert_usage_error(&flag, &["its default is 'NEW'", advice]);
+    env.sql("ALTER TABLE outbox_event ADD CHECK (status IN ('NEW', 'SENT'))");
+    let refused = env.assert_usage_error(&flag, &["'SENT'", advice]).stderr;
+    assert!(!refused.contains("change the constraint"), "{refused}");
+    let values = ["--pending", "NEW", "--delivered", "SENT", "--dry-run"];
+    env.run_ok(&[&flag[..], &values].concat());
+}
+
+#[apply(test)]
+fn the_refusals_name_the_path_for_pollers_that_delete_their_rows() {
+    let mut env = env();
+    env.sql("ALTER TABLE outbox_event DROP published_at");
+    env.sql(INSERT);
+    let advice = "delete the rows that they publish, stop them";
+    for command in ["cutover", "init"] {
+        env.assert_usage_error(&[command], &[advice, "--publish-existing"]);
+    }
+}

@@ -2,6 +2,7 @@
 
 use super::{findings, with_tables};
 use crate::support::eventually;
+use crate::support::findings::finding;
 use crate::support::frameworks::TABLES;
 use crate::support::pruning::{prune, watermark_passed};
 use crate::support::servers::free_port;
@@ -422,4 +423,38 @@ fn a_delayed_status_parks_rows_but_does_not_end_the_warning_about_cap() {
     );
     assert_eq!(ids(&env, 3), ["1", "3", "3"]);
     worker.stop();
+}
+
+#[apply(test)]
+fn delayed_is_advised_only_for_a_due_time_that_can_be_null() {
+    let mut env = with_tables(
+        "CREATE TABLE events (id text NOT NULL, payload text, available_at timestamptz, published_at timestamptz)",
+    );
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'events'\ntopic = '{}'\nid = 'id'\nkey = 'id'\nheaders = []\n",
+        env.topic.name
+    )));
+    let setting = r#"delayed = { column = "available_at" }"#;
+    for (change, severity) in [
+        ("DROP DEFAULT", "warning"),
+        ("SET DEFAULT now()", "note"),
+        ("DROP DEFAULT, ALTER available_at SET NOT NULL", "note"),
+    ] {
+        env.sql(&format!("ALTER TABLE events ALTER available_at {change}"));
+        let found = finding(&env, "cutover", "delayed_rows").unwrap();
+        assert_eq!(found["severity"], severity, "{change}");
+        let plan = env.run_ok(&["cutover", "--dry-run"]).stderr;
+        assert!(plan.contains("suggests a due time"), "{plan}");
+        assert_eq!(plan.contains(setting), severity == "warning", "{plan}");
+    }
+
+    env.settings.outbox += setting;
+    env.write_config();
+    for command in ["cutover", "init"] {
+        let refused = env.run_retrying_timeouts(&[command]);
+        assert!(
+            refused.code == Some(2) && refused.stderr.contains("remove delayed"),
+            "{refused:#?}"
+        );
+    }
 }
