@@ -13,6 +13,7 @@ pub(crate) mod socket;
 pub(crate) mod sql;
 pub(crate) mod time;
 pub(crate) mod tls;
+pub(crate) mod xid;
 
 pub(crate) use endpoint::{Endpoint, endpoints};
 pub(crate) use errors::{setting_up, sql_error};

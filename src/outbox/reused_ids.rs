@@ -19,8 +19,8 @@ use crate::core::fork::{Fork, RowOrigin, proves};
 use crate::core::{convert::Format, event::Time, member::MemberType, quote};
 use crate::error::{ErrorKind, Result};
 use crate::postgres::catalog::members::MemberSql;
+use crate::postgres::xid::full_xid;
 use crate::postgres::{self, Query, apply, from_row};
-use crate::state::slot::forks::full_xid;
 
 /// At most this many rows of all tables together are compared with the topics, which bounds memory.
 const ROWS_MAX: usize = 1_000_000;

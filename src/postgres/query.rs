@@ -10,6 +10,7 @@ use tokio_postgres::{GenericClient, Row};
 
 use crate::error::Result;
 use crate::postgres::errors::sql_error;
+use crate::postgres::xid::{FullXid, Xid};
 
 pub(crate) type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
 
@@ -116,7 +117,7 @@ macro_rules! one_column {
         }
     )*};
 }
-one_column!(bool, i16, i32, i64, u32, f64, String, PgLsn, SystemTime, serde_json::Value, Option<T> where T, Vec<T> where T, Json<T> where T);
+one_column!(bool, i16, i32, i64, u32, f64, Xid, FullXid, String, PgLsn, SystemTime, serde_json::Value, Option<T> where T, Vec<T> where T, Json<T> where T);
 
 macro_rules! tuple {
     ($($type:ident $at:literal),*) => {

@@ -17,11 +17,11 @@ use crate::config::qualified;
 use crate::core::plural::counted;
 use crate::error::Result;
 use crate::postgres::page_ranges::in_pages;
+use crate::postgres::xid::full_xid;
 use crate::postgres::{CouldNot, Query, SqlResult, apply, from_row};
 use crate::state::rows::acknowledged::Heap;
 use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
-use crate::state::slot::forks::full_xid;
 
 /// The lock timeout for dropping a partition. It is short because writers queue behind the lock
 /// request on the parent table.

@@ -18,12 +18,13 @@ use crate::error::Result;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::event::output;
 use crate::postgres::catalog::row_filters::{RowFilters, was_updated};
+use crate::postgres::xid::is_older;
 use crate::state::rows::acknowledged::{DeliveryProof, Heap, SlotState};
 use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::standing::{Standing, Standings};
 use crate::state::rows::verification::{VerificationMode, VerificationRow, VerifiedTable};
-use crate::state::rows::watermark::{Watermark, is_older, statistics_since};
+use crate::state::rows::watermark::{Watermark, statistics_since};
 use crate::state::undelivered::unverified::{self, Listed};
 
 /// A slot that streams some of the tables.

@@ -18,6 +18,7 @@ use crate::outbox::{
     unproven::PassedWatermark,
 };
 use crate::output::ProgressMeter;
+use crate::postgres::xid::full_xid;
 use crate::postgres::{
     Query,
     catalog::descriptor::Descriptor,
@@ -28,7 +29,7 @@ use crate::recovery::{assessment::Assessment, omissions::SafeBound, uncertain::D
 use crate::recovery::{memory, report::RecoveryReport, rows::OutboxRows, topics::Findings};
 use crate::state::audit;
 use crate::state::audit::accepted_losses;
-use crate::state::slot::forks::{CLOCK_SKEW, full_xid};
+use crate::state::slot::forks::CLOCK_SKEW;
 use crate::state::slot::position;
 
 /// Searches the topics for the rows that no watermark proves delivered, counts the results in the

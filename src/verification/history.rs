@@ -16,6 +16,7 @@ use crate::outbox::topic::TopicReader;
 use crate::output::note;
 use crate::postgres::Query;
 use crate::postgres::catalog::row_filters::RowFilters;
+use crate::postgres::xid::{FullXid, Xid};
 use crate::state::audit;
 use crate::state::rows::verification;
 use crate::state::rows::watermark::{self, Watermark};
@@ -41,7 +42,7 @@ pub(super) struct StreamHistory {
     pub missing_list: Option<String>,
     /// The partition counts that the worker's partitioner uses, or would use.
     partition_counts: BTreeMap<String, i32>,
-    next_xid: i64,
+    next_xid: FullXid,
     /// Rows of transactions with a smaller id are confirmed.
     pub confirmed_before: i64,
     /// When the stream was first set up, in milliseconds since 1970.
@@ -151,7 +152,7 @@ impl StreamHistory {
 
     /// Widens a row's 32-bit `xmin` to the newest transaction id before the snapshot with those bits.
     pub(super) fn widen(&self, xmin: i64) -> i64 {
-        self.next_xid - 1 - (self.next_xid - 1 - xmin).rem_euclid(1 << 32)
+        Xid(xmin as u32).before(self.next_xid).0
     }
 
     /// Returns the earliest time at which a streamed event can have been committed, given the id of

@@ -16,6 +16,7 @@ use crate::config::{Config, TableConfig};
 use crate::core::quote::quoted_identifier;
 use crate::error::{Error, Result};
 use crate::postgres::Query;
+use crate::postgres::xid::nearest_full_xid;
 
 mod difference;
 mod validation;
@@ -169,9 +170,10 @@ jsonb_build_object(
 /// not enough, because `ALTER PUBLICATION ... SET (...)` takes none on the publication. The
 /// parameters are those of [`DESCRIPTOR_SQL`]. Run it as a separate statement, before comparing
 /// descriptors.
-pub(crate) const DDL_IN_PROGRESS_SQL: &str = "
-WITH RECURSIVE horizon AS (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS next),
-wanted AS (
+pub(crate) fn ddl_in_progress_sql() -> String {
+    let widened = nearest_full_xid("xid");
+    format!("
+WITH RECURSIVE wanted AS (
   SELECT c.oid FROM unnest($2::text[], $3::text[]) AS w(schema, name)
   JOIN pg_namespace n ON n.nspname = w.schema,
   LATERAL (SELECT c.oid FROM pg_class c WHERE c.relname = w.name AND c.relnamespace = n.oid LIMIT 1) c),
@@ -186,12 +188,9 @@ touched AS (
   WHERE p.pubname = $1::text
   UNION ALL
   SELECT tree.xmax::text::bigint FROM tree),
-widened AS (
-  -- Widen the 32-bit xid to the 64-bit value nearest to the snapshot's xmax. A running transaction can be
-  -- newer than xmax, which is one past the newest completed transaction.
-  SELECT next + (xid - (next & 4294967295) + 6442450944) % 4294967296 - 2147483648 AS xid
-  FROM touched, horizon WHERE xid <> 0)
-SELECT EXISTS (SELECT FROM widened WHERE xid > 0 AND pg_xact_status(xid::text::xid8) = 'in progress')";
+widened AS (SELECT {widened} AS xid FROM touched WHERE xid <> 0)
+SELECT EXISTS (SELECT FROM widened WHERE xid > 0 AND pg_xact_status(xid::text::xid8) = 'in progress')")
+}
 
 impl Descriptor {
     /// Adds the quoted names of the tables that this definition was read for.

@@ -16,9 +16,9 @@ use tokio_postgres::types::Json;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
 use crate::error::{Error, Result};
+use crate::postgres::xid::full_xid;
 use crate::postgres::{Query, catalog::columns::read_columns};
 use crate::state::schema;
-use crate::state::slot::forks::full_xid;
 
 const WRITE: &str = "write to outbox_tailer.verification";
 

@@ -13,9 +13,9 @@ use std::time::{Duration, SystemTime};
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::Result;
+use crate::postgres::xid::{full_xid, is_older};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::notes::NoteKind;
-use crate::state::slot::forks::full_xid;
 
 const READ: &str = "read the watermarks";
 
@@ -226,23 +226,6 @@ impl Watermark {
         let notes = NoteKind::Origin.prefix(slot);
         client.one(READ, &sql, &[&slot, &notes, &self.xid]).await
     }
-}
-
-/// Returns an SQL condition that the transaction which wrote a row has an id below `xid`. `row` is
-/// the table's alias.
-///
-/// `xmin` has only 32 bits, so the condition compares ages in transactions. A visible row is
-/// older than the end of the statement's snapshot, so the newest older xid with these low bits
-/// is either correct or, for a row frozen long ago, too recent, which is safe.
-///
-/// In the snapshot of a new slot, `xmax` can be below `xmin` if transactions committed while
-/// the slot waited for older ones. A row updated meanwhile is newer than both and appears to be
-/// nearly 2^32 transactions old, so the highest 2^24 ages count as recent.
-pub(crate) fn is_older(row: &str, xid: i64) -> String {
-    let next = "(SELECT greatest(pg_snapshot_xmin(s)::text::bigint, pg_snapshot_xmax(s)::text::bigint) FROM pg_current_snapshot() s)";
-    format!(
-        "({next} - 1 - {row}.xmin::text::bigint + 4294967296) % 4294967296 BETWEEN {next} - {xid} AND 4278190079"
-    )
 }
 
 /// Returns the `xmax` of each watermark with its time in milliseconds since 1970, in ascending order.

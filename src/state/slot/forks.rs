@@ -16,6 +16,7 @@ use crate::core::fork::{Fork, HistoryLoss, LossEvidence, PositionUpdate};
 use crate::core::start_check::{Checkpoint, Server};
 use crate::error::{Refusal, Result};
 use crate::kafka::witness::WitnessRecord;
+use crate::postgres::xid::full_xid;
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{AuditAction, actions_sql, last_sql};
 
@@ -58,14 +59,6 @@ struct ForkDetail {
     #[serde(flatten)]
     discovery: Discovery,
     forks: Vec<Fork>,
-}
-
-/// Returns an SQL expression that widens the 32-bit id of a committed transaction to 64 bits.
-///
-/// The result is the newest transaction with these low bits, so a row that is more than 2^32 transactions old seems younger.
-pub(crate) fn full_xid(xid: &str) -> String {
-    let last = "(SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint - 1)";
-    format!("({last} - ({last} - ({xid})::text::bigint + 4294967296) % 4294967296)")
 }
 
 fn milliseconds(time: &str) -> String {

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::forks::full_xid;
 use super::position::WRITTEN_BY_SQL;
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
+use crate::postgres::xid::full_xid;
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit;
 use crate::state::rows::pruning;

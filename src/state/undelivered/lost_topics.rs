@@ -21,10 +21,10 @@ use crate::kafka::existing_topics;
 use crate::kafka::reading::offsets::checks::compare_all;
 use crate::kafka::reading::offsets::last_records::{self, LastRecords};
 use crate::kafka::reading::offsets::{ComparedTopics, PartitionOffsets, UnstoredOffsets, raise};
+use crate::postgres::xid::full_xid;
 use crate::postgres::{self, Query};
 use crate::state::audit::{AuditAction, actions_sql};
 use crate::state::notes::NoteKind;
-use crate::state::slot::forks::full_xid;
 use crate::state::tables::{self, Scope};
 
 /// The time limit of each step of [`check_last_records`] that asks Kafka.

@@ -17,9 +17,9 @@ use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::catalog::event::EventSql;
 use crate::postgres::page_ranges::PageRanges;
+use crate::postgres::xid::full_xid;
 use crate::postgres::{CouldNot, FromRow, Query, SqlResult, apply, from_row};
 use crate::state::rows::verification;
-use crate::state::slot::forks::full_xid;
 
 const ACCESS: &str = "access outbox_tailer.unverified";
 

@@ -12,7 +12,7 @@ use crate::config::{TableConfig, qualified};
 use crate::core::outbox::ColumnName;
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::state::slot::forks::full_xid;
+use crate::postgres::xid::full_xid;
 
 const READ: &str = "read the changes to the outbox table's columns";
 

@@ -21,6 +21,7 @@ use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::{Selection, selection_error};
 use crate::outbox::topic::header;
 use crate::postgres::catalog::columns::{check_columns, read_columns};
+use crate::postgres::xid::full_xid;
 use crate::postgres::{Query, apply, from_row};
 use crate::state::slot::position;
 use crate::state::{audit, schema};
@@ -194,12 +195,13 @@ impl Target {
         };
         let sql = format!(
             "SELECT {} AS found_id, {} AS found_key, {revision}::text AS found_revision,
-                    pg_snapshot_xmax(pg_current_snapshot())::text::bigint - age(r.xmin) AS found_xid,
+                    {} AS found_xid,
                     CASE WHEN current_setting('track_commit_timestamp')::boolean
                          THEN floor(extract(epoch FROM pg_xact_commit_timestamp(r.xmin)) * 1000)::bigint END AS committed_ms
              FROM {} WHERE {} ORDER BY {}",
             text(&stored.id),
             text(&stored.key),
+            full_xid("r.xmin"),
             stored.from,
             selection.condition(client, &stored).await?,
             [&stored.order[..], &["4".into()]].concat().join(", ")

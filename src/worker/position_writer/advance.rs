@@ -16,7 +16,7 @@ use crate::core::Lsn;
 use crate::core::quarantine::QuarantinedEvent;
 use crate::core::session_state::Advance;
 use crate::error::{Error, Result};
-use crate::postgres::catalog::descriptor::DDL_IN_PROGRESS_SQL;
+use crate::postgres::catalog::descriptor::ddl_in_progress_sql;
 use crate::postgres::time::system_time;
 use crate::postgres::{CouldNot, Query};
 use crate::state::slot::position::MOVE_SQL;
@@ -77,7 +77,7 @@ impl PositionStore {
             wal_end: client
                 .one(what, "SELECT pg_current_wal_flush_lsn()", &[])
                 .await?,
-            ddl_in_progress: prepare(DDL_IN_PROGRESS_SQL.into()).await?,
+            ddl_in_progress: prepare(ddl_in_progress_sql()).await?,
             check: prepare(observe_sql(config, "", "false")).await?,
             advance: prepare(advance("")).await?,
             advance_with_quarantine,

@@ -7,12 +7,7 @@ use super::connection::Connection;
 use crate::core::fallback::ServerProgress;
 use crate::error::Result;
 use crate::postgres::Query;
-
-/// Tests whether the status of each transaction id in `$1` is one of `$2`. Each is widened to the
-/// nearest 64-bit id.
-const STATUS_SQL: &str = "
-SELECT count(*) = cardinality($1::oid[]) FROM unnest($1::oid[]) xid, (SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS next) now
-WHERE pg_xact_status((next + ((xid::bigint - next + 2147483648) & 4294967295) - 2147483648)::text::xid8) = ANY ($2::text[])";
+use crate::postgres::xid::nearest_full_xid;
 
 const PROGRESS_SQL: &str = "
 SELECT pg_current_wal_flush_lsn(), coalesce((SELECT restart_lsn FROM pg_replication_slots WHERE slot_name = $1), '0/0')";
@@ -42,8 +37,13 @@ pub(super) async fn progress(connection: &Connection, xid: Option<u32>) -> Resul
 /// id that it has not assigned yet, which can happen after a failover.
 async fn all_are(connection: &Connection, xids: &[u32], statuses: &[&str]) -> Result<bool> {
     let (client, what) = (connection.client(), "read the status of a transaction");
+    let sql = format!(
+        "SELECT count(*) = cardinality($1::oid[]) FROM unnest($1::oid[]) xid
+         WHERE pg_xact_status({}::text::xid8) = ANY ($2::text[])",
+        nearest_full_xid("xid")
+    );
     match connection
-        .in_time(client.one(what, STATUS_SQL, &[&xids, &statuses]))
+        .in_time(client.one(what, &sql, &[&xids, &statuses]))
         .await?
     {
         Err(e) if !client.is_closed() => {

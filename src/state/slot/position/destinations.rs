@@ -25,9 +25,9 @@ use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn, quote};
 use crate::error::Result;
 use crate::postgres::Query;
+use crate::postgres::xid::full_xid;
 use crate::state::audit::{AuditAction, READ, actions_sql, last_sql};
 use crate::state::notes::NoteKind;
-use crate::state::slot::forks::full_xid;
 
 /// The detail of a `destinations` audit record.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
