@@ -27,6 +27,7 @@ pub(crate) use admin::topic_creation::{
 };
 pub(crate) use admin::topics::{ClusterMetadata, TopicDescription, check_partition_counts};
 pub(crate) use client::check_properties;
+pub(crate) use librdkafka::pool::is_pool_full;
 pub(crate) use producer::Producer;
 pub(crate) use producer::delivery_errors::unacknowledged;
 pub(crate) use producer::health::WatchedTopics;

@@ -126,6 +126,7 @@ impl KafkaCheck {
                         name.clone(),
                         TopicDescription {
                             partitions,
+                            leaders: metadata::leaders(topic),
                             ..TopicDescription::default()
                         },
                     );

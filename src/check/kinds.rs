@@ -329,6 +329,8 @@ pub(crate) enum Note {
     AttachedPartitions,
     /// The worker will recover a lost slot by itself.
     AutomaticRecovery,
+    /// `kafka.sender` is not set, and the built-in sender would need fewer requests.
+    BuiltinSender,
     /// CloudNativePG does not synchronize the replication slot, but `recover.automatic` is set.
     CloudnativepgSlot,
     /// `key`, `id` or `order` lists several existing columns, but only the first is used.

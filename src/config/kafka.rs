@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::lines::Lines;
 use super::properties::{self, MECHANISM, Properties};
 use super::secret::{Secret, SecretCommand, TokenProvider, TokenSource, if_empty, read_secret};
-use super::sender::{OTHER_SENDER, SenderKind};
+use super::sender::{OTHER_SENDER, SenderKind, builtin_accepts};
 use super::text::check_size;
 use super::validation::{
     is_host_name, is_listed, reject_if, reject_with_hint, usage_error, within,
@@ -49,6 +49,9 @@ pub struct KafkaConfig {
     /// exists.
     pub new_topics: Option<NewTopics>,
 
+    /// Whether the operator has set `sender`, even if only to the default.
+    #[serde(skip)]
+    is_sender_chosen: bool,
     /// Whether the brokers can report their limits. librdkafka's mock broker cannot.
     #[serde(skip)]
     pub brokers_report_limits: bool,
@@ -161,6 +164,12 @@ impl KafkaConfig {
         (prefix != KafkaConfig::DEFAULT_PREFIX).then(|| prefix.clone())
     }
 
+    /// Returns whether no sender was chosen, and the built-in one accepts all properties.
+    pub(crate) fn could_use_builtin_sender(&self) -> bool {
+        let mut names = self.properties.keys();
+        !self.is_sender_chosen && names.all(|name| builtin_accepts(&self.properties, name))
+    }
+
     /// Returns the SASL password. The password file is reread on each call, so that a new producer
     /// picks up a rotated password.
     pub fn sasl_password(&self) -> Result<Option<Secret>> {
@@ -266,6 +275,7 @@ impl KafkaConfig {
     pub(super) fn validate(mut self, lines: &Lines) -> Result<Self> {
         (self.properties, self.rejected_properties) =
             properties::validate(&self.properties, self.sender, lines)?;
+        self.is_sender_chosen = lines.place("kafka.sender").is_some();
         self.validate_keys().map_err(|e| lines.at_key(e))
     }
 

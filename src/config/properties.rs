@@ -52,6 +52,9 @@ const FIXED: [(&str, &str, &str); 11] = [
     ("transactional.id", "", "use kafka.transactional_id_prefix"),
 ];
 
+/// The spellings of fixed properties that earlier releases accepted with any value.
+const IGNORED: &str = "topic.delivery.timeout.ms topic.message.timeout.ms topic.partitioner";
+
 /// Returns the properties for the clients: under their canonical names, and without the fixed ones.
 ///
 /// If only librdkafka objects to some, it returns their description too instead of failing, because a
@@ -95,13 +98,19 @@ pub(super) fn validate(
     }
 }
 
-/// Adds a property, unless it only repeats a fixed value. The error says why no sender can use it.
+/// Adds a property, unless it is ignored or only repeats a fixed value. The error says why no sender can use it.
 fn add(properties: &mut Properties, name: &str, value: &str) -> Result<(), String> {
     // librdkafka also takes a topic's property with this prefix (`rd_kafka_topic_conf_set`).
     let unprefixed = name.strip_prefix("topic.").unwrap_or(name);
     let has_name = |names: &str| is_listed(names, name) || is_listed(names, unprefixed);
     if let Some((_, own, hint)) = FIXED.iter().find(|(names, ..)| has_name(names)) {
         if is_listed(own, &value.trim().to_ascii_lowercase()) {
+            return Ok(());
+        }
+        if is_listed(IGNORED, name) {
+            tracing::warn!(
+                "kafka.properties: {name} is ignored, because outbox-tailer manages it to guarantee delivery and ordering; {REMOVE}"
+            );
             return Ok(());
         }
         let limit = (own.split_whitespace().next())
@@ -194,6 +203,16 @@ mod tests {
     }
 
     #[test]
+    fn a_topics_partitioner_and_timeouts_reach_no_client() {
+        let file = file(
+            "topic.partitioner = 'random'\ntopic.message.timeout.ms = 6\ntopic.delivery.timeout.ms = 6",
+        );
+        for sender in SENDERS {
+            assert!(with(&file, &[sender]).unwrap().kafka.properties.is_empty());
+        }
+    }
+
+    #[test]
     fn one_error_names_every_unusable_property_and_its_line() {
         let cases = [
             ("acks = 1", "acks cannot be set to anything but \"all\""),
@@ -209,7 +228,8 @@ mod tests {
             ("sasl.jaas.config = 'S3cr3t'", "JAAS"),
             ("sasl.password = 'S3cr3t'", "use kafka.sasl_password"),
             ("ssl.truststore.location = 'a.jks'", "ssl.ca.location"),
-            ("topic.message.timeout.ms = 6", "anything but \"0\""),
+            ("topic.acks = 1", "anything but \"all\""),
+            ("topic.request.required.acks = 1", "anything but \"all\""),
         ];
         let file = file(&cases.map(|(line, _)| line).join("\n"));
         for sender in SENDERS {

@@ -8,7 +8,7 @@
 mod batcher;
 pub(super) mod end_txn;
 mod pause;
-mod pool;
+pub(super) mod pool;
 mod transactions;
 
 use std::sync::{Arc, mpsc};

@@ -123,14 +123,6 @@ impl Sender {
         });
     }
 
-    pub(super) fn compare_leaders(&self, topics: &Leaders) {
-        self.shared.decide(|decisions, _| {
-            for (topic, leaders) in topics {
-                decisions.compare_leaders(topic, leaders);
-            }
-        });
-    }
-
     pub(super) fn limit_batches(&self, topic: &str, bytes: usize) {
         self.shared.state.lock().decisions.limit_topic(topic, bytes);
     }

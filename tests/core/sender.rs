@@ -199,6 +199,35 @@ fn an_older_leader_epoch_counts_only_once_the_leader_has_failed() {
 }
 
 #[test]
+fn a_request_is_abandoned_only_for_a_new_epoch_or_an_unlisted_broker() {
+    const UNKNOWN: i32 = -1;
+    for (sent_epoch, (leader, epoch), is_listed, is_abandoned) in [
+        (7, (2, 8), true, true),
+        (7, (2, 7), false, true),
+        (UNKNOWN, (2, UNKNOWN), false, true),
+        (7, (2, 7), true, false),
+        (UNKNOWN, (2, UNKNOWN), true, false),
+        (UNKNOWN, (2, 8), true, false),
+        (7, (BROKER, 8), false, false),
+        (7, (NO_LEADER, 8), false, false),
+    ] {
+        let sender = &mut sender();
+        sender.unreachable(BROKER);
+        lead(sender, BROKER, sent_epoch);
+        // A retry can precede the lookup that a failure has prompted.
+        sender.unreachable(BROKER);
+        push(sender, 0, 1, Turn::Any);
+        let request = sends(sender, 5, &[1]);
+        lead(sender, leader, epoch);
+        assert_eq!(
+            sender.is_misdirected(&request, is_listed),
+            is_abandoned,
+            "sent in epoch {sent_epoch}, now {leader} leads in {epoch}, listed: {is_listed}"
+        );
+    }
+}
+
+#[test]
 fn a_partition_without_a_leader_accepts_the_epoch_of_a_recreated_topic() {
     let sender = &mut sender();
     lead(sender, NO_LEADER, 8);

@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use self::codes::{Code, NONE, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT, Retry};
 pub use self::limits::{Backoff, Limits};
-use self::queues::{Batch, Entry, NO_LEADER, Queues, Turn};
+use self::queues::{Batch, Entry, NO_EPOCH, NO_LEADER, Queues, Turn};
 use self::transaction::{Completion, Identity, Transaction};
 use crate::core::delivery::batches::is_acknowledgement;
 
@@ -190,6 +190,7 @@ impl<R: Default> Sender<R> {
                 break;
             }
             is_large = bytes > self.limits.safe_request_bytes && !batches.is_empty();
+            partition.sent_epoch = partition.leader_epoch;
             partition.is_in_flight = true;
             batches.push(partition.seal());
         }
@@ -264,12 +265,17 @@ impl<R: Default> Sender<R> {
         }
     }
 
-    /// Returns whether a partition of an outstanding request has another leader by now. A broker that
-    /// is frozen or fenced would never answer.
-    pub fn is_misdirected(&self, request: &Request<R>) -> bool {
+    /// Returns whether an outstanding request should be abandoned, because a partition has moved. A
+    /// broker that is frozen or fenced would never answer. `is_listed` says whether metadata still has it.
+    ///
+    /// Another leader alone is no proof: some services name one in each answer, to balance their load.
+    pub fn is_misdirected(&self, request: &Request<R>, is_listed: bool) -> bool {
         request.batches.iter().any(|batch| {
-            let leader = self.queues.partitions[batch.index].leader;
-            leader != request.broker && leader != NO_LEADER
+            let partition = &self.queues.partitions[batch.index];
+            let has_other_leader = ![request.broker, NO_LEADER].contains(&partition.leader);
+            let has_new_epoch =
+                partition.sent_epoch != NO_EPOCH && partition.leader_epoch > partition.sent_epoch;
+            has_other_leader && (has_new_epoch || !is_listed)
         })
     }
 

@@ -76,7 +76,7 @@ pub(crate) fn find_topic<'a>(
 }
 
 /// Returns the leader of each partition, in the order of their ids, or -1 for one that has none.
-pub(in crate::kafka) fn leaders(topic: &MetadataTopic) -> Vec<i32> {
+pub(crate) fn leaders(topic: &MetadataTopic) -> Vec<i32> {
     let mut partitions = Vec::from_iter(topic.partitions());
     partitions.sort_unstable_by_key(|partition| partition.id());
     partitions

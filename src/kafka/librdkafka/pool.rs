@@ -124,16 +124,10 @@ impl Pool {
         for leader in new {
             *led.entry(*leader).or_default() += 1;
         }
-        let most = led.values().copied().max().unwrap_or(0);
-        match first.kafka.producers {
-            // A Kafka transaction belongs to one producer.
-            _ if first.kafka.exactly_once || self.is_disabled => 1,
-            Some(configured) => configured.min(most),
-            None => (most.div_ceil(2).min(SMALL_POOL_MAX))
-                .max(most.div_ceil(PARTITIONS_PER_PRODUCER))
-                .min(KafkaConfig::PRODUCERS_MAX)
-                .min(CONNECTIONS_MAX / led.len().max(1)),
+        if self.is_disabled {
+            return 1;
         }
+        size(&first.kafka, &led)
     }
 
     /// Has the other producers look up their share of these topics, in the background. The session's
@@ -151,6 +145,32 @@ impl Pool {
             }
         }
     }
+}
+
+/// Returns the number of producers for brokers that lead these numbers of partitions.
+fn size(kafka: &KafkaConfig, led: &BTreeMap<i32, usize>) -> usize {
+    let most = led.values().copied().max().unwrap_or(0);
+    match kafka.producers {
+        // A Kafka transaction belongs to one producer.
+        _ if kafka.exactly_once => 1,
+        Some(configured) => configured.min(most),
+        None => (most.div_ceil(2).min(SMALL_POOL_MAX))
+            .max(most.div_ceil(PARTITIONS_PER_PRODUCER))
+            .min(size_max(led.len())),
+    }
+}
+
+fn size_max(brokers: usize) -> usize {
+    KafkaConfig::PRODUCERS_MAX.min(CONNECTIONS_MAX / brokers.max(1))
+}
+
+/// Returns whether partitions with these leaders get a pool that cannot grow any further.
+pub(crate) fn is_pool_full(kafka: &KafkaConfig, leaders: impl Iterator<Item = i32>) -> bool {
+    let mut led = BTreeMap::new();
+    for leader in leaders {
+        *led.entry(leader).or_default() += 1;
+    }
+    size(kafka, &led) >= size_max(led.len())
 }
 
 fn start_another(first: &PolledProducer, config: &ClientConfig) -> Result<Arc<PolledProducer>> {

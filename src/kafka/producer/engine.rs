@@ -123,10 +123,7 @@ impl Engine {
     /// Takes note of the leaders, and returns whether [`Engine::needs`] might have changed.
     pub(super) fn follow_leaders(&mut self, topics: &Leaders) -> bool {
         match self {
-            Builtin(sender) => {
-                sender.compare_leaders(topics);
-                false
-            }
+            Builtin(_) => false, // the prober passes each result on once
             Librdkafka(clients) => clients.follow_leaders(topics),
         }
     }

@@ -115,6 +115,18 @@ impl Producer {
         }
     }
 
+    /// Describes events that Kafka has not acknowledged. The built-in sender can stall where librdkafka
+    /// would not, because its requests are larger and it needs more connections.
+    pub(crate) fn explain_stuck_events(&self, message: impl Into<String>) -> Diagnostic {
+        let waiting = self.explain_wait(message);
+        if self.engine.builtin().is_none() {
+            return waiting;
+        }
+        waiting
+            .with_step("if the brokers limit requests to less than 1 MB, set message.max.bytes in [kafka.properties] to that limit, above which an event is then unpublishable")
+            .with_step("if only the built-in sender is stuck, set kafka.sender to \"librdkafka\"")
+    }
+
     /// Returns a transient error if the waiting events need a topic or a partition that does not exist;
     /// the topic must then be resolved or created again. librdkafka would keep the batch forever: pausing a
     /// partition marks it as desired, so it outlives its topic
@@ -175,17 +187,13 @@ mod tests {
     use rdkafka::mocking::MockCluster;
 
     use super::*;
-    use crate::config::{self, SenderKind};
+    use crate::config::{self, Config, SenderKind};
 
-    #[tokio::test]
-    async fn a_lost_client_ends_the_session_only_if_it_sends() {
-        let mock = MockCluster::new(1).unwrap();
-        mock.create_topic("events", 1, 1).unwrap();
+    fn config_for(brokers: &str) -> Config {
         let file = format!(
             "postgres.url = 'host=127.0.0.1 user=u'
-             kafka.brokers = '{}'
-             outbox = [{{ table = 'public.outbox', topic = 'events' }}]",
-            mock.bootstrap_servers()
+             kafka.brokers = '{brokers}'
+             outbox = [{{ table = 'public.outbox', topic = 'events' }}]"
         );
         let mut config = config::parse(
             Some(&file),
@@ -195,6 +203,61 @@ mod tests {
         )
         .unwrap();
         config.kafka.brokers_report_limits = false;
+        config
+    }
+
+    #[tokio::test]
+    async fn only_the_builtin_sender_is_suspected_of_its_own_limits() {
+        let mock = MockCluster::new(1).unwrap();
+        mock.create_topic("events", 1, 1).unwrap();
+        let config = config_for(&mock.bootstrap_servers());
+        for (kind, is_named) in [(SenderKind::Builtin, true), (SenderKind::Librdkafka, false)] {
+            let (producer, _) = Producer::connect_with(kind, &config, None).await.unwrap();
+            let text = producer.explain_stuck_events("stuck").to_string();
+            for setting in ["message.max.bytes", "kafka.sender to \"librdkafka\""] {
+                assert_eq!(text.contains(setting), is_named, "{text}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn the_builtin_sender_compares_its_leaders_with_each_probe_once() {
+        let mock = MockCluster::new(2).unwrap();
+        mock.create_topic("events", 1, 2).unwrap();
+        mock.partition_leader("events", 0, Some(1)).unwrap();
+        let config = config_for(&mock.bootstrap_servers());
+        let connected = Producer::connect_with(SenderKind::Builtin, &config, None);
+        let (mut producer, _) = connected.await.unwrap();
+        producer.spread(&[("events".to_owned(), vec![1])].into());
+        let sender = producer.engine.builtin().unwrap().clone();
+        let looked_up = || {
+            tokio::time::timeout(Duration::from_secs(60), async {
+                while sender.wants_lookup() {
+                    tokio::time::sleep(Duration::from_millis(10)).await;
+                }
+            })
+        };
+        looked_up().await.unwrap();
+
+        mock.partition_leader("events", 0, Some(2)).unwrap();
+        let mut prober = Prober::new(&producer.observer, Some(&sender));
+        let topics = [("events".to_owned(), true)];
+        let probed = prober.probe(topics.into()).await.unwrap();
+        assert_eq!(probed.leaders["events"], [2]);
+        assert!(sender.wants_lookup());
+
+        // The session passes the same result at every tick, although it is outdated by now.
+        mock.partition_leader("events", 0, Some(1)).unwrap();
+        looked_up().await.unwrap();
+        producer.follow_leaders(&probed.leaders);
+        assert!(!sender.wants_lookup());
+    }
+
+    #[tokio::test]
+    async fn a_lost_client_ends_the_session_only_if_it_sends() {
+        let mock = MockCluster::new(1).unwrap();
+        mock.create_topic("events", 1, 1).unwrap();
+        let config = config_for(&mock.bootstrap_servers());
         for (kind, survives) in [(SenderKind::Builtin, true), (SenderKind::Librdkafka, false)] {
             let (producer, _) = Producer::connect_with(kind, &config, None).await.unwrap();
             let lost = producer.observer.client();

@@ -149,6 +149,7 @@ impl Prober {
 
     /// Corrects the observer's findings with those of the built-in sender, whose connections carry the events.
     async fn consult(&mut self, sender: &Shared, mut health: KafkaHealth) -> Option<KafkaHealth> {
+        sender.compare_leaders(&health.leaders);
         let is_lost = health.lacks_metadata && sender.is_answered(TIMEOUT).await;
         let client = self.observer.upgrade()?.client();
         if is_lost {

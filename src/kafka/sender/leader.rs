@@ -45,7 +45,10 @@ async fn send(shared: &Shared, link: &mut Link<'_>, request: Request<Records>) {
     let settings = &shared.settings;
     let message = encode(&request, settings).await;
     let sent = shared.now();
-    let is_in_vain = |state: &State| state.decisions.is_misdirected(&request);
+    let is_in_vain = |state: &State| {
+        let is_listed = state.listed.contains(&request.broker);
+        state.decisions.is_misdirected(&request, is_listed)
+    };
     let Some(response) = link
         .call(&message, settings.request_timeout, is_in_vain)
         .await

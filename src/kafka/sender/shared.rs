@@ -16,6 +16,7 @@ use crate::core::sender::addresses::Silences;
 use crate::core::sender::codes::{Code, NONE};
 use crate::core::sender::{Next, Sender};
 use crate::error::{Error, Result};
+use crate::kafka::admin::metadata::Leaders;
 use crate::kafka::client::broker_errors::{BrokerErrors, ConnectionFailure};
 use crate::kafka::producer::reports::ReportQueue;
 use crate::kafka::producer::statistics::ProducerStatistics;
@@ -178,6 +179,22 @@ impl Shared {
             );
         }
         result
+    }
+
+    /// Looks up the topics for which a probe has just seen other leaders.
+    pub(crate) fn compare_leaders(&self, topics: &Leaders) {
+        self.decide(|decisions, _| {
+            for (topic, leaders) in topics {
+                decisions.compare_leaders(topic, leaders);
+            }
+        });
+    }
+
+    /// Returns whether a lookup is due within a second.
+    #[cfg(test)]
+    pub(crate) fn wants_lookup(&self) -> bool {
+        let soon = self.now() + Duration::from_secs(1);
+        matches!(self.state.lock().decisions.next_lookup(soon), Next::Now(_))
     }
 
     /// Limits requests to the usual size, whatever `message.max.bytes` allows.

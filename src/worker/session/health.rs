@@ -282,7 +282,7 @@ fn wait_reason(pipeline: &Pipeline) -> Option<Diagnostic> {
 fn unacknowledged(pipeline: &Pipeline, message: &str) -> Diagnostic {
     // librdkafka would report a deleted topic only half a minute later.
     match &pipeline.kafka.borrow().deleted[..] {
-        [] => pipeline.producer.explain_wait(message),
+        [] => pipeline.producer.explain_stuck_events(message),
         gone => Diagnostic::new(message)
             .with_detail(format!("topic {} no longer exists", gone.join(", "))),
     }

@@ -519,3 +519,14 @@ fn check_tries_the_builtin_sender_and_only_reads() {
     }
     assert_eq!(*requests.lock().unwrap(), [API_VERSIONS, METADATA].into());
 }
+
+#[apply(test)]
+fn check_suggests_the_builtin_sender_for_a_full_pool() {
+    let mut env = TestEnv::new();
+    assert!(!report_with_kafka(&env).contains("builtin_sender"));
+    env.topic.grow(22);
+    eventually("check sees the new partitions", || {
+        let report = report_with_kafka(&env);
+        report.contains("builtin_sender").then_some(())
+    });
+}

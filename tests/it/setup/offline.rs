@@ -138,6 +138,11 @@ fn the_exit_code_says_whether_the_configuration_is_valid() {
         ("postgres.password_file = '/'", 2, "could not read"),
         ("kafka.properties.lingerms = 5", 2, "lingerms"),
         ("kafka.properties.acks = 'all'", 0, "no problems found"),
+        (
+            "kafka.properties.topic.partitioner = 'random'",
+            0,
+            "topic.partitioner is ignored",
+        ),
         ("kafka.properties = { a = 1, b = 2 }", 2, "cannot use a, b"),
         ("kafka.sasl_password = 'p'", 0, "kafka_security_ignored"),
         ("kafka.sasl_password = 'p'", 0, "0 warnings, but Kafka"),

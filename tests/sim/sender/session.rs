@@ -164,7 +164,7 @@ impl Session {
     pub fn is_misdirected(&self, broker: i32) -> bool {
         self.requests
             .get(&broker)
-            .is_some_and(|it| self.sender.is_misdirected(it))
+            .is_some_and(|it| self.sender.is_misdirected(it, true))
     }
 
     pub fn poll(&mut self, peer: Peer, now: Duration) -> Next<Message> {

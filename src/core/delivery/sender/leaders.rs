@@ -57,7 +57,7 @@ impl<R: Default> Sender<R> {
     pub(super) fn doubt_leader(&mut self, index: usize, broker: i32) {
         let partition = &mut self.queues.partitions[index];
         if partition.leader == broker {
-            partition.leader_epoch = NO_EPOCH;
+            partition.is_leader_doubted = true;
             self.queues.stale.insert(partition.topic);
         }
     }
@@ -143,7 +143,11 @@ impl<R: Default> Sender<R> {
             let partition = &mut self.queues.partitions[index];
             let error = match leaders.as_ref().map(|found| found.get(&partition.id)) {
                 Ok(Some(&(leader, epoch))) => {
-                    if epoch >= partition.leader_epoch || partition.leader == NO_LEADER {
+                    let is_doubted = std::mem::take(&mut partition.is_leader_doubted);
+                    if epoch >= partition.leader_epoch
+                        || is_doubted
+                        || partition.leader == NO_LEADER
+                    {
                         partition.leader_epoch = epoch;
                         is_news |= leader != partition.leader && leader != NO_LEADER;
                         self.queues.set_leader(index, leader);

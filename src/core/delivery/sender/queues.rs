@@ -64,6 +64,10 @@ pub(super) struct Partition<R> {
     /// Only [`Queues::set_leader`] changes it.
     pub leader: i32,
     pub leader_epoch: i32,
+    /// Whether the leader has failed since the last lookup, so that any epoch may replace its own.
+    pub is_leader_doubted: bool,
+    /// The leader epoch with which the last request was sent.
+    pub sent_epoch: i32,
     next_sequence: i32,
     is_used: bool,
     /// The batch that has been sent. It precedes those in `unsent`.
