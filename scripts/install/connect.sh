@@ -9,11 +9,12 @@ set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 dev=$(realpath -m "${OUTBOX_DEV_DIR:-$here/../../.dev}")
-out=$dev/connect
+debezium=3.8.0.Final
+out=$dev/connect-$debezium
 
 [ "${1:-}" = fetch ] || { sed -n '5s/^# *//p' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
 "$here/../kafka.sh" fetch >/dev/null # checks Java
 "$here/maven.sh" jars "$out/libs" org.apache.kafka:connect-runtime:4.4.0 org.apache.logging.log4j:log4j-slf4j-impl:2.25.5
-"$here/maven.sh" unpack "$out/plugins" io.debezium:debezium-connector-postgres:3.7.1.Final:tar.gz:plugin
+"$here/maven.sh" unpack "$out/plugins" "io.debezium:debezium-connector-postgres:$debezium:tar.gz:plugin"
 echo "$out"

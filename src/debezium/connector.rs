@@ -350,6 +350,34 @@ mod tests {
     }
 
     #[test]
+    fn the_new_settings_of_debezium_3_8_are_no_differences() {
+        let plan = planned(
+            "database.shutdown.drain.timeout.ms=5000
+             signal.data.collection.validation.enabled=true
+             table.filter.excluded.cache.size=100
+             wal.search.warning.interval.ms=1000",
+        );
+        assert!(plan.differences.is_empty(), "{:?}", plan.lines);
+    }
+
+    #[test]
+    fn a_trace_context_in_json_is_spread() {
+        let more = "transforms.outbox.tracing.span.context.format=JSON";
+        let connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
+        let existing = [CapturableTable {
+            schema: "public".into(),
+            name: "public.outbox".into(),
+            root: "public.outbox".into(),
+            columns: vec!["tracingspancontext".into()],
+        }];
+        let tables = ConnectorTables::new(vec!["public.outbox".into()]);
+        let plan = plan(&connector, tables, Some(&existing[..])).unwrap();
+        let headers = r#"headers = [{ column = "tracingspancontext", spread = true }]"#;
+        assert!(plan.file.contains(headers), "{}", plan.file);
+        assert!(plan.differences.is_empty(), "{:?}", plan.lines);
+    }
+
+    #[test]
     fn an_incomplete_insert_header_transform_is_reported() {
         for setting in ["", "transforms.x.header=a", "transforms.x.value.literal=a"] {
             let plan = planned(&format!(

@@ -103,7 +103,7 @@ pub(super) struct OutboxSection {
     /// The prefix that precedes the table name in the name of the envelope's schema.
     pub prefix: String,
     pub headers: Vec<Field>,
-    /// The column whose trace context is forwarded after the other headers.
+    /// The entry of `headers` that forwards the trace context. It follows the others.
     pub span_context: Option<String>,
     pub header_format: FormatName,
     pub time_precision: Option<String>,
@@ -136,11 +136,9 @@ impl Field {
 }
 
 /// Returns the entry of `headers` that forwards the trace context in a column.
-pub(super) fn span_context_header(column: &str) -> String {
-    format!(
-        "{{ column = {}, span_context = true }}",
-        toml_string(column)
-    )
+pub(super) fn span_context_header(column: &str, is_json: bool) -> String {
+    let reading = if is_json { "spread" } else { "span_context" };
+    format!("{{ column = {}, {reading} = true }}", toml_string(column))
 }
 
 impl OutboxSection {
@@ -174,7 +172,7 @@ impl OutboxSection {
         let list = |entries: &[String]| Some(format!("[{}]", entries.join(", ")));
         let envelope = Vec::from_iter(self.envelope.iter().map(Field::to_toml));
         let mut headers = Vec::from_iter(self.headers.iter().map(Field::to_toml));
-        headers.extend(self.span_context.as_deref().map(span_context_header));
+        headers.extend(self.span_context.clone());
         let (regex, replacement) = self.rewrite.clone().unzip();
         // All text formats print an id identically, so the format matters only for other headers.
         let converts_headers =

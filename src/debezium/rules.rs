@@ -102,21 +102,23 @@ const RULES: &[(&str, &str, Outcome, &str)] = &[
 const NOT_NEEDED: &str = "
     config.action.reload config.providers connection.validation.timeout.ms connector.class
     connector.plugin.version custom.metric.tags custom.sanitize.pattern database.initial.statements
-    database.query.timeout.ms database.server.name database.tcpKeepAlive errors.*
-    event.processing.failure.handling.mode executor.* flush.lsn.source guardrail.* heartbeat.*
-    hstore.handling.mode include.schema.changes include.schema.comments include.unknown.datatypes
-    incremental.snapshot.* internal.* legacy.snapshot.max.threads lsn.flush.* max.batch.size
-    max.queue.size max.queue.size.in.bytes memory.management.* message.prefix.exclude.list
-    message.prefix.include.list name notification.* offset.* offsets.storage.topic openlineage.*
-    plugin.name poll.interval.ms provide.transaction.metadata publication.autocreate.mode
-    publish.via.partition.root query.fetch.size read.only record.processing.*
-    replica.identity.autoset.values retriable.restart.connector.wait.ms schema.exclude.list
-    schema.include.list schema.refresh.mode signal.* skipped.operations slot.drop.on.stop
-    slot.max.retries slot.retry.delay.ms slot.stream.params snapshot.* sourceinfo.struct.maker
-    statistics.metrics.enabled status.update.interval.ms streaming.delay.ms table.exclude.list
+    database.query.timeout.ms database.server.name database.shutdown.drain.timeout.ms
+    database.tcpKeepAlive errors.* event.processing.failure.handling.mode executor.*
+    flush.lsn.source guardrail.* heartbeat.* hstore.handling.mode include.schema.changes
+    include.schema.comments include.unknown.datatypes incremental.snapshot.* internal.*
+    legacy.snapshot.max.threads lsn.flush.* max.batch.size max.queue.size max.queue.size.in.bytes
+    memory.management.* message.prefix.exclude.list message.prefix.include.list name notification.*
+    offset.* offsets.storage.topic openlineage.* plugin.name poll.interval.ms
+    provide.transaction.metadata publication.autocreate.mode publish.via.partition.root
+    query.fetch.size read.only record.processing.* replica.identity.autoset.values
+    retriable.restart.connector.wait.ms schema.exclude.list schema.include.list schema.refresh.mode
+    signal.* skipped.operations slot.drop.on.stop slot.max.retries slot.retry.delay.ms
+    slot.stream.params snapshot.* sourceinfo.struct.maker statistics.metrics.enabled
+    status.update.interval.ms streaming.delay.ms table.exclude.list table.filter.excluded.cache.size
     table.ignore.builtin table.whitelist tasks.max tasks.max.enforce tombstones.on.delete
     topic.cache.size topic.delimiter topic.heartbeat.prefix topic.naming.strategy topic.prefix
-    topic.transaction transaction.* unavailable.value.placeholder xmin.fetch.interval.ms";
+    topic.transaction transaction.* unavailable.value.placeholder wal.search.warning.interval.ms
+    xmin.fetch.interval.ms";
 /// The event router's settings that have no effect on consumers if no earlier step has consumed them.
 const NOT_NEEDED_OF_ROUTER: &str = "
     table.op.invalid.behavior table.json.payload.null.behavior

@@ -42,8 +42,9 @@ pub(super) fn read(
     let is_captured =
         tables.iter().any(has_column) && captures_column(&connector.settings, tables, &column);
 
-    let header = span_context_header(&column);
-    let header = visible(&header);
+    let is_json = tracker.is(&format!("{prefix}tracing.span.context.format"), "json");
+    let entry = span_context_header(&column, is_json);
+    let header = visible(&entry).into_owned();
     if is_traced && is_captured && tables.iter().all(has_column) {
         tracker.note(
             &column_setting,
@@ -51,7 +52,7 @@ pub(super) fn read(
                 "becomes {header} in outbox.headers, which forwards the trace context unchanged"
             ),
         );
-        router.outbox.span_context = Some(column);
+        router.outbox.span_context = Some(entry);
     } else if is_traced {
         let reason = if existing.is_empty() {
             "the tables' columns are unknown"

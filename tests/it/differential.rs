@@ -3,6 +3,8 @@
 
 #[path = "differential/connectors.rs"]
 mod connectors;
+#[path = "differential/expansion.rs"]
+mod expansion;
 #[path = "differential/messages.rs"]
 mod messages;
 #[path = "differential/records.rs"]
@@ -447,8 +449,8 @@ struct Compared {
     /// The number of rows that Debezium could not convert.
     dropped: usize,
     refused: usize,
-    /// The number of tolerated differences by cause: `adopt` reported them, or Debezium's own
-    /// output varies between runs.
+    /// The number of tolerated differences by cause: `adopt` reported them, or the manual
+    /// lists them.
     alike: BTreeMap<String, usize>,
     differences: Vec<String>,
 }

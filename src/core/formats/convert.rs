@@ -6,7 +6,8 @@
 //! - `headers` reads headers from JSON or Java properties. `time` parses and formats dates
 //!   and times.
 //! - `column`, `value`, `schema` and `default` implement Debezium's mapping of each column type.
-//! - `document` parses JSON as Jackson does, and `expand` implements `table.expand.json.payload`.
+//! - `document` parses JSON as Jackson does, `inference` finds its schema, and `expand` implements
+//!   `table.expand.json.payload`.
 //! - `object` reads the members of a JSON object.
 //! - `number` formats numbers as Java does. `text` parses PostgreSQL's arrays and `bytea`.
 //!
@@ -18,6 +19,7 @@ mod document;
 mod expand;
 mod format;
 mod headers;
+mod inference;
 mod number;
 mod object;
 mod schema;
@@ -42,4 +44,6 @@ pub use crate::compat::names::Form;
 pub(in crate::core) use headers::{base64_header, spread_base64};
 pub(in crate::core) use object::{JsonObject, JsonValue};
 pub(in crate::core) use text::{base64, bytea};
+#[cfg(feature = "worker")]
+pub(crate) use write::write_key;
 pub(in crate::core) use write::{Converter, ENVELOPE_PAYLOAD};

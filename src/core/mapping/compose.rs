@@ -72,7 +72,9 @@ pub(in crate::core) fn compose<'a>(
             .retain(|(_, value)| !matches!(value, Part::Borrowed(None)));
     }
     let key = composer
-        .convert(outbox.key_form, &format.key, fields.key)
+        .write(outbox.key_form, fields.key, |converter| {
+            converter.write_key(&format.key, fields.key)
+        })
         .map_err(failed("key"))?;
     let value = composer.value(layout).map_err(Unpublishable::Payload)?;
 

@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio_postgres::Client;
 
 use crate::config::{Config, TableConfig, qualified};
-use crate::core::convert::{self, Column, Format, Written};
+use crate::core::convert::{self, Column, ConvertError, Written};
 use crate::core::schemas::InputKind;
 use crate::error::{ErrorKind, Result};
 use crate::kafka::workarounds::headers::headers_of;
@@ -177,10 +177,16 @@ impl Target {
                 .unwrap_or(&member)
                 .clone()
         });
-        let encode_id = |id: &Option<Vec<u8>>| encode(table.header_form, &id_column, id);
+        let encode_id = |id: &Option<Vec<u8>>| {
+            encode(id, |id, out| {
+                convert::write(table.header_form, &id_column, id, out)
+            })
+        };
         let encode_key = |key: &Option<Vec<u8>>| match table.key_schema {
             Some(_) => key.clone(),
-            None => encode(table.key_form, &key_column, key),
+            None => encode(key, |key, out| {
+                convert::write_key(table.key_form, &key_column, key, out)
+            }),
         };
         let id = canonical(client, &stored, &stored.id, &selection.id).await;
         let id = id.map_err(|e| match (e.kind, e.sqlstate()) {
@@ -362,9 +368,12 @@ async fn canonical(
 }
 
 /// Returns a column value as a record's key or header has it. A value that cannot be converted stays as it is.
-fn encode(format: Format, column: &Column, value: &Option<Vec<u8>>) -> Option<Vec<u8>> {
+fn encode(
+    value: &Option<Vec<u8>>,
+    write: impl Fn(Option<&[u8]>, &mut Vec<u8>) -> Result<Written, ConvertError>,
+) -> Option<Vec<u8>> {
     let mut encoded = Vec::new();
-    match convert::write(format, column, value.as_deref(), &mut encoded) {
+    match write(value.as_deref(), &mut encoded) {
         Ok(Written::Appended) => Some(encoded),
         Ok(Written::Null) => None,
         Ok(Written::AsIs) | Err(_) => value.clone(),

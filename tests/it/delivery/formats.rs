@@ -573,3 +573,28 @@ fn events_without_a_usable_id_in_kafka_are_republished_only_on_request() {
     // The rows are repeated that no watermark has proven, as in the first recovery.
     assert_eq!(env.topic.count(), before + (before - 1));
 }
+
+#[apply(test)]
+fn nested_members_are_merged_in_the_value_but_not_in_the_key() {
+    const JSON: &str = r#"{"l":[{"o":{"x":1}},{"o":{"y":2}}]}"#;
+    let mut env = TestEnv::new();
+    env.exempt(EVENTS, "the events are in another table");
+    env.sql("CREATE TABLE outbox (id int PRIMARY KEY, aggregateid text, payload jsonb, type text)");
+    env.configure(set().outbox(format!(
+        "[[outbox]]\ntable = 'outbox'\npreset = 'debezium'\ntopic = '{}'
+         key_format = 'expanded'\npayload_format = 'expanded'\n",
+        env.topic.name
+    )));
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(&format!(
+        "INSERT INTO outbox VALUES (1, '{JSON}', '{JSON}', 'A')"
+    ));
+    let record = env.topic.wait_for_count(1).remove(0);
+    assert_eq!(record.key(), r#"{"l":[{"o":{"x":1}},{"o":{"x":null}}]}"#);
+    assert_eq!(
+        record.value(),
+        r#"{"l":[{"o":{"x":1,"y":null}},{"o":{"x":null,"y":2}}]}"#
+    );
+    worker.stop();
+}

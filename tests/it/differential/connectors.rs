@@ -73,6 +73,8 @@ pub struct Row {
     pub has_time: bool,
     /// Whether the partition comes from a column.
     pub has_partition: bool,
+    /// The text of the payload, which is empty for a NULL.
+    pub payload: String,
     pub insert: String,
 }
 
@@ -680,6 +682,11 @@ impl<'a> ConnectorBuilder<'a> {
 }
 
 impl Connector {
+    pub fn has_text_values(&self) -> bool {
+        let converter = self.settings.get("value.converter");
+        converter.is_some_and(|class| class == STRING)
+    }
+
     /// Returns the content and the extension of the connector's configuration file.
     pub fn file(&self) -> (String, &'static str) {
         let mut settings = self.settings.clone();
@@ -723,11 +730,12 @@ impl Table {
     /// Generates a row. If `last` is true, both Debezium and the worker can publish it.
     pub fn row(&self, random: &mut Rng, connector: &str, number: usize, last: bool) -> Row {
         if let Some(contents) = &self.messages {
-            let (id, content) = contents.generate(random, connector, number, last);
+            let (id, payload, content) = contents.generate(random, connector, number, last);
             return Row {
                 id,
                 has_time: false,
                 has_partition: false,
+                payload,
                 insert: format!(
                     "SELECT pg_logical_emit_message(true, '{}', '{}')",
                     self.name,
@@ -736,6 +744,7 @@ impl Table {
             };
         }
         let mut id = String::new();
+        let mut payload = String::new();
         let mut has_time = false;
         let mut has_partition = false;
         let values = self.columns.iter().map(|column| {
@@ -744,8 +753,10 @@ impl Table {
             } else {
                 column.value(random, connector, number)
             };
-            if column.role == Role::Id {
-                id = value.clone().unwrap_or_default();
+            match column.role {
+                Role::Id => id = value.clone().unwrap_or_default(),
+                Role::Payload => payload = value.clone().unwrap_or_default(),
+                _ => {}
             }
             has_time |= column.role == Role::Time && value.is_some();
             has_partition |= column.role == Role::Partition && value.is_some();
@@ -758,6 +769,7 @@ impl Table {
             id,
             has_time,
             has_partition,
+            payload,
             insert: format!("INSERT INTO {} VALUES ({})", self.name, values.join(", ")),
         }
     }

@@ -15,14 +15,14 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Returns an event id and a content. If `last` is true, both Debezium and the worker can publish it.
+    /// Returns an event id, a payload and a content. If `last` is true, both Debezium and the worker can publish it.
     pub fn generate(
         &self,
         random: &mut Rng,
         connector: &str,
         number: usize,
         last: bool,
-    ) -> (String, String) {
+    ) -> (String, String, String) {
         let id = if random.bool() {
             Value::from(number)
         } else {
@@ -49,7 +49,8 @@ impl Contents {
         ];
         random.shuffle(&mut members);
         let id = id.as_str().map_or_else(|| id.to_string(), str::to_owned);
-        (id, format!("{{{}}}", members.join(", ")))
+        let payload = serde_json::from_str::<String>(&payload).unwrap_or(payload);
+        (id, payload, format!("{{{}}}", members.join(", ")))
     }
 
     fn payload(&self, random: &mut Rng) -> String {

@@ -9,6 +9,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use serde_json::Value;
 
 use super::connectors::{Connector, Row};
+use super::expansion;
 use crate::support::eventually;
 use crate::support::oracle::{self, Message};
 
@@ -64,7 +65,7 @@ pub fn read(brokers: &str, run: &str, known: &[Record]) -> Vec<Record> {
     consumer.assign(&from).unwrap();
     let mut records = Vec::new();
     eventually("the topics are read", || {
-        if let Some(Ok(message)) = (!next.is_empty())
+        while let Some(Ok(message)) = (!next.is_empty())
             .then(|| consumer.poll(Duration::from_millis(100)))
             .flatten()
         {
@@ -92,7 +93,7 @@ pub fn read(brokers: &str, run: &str, known: &[Record]) -> Vec<Record> {
 
 /// A difference between Debezium's record and the worker's.
 pub enum Difference {
-    /// A tolerated difference, because Debezium's own output varies this way between runs or versions.
+    /// A tolerated difference, because Debezium's own output varies this way, or the manual lists it.
     Alike(&'static str),
     Part(&'static str),
 }
@@ -146,27 +147,23 @@ impl Record {
             .into_iter()
             .filter(|(_, same)| !same)
             .map(|(part, _)| Difference::Part(part));
-        differ.chain(value(their, our, connector)).collect()
+        differ.chain(value(their, our, connector, row)).collect()
     }
 }
 
-fn value(their: &Message, our: &Message, connector: &Connector) -> Option<Difference> {
+fn value(their: &Message, our: &Message, connector: &Connector, row: &Row) -> Option<Difference> {
     if their.value == our.value {
         return None;
     }
     let their = without_name(their, connector);
     let our = without_name(our, connector);
-    Some(if their == our {
-        Difference::Alike("the value in the name of an envelope's schema")
-    } else if our == br#"{"schema":null,"payload":"[]"}"#
-        && their.ends_with(br#"},"payload":"[]"}"#)
-    {
-        Difference::Alike("the schema of an empty array")
-    } else if sorted(their) == sorted(our) {
-        Difference::Alike("the order of members of objects in an array")
-    } else {
-        Difference::Part("value")
-    })
+    if their == our {
+        return Some(Difference::Alike(
+            "the value in the name of an envelope's schema",
+        ));
+    }
+    let excuse = expansion::excuse(&row.payload, &their, &our, connector.has_text_values());
+    Some(excuse.map_or(Difference::Part("value"), Difference::Alike))
 }
 
 /// Returns the headers, without Debezium's context headers.
@@ -193,11 +190,6 @@ fn without_name(message: &Message, connector: &Connector) -> Vec<u8> {
         .position(|byte| *byte == b'"')
         .unwrap_or_default();
     [&value[..at], &value[at + end..]].concat()
-}
-
-fn sorted(mut bytes: Vec<u8>) -> Vec<u8> {
-    bytes.sort_unstable();
-    bytes
 }
 
 impl fmt::Display for Record {

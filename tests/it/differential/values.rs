@@ -161,8 +161,34 @@ pub fn json(random: &mut Rng) -> String {
         2 => "{}".to_owned(),
         3 => "[]".to_owned(),
         4 | 5 => r#"{"lines": [{"price": 10}, {"price": 10.5}]}"#.to_owned(),
+        6..14 => format!(r#"{{"lines": {}}}"#, lines(random, 2)),
         _ => object(random, 3),
     }
+}
+
+/// Returns an array whose elements differ in their nested members.
+fn lines(random: &mut Rng, depth: u32) -> String {
+    let is_grid = depth > 0 && random.u8(..5) == 0;
+    let elements = (0..random.usize(1..4)).map(|_| match random.u8(..24) {
+        0 => pick(random, &["null", "[]"]).to_owned(),
+        _ if is_grid => format!("[{}]", line(random, depth - 1)),
+        _ => line(random, depth),
+    });
+    format!("[{}]", elements.collect::<Vec<_>>().join(", "))
+}
+
+fn line(random: &mut Rng, depth: u32) -> String {
+    let members = (0..random.usize(1..4)).map(|_| match random.u8(..10) {
+        0..4 if depth > 0 => format!(r#""options": {}"#, line(random, depth - 1)),
+        4 if depth > 0 => format!(r#""parts": {}"#, lines(random, depth - 1)),
+        5 => format!(r#""tags": {}"#, pick(random, &["[]", "[1]", "null"])),
+        _ => pick(
+            random,
+            &[r#""size": "M""#, r#""colour": "red""#, r#""n": 1"#],
+        )
+        .to_owned(),
+    });
+    format!("{{{}}}", members.collect::<Vec<_>>().join(", "))
 }
 
 const NAMES: &[&str] = &[
@@ -193,8 +219,7 @@ fn array(random: &mut Rng, depth: u32) -> String {
         3..5 => string(random),
         5 => pick(random, &["1.5", "0.10"]).to_owned(),
         6 => pick(random, &["true", "false", "null"]).to_owned(),
-        // Only some objects have every member. Debezium's order of the merged members varies
-        // between runs.
+        // Only some objects have every member.
         7..10 => {
             let number = random.i32(..);
             let last = if random.bool() {

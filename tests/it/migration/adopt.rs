@@ -734,6 +734,34 @@ fn a_row_that_only_debezium_can_publish_is_a_difference() {
     );
 }
 
+#[apply(test)]
+fn a_member_that_an_older_debezium_has_dropped_is_a_difference() {
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    let json = "org.apache.kafka.connect.json.JsonConverter";
+    let expanding = [
+        ("value.converter", json),
+        ("value.converter.schemas.enable", "false"),
+        ("transforms.outbox.table.expand.json.payload", "true"),
+    ];
+    change_connector(&connector, &expanding);
+    use_generated_sections(&mut env, &connector, "[[outbox]]");
+    env.sql(
+        r#"INSERT INTO outbox_event (order_id, revision, event_type, payload)
+           VALUES (7, 1, 'A', '{"l": [{"o": {"size": "M"}}, {"o": {"colour": "red"}}]}')"#,
+    );
+    let of_3_7 = br#"{"l":[{"o":{"size":"M"}},{"o":{"size":null}}]}"#;
+    publish_as_debezium(&mut env, Some(of_3_7));
+    let refused =
+        env.assert_usage_error(&["adopt", &connector, "--dry-run"], &["because of event "]);
+    let mut lines = refused.stdout.lines();
+    let difference = lines.find(|line| line.starts_with("! event "));
+    assert!(
+        difference.is_some_and(|line| line.contains("colour")),
+        "{refused:#?}"
+    );
+}
+
 /// Adds or replaces settings in a connector's file.
 fn change_connector(connector: &str, changes: &[(&str, &str)]) {
     let mut settings: serde_json::Value =

@@ -79,7 +79,7 @@ fn is_computed(expression: &str) -> bool {
 
 /// Returns the quoted part of the expression, or all of it if it has no quotes. Debezium 3.6.1
 /// searches for `'(.*?)'`, which cannot match a line break, so a multi-line literal yields the text
-/// between two later quotes. 3.7.1 takes the whole literal, but published records must keep their bytes.
+/// between two later quotes. 3.8.0 takes the whole literal, but published records must keep their bytes.
 fn literal(expression: &str) -> Option<&str> {
     const BREAKS: [char; 5] = ['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}'];
     match expression.split_once('\'') {

@@ -1,14 +1,13 @@
-//! Implements `table.expand.json.payload`: infers a Kafka Connect schema from a JSON payload as
-//! Debezium does, and writes the resulting struct.
+//! Implements `table.expand.json.payload`: chooses a Kafka Connect schema for a JSON payload, and
+//! writes the resulting struct.
 
-use std::collections::HashMap;
 use std::io::Write;
 
 use super::document::{JsonDocument, MAX_DEPTH};
 use super::format::{ConvertError, EmptyArrays, Nulls, Result};
+use super::inference::{Field, Inference, Inferred, Schema, fields_of, shallow_schema};
 use super::number;
-use super::unexpanded::UnexpandedReason::{self, NoSchema};
-use crate::core::formats::bytes::parse;
+use super::unexpanded::UnexpandedReason::NoSchema;
 use crate::core::formats::json::Escapes::Jackson;
 use crate::core::formats::json::{self, JsonKind};
 
@@ -27,33 +26,6 @@ pub(super) enum ExpandError {
 
 type Expansion = Result<(), ExpandError>;
 
-/// The Kafka Connect schema of a JSON value. The numbers are indexes in [`Expanded::fields`].
-#[derive(Clone, Copy, PartialEq, strum::IntoStaticStr)]
-#[strum(serialize_all = "lowercase")]
-enum Schema {
-    /// The schema of a null, if nulls are kept.
-    Bytes,
-    Boolean,
-    Int32,
-    Int64,
-    Double,
-    String,
-    Array(u32),
-    /// Every schema is optional, except the merged schema of differing objects in an array.
-    Struct {
-        fields: (u32, u32),
-        is_optional: bool,
-    },
-}
-
-/// A field of a struct, or the elements of an array.
-#[derive(Clone, Copy)]
-struct Field {
-    /// A member of the document that has the field's name.
-    member: u32,
-    schema: Schema,
-}
-
 /// A parsed JSON payload with its inferred schema.
 pub(super) struct Expanded<'a> {
     document: JsonDocument<'a>,
@@ -61,31 +33,39 @@ pub(super) struct Expanded<'a> {
     fields: Vec<Field>,
 }
 
-/// Inference fails if an array's elements have no common schema, or an object has an empty key.
-/// Debezium then leaves the whole payload unexpanded.
-type Inferred<T> = Result<T, UnexpandedReason>;
+/// How a value is expanded.
+#[derive(Clone, Copy)]
+pub(super) struct ExpandOptions {
+    pub nulls: Nulls,
+    pub empty_arrays: EmptyArrays,
+    /// Whether the struct will be written as JSON, or else like Java's `toString()`.
+    pub is_json: bool,
+    /// Whether it is a record's key. A key that got other bytes would move to another partition.
+    pub is_key: bool,
+}
 
 impl<'a> Expanded<'a> {
     /// Parses a payload and infers its schema. Only an object can be expanded.
-    pub(super) fn new(
-        text: &'a [u8],
-        is_jsonb: bool,
-        nulls: Nulls,
-        empty_arrays: EmptyArrays,
-    ) -> Inferred<Self> {
+    ///
+    /// Published records must keep their bytes. So the merged schema replaces the sampled one only
+    /// where that yields a struct with a member missing, and never in a key.
+    pub(super) fn new(text: &'a [u8], is_jsonb: bool, options: ExpandOptions) -> Inferred<Self> {
         // The objects of a `jsonb` never have duplicate keys.
         let document = JsonDocument::parse(text, is_jsonb)?;
         if document.kind(0) != JsonKind::Object {
             return Err(NoSchema);
         }
-        let mut inference = Inference {
-            document: &document,
-            nulls,
-            empty_arrays,
-            fields: Vec::new(),
-            open: Vec::new(),
-        };
-        let (root, fields) = (inference.object(0)?, inference.fields);
+        let mut inference = Inference::new(&document, options.nulls, options.empty_arrays);
+        let mut root = inference.sampled()?;
+        if !options.is_key && inference.drops_member(root, options.is_json) {
+            let mut trial = Vec::new();
+            let mut writer =
+                BoundedWriter::new(&document, &inference.fields, options.is_json, &mut trial);
+            if writer.value(0, root, 0).is_ok() {
+                root = inference.merged()?;
+            }
+        }
+        let fields = inference.fields;
         Ok(Expanded {
             document,
             root,
@@ -105,193 +85,7 @@ impl<'a> Expanded<'a> {
     }
 
     fn writer<'w>(&'w self, is_json: bool, out: &'w mut Vec<u8>) -> BoundedWriter<'w> {
-        let more = self.document.text(0).len() * 4 + MAX_GROWTH_BYTES;
-        BoundedWriter {
-            document: &self.document,
-            fields: &self.fields,
-            max_len: out.len() + more,
-            members_left: more / MIN_MEMBER_BYTES,
-            out,
-            is_json,
-        }
-    }
-}
-
-/// Returns the fields of a struct schema. Other schemas have none.
-fn fields_of(schema: Schema, all: &[Field]) -> &[Field] {
-    match schema {
-        Schema::Struct {
-            fields: (first, end),
-            ..
-        } => &all[first as usize..end as usize],
-        _ => &[],
-    }
-}
-
-/// Returns the schema of a scalar, and otherwise one that only shows the kind of the node.
-fn shallow_schema(document: &JsonDocument<'_>, at: usize) -> Schema {
-    match document.kind(at) {
-        JsonKind::Null => Schema::Bytes,
-        JsonKind::Boolean => Schema::Boolean,
-        // Jackson uses the smallest type that fits. Nine digits always fit in 32 bits.
-        JsonKind::Integer if document.text(at).len() <= 9 => Schema::Int32,
-        JsonKind::Integer => match parse::<i64>(document.text(at)).map(i32::try_from) {
-            Some(Ok(_)) => Schema::Int32,
-            Some(Err(_)) => Schema::Int64,
-            None => Schema::Double,
-        },
-        JsonKind::Real => Schema::Double,
-        JsonKind::String | JsonKind::Plain => Schema::String,
-        JsonKind::Array => Schema::Array(0),
-        JsonKind::Object => Schema::Struct {
-            fields: (0, 0),
-            is_optional: true,
-        },
-    }
-}
-
-struct Inference<'a> {
-    document: &'a JsonDocument<'a>,
-    nulls: Nulls,
-    empty_arrays: EmptyArrays,
-    fields: Vec<Field>,
-    /// The fields collected so far for the enclosing structs.
-    open: Vec<Field>,
-}
-
-impl Inference<'_> {
-    /// Infers the schema of a node. Returns `None` if the node is omitted from the output.
-    fn node(&mut self, at: usize) -> Inferred<Option<Schema>> {
-        Ok(match shallow_schema(self.document, at) {
-            Schema::Bytes if self.nulls == Nulls::Ignore => None,
-            Schema::Struct { .. } => Some(self.object(at)?),
-            Schema::Array(_) => self.elements(at)?.map(|schema| {
-                self.fields.push(Field { member: 0, schema });
-                Schema::Array(self.fields.len() as u32 - 1)
-            }),
-            scalar => Some(scalar),
-        })
-    }
-
-    fn object(&mut self, at: usize) -> Inferred<Schema> {
-        let begin = self.open.len();
-        for member in self.document.children(at) {
-            if let Some(schema) = self.node(member)? {
-                self.document.raw_name(member).first().ok_or(NoSchema)?;
-                self.open.push(Field {
-                    member: member as u32,
-                    schema,
-                });
-            }
-        }
-        Ok(self.close_struct(begin, true))
-    }
-
-    /// Creates a struct schema from the open fields from `begin` on.
-    fn close_struct(&mut self, begin: usize, is_optional: bool) -> Schema {
-        let first = self.fields.len() as u32;
-        self.fields.extend(self.open.drain(begin..));
-        Schema::Struct {
-            fields: (first, self.fields.len() as u32),
-            is_optional,
-        }
-    }
-
-    /// Infers the common schema of an array's elements. Except for objects, the first non-null
-    /// element determines it.
-    fn elements(&mut self, array: usize) -> Inferred<Option<Schema>> {
-        let document = self.document;
-        let Some(first) = document.children(array).next() else {
-            return Ok((self.empty_arrays == EmptyArrays::OptionalString).then_some(Schema::String));
-        };
-        let known = || {
-            document
-                .children(array)
-                .filter(|at| document.kind(*at) != JsonKind::Null)
-        };
-        let sample = known().next().unwrap_or(first);
-        let kind = shallow_schema(document, sample);
-        if known().any(|at| shallow_schema(document, at) != kind) {
-            return Err(NoSchema);
-        }
-        let schema = self.node(sample)?.ok_or(NoSchema)?;
-        match schema {
-            Schema::Struct { .. } => self.merge(schema, known().skip(1)).map(Some),
-            _ => Ok(Some(schema)),
-        }
-    }
-
-    /// Returns a struct schema with the fields of `first` and of all `objects`. If a field has several
-    /// schemas, Debezium picks an arbitrary non-null one; this picks the one that keeps the most fields.
-    fn merge(&mut self, first: Schema, objects: impl Iterator<Item = usize>) -> Inferred<Schema> {
-        let (begin, mut indexes) = (self.open.len(), HashMap::new());
-        for object in objects {
-            let before = self.fields.len();
-            let other = self.object(object)?;
-            if self.same(first, other) {
-                self.fields.truncate(before);
-                continue;
-            }
-            let earlier = if indexes.is_empty() {
-                fields_of(first, &self.fields)
-            } else {
-                &[]
-            };
-            for field in earlier.iter().chain(fields_of(other, &self.fields)) {
-                let index = *indexes
-                    .entry(self.document.name(field.member as usize))
-                    .or_insert(self.open.len());
-                match self.open.get(index) {
-                    None => self.open.push(*field),
-                    Some(known)
-                        if known.schema == Schema::Bytes
-                            || self.width(known.schema) < self.width(field.schema) =>
-                    {
-                        self.open[index].schema = field.schema;
-                    }
-                    Some(_) => {}
-                }
-            }
-        }
-        Ok(if indexes.is_empty() {
-            first
-        } else {
-            self.close_struct(begin, false)
-        })
-    }
-
-    /// Returns the number of fields in a struct schema, or in the structs of an array.
-    fn width(&self, schema: Schema) -> usize {
-        match schema {
-            Schema::Array(element) => self.width(self.fields[element as usize].schema),
-            _ => fields_of(schema, &self.fields).len(),
-        }
-    }
-
-    fn same(&self, one: Schema, other: Schema) -> bool {
-        match (one, other) {
-            (Schema::Array(one), Schema::Array(other)) => self.same(
-                self.fields[one as usize].schema,
-                self.fields[other as usize].schema,
-            ),
-            (
-                Schema::Struct { is_optional, .. },
-                Schema::Struct {
-                    is_optional: is_other_optional,
-                    ..
-                },
-            ) => {
-                let (left, right) = (fields_of(one, &self.fields), fields_of(other, &self.fields));
-                is_optional == is_other_optional
-                    && left.len() == right.len()
-                    && left.iter().zip(right).all(|(one, other)| {
-                        self.document
-                            .same_name(one.member as usize, other.member as usize)
-                            && self.same(one.schema, other.schema)
-                    })
-            }
-            _ => one == other,
-        }
+        BoundedWriter::new(&self.document, &self.fields, is_json, out)
     }
 }
 
@@ -312,7 +106,24 @@ struct BoundedWriter<'w> {
     is_json: bool,
 }
 
-impl BoundedWriter<'_> {
+impl<'w> BoundedWriter<'w> {
+    fn new(
+        document: &'w JsonDocument<'w>,
+        fields: &'w [Field],
+        is_json: bool,
+        out: &'w mut Vec<u8>,
+    ) -> Self {
+        let more = document.text(0).len() * 4 + MAX_GROWTH_BYTES;
+        BoundedWriter {
+            document,
+            fields,
+            max_len: out.len() + more,
+            members_left: more / MIN_MEMBER_BYTES,
+            out,
+            is_json,
+        }
+    }
+
     fn enter(&self, depth: usize) -> Expansion {
         if self.is_json && depth > MAX_DEPTH {
             return beyond_limit("JSON that is nested too deeply");

@@ -17,7 +17,7 @@ pub(super) fn write(column: &Column, precision: Precision, out: &mut Vec<u8>) ->
     let shape = column.column_type();
     if shape.array {
         out.extend(br#"{"type":"array","items":"#);
-        // Debezium marks the enum elements of an array as required.
+        // Debezium before 3.8 marks the enum elements of an array as required.
         write_scalar(
             shape.kind,
             precision,

@@ -1,3 +1,6 @@
+#[cfg(feature = "worker")]
+mod completeness;
+
 use super::*;
 use proptest::prelude::*;
 
@@ -169,7 +172,9 @@ fn payloads_are_expanded_as_debezium_expands_them() {
             text = unescaped(payload);
             continue;
         }
-        let (name, published) = line.split_once('\t').unwrap();
+        // The last field is Debezium's value, unless the worker keeps the bytes of earlier releases.
+        let (name, values) = line.split_once('\t').unwrap();
+        let published = values.rsplit('\t').next().unwrap();
         let text = text.as_deref().unwrap();
         // Only jsonb guarantees unique keys, so use a text column.
         let column = Column {
@@ -177,13 +182,7 @@ fn payloads_are_expanded_as_debezium_expands_them() {
             ..payload_column()
         };
         let of_json = published.replace(r#","name":"io.debezium.data.Json","version":1"#, "");
-        let published = match (name, text) {
-            // These records keep the bytes of earlier releases.
-            ("json-schema", "[]" | "[ ]") => {
-                Some(format!(r#"{{"schema":null,"payload":"{text}"}}"#))
-            }
-            _ => unescaped(&of_json),
-        };
+        let published = unescaped(&of_json);
         let ours = if let Some(name) = name.strip_prefix("envelope") {
             let name = if name.contains('-') {
                 name.trim_start_matches('-')
@@ -709,6 +708,21 @@ fn large_and_deep_payloads_are_expanded_quickly() {
                 "p".repeat(40_000),
                 many(30_000, &|at| format!("\"x{at}\":{{}}"))
             ),
+            true,
+        ),
+        (
+            format!(
+                "{{\"a\":[{}]}}",
+                many(30_000, &|at| format!("{{\"x\":{{\"y{}\":1}}}}", at % 2))
+            ),
+            true,
+        ),
+        (
+            format!("{{\"a\":[[{{{}}}],[{{{back}}}]]}}", names(30_000)),
+            true,
+        ),
+        (
+            format!("{{\"a\":[{},{{\"a\":{{\"b\":1}}}}]}}", nested(998)),
             true,
         ),
         (nested(1000), true),

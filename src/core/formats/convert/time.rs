@@ -10,7 +10,7 @@ use crate::core::formats::calendar::{civil, first_of_month, month_and_day};
 pub(super) const MILLIS_PER_DAY: i64 = 86_400_000;
 const MICROS_PER_DAY: i64 = MILLIS_PER_DAY * 1000;
 /// Debezium 3.6.1's values for `infinity` and `-infinity` in microseconds, which come from the JDBC
-/// driver. Those of 3.7.1 differ, but published records must keep their bytes.
+/// driver. Those of 3.8.0 differ, but published records must keep their bytes.
 const INFINITY: i64 = 9_223_372_036_825_200_000;
 const MINUS_INFINITY: i64 = -9_223_372_036_832_400_000;
 

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::column::{Column, ColumnType, ScalarType};
-use super::expand::{ExpandError, Expanded};
+use super::expand::{ExpandError, ExpandOptions, Expanded};
 use super::format::{ConvertError, EmptyArrays, Format, Result, Written};
 use super::unexpanded::UnexpandedReason;
 use super::value::{self, Style};
@@ -32,6 +32,17 @@ pub fn write(
     out: &mut Vec<u8>,
 ) -> Result<Written> {
     Converter::new(form, out).write(column, value)
+}
+
+/// Works like [`write()`], for a record's key. The two differ only in the expanded formats.
+#[cfg(feature = "worker")]
+pub(crate) fn write_key(
+    form: Format,
+    column: &Column,
+    value: Option<&[u8]>,
+    out: &mut Vec<u8>,
+) -> Result<Written> {
+    Converter::new(form, out).write_key(column, value)
 }
 
 /// Writes the payload and other columns as an envelope like Debezium's:
@@ -94,6 +105,7 @@ pub(in crate::core) struct Converter<'o> {
     format: Format,
     style: Style,
     out: &'o mut Vec<u8>,
+    is_key: bool,
     /// The reason why an expanded format has left a payload a string.
     pub unexpanded: Option<UnexpandedReason>,
 }
@@ -109,6 +121,7 @@ impl<'o> Converter<'o> {
             format,
             style,
             out,
+            is_key: false,
             unexpanded: None,
         }
     }
@@ -121,6 +134,16 @@ impl<'o> Converter<'o> {
     ) -> Result<Written> {
         self.with_fallback(|converter| converter.convert(column, value))
             .map_err(|error| error.in_column(&column.name))
+    }
+
+    /// Works like [`write()`], for a record's key.
+    pub(in crate::core) fn write_key(
+        &mut self,
+        column: &Column,
+        value: Option<&[u8]>,
+    ) -> Result<Written> {
+        self.is_key = true;
+        self.write(column, value)
     }
 
     /// Calls `write`, and again if it finds that the payload must stay a string. Only writing shows
@@ -233,7 +256,13 @@ impl<'o> Converter<'o> {
             && self.unexpanded.is_none()
             && shape.is_string()
         {
-            match Expanded::new(text, column.type_oid == JSONB, nulls, empty_arrays) {
+            let options = ExpandOptions {
+                nulls,
+                empty_arrays,
+                is_json: self.style == Style::Json,
+                is_key: self.is_key,
+            };
+            match Expanded::new(text, column.type_oid == JSONB, options) {
                 Ok(expanded) => return Content::Expanded(expanded),
                 Err(reason) => self.unexpanded = Some(reason),
             }
@@ -241,7 +270,7 @@ impl<'o> Converter<'o> {
         Content::Value(shape, value)
     }
 
-    /// Returns whether a payload is an empty array that expansion discards. Debezium 3.7.1 gives it
+    /// Returns whether a payload is an empty array that expansion discards. Debezium 3.8.0 gives it
     /// the column's schema, but earlier releases published a null one, as Debezium 3.6.1 does.
     fn has_null_schema(&self, payload: &[u8]) -> bool {
         matches!(
