@@ -37,7 +37,7 @@ use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, RecoverDetail};
 use crate::state::context::Context;
 use crate::state::rows::ownership;
 use crate::state::slot::position;
@@ -405,28 +405,24 @@ async fn write_position(
     }
     sender.publisher.commit_quarantined(&transaction).await?;
     for detail in rows.skips.audit_records() {
-        AuditAction::Skip
-            .record(&transaction, slot, &detail)
-            .await?;
+        audit::record(&transaction, slot, &detail).await?;
     }
-    let detail = json!({
-        "position": report.position,
-        "position_before": old.map(|row| row.confirmed.to_string()),
-        "why": plan.cause.as_ref().map(Error::line),
-        "published": report.published,
-        "expired_events": report.expired_events,
-        "superseded": report.superseded,
-        "since": plan.args.unproven.since,
-        "assumed_delivered": report.assumed_delivered,
-        "rows_not_streamed": report.not_streamed,
-        "doubts": report.doubts,
-        "dropped_tables": report.dropped_tables,
-        "lost_messages": report.lost_messages,
-        "automatic": plan.automatic.is_some(),
-        "missing": Vec::from_iter(report.missing.iter().take(AUDITED_GAPS)),
-    });
-    AuditAction::Recover
-        .record(&transaction, slot, &detail)
-        .await?;
+    let detail = RecoverDetail {
+        position: report.position.clone(),
+        position_before: old.map(|row| row.confirmed.to_string()),
+        why: plan.cause.as_ref().map(Error::line),
+        published: report.published,
+        expired_events: report.expired_events,
+        superseded: report.superseded,
+        since: plan.args.unproven.since.clone(),
+        assumed_delivered: report.assumed_delivered,
+        rows_not_streamed: report.not_streamed,
+        doubts: json!(report.doubts),
+        dropped_tables: report.dropped_tables.clone(),
+        lost_messages: json!(report.lost_messages),
+        automatic: plan.automatic.is_some(),
+        missing: json!(Vec::from_iter(report.missing.iter().take(AUDITED_GAPS))),
+    };
+    audit::record(&transaction, slot, &detail).await?;
     transaction.commit().await.could_not(what)
 }

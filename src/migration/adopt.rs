@@ -14,8 +14,6 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Deserialize as _;
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::check::{require_replication, with_real_owner};
@@ -36,7 +34,7 @@ use crate::setup::open_transactions::{open_transactions, xid_after_open_transact
 use crate::setup::{init, options::InitOptions};
 use crate::setup::{kafka, position, preconditions, publication};
 use crate::signals::interruptible;
-use crate::state::audit::{self, AuditAction};
+use crate::state::audit::{self, AdoptDetail};
 use crate::state::context::{Context, Lock};
 use crate::state::slot::diagnosis::StartProblem;
 use crate::state::tables::{self, Scope};
@@ -404,26 +402,28 @@ fn pacer(ctx: &Context<'_>) -> impl AsyncFnMut(String) -> Result<()> + use<> {
 /// might be stopped by now.
 async fn barrier_lsn(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<Lsn> {
     let client = ctx.client();
-    let last = audit::newest(client, &plan.slot, AuditAction::Adopt).await?;
+    let last = audit::newest::<AdoptDetail>(client, &plan.slot).await?;
     let now = ctx.describe().await?;
     let theirs = publication::record(client, &plan.publication).await?;
     if let Some(last) = last
-        && let Some(Ok(barrier)) = last["fence"].as_str().map(str::parse)
-        && let Ok(accepted) = Descriptor::deserialize(&last["accepted"])
+        && let Ok(barrier) = last.fence.parse()
+        && let Some(accepted) = last.accepted
         && !matches!(
             accepted.difference(&now, ctx.publication()),
             DescriptorDiff::Changed(_)
         )
-        && last["publication"] == theirs
+        && last.publication.as_ref() == Some(&theirs)
     {
         return Ok(barrier);
     }
     let barrier = wait_for_older_transactions(ctx).await?;
     // Committing the audit row also flushes the WAL up to the barrier.
-    let detail = json!({ "fence": barrier.to_string(), "accepted": now, "publication": theirs });
-    AuditAction::Adopt
-        .record(client, &plan.slot, &detail)
-        .await?;
+    let detail = AdoptDetail {
+        fence: barrier.to_string(),
+        accepted: Some(now),
+        publication: Some(theirs),
+    };
+    audit::record(client, &plan.slot, &detail).await?;
     Ok(barrier)
 }
 

@@ -24,7 +24,6 @@ mod trial;
 
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use self::flag_values::FlagValues;
@@ -47,7 +46,7 @@ use crate::setup::preconditions::refuse_other_stream;
 use crate::setup::trigger::{CutoverTable, FlagArgs, TriggerMode};
 use crate::setup::{init, options::InitOptions, verification};
 use crate::signals::interruptible;
-use crate::state::audit::{AuditAction, CutoverDetail};
+use crate::state::audit::{self, CutoverDetail};
 use crate::state::context::{Context, Lock};
 use crate::state::rows::deletes;
 use crate::state::rows::ownership::{self, Ownership, OwnershipPhase};
@@ -371,16 +370,17 @@ async fn install_trigger(
     // A worker that uses an older cutover LSN must reread it. The row at which it halted precedes
     // the new LSN.
     position::clear_fence_refusal(client, slot).await?;
-    let mut detail = json!(CutoverDetail {
+    let detail = CutoverDetail {
         column: Some(column),
-        fence: lsn.to_string(),
+        fence: Some(lsn.to_string()),
         flag: tables
             .iter()
             .find_map(|table| Some(table.flag.as_ref()?.options())),
         keys_move,
-    });
-    detail[deletes::BASELINE_KEY] = counted_deletes;
-    AuditAction::Cutover.record(client, slot, &detail).await?;
+        counted_deletes,
+        ..CutoverDetail::default()
+    };
+    audit::record(client, slot, &detail).await?;
     client.script(what, "COMMIT").await?;
     outln!(
         "created the cutover trigger, which hides new rows from the pollers so that only the worker publishes them; the pollers still publish the rows committed before LSN {lsn}"

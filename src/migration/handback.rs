@@ -13,7 +13,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::cutover::shared::{mark_delivered, position_row, script, triggers_sql, update_sql};
@@ -31,7 +30,7 @@ use crate::setup::locks::{COMPATIBLE_WITH_UPDATE, alter_tables, execute_with_ret
 use crate::setup::publication::unneeded_publication;
 use crate::setup::trigger::{CutoverTable, TriggerMode, drop_trigger_sql};
 use crate::signals::interruptible;
-use crate::state::audit::{self, AuditAction};
+use crate::state::audit::{self, HandbackDetail};
 use crate::state::context::{Context, Lock};
 use crate::state::rows::acknowledged::Heap;
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
@@ -478,9 +477,10 @@ async fn clean_up(ctx: &Context<'_>, tables: &[CutoverTable], cleared: &Cleared<
     let publication =
         unneeded_publication(ctx.client(), ctx.config, &ctx.describe().await?).await?;
     let owed = &cleared.owed;
-    AuditAction::Handback
-        .record(ctx.client(), ctx.slot_name(), &json!({ "owed": owed }))
-        .await?;
+    let detail = HandbackDetail {
+        owed: owed.clone().into(),
+    };
+    audit::record(ctx.client(), ctx.slot_name(), &detail).await?;
     cleared.forget(publication.as_deref()).await?;
     if !owed.is_empty() {
         outln!("gave up what the replication slot still owed: {owed}");

@@ -20,7 +20,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
 use crate::check::{Purpose, publication::subscription, require_privileges};
@@ -45,7 +44,7 @@ use crate::setup::{
     open_transactions::wait_for_emitters, position::create_position_row,
 };
 use crate::signals::interruptible;
-use crate::state::audit::{self, AuditAction};
+use crate::state::audit::{self, HandoverDetail, UnsealDetail};
 use crate::state::context::{Context, Lock};
 use crate::state::rows::acknowledged::{DeliveryProof, Heap, SlotState};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
@@ -248,7 +247,7 @@ async fn complete_seal(
         }
     };
     position::unseal(writer, slot).await?;
-    AuditAction::Unseal.record(writer, slot, &json!({})).await?;
+    audit::record(writer, slot, &UnsealDetail {}).await?;
     Ok(SealOutcome::LateEvents(late))
 }
 
@@ -286,7 +285,7 @@ async fn write_seal(
         }
     }
     position::increment_epoch(&transaction, slot).await?;
-    audit::record_seal(&transaction, slot, held.as_ref()).await?;
+    audit::record_seal(&transaction, slot, held).await?;
     transaction.commit().await.could_not(what)
 }
 
@@ -461,10 +460,11 @@ async fn resume_with_slot(ctx: &mut Context<'_>, row: PositionRow) -> Result<Opt
         position::record_kafka(&transaction, name, cluster, &row.partitions).await?;
     }
     let owed = Owed::read(&transaction, config).await?;
-    let detail = json!({ "position": confirmed.to_string(), "owed": owed });
-    AuditAction::Handover
-        .record(&transaction, name, &detail)
-        .await?;
+    let detail = HandoverDetail {
+        position: confirmed.to_string(),
+        owed: owed.into(),
+    };
+    audit::record(&transaction, name, &detail).await?;
     transaction.commit().await.could_not(what)?;
     Ok(Some(format!(
         "replication slot {name} holds every event written since `handover --seal` stopped the stream; the worker resumes at {confirmed}\n"

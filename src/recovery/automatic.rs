@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::postgres::{self, Query, SqlSession};
 use crate::recovery::plan::{AutomaticRun, RecoverOptions, RecoveryPlan};
 use crate::recovery::{assessment::declined, replace_slot, report::RecoveryReport};
-use crate::state::audit::{self, AuditAction};
+use crate::state::audit::{self, DropDetail, InitDetail};
 use crate::state::context::Context;
 use crate::state::rows::ownership::OwnershipPhase;
 use crate::state::slot::diagnosis;
@@ -199,13 +199,11 @@ async fn setup_change(
     snapshot: &StateSnapshot<'_>,
 ) -> Result<Option<String>> {
     let slot = &config.postgres.slot;
-    for action in [AuditAction::Init, AuditAction::Drop] {
-        if audit::newest(client, slot, action).await?.is_some() {
-            return Ok(Some(format!(
-                "the command {} was interrupted",
-                action.name()
-            )));
-        }
+    if audit::newest::<InitDetail>(client, slot).await?.is_some() {
+        return Ok(Some("the command init was interrupted".to_owned()));
+    }
+    if audit::newest::<DropDetail>(client, slot).await?.is_some() {
+        return Ok(Some("the command drop was interrupted".to_owned()));
     }
     if snapshot
         .phase

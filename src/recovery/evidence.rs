@@ -1,6 +1,5 @@
 //! Collects the doubts about a recovery from the database; see [`super::assessment`].
 
-use serde_json::json;
 use tokio_postgres::{Client, Transaction};
 
 use crate::core::quote::{self, Command};
@@ -19,7 +18,7 @@ use crate::recovery::assessment::{Assessment, Doubt};
 use crate::recovery::filters::updated_out_of_filter;
 use crate::recovery::old_slot::doubt_deleted;
 use crate::recovery::{partitions::find_departed, report::RecoveryReport, rows::OutboxRows};
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, RecoverStartDetail};
 use crate::state::rows::deletes::unexplained_deletes;
 use crate::state::rows::ownership::Ownership;
 use crate::state::rows::watermark;
@@ -117,14 +116,12 @@ impl Examination<'_, '_> {
                 "the database has lost events that are in Kafka, because the promoted server had not received all WAL; their ids are not issued again, so the recovery continues"
             );
         }
-        let detail = json!({
-            "instance": self.rows.config.worker.instance,
-            "why": self.rows.plan.cause.as_ref().map(Error::line),
-            "missing": self.rows.events.missing(),
-        });
-        AuditAction::RecoverStart
-            .record(client, &self.rows.config.postgres.slot, &detail)
-            .await
+        let detail = RecoverStartDetail {
+            instance: self.rows.config.worker.instance.clone(),
+            why: self.rows.plan.cause.as_ref().map(Error::line),
+            missing: self.rows.events.missing(),
+        };
+        audit::record(client, &self.rows.config.postgres.slot, &detail).await
     }
 
     /// Fails if events need Avro schemas and the registry is down. Retries during an outage would

@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
-use serde_json::{Value, json};
-
 use crate::core::{Step, quote};
 use crate::error::{Error, Result};
 use crate::outbox::records::Digest;
 use crate::output::note;
+use crate::state::audit::SkipDetail;
 
 /// An error suggests at most this many of the keys that share an id.
 const KEYS_SHOWN: usize = 20;
@@ -98,10 +97,15 @@ impl<'a> Skips<'a> {
     }
 
     /// Returns the audit records that `skip` would write, with an LSN that no streamed event can have.
-    pub(super) fn audit_records(&self) -> Vec<Value> {
+    pub(super) fn audit_records(&self) -> Vec<SkipDetail> {
         let events = BTreeSet::from_iter(self.named.values().flat_map(BTreeMap::keys)).into_iter();
-        Vec::from_iter(events.map(|(table, id, key)| {
-            json!({ "table": table, "event_id": id, "key": key, "commit_lsn": "0/0", "ordinal": 0, "reason": "recover --skip" })
+        Vec::from_iter(events.map(|(table, id, key)| SkipDetail {
+            table: table.clone(),
+            event_id: id.clone(),
+            key: key.clone(),
+            commit_lsn: "0/0".to_owned(),
+            reason: SkipDetail::BY_RECOVER.to_owned(),
+            ..SkipDetail::default()
         }))
     }
 }

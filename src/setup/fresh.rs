@@ -13,7 +13,6 @@
 use std::time::Duration;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use serde_json::json;
 
 use crate::core::plural::counted_as;
 use crate::error::{Error, Result};
@@ -27,7 +26,7 @@ use crate::setup::options::{InitOptions, Policy, RowCounts};
 use crate::setup::{
     open_transactions::open_transactions, position::create_position_row, publication,
 };
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, InitDetail, InitDoneDetail};
 use crate::state::context::Context;
 use crate::state::rows::ownership;
 use crate::state::undelivered::not_streamed;
@@ -147,24 +146,20 @@ async fn create_slot_and_position(
     };
     existing_rows::report(rows, &mut counts);
     let lsn = point.to_string();
-    let detail = json!({
-        "lsn": lsn,
-        "rows_not_streamed": existing.net,
-        "rows_published": counts.published,
-        "expired_events": counts.expired_events,
-    });
-    AuditAction::Init
-        .record(&transaction, slot, &detail)
-        .await?;
+    let detail = InitDetail {
+        lsn: lsn.clone(),
+        rows_not_streamed: existing.net,
+        rows_published: counts.published,
+        expired_events: counts.expired_events,
+    };
+    audit::record(&transaction, slot, &detail).await?;
     transaction
         .commit()
         .await
         .could_not("write the position row")?;
 
     temporary.persist(ctx).await?;
-    AuditAction::InitDone
-        .record(ctx.client(), slot, &json!({ "lsn": lsn }))
-        .await?;
+    audit::record(ctx.client(), slot, &InitDoneDetail { lsn: Some(lsn) }).await?;
     outln!("created replication slot {slot}, position {point}");
     warn_of_unknown_order(ctx, &now).await?;
     if existing.recorded > 0 {

@@ -3,7 +3,6 @@
 //! adopts or changes the publication, the slot and the position row.
 
 use postgres_protocol::escape::escape_literal;
-use serde_json::json;
 
 use crate::core::{Step, plural::counted, quote::Command, start_check::Slot};
 use crate::error::{Error, Result};
@@ -20,7 +19,7 @@ use crate::setup::publication::publication_may_be_newer;
 use crate::setup::sources::{self, SourceChanges};
 use crate::setup::{fresh, kafka, migrations, new_slot, new_tables, preconditions};
 use crate::signals::interruptible;
-use crate::state::audit::{self, AuditAction};
+use crate::state::audit::{self, InitDoneDetail, StartOverDetail};
 use crate::state::context::Context;
 use crate::state::schema;
 use crate::state::schema::SlotRows;
@@ -207,9 +206,7 @@ async fn keep(
         if new_slot::failover_command(ctx).is_some() {
             new_slot::enable_failover(ctx, &mut ctx.replication().await?).await?;
         }
-        AuditAction::InitDone
-            .record(ctx.client(), slot, &json!({}))
-            .await?;
+        audit::record(ctx.client(), slot, &InitDoneDetail { lsn: None }).await?;
     }
     Ok(outcome)
 }
@@ -235,8 +232,13 @@ async fn start_over(
     // A slot that cannot be read is a usual reason to start over.
     let Undelivered { in_slot, owed } = undelivered(client, config, guard::Step::Seal).await?;
     let in_slot = in_slot.ok();
-    let detail = json!({ "position": was, "slot_confirmed": confirmed, "undelivered": in_slot, "owed": owed });
-    let record = AuditAction::StartOver.insert_sql(name, Some(&detail));
+    let detail = StartOverDetail {
+        position: was.clone(),
+        slot_confirmed: confirmed,
+        undelivered: in_slot,
+        owed: owed.clone().into(),
+    };
+    let record = audit::insert_sql(name, &detail);
     // The audit record lets a halted worker resume, so it must not be visible before the slot is gone.
     let forget = format!("{record};\n{}", position::delete_sql(name));
     if let Some(count @ 1..) = in_slot {

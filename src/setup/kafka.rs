@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use serde_json::json;
 use tokio::time::sleep;
 
 use crate::config::Config;
@@ -14,10 +13,10 @@ use crate::kafka::admin::topics::is_other_cluster;
 use crate::kafka::{self, witness};
 use crate::outbox::topics::{too_many_topics, topics_of_rows};
 use crate::output::{note, outln};
-use crate::state::audit::{self, AuditAction};
+use crate::state::audit::{self, AcceptKafkaDetail, Destinations};
 use crate::state::context::Context;
 use crate::state::slot::position;
-use crate::state::slot::position::destinations::{Destinations, describe_route};
+use crate::state::slot::position::destinations::describe_route;
 use crate::state::undelivered::lost_topics;
 
 const EARLIER_EVENTS: &str = "note: after this change, verification cannot find earlier events, so prune deletes their rows even if Kafka lacks them; only verify under the old configuration compares them";
@@ -257,10 +256,11 @@ pub(crate) async fn accept(ctx: &Context<'_>) -> Result<()> {
     audit::record_partitioner(client, slot, &earlier, partitioner).await?;
     // A worker that has read the old counts and not started yet must read them again.
     position::increment_epoch(client, slot).await?;
-    let detail = json!({ "cluster": cluster, "partitions": partitions });
-    AuditAction::AcceptKafka
-        .record(client, slot, &detail)
-        .await?;
+    let detail = AcceptKafkaDetail {
+        cluster: cluster.clone(),
+        partitions,
+    };
+    audit::record(client, slot, &detail).await?;
     outln!("recorded Kafka cluster {cluster} with {counts}");
     Ok(())
 }

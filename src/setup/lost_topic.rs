@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use serde_json::json;
-
 use crate::config::qualified;
 use crate::core::Step;
 use crate::core::plural::counted;
@@ -11,8 +9,9 @@ use crate::core::quote::{self, Command};
 use crate::error::{Error, Result};
 use crate::output::{note, outln};
 use crate::postgres::{CouldNot, Query};
+use crate::state::audit::{self, AcceptLostTopicDetail};
 use crate::state::undelivered::lost_topics::{self, TopicNotes};
-use crate::state::{audit::AuditAction, context::Context, tables::list};
+use crate::state::{context::Context, tables::list};
 
 const KAFKA_LIMIT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,9 +60,10 @@ pub(crate) async fn accept(ctx: &mut Context<'_>, topic: &str) -> Result<()> {
         if loss != TopicLoss::Unrecorded || !lost_topics::has_worker(&transaction, slot).await? {
             let keep_mark = loss == TopicLoss::Recorded { keep_mark: true };
             lost_topics::accept(&transaction, slot, topic, keep_mark).await?;
-            AuditAction::AcceptLostTopic
-                .record(&transaction, slot, &json!({ "topic": topic }))
-                .await?;
+            let detail = AcceptLostTopicDetail {
+                topic: topic.to_owned(),
+            };
+            audit::record(&transaction, slot, &detail).await?;
             transaction.commit().await.could_not(what)?;
             outln!("accepted that topic {topic} has lost events; prune can now delete {given_up}");
             outln!("released {released}");

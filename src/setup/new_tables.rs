@@ -12,7 +12,6 @@ use std::pin::pin;
 use std::time::Duration;
 
 use postgres_protocol::escape::escape_identifier;
-use serde_json::json;
 use tokio::time::timeout;
 use tokio_postgres::{Client, Transaction};
 
@@ -29,7 +28,7 @@ use crate::setup::existing_rows::{self, is_matched, restricted};
 use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, names};
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
 use crate::setup::publication::describe_suitable;
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, AddTableDetail};
 use crate::state::context::Context;
 use crate::state::slot::position;
 use crate::state::undelivered::not_streamed;
@@ -264,12 +263,12 @@ async fn add_under_lock(
             }
             (published, expired) = (rows.published, rows.expired());
         }
-        let detail = json!({
-            "tables": names(&config.tables),
-            "rows_not_streamed": skipped.net,
-            "rows_published": published,
-            "expired_events": expired,
-        });
+        let detail = AddTableDetail {
+            tables: names(&config.tables),
+            rows_not_streamed: skipped.net,
+            rows_published: published,
+            expired_events: expired,
+        };
         // The entries of the other tables stay as they are, so that the worker still checks every
         // change to them.
         let mut recorded = position::lock_descriptor(&transaction, slot).await?;
@@ -277,9 +276,7 @@ async fn add_under_lock(
         recorded.tables.extend(added.tables);
         recorded.leaves.extend(added.leaves);
         position::accept(&transaction, slot, &recorded).await?;
-        AuditAction::AddTable
-            .record(&transaction, slot, &detail)
-            .await?;
+        audit::record(&transaction, slot, &detail).await?;
         transaction.commit().await.could_not(ADD)?;
         return Ok(skipped.recorded);
     }

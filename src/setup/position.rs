@@ -1,7 +1,5 @@
 //! Creates the position row of a new or an adopted slot.
 
-use serde_json::json;
-
 use crate::config::Config;
 use crate::core::start_check::{Slot, System};
 use crate::core::{Lsn, plural::counted};
@@ -11,7 +9,7 @@ use crate::outbox::slot_changes;
 use crate::output::outln;
 use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::{publication::describe_suitable, split};
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, AdoptSlotDetail};
 use crate::state::context::Context;
 use crate::state::rows::ownership;
 use crate::state::slot::position;
@@ -87,19 +85,19 @@ pub(crate) async fn adopt(ctx: &mut Context<'_>, slot: &Slot, epoch: i64) -> Res
         None,
     )
     .await?;
-    let mut detail = json!({ "confirmed_lsn": confirmed.to_string() });
     let mut owed = Owed::default();
     if let Some(origin) = &origin {
         let delivered = split::carry_over(&transaction, &mut reader.client, config, &now, origin);
         others = others.saturating_sub(Box::pin(delivered).await?);
         owed = Owed::read(&transaction, config).await?;
-        detail["split_from"] = json!(origin.slot);
-        detail["owed"] = json!(owed);
     }
-    detail["rows_not_streamed"] = json!(others);
-    AuditAction::AdoptSlot
-        .record(&transaction, name, &detail)
-        .await?;
+    let detail = AdoptSlotDetail {
+        confirmed_lsn: confirmed.to_string(),
+        split_from: origin.as_ref().map(|origin| origin.slot.clone()),
+        owed: origin.is_some().then(|| owed.clone().into()),
+        rows_not_streamed: others,
+    };
+    audit::record(&transaction, name, &detail).await?;
     transaction.commit().await.could_not(what)?;
     outln!(
         "adopted replication slot {name} at {confirmed}, publication {}",

@@ -2,7 +2,6 @@
 //! `adopt`, because switching back to the connector needs it.
 
 use postgres_protocol::escape::escape_identifier;
-use serde_json::{Value, json};
 use tokio_postgres::Client;
 
 use crate::config::Config;
@@ -17,7 +16,7 @@ use crate::postgres::{
     catalog::descriptor::{Descriptor, table_parameters},
 };
 use crate::setup::locks::{lock_command, lock_out_writers, names};
-use crate::state::audit::SlotOrigin;
+use crate::state::audit::{PublicationVersion, SlotOrigin};
 use crate::state::context::Context;
 use crate::state::slot::position;
 
@@ -129,8 +128,11 @@ pub(crate) async fn missing(
 }
 
 /// Returns the publication's name and version, which `adopt` stores in its audit record.
-pub(crate) async fn record(client: &Client, name: &str) -> Result<Value> {
-    Ok(json!({ "name": name, "version": version(client, name).await? }))
+pub(crate) async fn record(client: &Client, name: &str) -> Result<PublicationVersion> {
+    Ok(PublicationVersion {
+        name: name.to_owned(),
+        version: version(client, name).await?,
+    })
 }
 
 /// Checks that a slot can be returned to its previous consumer, and returns whether that is a
@@ -143,19 +145,17 @@ pub(crate) async fn check_slot_return(
     slot: &str,
     now: &Descriptor,
 ) -> Result<bool> {
-    let adopted = match SlotOrigin::of(client, slot).await? {
+    let publication = match SlotOrigin::of(client, slot).await? {
         SlotOrigin::Init => {
             return Err(Error::usage("--keep-slot applies only to an adopted replication slot")
                     .because(format!("slot {slot} was created by outbox-tailer, so no other client would resume from it"))
                     .with_hint("run this command without --keep-slot"));
         }
-        SlotOrigin::Debezium(adopted) => adopted,
+        SlotOrigin::Debezium(Some(publication)) => publication,
+        SlotOrigin::Debezium(None) => return Ok(true),
         SlotOrigin::Other => return Ok(false),
     };
-    let publication = &adopted["publication"];
-    let Some(name) = publication["name"].as_str() else {
-        return Ok(true);
-    };
+    let name = &publication.name;
     if let Some((table, statement)) = missing(client, name, now).await? {
         let table = quote::sql(&table);
         let name = quote::text(name);
@@ -165,7 +165,7 @@ pub(crate) async fn check_slot_return(
                 ", let the worker run for a minute, stop it, and run this command again",
             )));
     }
-    if version(client, name).await?.as_deref() != publication["version"].as_str()
+    if version(client, name).await? != publication.version
         && publication_may_be_newer(client, name, slot).await?
     {
         return Err(Error::transient("the Debezium connector would lose events")

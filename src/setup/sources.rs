@@ -5,7 +5,6 @@
 //! prefixes cannot move the position past their messages.
 
 use postgres_protocol::escape::escape_identifier;
-use serde_json::json;
 
 use crate::config::{self, DroppedTable, TableConfig, qualified};
 use crate::core::event::prefix_name;
@@ -17,7 +16,7 @@ use crate::postgres::{CouldNot, Query, catalog::descriptor::Descriptor};
 use crate::setup::existing_rows::{self, restricted};
 use crate::setup::guard::{self, Cleared};
 use crate::setup::{locks::lock_command, new_tables, options::InitOptions};
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, AddPrefixDetail, RemovePrefixDetail, RemoveTableDetail};
 use crate::state::context::Context;
 use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::{self, PositionRow};
@@ -115,11 +114,12 @@ pub(super) async fn add_prefixes(ctx: &mut Context<'_>, row: &PositionRow) -> Re
             .await?
             .map_or(row.confirmed, |locked| locked.confirmed);
         recorded.prefixes.insert(prefix.clone(), id);
-        let detail = json!({ "prefix": prefix, "from": from.to_string() });
+        let detail = AddPrefixDetail {
+            prefix: prefix.clone(),
+            from: from.to_string(),
+        };
         position::accept(&transaction, slot, &recorded).await?;
-        AuditAction::AddPrefix
-            .record(&transaction, slot, &detail)
-            .await?;
+        audit::record(&transaction, slot, &detail).await?;
         transaction.commit().await.could_not(what)?;
         outln!(
             "added prefix {prefix:?}: its messages that commit after position {from} will be published"
@@ -242,26 +242,29 @@ pub(super) async fn remove(
     };
     let (abandoned, owed) = (cleared.abandoned, &cleared.owed);
     let mut rest = position::lock_descriptor(client, slot).await?;
-    let (action, detail) = match source {
+    match source {
         Source::Table(name) => {
             rest = rest.without(|other| other == name);
             // The audit records state each change of that table, for `not_streamed::count`.
             let growth = -(not_streamed::delete_tables(client, slot, &[id]).await? as i64);
-            (
-                AuditAction::RemoveTable,
-                json!({ "table": name, "owed": owed, "rows_not_streamed": growth }),
-            )
+            let detail = RemoveTableDetail {
+                table: name.to_string(),
+                owed: owed.clone().into(),
+                rows_not_streamed: growth,
+            };
+            audit::record(client, slot, &detail).await?;
         }
         Source::Prefix(prefix) => {
             rest.prefixes.remove(prefix);
-            (
-                AuditAction::RemovePrefix,
-                json!({ "prefix": prefix, "abandoned_messages": abandoned, "owed": owed }),
-            )
+            let detail = RemovePrefixDetail {
+                prefix: prefix.to_string(),
+                abandoned_messages: abandoned,
+                owed: owed.clone().into(),
+            };
+            audit::record(client, slot, &detail).await?;
         }
-    };
+    }
     position::accept(client, slot, &rest).await?;
-    action.record(client, slot, &detail).await?;
     cleared.commit(&format!("remove {what}"), &alter).await?;
     if alter.is_empty() {
         outln!("removed {what}: its events are ignored from now on");

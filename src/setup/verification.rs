@@ -1,12 +1,11 @@
 //! Turns continuous verification on or off in the database, as the configuration says.
 
-use serde_json::json;
-
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
 use crate::output::{note, outln};
+use crate::state::audit::{self, StopVerifyingDetail};
 use crate::state::rows::verification::{self, VerificationMode, VerificationRow};
-use crate::state::{audit::AuditAction, context::Context, schema};
+use crate::state::{context::Context, schema};
 use crate::verification::pass::start_implicit;
 
 /// Fails if turning verification off would let `prune` delete rows that could not be verified.
@@ -42,8 +41,10 @@ async fn set_up_explicit(ctx: &Context<'_>) -> Result<()> {
             "on; prune now keeps the worker's rows until they are verified",
         ),
         (None, Some(row)) => {
-            let detail = json!({ "compared_events": row.status.compared_events });
-            let audit = AuditAction::StopVerifying.insert_sql(slot, Some(&detail));
+            let detail = StopVerifyingDetail {
+                compared_events: row.status.compared_events,
+            };
+            let audit = audit::insert_sql(slot, &detail);
             (
                 format!("{};\n{audit}", verification::delete_sql(slot)),
                 "off, because the configuration has no verify.interval",

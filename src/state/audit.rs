@@ -1,17 +1,27 @@
 //! Table `outbox_tailer.audit`, the journal of operators' commands. The worker and the commands
 //! also read it to follow each other's progress.
+//!
+//! Each action has one struct for its detail, in `setup`, `migration`, `recovery` or `events`.
 
 mod action;
+mod detail;
+mod events;
+mod migration;
+mod owed;
+mod recovery;
+mod setup;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_literal;
-use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 pub(crate) use self::action::AuditAction;
 pub(super) use self::action::actions_sql;
+pub(crate) use self::detail::AuditDetail;
+pub(super) use self::detail::with_keys;
+pub(crate) use self::{events::*, migration::*, owed::OwedCounts, recovery::*, setup::*};
 use crate::config::{Config, TableConfig};
 use crate::core::{EventPosition, router::Partitioner};
 use crate::error::{Error, Result};
@@ -19,57 +29,49 @@ use crate::kafka::reading::offsets::checks::Destination;
 use crate::postgres::Query;
 
 pub(super) const READ: &str = "read outbox_tailer.audit";
+pub(super) const WRITE: &str = "write the audit record";
 const TRACK_BACKFILL: &str = "read or save the backfill's progress in outbox_tailer.audit";
 
-impl AuditAction {
-    /// Inserts an audit record for this action.
-    pub(crate) async fn record(
-        self,
-        client: &impl Query,
-        slot: &str,
-        detail: &Value,
-    ) -> Result<()> {
-        let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, $2, $3)";
-        client
-            .write(
-                "write the audit record",
-                sql,
-                &[&slot, &self.name(), detail],
-            )
-            .await
-    }
+/// Inserts an audit record.
+pub(crate) async fn record<D: AuditDetail>(
+    client: &impl Query,
+    slot: &str,
+    detail: &D,
+) -> Result<()> {
+    let sql = insert_selected_sql::<D>("$1::text", "$2::jsonb");
+    client.write(WRITE, &sql, &[&slot, &json!(detail)]).await
+}
 
-    /// Inserts one audit record for each of the details.
-    pub(crate) async fn record_each(
-        self,
-        client: &impl Query,
-        slot: &str,
-        details: &[Value],
-    ) -> Result<()> {
-        let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT $1::text, $2::text, unnest($3::jsonb[])";
-        client
-            .write(
-                "write the audit record",
-                sql,
-                &[&slot, &self.name(), &details],
-            )
-            .await
-    }
+/// Inserts one audit record for each of the details.
+pub(crate) async fn record_each<D: AuditDetail>(
+    client: &impl Query,
+    slot: &str,
+    details: &[D],
+) -> Result<()> {
+    let sql = insert_selected_sql::<D>("$1::text", "unnest($2::jsonb[])");
+    let details = Vec::from_iter(details.iter().map(|detail| json!(detail)));
+    client.write(WRITE, &sql, &[&slot, &details]).await
+}
 
-    /// Returns the statement that inserts an audit record for this action.
-    pub(crate) fn insert_sql(self, slot: &str, detail: Option<&Value>) -> String {
-        let (slot, action) = (escape_literal(slot), self.name());
-        let (column, detail) = match detail {
-            Some(detail) => (
-                ", detail",
-                format!(", {}", escape_literal(&detail.to_string())),
-            ),
-            None => Default::default(),
-        };
-        format!(
-            "INSERT INTO outbox_tailer.audit (slot, action{column}) VALUES ({slot}, '{action}'{detail})"
-        )
-    }
+/// Returns the `INSERT … SELECT` of every new audit record that is not printed for an operator.
+/// `slot` and `detail` are SQL expressions, and the caller may append clauses.
+pub(super) fn insert_selected_sql<D: AuditDetail>(slot: &str, detail: &str) -> String {
+    let action = D::ACTION.name();
+    format!(
+        "INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT {slot}, '{action}', {detail}"
+    )
+}
+
+/// Returns the statement that inserts an audit record, for a script that a dry run prints.
+pub(crate) fn insert_sql<D: AuditDetail>(slot: &str, detail: &D) -> String {
+    let (slot, action) = (escape_literal(slot), D::ACTION.name());
+    let (column, detail) = match json!(detail).to_string().as_str() {
+        "{}" => Default::default(),
+        detail => (", detail", format!(", {}", escape_literal(detail))),
+    };
+    format!(
+        "INSERT INTO outbox_tailer.audit (slot, action{column}) VALUES ({slot}, '{action}'{detail})"
+    )
 }
 
 /// Returns a query for `columns` of the newest record of slot `$1` that meets `condition`.
@@ -84,11 +86,12 @@ pub(crate) async fn skips(
     client: &impl Query,
     slot: &str,
 ) -> Result<BTreeSet<(EventPosition, String)>> {
-    let sql =
-        "SELECT (detail->>'commit_lsn')::pg_lsn, (detail->>'ordinal')::bigint, detail->>'event_id'
-               FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'";
+    let sql = with_keys!(SkipDetail { commit_lsn, ordinal, event_id } =>
+        "SELECT (detail->>'{commit_lsn}')::pg_lsn, (detail->>'{ordinal}')::bigint, detail->>'{event_id}'
+         FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'"
+    );
     let rows = client
-        .rows("read the skipped events", sql, &[&slot])
+        .rows("read the skipped events", &sql, &[&slot])
         .await?;
     let skip = |(commit_lsn, ordinal, id)| {
         let ordinal = i64::unsigned_abs(ordinal);
@@ -105,9 +108,9 @@ pub(crate) async fn skips(
 
 /// Returns an SQL condition that an event was skipped. `slot` and `id` are SQL expressions.
 pub(crate) fn is_skipped(slot: &str, id: &str) -> String {
-    format!(
+    with_keys!(SkipDetail { event_id } =>
         "EXISTS (SELECT FROM outbox_tailer.audit s WHERE s.slot = {slot} AND s.action = 'skip'
-                   AND s.detail->>'event_id' = format('%s', {id}))"
+                   AND s.detail->>'{event_id}' = format('%s', {id}))"
     )
 }
 
@@ -130,34 +133,21 @@ pub(crate) async fn last_decision(
     client.one(READ, sql, &[&slot, &since]).await
 }
 
-/// Returns the detail of the slot's newest audit record, if that record has this action.
-pub(crate) async fn newest(
-    client: &impl Query,
-    slot: &str,
-    action: AuditAction,
-) -> Result<Option<Value>> {
+/// Returns the detail of the slot's newest audit record, if that record has the action of `D`.
+pub(crate) async fn newest<D: AuditDetail>(client: &impl Query, slot: &str) -> Result<Option<D>> {
     let newest = last_sql("action, detail", "true");
     let sql = format!("SELECT detail FROM ({newest}) newest WHERE action = $2");
-    client.optional(READ, &sql, &[&slot, &action.name()]).await
-}
-
-/// The audit detail of a cutover that created a cutover trigger.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct CutoverDetail {
-    pub column: Option<String>,
-    pub fence: String,
-    /// The command-line options that identified the pollers' flag column.
-    pub flag: Option<String>,
-    /// Whether the pollers' partitioner assigns keys to different partitions than the worker's.
-    pub keys_move: bool,
+    let found = client
+        .optional(READ, &sql, &[&slot, &D::ACTION.name()])
+        .await?;
+    Ok(found.map(D::from_stored))
 }
 
 /// Returns the detail of the slot's last cutover, or an empty one if there was none.
 pub(crate) async fn last_cutover(client: &impl Query, slot: &str) -> Result<CutoverDetail> {
     let sql = last_sql("detail", "action = 'cutover'");
     let found = client.optional(READ, &sql, &[&slot]).await?;
-    Ok(serde_json::from_value(found.unwrap_or_default()).unwrap_or_default())
+    Ok(found.map(CutoverDetail::from_stored).unwrap_or_default())
 }
 
 /// Returns whether the latest setup got as far as creating the slot.
@@ -174,8 +164,8 @@ pub(crate) async fn was_completed(client: &impl Query, slot: &str) -> Result<boo
 pub(crate) enum SlotOrigin {
     /// `init` created the slot.
     Init,
-    /// `adopt` took the slot over from a Debezium connector, and recorded this audit detail.
-    Debezium(Value),
+    /// `adopt` took the slot over from a Debezium connector, which has this publication.
+    Debezium(Option<PublicationVersion>),
     Other,
 }
 
@@ -192,7 +182,7 @@ impl SlotOrigin {
         Ok(match last[..] {
             [("init", _), ..] => Self::Init,
             [("adopt", detail), ..] | [("adopt-slot", _), ("adopt", detail)] => {
-                Self::Debezium(detail.clone())
+                Self::Debezium(AdoptDetail::from_stored(detail.clone()).publication)
             }
             _ => Self::Other,
         })
@@ -208,8 +198,10 @@ pub(crate) async fn cutover_after(
     let ends = actions_sql(AuditAction::ends_cutover_after_id);
     let sql = last_sql(
         "at",
-        &format!("action = 'cutover' AND detail->>'after_id' = $2
-         AND NOT EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND id > a.id AND action IN ({ends}))"),
+        &with_keys!(CutoverDetail { after_id } =>
+            "action = 'cutover' AND detail->>'{after_id}' = $2
+             AND NOT EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND id > a.id AND action IN ({ends}))"
+        ),
     );
     client.optional(READ, &sql, &[&slot, &id]).await
 }
@@ -233,13 +225,12 @@ pub(super) fn seal_sql() -> String {
 pub(crate) async fn record_seal(
     transaction: &impl Query,
     slot: &str,
-    held: Option<&BTreeMap<String, String>>,
+    held: Option<BTreeMap<String, String>>,
 ) -> Result<()> {
     let what = "record in outbox_tailer.audit that `handover --seal` ended the stream";
     let sql = "SELECT pg_current_xact_id()::text, 'outbox_tailer.audit'::regclass::oid";
     let (xid, table): (String, u32) = transaction.one(what, sql, &[]).await?;
-    let detail = json!({ "xid": xid, "table": table, "held": held });
-    AuditAction::Seal.record(transaction, slot, &detail).await
+    record(transaction, slot, &SealDetail { xid, table, held }).await
 }
 
 /// Advances the audit id sequence past the existing records, because a logical copy has the rows
@@ -261,22 +252,26 @@ pub(crate) async fn undo_skips(
     rows: &str,
 ) -> Result<()> {
     // A skip that has the key of no row might name any of them.
-    let sql = format!(
+    let sql = with_keys!(SkipDetail { undone, table, key, event_id } =>
         "WITH rows (id, key, is_published) AS ({rows})
-         UPDATE outbox_tailer.audit SET detail = detail || jsonb_build_object('undone', now())
-         WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $2 AND NOT detail ? 'undone'
-           AND (SELECT coalesce(bool_and(is_published) FILTER (WHERE key = detail->>'key'), bool_and(is_published))
-                FROM rows WHERE id = detail->>'event_id')"
+         UPDATE outbox_tailer.audit SET detail = detail || jsonb_build_object('{undone}', now())
+         WHERE slot = $1 AND action = 'skip' AND detail->>'{table}' = $2 AND NOT detail ? '{undone}'
+           AND (SELECT coalesce(bool_and(is_published) FILTER (WHERE key = detail->>'{key}'), bool_and(is_published))
+                FROM rows WHERE id = detail->>'{event_id}')"
     );
     client
         .write("record that the skip was undone", &sql, &[&slot, &table])
         .await
 }
 
-/// The SQL condition that `init` has removed the table of audit record `a` from the slot since.
-pub(super) const IS_TABLE_REMOVED: &str = "EXISTS (
-  SELECT FROM outbox_tailer.audit removal
-  WHERE removal.slot = a.slot AND removal.action = 'remove-table' AND removal.detail->>'table' = a.detail->>'table' AND removal.id > a.id)";
+/// Returns an SQL condition that `init` has removed the table of skip `a` from the slot since.
+pub(super) fn is_table_removed() -> String {
+    let skipped = with_keys!(SkipDetail { table } => "a.detail->>'{table}'");
+    with_keys!(RemoveTableDetail { table } =>
+        "EXISTS (SELECT FROM outbox_tailer.audit removal
+                 WHERE removal.slot = a.slot AND removal.action = 'remove-table' AND removal.detail->>'{table}' = {skipped} AND removal.id > a.id)"
+    )
+}
 
 /// Returns an SQL condition that row `r` is older than the slot's takeover from another publisher.
 pub(crate) fn predates_takeover(slot: &str) -> String {
@@ -292,15 +287,17 @@ pub(crate) fn predates_takeover(slot: &str) -> String {
 pub(crate) async fn cutover_after_xid(client: &impl Query, slot: &str) -> Result<Option<i64>> {
     let sql = last_sql(
         "xmin::text::bigint",
-        "action = 'cutover' AND detail ? 'after_id'",
+        &with_keys!(CutoverDetail { after_id } => "action = 'cutover' AND detail ? '{after_id}'"),
     );
     client.optional(READ, &sql, &[&slot]).await
 }
 
 /// Returns the 32-bit id of the transaction that last accepted a loss, by topic.
 pub(crate) async fn accepted_losses(client: &impl Query, slot: &str) -> Result<Vec<(String, i64)>> {
-    let sql = "SELECT DISTINCT ON (1) detail->>'topic', xmin::text::bigint FROM outbox_tailer.audit
-               WHERE slot = $1 AND action = $2 ORDER BY 1, id DESC";
+    let sql = &with_keys!(AcceptLostTopicDetail { topic } =>
+        "SELECT DISTINCT ON (1) detail->>'{topic}', xmin::text::bigint FROM outbox_tailer.audit
+         WHERE slot = $1 AND action = $2 ORDER BY 1, id DESC"
+    );
     let action = AuditAction::AcceptLostTopic.name();
     client.rows(READ, sql, &[&slot, &action]).await
 }
@@ -319,9 +316,12 @@ pub(crate) async fn overview(
     client.one(READ, sql, &[&slot]).await
 }
 
-/// An SQL expression for the partitioners that slot `$1` has used, as a JSON array that ends with the current one.
-pub(crate) const PARTITIONERS_SQL: &str = r#"coalesce((SELECT detail->'used' FROM outbox_tailer.audit
-    WHERE slot = $1 AND action = 'partitioner' ORDER BY id DESC LIMIT 1), '["murmur2"]')"#;
+/// Returns an SQL expression for the partitioners that slot `$1` has used, as a JSON array that ends with the current one.
+pub(crate) fn partitioners_sql() -> String {
+    let used = with_keys!(PartitionerDetail { used } => "detail->'{used}'");
+    let last = last_sql(&used, "action = 'partitioner'");
+    format!(r#"coalesce(({last}), '["murmur2"]')"#)
+}
 
 /// Records that the slot uses the partitioner `now`, unless it does already. Its topics can still hold
 /// records that the `earlier` ones have placed.
@@ -331,13 +331,13 @@ pub(crate) async fn record_partitioner(
     earlier: &[Partitioner],
     now: Partitioner,
 ) -> Result<()> {
-    let sql = format!("SELECT {PARTITIONERS_SQL}->>-1");
+    let sql = format!("SELECT {}->>-1", partitioners_sql());
     if client.one::<String>(READ, &sql, &[&slot]).await? == now.name() {
         return Ok(());
     }
-    let used = Value::from_iter(earlier.iter().chain([&now]).map(|used| used.name()));
-    let detail = json!({ "used": used });
-    AuditAction::Partitioner.record(client, slot, &detail).await
+    let used = earlier.iter().chain([&now]);
+    let used = used.map(|used| used.name().to_owned()).collect();
+    record(client, slot, &PartitionerDetail { used }).await
 }
 
 /// An SQL condition that row `r` was written after the newest audit record.
@@ -381,13 +381,14 @@ impl BackfillRun {
     pub(crate) async fn begin(
         client: &impl Query,
         config: &Config,
-        selection: &Value,
+        selection: BackfillSelection,
         again: bool,
     ) -> Result<Self> {
         let slot = &config.postgres.slot;
+        let stored = &json!(selection);
         let lock = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer backfill ' || $1::text || $2::jsonb::text, 0))";
         if !client
-            .one::<bool>(TRACK_BACKFILL, lock, &[slot, selection])
+            .one::<bool>(TRACK_BACKFILL, lock, &[slot, stored])
             .await?
         {
             return Err(Error::usage(
@@ -396,52 +397,51 @@ impl BackfillRun {
         }
         let sql = last_sql(
             "id, detail",
-            "action = 'backfill' AND detail->'selection' = $2",
+            &with_keys!(BackfillDetail { selection } => "action = 'backfill' AND detail->'{selection}' = $2"),
         );
         let last: Option<(_, Value)> = client
-            .optional(TRACK_BACKFILL, &sql, &[slot, selection])
+            .optional(TRACK_BACKFILL, &sql, &[slot, stored])
             .await?;
-        let routes = Value::from_iter(config.tables.iter().map(|table| table.topic.route()));
-        let are_kept = |known: &Vec<Value>| {
-            let is_kept = |(route, table): (&Value, &TableConfig)| {
-                route
-                    .as_str()
-                    .is_some_and(|route| table.topic.keeps_route(route))
-            };
+        let routes = Vec::from_iter(config.tables.iter().map(|table| table.topic.route()));
+        let are_kept = |known: &Vec<String>| {
+            let is_kept = |(route, table): (&String, &TableConfig)| table.topic.keeps_route(route);
             known.len() == config.tables.len() && known.iter().zip(&config.tables).all(is_kept)
         };
         if let Some((id, detail)) = last
+            && let detail = BackfillDetail::from_stored(detail)
             && !again
-            && detail["done"] != true
-            // Earlier releases did not record the topic settings.
-            && detail["routes"].as_array().is_none_or(are_kept)
+            && !detail.done
+            && detail.routes.as_ref().is_none_or(are_kept)
         {
-            let run = Self::read(id, &detail);
+            let run = Self::read(id, detail);
             if run.destination.is_intact(&config.kafka).await? {
                 return Ok(run);
             }
         }
-        let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1, 'backfill', $2) RETURNING id";
-        let detail = json!({ "routes": routes, "selection": selection });
-        let id = client.one(TRACK_BACKFILL, sql, &[slot, &detail]).await?;
+        let sql = insert_selected_sql::<BackfillDetail>("$1::text", "$2::jsonb") + " RETURNING id";
+        let detail = json!(BackfillDetail {
+            routes: Some(routes),
+            selection: Some(selection),
+            ..BackfillDetail::default()
+        });
+        let id = client.one(TRACK_BACKFILL, &sql, &[slot, &detail]).await?;
         Ok(Self {
             id,
             ..Self::default()
         })
     }
 
-    fn read(id: i64, detail: &Value) -> Self {
-        let text = |key| detail[key].as_str().map(str::to_owned);
-        let count = |key| detail[key].as_u64().unwrap_or(0);
-        let (at, keyless) = (text("key"), detail["keyless"] == true);
-        let table = text("table").filter(|_| at.is_some() || keyless);
+    fn read(id: i64, detail: BackfillDetail) -> Self {
+        let progress = detail.progress.unwrap_or_default();
+        let (at, keyless) = (progress.key, progress.keyless);
+        let table = progress.table.filter(|_| at.is_some() || keyless);
         Self {
             id,
             cursor: table.map(|table| BackfillCursor { table, keyless, at }),
-            published: count("published"),
-            expired: count("expired_events"),
-            boundary: text("boundary"),
-            destination: Destination::deserialize(&detail["destination"]).unwrap_or_default(),
+            published: detail.published.unwrap_or(0),
+            expired: detail.expired_events.unwrap_or(0),
+            boundary: progress.boundary,
+            destination: progress.destination,
             is_resumed: true,
         }
     }
@@ -453,13 +453,18 @@ impl BackfillRun {
         published: u64,
         expired: u64,
     ) -> Result<()> {
-        let table = place.map(|place| &place.table);
-        let at = place.and_then(|place| place.at.as_ref());
-        let keyless = place.is_some_and(|place| place.keyless);
-        let detail = json!({
-            "table": table, "key": at, "keyless": keyless, "published": published, "boundary": self.boundary,
-            "destination": self.destination, "expired_events": expired
-        });
+        let detail = BackfillDetail {
+            progress: Some(BackfillProgress {
+                table: place.map(|place| place.table.clone()),
+                key: place.and_then(|place| place.at.clone()),
+                keyless: place.is_some_and(|place| place.keyless),
+                boundary: self.boundary.clone(),
+                destination: self.destination.clone(),
+            }),
+            published: Some(published),
+            expired_events: Some(expired),
+            ..BackfillDetail::default()
+        };
         self.add(client, &detail).await
     }
 
@@ -469,13 +474,20 @@ impl BackfillRun {
         published: u64,
         expired: u64,
     ) -> Result<()> {
-        let detail = json!({ "done": true, "published": published, "expired_events": expired });
+        let detail = BackfillDetail {
+            done: true,
+            published: Some(published),
+            expired_events: Some(expired),
+            ..BackfillDetail::default()
+        };
         self.add(client, &detail).await
     }
 
-    async fn add(&self, client: &impl Query, detail: &Value) -> Result<()> {
+    async fn add(&self, client: &impl Query, detail: &BackfillDetail) -> Result<()> {
         let sql = "UPDATE outbox_tailer.audit SET detail = detail || $2 WHERE id = $1";
-        client.write(TRACK_BACKFILL, sql, &[&self.id, detail]).await
+        client
+            .write(TRACK_BACKFILL, sql, &[&self.id, &json!(detail)])
+            .await
     }
 }
 
@@ -491,7 +503,8 @@ mod tests {
 
     #[test]
     fn resumes_at_a_key_or_at_the_keyless_events() {
-        let place = |detail: Value| BackfillRun::read(1, &detail).cursor;
+        let place =
+            |detail: Value| BackfillRun::read(1, BackfillDetail::from_stored(detail)).cursor;
         let there = |keyless, at: Option<&str>| {
             Some(BackfillCursor {
                 table: "public.o".to_owned(),

@@ -18,10 +18,11 @@ use crate::postgres::Query;
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::xid::{FullXid, Xid};
 use crate::state::audit;
+use crate::state::audit::Destinations;
 use crate::state::rows::verification;
 use crate::state::rows::watermark::{self, Watermark};
 use crate::state::slot::position;
-use crate::state::slot::position::destinations::{Destinations, EarlierDestinations};
+use crate::state::slot::position::destinations::EarlierDestinations;
 
 /// The state of the stream at the time of the snapshot in which the rows are read.
 #[derive(Default)]

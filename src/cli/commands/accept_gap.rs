@@ -28,7 +28,7 @@ use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, is_recrea
 use crate::postgres::{CouldNot, Query, repeatable_read};
 use crate::recovery::find_departed;
 use crate::setup::locks::lock_out_writers;
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, AcceptGapDetail, MessageGap};
 use crate::state::context::{Context, Lock};
 use crate::state::rows::acknowledged::{DeliveryProof, SlotState};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
@@ -129,22 +129,19 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
     }
     let skips_wal = resume > delivered || known.skips(resume).is_some();
     let prefixes = Vec::from_iter(row.descriptor.prefixes.keys().filter(|_| skips_wal));
-    let mut detail = json!({
-        "gap": gap.cause,
-        "from": delivered.to_string(),
-        "to": resume.to_string(),
-        "rows_not_streamed": left_out,
-        "reason": args.reason,
-    });
-    if !prefixes.is_empty() {
-        detail["lost_messages"] = json!({ "prefixes": prefixes, "after": detail["from"] });
-    }
-    if let Some(departed) = &departed {
-        detail["departed_partitions"] = departed.cause().into();
-    }
-    AuditAction::AcceptGap
-        .record(&transaction, name, &detail)
-        .await?;
+    let detail = AcceptGapDetail {
+        gap: gap.cause.clone(),
+        from: delivered.to_string(),
+        to: resume.to_string(),
+        rows_not_streamed: left_out,
+        reason: args.reason.clone(),
+        lost_messages: (!prefixes.is_empty()).then(|| MessageGap {
+            prefixes: prefixes.iter().copied().cloned().collect(),
+            after: delivered.to_string(),
+        }),
+        departed_partitions: departed.as_ref().map(|departed| departed.cause()),
+    };
+    audit::record(&transaction, name, &detail).await?;
     let (accepted, resumes, are) = if args.dry_run {
         transaction.rollback().await.could_not(what)?;
         ("would accept", "would resume", "would be")
@@ -172,7 +169,7 @@ async fn try_accept(config: &Config, args: &AcceptGapArgs) -> Result<bool> {
         );
     }
     print(&if args.json {
-        format!("{detail}\n")
+        format!("{}\n", json!(detail))
     } else {
         text
     })?;

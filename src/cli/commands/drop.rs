@@ -5,7 +5,6 @@
 //! worker halts and this command can be rerun.
 
 use postgres_protocol::escape::escape_literal;
-use serde_json::json;
 
 use crate::check::{Purpose, require_privileges};
 use crate::cli::args::DropArgs;
@@ -19,7 +18,7 @@ use crate::postgres::catalog::slot::database;
 use crate::setup::errors::{handback_unfinished, kept_dead_letters, slot_in_use};
 use crate::setup::guard::{self, Cleared, Undelivered};
 use crate::setup::publication::{check_slot_return, unneeded_publication};
-use crate::state::audit::{self, AuditAction};
+use crate::state::audit::{self, DropDetail};
 use crate::state::context::{Context, Lock};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::slot::position;
@@ -72,10 +71,7 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
         }
     }
     // An earlier run may have dropped the slot and then been interrupted.
-    let begun = !has_slot
-        && audit::newest(client, name, AuditAction::Drop)
-            .await?
-            .is_some();
+    let begun = !has_slot && audit::newest::<DropDetail>(client, name).await?.is_some();
     let mut step = if begun || args.keep_slot {
         guard::Step::Forget
     } else {
@@ -120,19 +116,21 @@ pub(crate) async fn drop_slot(config: &Config, args: &DropArgs) -> Result<()> {
     let cleared = cleared.map_err(|left| refusal(name, left))?;
     let owed = &cleared.owed;
     if !begun {
-        let mut detail = match args.keep_slot {
-            true => json!({ "slot_kept_at": confirmed.to_string() }),
-            false => json!({
-                "position": row.map(|row| row.confirmed.to_string()),
-                "undelivered": left.in_slot.as_ref().ok().map(|events| events + owed.stored_copies()),
-                "doubt": left.in_slot.as_ref().err().map(Error::line),
-            }),
+        let mut detail = DropDetail {
+            reason: args.reason.clone(),
+            owed: owed.clone().into(),
+            ..DropDetail::default()
         };
-        detail["reason"] = json!(args.reason);
-        detail["owed"] = json!(owed);
-        AuditAction::Drop
-            .record(&auditor.client, name, &detail)
-            .await?;
+        if args.keep_slot {
+            detail.slot_kept_at = Some(confirmed.to_string());
+        } else {
+            detail.position = row.map(|row| row.confirmed.to_string());
+            match &left.in_slot {
+                Ok(events) => detail.undelivered = Some(events + owed.stored_copies()),
+                Err(error) => detail.doubt = Some(error.line()),
+            }
+        }
+        audit::record(&auditor.client, name, &detail).await?;
     }
     if has_slot && !args.keep_slot && cleared.drop_slot().await? {
         outln!("dropped replication slot {name}");

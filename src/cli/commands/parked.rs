@@ -23,7 +23,7 @@ use crate::error::{Destructive, Error, Refusal, Result};
 use crate::output::{Waiter, note, outln, print, seconds, visible};
 use crate::postgres::encoding::storable;
 use crate::postgres::{self, CouldNot, Query};
-use crate::state::audit::AuditAction;
+use crate::state::audit;
 use crate::state::slot::position;
 use crate::state::undelivered::parked::{self, QuarantineEntry};
 use crate::state::undelivered::quarantine;
@@ -181,15 +181,13 @@ async fn request_skips(
     // `storable` aborts the transaction if the database cannot encode a key.
     transaction.script(what, "SAVEPOINT requested").await?;
     for detail in &mut details {
-        if let Some(key) = detail["key"].as_str().filter(|key| !key.is_ascii()) {
-            detail["key"] = storable(&transaction, key).await?.into();
+        if let Some(key) = detail.key.as_deref().filter(|key| !key.is_ascii()) {
+            detail.key = Some(storable(&transaction, key).await?);
             transaction.script(what, "ROLLBACK TO requested").await?;
         }
-        detail["reason"] = reason.into();
+        detail.reason = reason.into();
     }
-    AuditAction::Skip
-        .record_each(&transaction, slot, &details)
-        .await?;
+    audit::record_each(&transaction, slot, &details).await?;
     transaction.commit().await.could_not(what)
 }
 

@@ -3,8 +3,6 @@
 
 use std::time::Duration;
 
-use serde_json::json;
-
 use crate::check::{Purpose, require_privileges};
 use crate::cli::args::PruneArgs;
 use crate::config::Config;
@@ -13,7 +11,7 @@ use crate::output::{Report, note};
 use crate::prune::floors::Floors;
 use crate::prune::limits::PruneLimits;
 use crate::prune::pass::{KafkaCheck, connect, pass};
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, PruneDetail};
 
 /// The retention period if neither `--retention` nor `prune.retention` is set.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -52,13 +50,15 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
     }
     let has_pruned = report.rows > 0 || !report.partitions.is_empty();
     if !args.dry_run && (has_pruned || report.missing > 0) {
-        let detail = json!({
-            "before": report.before, "rows": report.rows, "partitions": report.partitions,
-            "missing": report.missing, "without_record": report.without_record, "unchecked": report.unchecked,
-        });
-        AuditAction::Prune
-            .record(&client.client, &config.postgres.slot, &detail)
-            .await?;
+        let detail = PruneDetail {
+            before: report.before.clone(),
+            rows: report.rows,
+            partitions: report.partitions.clone(),
+            missing: report.missing,
+            without_record: report.without_record,
+            unchecked: report.unchecked.clone(),
+        };
+        audit::record(&client.client, &config.postgres.slot, &detail).await?;
     }
     if let Some(failure) = report.failure.take() {
         if has_pruned {

@@ -8,7 +8,7 @@ use crate::core::quote::Command;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::{note, outln};
 use crate::postgres;
-use crate::state::audit::AuditAction;
+use crate::state::audit;
 use crate::state::notes::BlockedEvent;
 use crate::state::slot::position;
 
@@ -55,9 +55,7 @@ pub(crate) async fn skip(config: &Config, args: &SkipArgs) -> Result<()> {
             "warning: nothing shows that event {id} is at fault; if Kafka, a topic or a schema is only unavailable, a healthy event stays unpublished and the next one is blocked instead"
         ));
     }
-    AuditAction::Skip
-        .record(client, slot, &refusal.skip_record(&args.reason))
-        .await?;
+    audit::record(client, slot, &refusal.skip_record(&args.reason)).await?;
     outln!(
         "event {id} of {} (key {}) will be skipped; recorded in outbox_tailer.audit",
         quote::text(event.table.as_deref().unwrap_or("?")),

@@ -12,7 +12,7 @@ use crate::outbox::reading::disable_timeouts;
 use crate::outbox::selection::Selection;
 use crate::output::{outln, print};
 use crate::postgres::{self, CouldNot};
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, ReleaseSelection, ReleaseUnverifiedDetail};
 use crate::state::rows::verification::{self, VerificationRow};
 use crate::state::slot::position;
 use crate::state::undelivered::unverified::{UnverifiedEvent, UnverifiedFilter, recount};
@@ -67,13 +67,17 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
             );
         }
         recount(&transaction, name).await?;
-        let detail = json!({
-            "reason": args.reason, "count": count, "events": events,
-            "selection": { "table": args.table, "id": args.id, "verdict": args.verdict },
-        });
-        AuditAction::ReleaseUnverified
-            .record(&transaction, slot, &detail)
-            .await?;
+        let detail = ReleaseUnverifiedDetail {
+            reason: args.reason.clone(),
+            count,
+            events: json!(events),
+            selection: ReleaseSelection {
+                table: args.table.clone(),
+                id: args.id.clone(),
+                verdict: args.verdict.clone(),
+            },
+        };
+        audit::record(&transaction, slot, &detail).await?;
         transaction.commit().await.could_not(what)?;
         events.truncate(args.limit as usize);
         print_events(count, &events);

@@ -5,7 +5,6 @@
 use std::time::SystemTime;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
-use serde_json::json;
 
 use super::preflight;
 use crate::config::{TableConfig, qualified};
@@ -21,7 +20,7 @@ use crate::postgres::catalog::{members::MemberSql, row_filters::RowFilters};
 use crate::recovery::{PollerBacklog, start_after_poller};
 use crate::setup::{init::validate, options::InitOptions};
 use crate::setup::{kafka::prepare_witness, migrations::migrate};
-use crate::state::audit::{self, AuditAction};
+use crate::state::audit::{self, CutoverDetail};
 use crate::state::context::Context;
 use crate::state::schema;
 use crate::state::slot::forks::CLOCK_SKEW;
@@ -129,10 +128,12 @@ pub(super) async fn cutover(
     let epoch = prepare_witness(ctx, false).await?;
     migrate(ctx, true).await?;
     if begun.is_none() {
-        let detail = json!({ "after_id": id, "column": column });
-        AuditAction::Cutover
-            .record(ctx.client(), slot, &detail)
-            .await?;
+        let detail = CutoverDetail {
+            after_id: Some(id.to_owned()),
+            column: Some(column.to_owned()),
+            ..CutoverDetail::default()
+        };
+        audit::record(ctx.client(), slot, &detail).await?;
     }
     outln!("{left} after id {id} to publish");
     if before > 0 {

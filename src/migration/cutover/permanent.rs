@@ -7,7 +7,7 @@ use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
 use crate::setup::locks::alter_tables;
 use crate::setup::trigger::{drop_trigger_sql, function_name, unnamed_delayed_value};
-use crate::state::audit::AuditAction;
+use crate::state::audit::{self, CutoverForGoodDetail};
 use crate::state::context::Context;
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::schema::SlotRows;
@@ -81,7 +81,7 @@ pub(super) async fn make_permanent(ctx: &Context<'_>) -> Result<()> {
     statements.extend([
         SlotRows::Ownership.delete_sql(slot),
         position::increment_epoch_sql(slot),
-        AuditAction::CutoverForGood.insert_sql(slot, None),
+        audit::insert_sql(slot, &CutoverForGoodDetail {}),
     ]);
     let statements = statements.join(";\n");
     if ctx.dry_run {

@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio_postgres::{Client, Portal, Transaction};
 
 use super::args::BackfillArgs;
@@ -28,7 +28,7 @@ use crate::postgres::{CouldNot, Query, use_walsender_search_path};
 use crate::prune;
 use crate::republish::publisher::Publisher;
 use crate::signals::interruptible;
-use crate::state::audit::{self, BackfillCursor, BackfillRun};
+use crate::state::audit::{self, BackfillCursor, BackfillRun, BackfillSelection};
 use crate::state::context::Context;
 use crate::state::slot::position::PositionRow;
 use crate::state::undelivered::expired;
@@ -86,7 +86,7 @@ pub(crate) async fn publish(
     }
     // Only the run that has sent a row can release its dead letter.
     let again = args.again || args.releases_dead_letters();
-    let mut run = BackfillRun::begin(client, config, &selection(config, args), again).await?;
+    let mut run = BackfillRun::begin(client, config, selection(config, args), again).await?;
     run.destination.cluster = cluster;
     let total = if skip_published(&run, &mut plan.selected) {
         count(client, args, &plan.selected).await?.events
@@ -152,23 +152,24 @@ fn skip_published(run: &BackfillRun, selected: &mut Vec<TableSelection>) -> bool
     false
 }
 
-/// Returns the selection arguments as JSON. A run resumes an earlier one only if this value is
-/// equal.
-fn selection(config: &Config, args: &BackfillArgs) -> Value {
-    let tables: Vec<String> = config.tables.iter().map(|table| table.name()).collect();
-    let rows = &args.selection;
-    let mut selection = json!({
-        "tables": tables, "topic": args.topic, "keys": rows.key, "from_key": rows.from_key, "to_key": rows.to_key,
-        "ids": rows.id, "from_revision": rows.from_revision, "to_revision": rows.to_revision,
-        "since": rows.since, "until": rows.until, "time_column": rows.time_column, "not_streamed": args.not_streamed,
-    });
-    if args.include_skipped {
-        selection["include_skipped"] = true.into();
+fn selection(config: &Config, args: &BackfillArgs) -> BackfillSelection {
+    let rows = args.selection.clone();
+    BackfillSelection {
+        tables: config.tables.iter().map(|table| table.name()).collect(),
+        topic: args.topic.clone(),
+        keys: rows.key,
+        from_key: rows.from_key,
+        to_key: rows.to_key,
+        ids: rows.id,
+        from_revision: rows.from_revision,
+        to_revision: rows.to_revision,
+        since: rows.since,
+        until: rows.until,
+        time_column: rows.time_column,
+        not_streamed: args.not_streamed,
+        include_skipped: args.include_skipped,
+        include_dead_letters: args.include_dead_letters,
     }
-    if args.include_dead_letters {
-        selection["include_dead_letters"] = true.into();
-    }
-    selection
 }
 
 struct Backfill<'a> {

@@ -8,12 +8,12 @@ use strum::VariantArray as _;
 use self::AuditAction::*;
 
 /// The action of an audit record. The stored name must not change, because other releases read it.
+///
+/// Each has one [`super::AuditDetail`], whose comment says who writes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum AuditAction {
-    /// `init` has written the position row but has not created the slot yet.
     Init,
-    /// `init` has created the slot.
     InitDone,
     StartOver,
     AddTable,
@@ -21,15 +21,10 @@ pub(crate) enum AuditAction {
     AddPrefix,
     RemovePrefix,
     AcceptKafka,
-    /// The partitioner has changed, or a stream begins with another than the default.
     Partitioner,
-    /// `init` has accepted the topics, or another cluster: see [`crate::state::slot::position::destinations`].
     Destinations,
     AcceptLostTopic,
-    /// `adopt` has recorded the cutover LSN for a Debezium connector's slot, which still belongs to
-    /// the connector.
     Adopt,
-    /// An existing slot that `init` did not create was taken over.
     AdoptSlot,
     Cutover,
     CutoverForGood,
@@ -37,21 +32,19 @@ pub(crate) enum AuditAction {
     Skip,
     AcceptGap,
     Recover,
-    /// A worker has begun to publish the missing events of an automatic recovery.
     RecoverStart,
-    /// `recover` has determined whether published events might be lost: see [`crate::state::slot::forks`].
     Fork,
     Seal,
     Unseal,
     Handover,
     Drop,
     Prune,
-    /// `unverified --release` has let `prune` delete rows that could not be verified.
     ReleaseUnverified,
-    /// An operator has run the statement that `backfill --not-streamed` prints for a compacted topic.
     ReleaseNotStreamed,
-    /// `init` has turned continuous verification off.
     StopVerifying,
+    Backfill,
+    Offsets,
+    PublishExisting,
 }
 
 /// Returns the list for an SQL `IN` of the actions for which `question` returns true.
@@ -74,7 +67,8 @@ impl AuditAction {
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
             | CutoverForGood | Skip | RecoverStart | Fork | Seal | Unseal | Prune
-            | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => false,
+            | ReleaseUnverified | ReleaseNotStreamed | StopVerifying | Backfill | Offsets
+            | PublishExisting => false,
         }
     }
 
@@ -85,9 +79,8 @@ impl AuditAction {
             Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
             | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => {
-                false
-            }
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -98,7 +91,8 @@ impl AuditAction {
             StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | CutoverForGood | Handback
             | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal | Handover
-            | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => false,
+            | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying | Backfill
+            | Offsets | PublishExisting => false,
         }
     }
 
@@ -110,7 +104,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | StopVerifying => false,
+            | StopVerifying | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -122,7 +116,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
             | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart
             | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | StopVerifying => false,
+            | StopVerifying | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -134,7 +128,7 @@ impl AuditAction {
             InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | Cutover | CutoverForGood
             | Handback | Skip | RecoverStart | Fork | Prune | ReleaseUnverified
-            | ReleaseNotStreamed | StopVerifying => false,
+            | ReleaseNotStreamed | StopVerifying | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -146,7 +140,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt
             | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | StopVerifying => false,
+            | StopVerifying | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -158,7 +152,7 @@ impl AuditAction {
             StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood | Handback | Skip
             | AcceptGap | Seal | Unseal | Handover | Drop | ReleaseUnverified
-            | ReleaseNotStreamed | StopVerifying => false,
+            | ReleaseNotStreamed | StopVerifying | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -169,9 +163,8 @@ impl AuditAction {
             InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Fork | Seal
-            | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => {
-                false
-            }
+            | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -182,9 +175,8 @@ impl AuditAction {
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => {
-                false
-            }
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -195,9 +187,8 @@ impl AuditAction {
             Init | InitDone | StartOver | AddTable | AddPrefix | AcceptKafka | Partitioner
             | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood
             | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => {
-                false
-            }
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -208,7 +199,8 @@ impl AuditAction {
             Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
             | Partitioner | Destinations | Adopt | AdoptSlot | Cutover | CutoverForGood | Skip
             | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal | Handover | Prune
-            | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => false,
+            | ReleaseUnverified | ReleaseNotStreamed | StopVerifying | Backfill | Offsets
+            | PublishExisting => false,
         }
     }
 
@@ -220,7 +212,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
             | Cutover | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | StopVerifying => false,
+            | StopVerifying | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -231,7 +223,8 @@ impl AuditAction {
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
             | CutoverForGood | Handback | Skip | RecoverStart | Fork | Unseal | Handover | Drop
-            | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying => false,
+            | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying | Backfill
+            | Offsets | PublishExisting => false,
         }
     }
 }

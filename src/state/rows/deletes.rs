@@ -7,16 +7,15 @@
 use std::fmt;
 
 use serde_json::Value;
+use tokio_postgres::types::Json;
 
 use super::ownership::{Ownership, OwnershipPhase};
 use crate::core::plural::counted;
 use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
+use crate::state::audit::{CutoverDetail, DeleteBaseline, with_keys};
 
 const READ: &str = "read the statistics of the outbox tables";
-
-/// The key of the [`baseline`] in the detail of a cutover's audit record.
-pub(crate) const BASELINE_KEY: &str = "counted_deletes";
 
 /// A FROM item for the tables `$1` and their partitions.
 const RELATIONS_SQL: &str = "(SELECT t FROM unnest($1::oid[]) t
@@ -51,18 +50,23 @@ impl fmt::Display for CountedDeletes {
 /// Returns the current counts, including those that this session has not reported yet. Call it with
 /// writers locked out, before the cutover LSN is set.
 ///
-/// The result is null if an unfinished cutover is repeated, because a deleted row might then be one
+/// The result is `None` if an unfinished cutover is repeated, because a deleted row might then be one
 /// that the stream has yet to publish.
-pub(crate) async fn baseline(client: &impl Query, slot: &str, tables: &[u32]) -> Result<Value> {
+pub(crate) async fn baseline(
+    client: &impl Query,
+    slot: &str,
+    tables: &[u32],
+) -> Result<Option<DeleteBaseline>> {
     let ownership = Ownership::read(client, slot).await?;
     if ownership.is_some_and(|o| o.phase == OwnershipPhase::Draining && o.cutover_lsn.is_some()) {
-        return Ok(Value::Null);
+        return Ok(None);
     }
-    let sql = format!(
-        "SELECT jsonb_build_object('period', {PERIOD_SQL}, 'rows', jsonb_object_agg(oid::text, rows) FILTER (WHERE rows > 0))
+    let sql = with_keys!(DeleteBaseline { period, rows } =>
+        "SELECT jsonb_build_object('{period}', {PERIOD_SQL}, '{rows}', jsonb_object_agg(oid::text, rows) FILTER (WHERE rows > 0))
          FROM (SELECT oid, pg_stat_get_tuples_deleted(oid) + pg_stat_get_xact_tuples_deleted(oid) AS rows FROM {RELATIONS_SQL}) counts"
     );
-    client.one(READ, &sql, &[&tables]).await
+    let Json(baseline) = client.one(READ, &sql, &[&tables]).await?;
+    Ok(Some(baseline))
 }
 
 /// Returns the deletes from these tables and their partitions since the last cutover. It is
@@ -90,9 +94,9 @@ async fn recorded_counts(client: &impl Query) -> Result<Option<Value>> {
     if !client.one::<bool>(READ, is_readable, &[]).await? {
         return Ok(None);
     }
-    let sql = format!(
-        "SELECT detail->'{BASELINE_KEY}'->'rows' FROM outbox_tailer.audit
-         WHERE action = 'cutover' AND detail->'{BASELINE_KEY}'->>'period' = {PERIOD_SQL} ORDER BY id DESC LIMIT 1"
+    let sql = with_keys!(CutoverDetail { counted_deletes }, DeleteBaseline { period, rows } =>
+        "SELECT detail->'{counted_deletes}'->'{rows}' FROM outbox_tailer.audit
+         WHERE action = 'cutover' AND detail->'{counted_deletes}'->>'{period}' = {PERIOD_SQL} ORDER BY id DESC LIMIT 1"
     );
     client.optional(READ, &sql, &[]).await
 }

@@ -12,6 +12,7 @@ use super::watermark;
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Result;
 use crate::postgres::{Query, encoding::storable_json, time::now_ms};
+use crate::state::audit::{PruneDetail, with_keys};
 use crate::state::notes::NoteKind;
 
 const RESULT: &str = "result";
@@ -201,8 +202,10 @@ pub(crate) async fn is_known_to_have_pruned(client: &Client, slot: &str) -> Resu
         Err(e) if e.sqlstate() == Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) => Ok(false),
         found => found,
     };
-    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND action = 'prune'
-                                AND (detail->'rows' <> '0' OR detail->'partitions' <> '[]'))";
+    let sql = &with_keys!(PruneDetail { rows, partitions } =>
+        "SELECT EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND action = 'prune'
+                          AND (detail->'{rows}' <> '0' OR detail->'{partitions}' <> '[]'))"
+    );
     let by_command = client.one("read the records of prune", sql, &[&slot]).await;
     Ok(if_allowed(by_command)? || if_allowed(has_deleted(client, slot).await)?)
 }

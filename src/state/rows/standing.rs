@@ -21,7 +21,7 @@ use crate::error::Result;
 use crate::postgres::catalog::event::{EventSql, output};
 use crate::postgres::page_ranges::PageRanges;
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::IS_TABLE_REMOVED;
+use crate::state::audit::{SkipDetail, is_table_removed, with_keys};
 use crate::state::undelivered::not_streamed::Entries;
 use crate::state::undelivered::quarantine;
 
@@ -161,15 +161,16 @@ impl Standings {
     ) -> Result<()> {
         let what = "read the skipped, parked and dead-lettered events";
         // A skip names its table, which might have been renamed since.
-        let mut sql = format!(
-            "SELECT detail->>'event_id' AS id, convert_to(detail->>'key', 'UTF8') AS key, CASE WHEN detail->>'table' = $2 THEN {} ELSE {} END AS standing,
-                    a.xmin::text AS xid, detail->>'commit_lsn' IS DISTINCT FROM '0/0' AS is_record_key
-             FROM outbox_tailer.audit a WHERE slot = ANY ($1) AND action = 'skip' AND NOT detail ? 'undone'
-               AND (detail->>'table' = $2 OR NOT {IS_TABLE_REMOVED} AND NOT EXISTS (
+        let mut sql = with_keys!(SkipDetail { event_id, key, table, commit_lsn, undone } =>
+            "SELECT detail->>'{event_id}' AS id, convert_to(detail->>'{key}', 'UTF8') AS key, CASE WHEN detail->>'{table}' = $2 THEN {skipped} ELSE {disputed} END AS standing,
+                    a.xmin::text AS xid, detail->>'{commit_lsn}' IS DISTINCT FROM '0/0' AS is_record_key
+             FROM outbox_tailer.audit a WHERE slot = ANY ($1) AND action = 'skip' AND NOT detail ? '{undone}'
+               AND (detail->>'{table}' = $2 OR NOT {is_table_removed} AND NOT EXISTS (
                  SELECT FROM outbox_tailer.position p WHERE p.slot = a.slot
-                   AND (p.descriptor->'tables' ? (detail->>'table') OR starts_with(detail->>'table', 'prefix:'))))",
-            Standing::Skipped.sql(),
-            Standing::Disputed.sql()
+                   AND (p.descriptor->'tables' ? (detail->>'{table}') OR starts_with(detail->>'{table}', 'prefix:'))))",
+            skipped = Standing::Skipped.sql(),
+            disputed = Standing::Disputed.sql(),
+            is_table_removed = is_table_removed()
         );
         if quarantine::table_exists(client).await? {
             sql += &format!(

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use serde::{Deserialize, Serialize};
 use tokio_postgres::{Client, types::Json};
 
 use super::position::{PositionRow, WRITTEN_BY_SQL};
@@ -18,14 +17,12 @@ use crate::error::{Refusal, Result};
 use crate::kafka::witness::WitnessRecord;
 use crate::postgres::xid::full_xid;
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::{AuditAction, actions_sql, last_sql};
+use crate::state::audit::{
+    self, AdoptSlotDetail, AuditAction, ForkDetail, ForkDiscovery, InitDetail, RecoverDetail,
+    actions_sql, last_sql, with_keys,
+};
 
 const DETERMINE: &str = "determine whether the database has lost published events";
-
-/// The LSN in an audit record that begins a stream. A slot that was split off another has none,
-/// because it continues that stream, and shares its forks.
-const BEGAN_AT_SQL: &str = "CASE WHEN NOT detail ? 'split_from'
-    THEN coalesce(detail->>'lsn', detail->>'position', detail->>'confirmed_lsn')::pg_lsn END";
 
 /// The clocks of producers, brokers and PostgreSQL may differ by this much.
 pub(crate) const CLOCK_SKEW: Duration = Duration::from_secs(3600);
@@ -38,27 +35,17 @@ pub(crate) struct Forks {
     stored: usize,
     /// Whether the last fork is newer than the last update of the position.
     has_current: bool,
-    discovery: Discovery,
+    discovery: ForkDiscovery,
 }
 
-/// The state of the server when forks were found. While it is unchanged, no further history can have been lost.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct Discovery {
-    system_identifier: String,
-    timeline: u32,
-    server_started_ms: i64,
-    /// A dump can be restored without a restart; that changes this OID.
-    position_table: u32,
-    /// The witness record's epoch, which a worker on another copy of the database increases.
-    witness_epoch: i64,
-}
-
-/// The detail of a `fork` audit record.
-#[derive(Serialize, Deserialize)]
-struct ForkDetail {
-    #[serde(flatten)]
-    discovery: Discovery,
-    forks: Vec<Fork>,
+/// Returns an SQL expression for the LSN in an audit record that begins a stream. A slot that was
+/// split off another has none, because it continues that stream, and shares its forks.
+fn began_at_sql() -> String {
+    // A handover has the same key as a recovery.
+    with_keys!(InitDetail { lsn }, RecoverDetail { position }, AdoptSlotDetail { split_from, confirmed_lsn } =>
+        "CASE WHEN NOT detail ? '{split_from}'
+         THEN coalesce(detail->>'{lsn}', detail->>'{position}', detail->>'{confirmed_lsn}')::pg_lsn END"
+    )
 }
 
 fn milliseconds(time: &str) -> String {
@@ -100,7 +87,7 @@ impl DatabaseEvidence {
             full_xid("k.xmin"),
             full_xid(WRITTEN_BY_SQL),
             milliseconds("updated_at"),
-            last_sql(BEGAN_AT_SQL, &format!("action IN ({})", actions_sql(AuditAction::begins_stream))),
+            last_sql(&began_at_sql(), &format!("action IN ({})", actions_sql(AuditAction::begins_stream))),
             last_sql(&milliseconds("CASE action WHEN 'start-over' THEN at END"), &format!("action IN ({})", actions_sql(AuditAction::decides_start_over))),
             keeps_update_credible = actions_sql(AuditAction::keeps_update_credible),
         );
@@ -156,7 +143,7 @@ impl Forks {
         let system = &server.system;
         let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
         let stored: Vec<Json<ForkDetail>> = client.rows(DETERMINE, sql, &[&slot]).await?;
-        let now = Discovery {
+        let now = ForkDiscovery {
             system_identifier: system.identifier.clone(),
             timeline: system.timeline,
             server_started_ms: traces.server_started_ms,
@@ -297,13 +284,7 @@ impl Forks {
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
         let forks = self.all[self.stored..].to_vec();
         let discovery = self.discovery.clone();
-        AuditAction::Fork
-            .record(
-                client,
-                slot,
-                &serde_json::json!(ForkDetail { discovery, forks }),
-            )
-            .await
+        audit::record(client, slot, &ForkDetail { discovery, forks }).await
     }
 }
 

@@ -11,7 +11,7 @@ use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
 use crate::postgres::xid::full_xid;
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit;
+use crate::state::audit::{self, RecoverDetail, with_keys};
 use crate::state::rows::pruning;
 
 /// The key of the advisory lock of slot `$1`.
@@ -81,13 +81,14 @@ impl RecoveryFacts {
     pub(crate) async fn read(client: &impl Query, config: &Config) -> Result<Self> {
         let slot = &config.postgres.slot;
         let retention = config.prune.retention.map(|time| time.as_secs_f64());
-        let sql = "SELECT (SELECT count(*) FROM outbox_tailer.audit
+        let is_automatic = is_automatic();
+        let sql = &format!("SELECT (SELECT count(*) FROM outbox_tailer.audit
                            WHERE slot = $1 AND action = 'recover-start' AND at > now() - interval '24 hours'
                              AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit
-                                       WHERE slot = $1 AND action = 'recover' AND NOT detail @> '{\"automatic\": true}')),
+                                       WHERE slot = $1 AND action = 'recover' AND NOT {is_automatic})),
                           (SELECT database FROM outbox_tailer.position WHERE slot = $1),
                           EXISTS (SELECT FROM outbox_tailer.audit WHERE action = 'prune' OR at < now() - make_interval(secs => $2))
-                            OR EXISTS (SELECT FROM outbox_tailer.position WHERE slot <> $1)";
+                            OR EXISTS (SELECT FROM outbox_tailer.position WHERE slot <> $1)");
         let (started, database, may_be_pruned): (i64, _, _) =
             client.one(audit::READ, sql, &[slot, &retention]).await?;
         Ok(Self {
@@ -164,6 +165,11 @@ pub(crate) async fn move_not_streamed(
     client.write(what, sql, &[&slot, &partition, &table]).await
 }
 
+/// Returns an SQL condition that a worker has written a `recover` record.
+fn is_automatic() -> String {
+    with_keys!(RecoverDetail { automatic } => "detail @> jsonb_build_object('{automatic}', true)")
+}
+
 /// A completed automatic recovery, from its audit record.
 #[apply(from_row)]
 #[derive(Debug, Clone, serde::Serialize)]
@@ -180,8 +186,10 @@ pub(crate) async fn last_automatic(
     slot: &str,
 ) -> Result<Option<PastRecovery>> {
     let sql = audit::last_sql(
-        "extract(epoch FROM at)::float8 AS at, coalesce((detail->>'published')::bigint, 0) AS published, coalesce(detail->>'why', '') AS cause",
-        r#"action = 'recover' AND detail @> '{"automatic": true}'"#,
+        &with_keys!(RecoverDetail { published, why } =>
+            "extract(epoch FROM at)::float8 AS at, coalesce((detail->>'{published}')::bigint, 0) AS published, coalesce(detail->>'{why}', '') AS cause"
+        ),
+        &format!("action = 'recover' AND {}", is_automatic()),
     );
     client.optional(audit::READ, &sql, &[&slot]).await
 }

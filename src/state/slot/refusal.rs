@@ -12,7 +12,7 @@ use crate::error::{
     DECLINE_REASON, DECLINED, Error, LAST_EVENT_NOT_REPLAYED, RENAMED_AT, Refusal, Result,
     UNMARKED, halted_at,
 };
-use crate::state::audit;
+use crate::state::audit::{self, AuditDetail, SkipDetail};
 
 /// The last refusal of a worker. Other releases read this JSON too, so its keys must not change.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -172,10 +172,11 @@ impl LastRefusal {
     }
 
     /// Returns the audit detail for skipping the unpublishable event.
-    pub(crate) fn skip_record(&self, reason: &str) -> Value {
-        let mut detail = self.detail.clone();
-        detail["reason"] = reason.into();
-        detail
+    pub(crate) fn skip_record(&self, reason: &str) -> SkipDetail {
+        SkipDetail {
+            reason: reason.to_owned(),
+            ..SkipDetail::from_stored(self.detail.clone())
+        }
     }
 
     /// Returns whether an operator has run a command since the refusal. `last` is the id of the

@@ -14,6 +14,7 @@ use crate::error::Result;
 use crate::kafka::reading::offsets::UnstoredOffsets;
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
+use crate::state::audit::{AdoptSlotDetail, SkipDetail, with_keys};
 use crate::state::rows::verification;
 use crate::state::schema;
 use crate::state::undelivered::lost_topics::{self, NoteAccess, TopicNotes};
@@ -79,10 +80,10 @@ impl Split<'_> {
             client.write(CARRY, &sql, &[origin, copy, oid]).await?;
         }
 
-        let skips = share.select(
-            "SELECT id, detail->>'event_id' AS event_id, detail->>'key' AS key FROM outbox_tailer.audit
-             WHERE slot = $1 AND action = 'skip' AND detail->>'table' = $3 AND NOT detail ? 'undone'",
-        );
+        let skips = share.select(&with_keys!(SkipDetail { event_id, key, table, undone } =>
+            "SELECT id, detail->>'{event_id}' AS event_id, detail->>'{key}' AS key FROM outbox_tailer.audit
+             WHERE slot = $1 AND action = 'skip' AND detail->>'{table}' = $3 AND NOT detail ? '{undone}'"
+        ));
         let sql = format!(
             "INSERT INTO outbox_tailer.audit (at, slot, action, actor, detail)
              SELECT at, $2, action, actor, detail FROM outbox_tailer.audit WHERE id IN ({skips}) ORDER BY id"
@@ -214,13 +215,15 @@ impl Split<'_> {
 /// Returns the other slots that stand at the same LSN as `slot` and are not in use, unless they
 /// were themselves split off there.
 pub(crate) async fn possible_origins(client: &impl Query, slot: &str) -> Result<Vec<String>> {
-    let sql = "SELECT p.slot FROM outbox_tailer.position p
-               JOIN pg_replication_slots s ON s.slot_name = p.slot AND NOT s.active
-               JOIN pg_replication_slots c ON c.slot_name = $1 AND c.confirmed_flush_lsn = s.confirmed_flush_lsn
-               WHERE p.slot <> $1 AND NOT EXISTS (
-                 SELECT FROM outbox_tailer.audit a WHERE a.slot = p.slot AND a.action = 'adopt-slot'
-                   AND a.detail ? 'split_from' AND a.detail->>'confirmed_lsn' = s.confirmed_flush_lsn::text)
-               ORDER BY 1";
+    let sql = &with_keys!(AdoptSlotDetail { split_from, confirmed_lsn } =>
+        "SELECT p.slot FROM outbox_tailer.position p
+         JOIN pg_replication_slots s ON s.slot_name = p.slot AND NOT s.active
+         JOIN pg_replication_slots c ON c.slot_name = $1 AND c.confirmed_flush_lsn = s.confirmed_flush_lsn
+         WHERE p.slot <> $1 AND NOT EXISTS (
+           SELECT FROM outbox_tailer.audit a WHERE a.slot = p.slot AND a.action = 'adopt-slot'
+             AND a.detail ? '{split_from}' AND a.detail->>'{confirmed_lsn}' = s.confirmed_flush_lsn::text)
+         ORDER BY 1"
+    );
     client.rows("read the position rows", sql, &[&slot]).await
 }
 

@@ -2,11 +2,12 @@
 
 use tokio_postgres::types::Json;
 
-use super::position::{self, destinations::Destinations};
+use super::position;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, quote};
 use crate::error::Result;
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
+use crate::state::audit::Destinations;
 
 /// Describes the first such slot. Slots with row filters divide a table on purpose.
 pub(crate) async fn find(

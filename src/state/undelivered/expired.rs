@@ -6,6 +6,7 @@
 use crate::core::plural::counted_as;
 use crate::error::Result;
 use crate::postgres::Query;
+use crate::state::audit::{CutoverDetail, with_keys};
 use crate::state::notes::NoteKind;
 
 const STREAMED: &str = "streamed";
@@ -28,9 +29,11 @@ pub(crate) async fn add_streamed(client: &impl Query, slot: &str, events: u64) -
 
 /// Adds to the count of the slot's last cutover.
 pub(crate) async fn add_drained(client: &impl Query, slot: &str, events: u64) -> Result<()> {
-    let sql = "UPDATE outbox_tailer.audit
-               SET detail = detail || jsonb_build_object('expired_events', coalesce((detail->>'expired_events')::bigint, 0) + $2)
-               WHERE id = (SELECT max(id) FROM outbox_tailer.audit WHERE slot = $1 AND action = 'cutover')";
+    let sql = &with_keys!(CutoverDetail { expired_events } =>
+        "UPDATE outbox_tailer.audit
+         SET detail = detail || jsonb_build_object('{expired_events}', coalesce((detail->>'{expired_events}')::bigint, 0) + $2)
+         WHERE id = (SELECT max(id) FROM outbox_tailer.audit WHERE slot = $1 AND action = 'cutover')"
+    );
     client
         .write(COUNT, sql, &[&slot, &events.cast_signed()])
         .await
@@ -38,7 +41,10 @@ pub(crate) async fn add_drained(client: &impl Query, slot: &str, events: u64) ->
 
 /// Returns the count of the worker and of all commands.
 pub(crate) async fn total(client: &impl Query, slot: &str) -> Result<u64> {
-    let sql = "SELECT coalesce(sum((detail->>'expired_events')::bigint), 0)::bigint FROM outbox_tailer.audit WHERE slot = $1";
+    // Every action that publishes has the same key.
+    let sql = &with_keys!(CutoverDetail { expired_events } =>
+        "SELECT coalesce(sum((detail->>'{expired_events}')::bigint), 0)::bigint FROM outbox_tailer.audit WHERE slot = $1"
+    );
     Ok(client.one::<u64>(COUNT, sql, &[&slot]).await? + streamed(client, slot).await?)
 }
 

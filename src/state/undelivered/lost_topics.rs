@@ -9,7 +9,6 @@ mod marks;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use self::journal::JournalEntry;
 use crate::config::{Config, TableConfig};
 use crate::core::Step;
 use crate::core::quote::Command;
@@ -23,7 +22,10 @@ use crate::kafka::reading::offsets::last_records::{self, LastRecords};
 use crate::kafka::reading::offsets::{ComparedTopics, PartitionOffsets, UnstoredOffsets, raise};
 use crate::postgres::xid::full_xid;
 use crate::postgres::{self, Query};
-use crate::state::audit::{AuditAction, actions_sql};
+use crate::state::audit::{
+    AcceptLostTopicDetail, AuditAction, BackfillDetail, BackfillSelection, OffsetsDetail,
+    actions_sql, with_keys,
+};
 use crate::state::notes::NoteKind;
 use crate::state::tables::{self, Scope};
 
@@ -188,10 +190,10 @@ pub(crate) async fn with_outdated_offsets(
 ) -> Result<BTreeSet<String>> {
     // A loss that is accepted between the two queries is in both results.
     let lost = TopicNotes::read_all(client, slot).await?.lost;
-    let sql = format!(
-        "SELECT detail->>'topic' FROM outbox_tailer.audit
-         WHERE slot = $1 AND action IN ({can_end_loss}) AND {} >= $2",
-        full_xid("xmin"),
+    let sql = with_keys!(AcceptLostTopicDetail { topic } =>
+        "SELECT detail->>'{topic}' FROM outbox_tailer.audit
+         WHERE slot = $1 AND action IN ({can_end_loss}) AND {xid} >= $2",
+        xid = full_xid("xmin"),
         can_end_loss = actions_sql(AuditAction::can_end_loss)
     );
     let what = "read the accepted losses from outbox_tailer.audit";
@@ -365,10 +367,10 @@ pub(crate) async fn store_in_audit(
     slot: &str,
     new: &UnstoredOffsets,
 ) -> Result<()> {
-    let entry = JournalEntry {
+    let entry = OffsetsDetail {
         lost: new.lost.keys().cloned().collect(),
         ends: new.ends.clone(),
-        ..JournalEntry::default()
+        ..OffsetsDetail::default()
     };
     journal::append(client, slot, &entry).await
 }
@@ -381,16 +383,16 @@ pub(crate) async fn backfilled_tables(
     topic: &str,
 ) -> Result<Vec<String>> {
     // Neither a note nor the end of a backfill has a time, so their transaction ids are compared.
-    let sql = format!(
+    let sql = with_keys!(BackfillDetail { selection, done }, BackfillSelection { tables, topic } =>
         "WITH loss (xid) AS (
            SELECT {xid} FROM outbox_tailer.watermark r WHERE slot = $3::text || $2::text || '/'
            UNION ALL
            SELECT {xid} FROM outbox_tailer.audit r WHERE {is_journaled})
-         SELECT DISTINCT jsonb_array_elements_text(detail->'selection'->'tables') FROM outbox_tailer.audit r
-         WHERE slot = $1 AND action = 'backfill' AND detail->>'done' = 'true' AND {xid} > (SELECT max(xid) FROM loss)
-           AND coalesce(detail->'selection'->>'topic', $2) = $2
-           AND NOT EXISTS (SELECT FROM jsonb_each(detail->'selection') criterion
-                           WHERE criterion.key NOT IN ('tables', 'topic') AND criterion.value::text NOT IN ('null', '[]', 'false'))",
+         SELECT DISTINCT jsonb_array_elements_text(detail->'{selection}'->'{tables}') FROM outbox_tailer.audit r
+         WHERE slot = $1 AND action = 'backfill' AND detail->>'{done}' = 'true' AND {xid} > (SELECT max(xid) FROM loss)
+           AND coalesce(detail->'{selection}'->>'{topic}', $2) = $2
+           AND NOT EXISTS (SELECT FROM jsonb_each(detail->'{selection}') criterion
+                           WHERE criterion.key NOT IN ('{tables}', '{topic}') AND criterion.value::text NOT IN ('null', '[]', 'false'))",
         xid = full_xid("r.xmin"),
         is_journaled = journal::is_current_loss_sql(),
     );
@@ -432,10 +434,10 @@ pub(crate) async fn forget(
     {
         return Ok(());
     }
-    let entry = JournalEntry {
+    let entry = OffsetsDetail {
         reset: topics.clone(),
         accepted: topics,
-        ..JournalEntry::default()
+        ..OffsetsDetail::default()
     };
     journal::append(client, slot, &entry).await
 }
@@ -450,9 +452,9 @@ pub(crate) async fn delete_offsets(client: &impl Query, slot: &str) -> Result<()
     if ends.is_empty() {
         return Ok(());
     }
-    let entry = JournalEntry {
+    let entry = OffsetsDetail {
         reset: ends.into_keys().collect(),
-        ..JournalEntry::default()
+        ..OffsetsDetail::default()
     };
     journal::append(client, slot, &entry).await
 }

@@ -15,7 +15,10 @@ use crate::core::{Diagnostic, Step, plural::counted_as, step::Role};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
-use crate::state::audit::{AuditAction, actions_sql};
+use crate::state::audit::{
+    AdoptSlotDetail, AuditAction, BackfillDetail, BackfillSelection, InitDetail,
+    ReleaseNotStreamedDetail, actions_sql, with_keys,
+};
 
 const READ: &str = "read outbox_tailer.not_streamed";
 const UPDATE: &str = "update outbox_tailer.not_streamed";
@@ -30,10 +33,12 @@ pub(crate) fn remedy() -> Step {
 /// Returns the step that removes a table's entries, with an audit record that [`count`] subtracts.
 pub(crate) fn release_step(slot: &str, table: u32, name: &str) -> Step {
     let (slot, action) = (quote::literal(slot), AuditAction::ReleaseNotStreamed.name());
-    let release = Command::sql(&format!(
-        "WITH released AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = {slot} AND table_oid = {table}::oid RETURNING 1) \
-         INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT {slot}, '{action}', jsonb_build_object('rows_not_streamed', -count(*)) FROM released;"
-    ));
+    let release = Command::sql(
+        &with_keys!(ReleaseNotStreamedDetail { rows_not_streamed } =>
+            "WITH released AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = {slot} AND table_oid = {table}::oid RETURNING 1) \
+             INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT {slot}, '{action}', jsonb_build_object('{rows_not_streamed}', -count(*)) FROM released;"
+        ),
+    );
     let lead = format!(
         "to release all never streamed rows of {}, including any that you have not selected, run",
         quote::text(name)
@@ -53,9 +58,14 @@ fn current_records() -> String {
     AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({ends}))")
 }
 
-/// The number of entries that audit records account for.
-const AUDITED_COUNT: &str = "coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'rows_not_streamed')::bigint
-    WHEN detail->'selection'->>'not_streamed' = 'true' THEN -(detail->>'published')::bigint END), 0)::bigint";
+/// Returns an SQL aggregate for the number of entries that audit records account for. Every action
+/// that changes them has the same key, except a backfill.
+fn audited_count() -> String {
+    with_keys!(InitDetail { rows_not_streamed }, BackfillDetail { selection, published }, BackfillSelection { not_streamed } =>
+        "coalesce(sum(CASE WHEN action <> 'backfill' THEN (detail->>'{rows_not_streamed}')::bigint
+                           WHEN detail->'{selection}'->>'{not_streamed}' = 'true' THEN -(detail->>'{published}')::bigint END), 0)::bigint"
+    )
+}
 
 /// Column `event_key` has this much of a key.
 pub(in crate::state) const KEY_CHARACTERS: usize = 100;
@@ -100,7 +110,7 @@ pub(crate) async fn count(client: &impl Query, slot: &str) -> Result<NotStreamed
     }
     let is_exact = is_readable && events < COUNT_MAX;
     if !is_exact {
-        let sql = format!("SELECT {AUDITED_COUNT} {}", current_records());
+        let sql = format!("SELECT {} {}", audited_count(), current_records());
         events = events.max(client.one(READ, &sql, &[&slot]).await?);
     }
     Ok(NotStreamedCount {
@@ -138,13 +148,14 @@ async fn all_predate_stream(
 ) -> Result<bool> {
     // A record without a count might have added entries. Those of a start-over are counted by the `init` that follows it.
     // Earlier releases did not record a split, which needs a row filter and is never the work of `adopt`.
-    let sql = format!(
-        "SELECT {AUDITED_COUNT},
-                bool_or(coalesce((detail->>'rows_not_streamed')::bigint > 0, true)
-                        AND (action IN ({can_leave_gap}) OR detail ? 'split_from'))
-                OR ($2 AND bool_or(action = 'adopt-slot' AND NOT detail ? 'split_from') AND NOT bool_or(action = 'adopt'))
-         {}",
-        current_records(),
+    let sql = with_keys!(AdoptSlotDetail { rows_not_streamed, split_from } =>
+        "SELECT {audited_count},
+                bool_or(coalesce((detail->>'{rows_not_streamed}')::bigint > 0, true)
+                        AND (action IN ({can_leave_gap}) OR detail ? '{split_from}'))
+                OR ($2 AND bool_or(action = 'adopt-slot' AND NOT detail ? '{split_from}') AND NOT bool_or(action = 'adopt'))
+         {current_records}",
+        audited_count = audited_count(),
+        current_records = current_records(),
         can_leave_gap = actions_sql(AuditAction::can_leave_gap)
     );
     let (audited, has_other_origin): (i64, Option<bool>) = client

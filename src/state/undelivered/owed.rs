@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use super::lost_topics::TopicNotes;
 use super::not_streamed::{self, NotStreamedCount};
@@ -15,7 +15,9 @@ use crate::config::Config;
 use crate::core::{plural::counted, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::state::audit::{AuditAction, IS_TABLE_REMOVED, actions_sql};
+use crate::state::audit::{
+    AuditAction, OwedCounts, SkipDetail, actions_sql, is_table_removed, with_keys,
+};
 use crate::state::rows::verification;
 use crate::state::schema;
 
@@ -26,21 +28,30 @@ const READ: &str = "count what the replication slot still owes";
 /// A part that the role may not read is empty, so a command that acts on the list must have checked
 /// its privileges.
 #[derive(Debug, Clone, Default, Serialize)]
+#[serde(into = "OwedCounts")]
 pub(crate) struct Owed {
     /// An event that an operator has given up counts as skipped instead.
     pub parked_events: u64,
     /// The dead letters that lack their value, of which the database keeps a copy.
     pub kept_dead_letters: u64,
     pub skipped_events: u64,
-    #[serde(rename = "not_streamed_events", serialize_with = "only_events")]
     pub not_streamed: NotStreamedCount,
     /// The events that verification has left to an operator, by verdict.
     pub unverified_events: BTreeMap<String, u64>,
     pub lost_topics: BTreeSet<String>,
 }
 
-fn only_events<S: Serializer>(count: &NotStreamedCount, to: S) -> Result<S::Ok, S::Error> {
-    count.events.serialize(to)
+impl From<Owed> for OwedCounts {
+    fn from(owed: Owed) -> Self {
+        Self {
+            parked_events: owed.parked_events,
+            kept_dead_letters: owed.kept_dead_letters,
+            skipped_events: owed.skipped_events,
+            not_streamed_events: owed.not_streamed.events,
+            unverified_events: owed.unverified_events,
+            lost_topics: owed.lost_topics,
+        }
+    }
 }
 
 impl Owed {
@@ -102,11 +113,12 @@ impl Owed {
             (parked, kept) = client.one(READ, sql, &[&slot, &id]).await?;
         }
         // An event can be skipped twice. The audit records outlast `drop` and `handback`, which end the list.
-        let sql = format!(
-            "SELECT count(DISTINCT (detail->'table', detail->'event_id', detail->'key', detail->'commit_lsn', detail->'ordinal'))
+        let sql = with_keys!(SkipDetail { table, event_id, key, commit_lsn, ordinal, undone } =>
+            "SELECT count(DISTINCT (detail->'{table}', detail->'{event_id}', detail->'{key}', detail->'{commit_lsn}', detail->'{ordinal}'))
              FROM outbox_tailer.audit a
-             WHERE slot = $1 AND action = 'skip' AND NOT detail ? 'undone' AND coalesce(detail->>'table' = $2, true) AND NOT {IS_TABLE_REMOVED}
+             WHERE slot = $1 AND action = 'skip' AND NOT detail ? '{undone}' AND coalesce(detail->>'{table}' = $2, true) AND NOT {is_table_removed}
                AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({ends_stream}))",
+            is_table_removed = is_table_removed(),
             ends_stream = actions_sql(AuditAction::ends_stream)
         );
         let skipped = client.one(READ, &sql, &[&slot, &name]).await?;

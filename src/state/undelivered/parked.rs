@@ -10,6 +10,7 @@ use crate::core::pgoutput::{Column, Message, Value, decode, encode, texts};
 use crate::core::{event::Outbox, outbox::ColumnName, quote};
 use crate::error::{Error, Result};
 use crate::postgres::{Query, apply, encoding::storable, from_row, query::Params};
+use crate::state::audit::SkipDetail;
 
 const READ: &str = "read the parked events";
 const REQUEST: &str = "record the request to retry or skip parked events";
@@ -400,7 +401,7 @@ pub(crate) async fn request_skips(
     client: &impl Query,
     slot: &str,
     row_ids: &[i64],
-) -> Result<Vec<serde_json::Value>> {
+) -> Result<Vec<SkipDetail>> {
     // Subqueries below OR are hashed. A join could take quadratic time with outdated statistics.
     let is_meant = "id IN (SELECT unnest($2::bigint[]))";
     let sql = format!(
@@ -409,14 +410,18 @@ pub(crate) async fn request_skips(
            WHERE slot = $1 AND ({is_meant} OR way = 'parked' AND (table_oid::oid, key) IN
              (SELECT table_oid::oid, key FROM outbox_tailer.set_aside WHERE id = ANY ($2)))
            RETURNING id, slot, table_oid, event_id, key, commit_lsn, ordinal, why, {is_meant} AS is_meant)
-         SELECT jsonb_build_object('event_id', a.event_id, 'table', {TABLE_NAME_SQL},
-                                   'commit_lsn', a.commit_lsn::text, 'ordinal', a.ordinal, 'why', a.why), a.key
+         SELECT a.event_id, {TABLE_NAME_SQL} AS table_name, a.key, a.commit_lsn::text AS commit_lsn, a.ordinal, a.why
          FROM requested a WHERE is_meant ORDER BY id"
     );
     let found = client.rows(REQUEST, &sql, &[&slot, &row_ids]).await?;
-    let with_key = |(mut detail, key): (serde_json::Value, _)| {
-        detail["key"] = key_text(&key).into();
-        detail
+    let detail = |row: Row| SkipDetail {
+        event_id: row.get("event_id"),
+        table: row.get("table_name"),
+        key: key_text(&row.get("key")),
+        commit_lsn: row.get("commit_lsn"),
+        ordinal: i64::unsigned_abs(row.get("ordinal")),
+        why: row.get("why"),
+        ..SkipDetail::default()
     };
-    Ok(found.into_iter().map(with_key).collect())
+    Ok(found.into_iter().map(detail).collect())
 }

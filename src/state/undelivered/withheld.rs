@@ -6,6 +6,7 @@ use super::quarantine;
 use crate::core::Lsn;
 use crate::error::Result;
 use crate::postgres::{Query, apply, from_row};
+use crate::state::audit::{SkipDetail, with_keys};
 
 const READ: &str = "read the skipped, parked and dead-lettered events";
 
@@ -42,14 +43,16 @@ pub(crate) async fn read(
                FROM outbox_tailer.set_aside a WHERE slot = $1 AND table_oid::oid IN ($2, $3) AND way <> 'refused' ORDER BY a.id";
     let mut entries: Vec<WithheldEntry> =
         quarantine::select(client, sql, &[&slot, &oid, &replaced]).await?;
-    let sql = "SELECT detail->>'event_id' AS id, convert_to(detail->>'key', 'UTF8') AS key, detail->>'commit_lsn' IS DISTINCT FROM '0/0' AS is_record_key,
-                      coalesce(detail->>'commit_lsn', '0/0')::pg_lsn AS commit_lsn, coalesce((detail->>'ordinal')::bigint, 0) AS ordinal,
-                      NULL::bigint AS copy, false AS is_dead_letter, detail @> '{\"reason\": \"recover --skip\"}' AS skips_all, false AS is_of_replaced_table
-               FROM outbox_tailer.audit
-               WHERE slot = $1 AND action = 'skip' AND NOT detail ? 'undone' AND detail->>'table' = $2 AND detail->>'event_id' IS NOT NULL";
+    let sql = &with_keys!(SkipDetail { event_id, key, commit_lsn, ordinal, reason, undone, table } =>
+        "SELECT detail->>'{event_id}' AS id, convert_to(detail->>'{key}', 'UTF8') AS key, detail->>'{commit_lsn}' IS DISTINCT FROM '0/0' AS is_record_key,
+                coalesce(detail->>'{commit_lsn}', '0/0')::pg_lsn AS commit_lsn, coalesce((detail->>'{ordinal}')::bigint, 0) AS ordinal,
+                NULL::bigint AS copy, false AS is_dead_letter, detail->>'{reason}' IS NOT DISTINCT FROM $3 AS skips_all, false AS is_of_replaced_table
+         FROM outbox_tailer.audit
+         WHERE slot = $1 AND action = 'skip' AND NOT detail ? '{undone}' AND detail->>'{table}' = $2 AND detail->>'{event_id}' IS NOT NULL"
+    );
     entries.extend(
         client
-            .rows::<WithheldEntry>(READ, sql, &[&slot, &name])
+            .rows::<WithheldEntry>(READ, sql, &[&slot, &name, &SkipDetail::BY_RECOVER])
             .await?,
     );
     // An event can be skipped twice, or be given up and still be parked.

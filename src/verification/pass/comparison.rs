@@ -18,11 +18,11 @@ use crate::error::{Error, Result};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
+use crate::state::audit::Destinations;
 use crate::state::rows::verification::VerificationMode::{self, Explicit, Implicit};
 use crate::state::rows::verification::VerifiedTable;
 use crate::state::rows::watermark;
 use crate::state::slot::position;
-use crate::state::slot::position::destinations::Destinations;
 use crate::state::undelivered::unverified::{
     self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent, UnverifiedFilter,
 };

@@ -256,7 +256,8 @@ pub(crate) async fn compare_all(
 
 /// Where a resumable command has published so far. It is stored with the command's progress, which
 /// counts only while the records are still there.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub(crate) struct Destination {
     pub cluster: String,
     pub offsets: BTreeMap<String, OffsetMark>,

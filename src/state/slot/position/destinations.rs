@@ -12,7 +12,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio_postgres::types::Json;
@@ -26,34 +25,11 @@ use crate::core::{Diagnostic, Lsn, quote};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::xid::full_xid;
-use crate::state::audit::{AuditAction, READ, actions_sql, last_sql};
+use crate::state::audit::{
+    AcceptedChange, AuditAction, Destinations, READ, WRITE, actions_sql, insert_selected_sql,
+    last_sql,
+};
 use crate::state::notes::NoteKind;
-
-/// The detail of a `destinations` audit record.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct Destinations {
-    /// The accepted route, by entry.
-    routes: BTreeMap<String, String>,
-    /// The last change, by entry.
-    changes: BTreeMap<String, Change>,
-    /// The accepted format, by entry. Earlier releases recorded none.
-    formats: BTreeMap<String, String>,
-    format_changes: BTreeMap<String, Change>,
-    /// Rows of older transactions were published to another cluster.
-    cluster_since_xid: Option<i64>,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-struct Change {
-    /// The routes or formats that were accepted before, as far as they are known.
-    earlier: BTreeSet<String>,
-    /// The next transaction id when the change was accepted.
-    xid: i64,
-    /// The worker session that had last acquired the position row by then.
-    instance: Option<String>,
-}
 
 /// A part of an `[[outbox]]` entry whose changes are recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -160,7 +136,10 @@ impl Destinations {
     }
 
     /// Returns the accepted values of a setting and their last changes, by entry.
-    fn of(&self, setting: Setting) -> (&BTreeMap<String, String>, &BTreeMap<String, Change>) {
+    fn of(
+        &self,
+        setting: Setting,
+    ) -> (&BTreeMap<String, String>, &BTreeMap<String, AcceptedChange>) {
         match setting {
             Setting::Route => (&self.routes, &self.changes),
             Setting::Format => (&self.formats, &self.format_changes),
@@ -267,16 +246,9 @@ impl Destinations {
 
     /// Writes the audit record, and deletes the notes of other routes and formats.
     pub(crate) async fn record(&self, client: &impl Query, slot: &str) -> Result<()> {
-        let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail)
-                   VALUES ($1, $2, $3::jsonb || jsonb_build_object('xid', pg_current_xact_id()::text))";
-        let action = AuditAction::Destinations.name();
-        client
-            .write(
-                "write the audit record",
-                sql,
-                &[&slot, &action, &Json(self)],
-            )
-            .await?;
+        let detail = "$2::jsonb || jsonb_build_object('xid', pg_current_xact_id()::text)";
+        let sql = insert_selected_sql::<Self>("$1::text", detail);
+        client.write(WRITE, &sql, &[&slot, &Json(self)]).await?;
         let notes = NoteKind::Route.read(client, slot).await?;
         delete_notes_except(client, slot, &notes, &self.note_names()).await
     }

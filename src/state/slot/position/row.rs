@@ -14,7 +14,7 @@ use crate::kafka::admin::topics::{
 };
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::{PARTITIONERS_SQL, seal_sql};
+use crate::state::audit::{partitioners_sql, seal_sql};
 use crate::state::schema;
 use crate::state::slot::refusal::LastRefusal;
 
@@ -44,7 +44,7 @@ pub(crate) struct PositionRow {
     pub seal: Option<Seal>,
 }
 
-/// The audit detail that `handover --seal` writes, to be read on the server to which the database
+/// The [`crate::state::audit::SealDetail`] as it is read on the server to which the database
 /// moves.
 #[derive(Debug, Clone, serde::Deserialize)]
 pub(crate) struct Seal {
@@ -182,9 +182,10 @@ pub(crate) async fn read_to_migrate(
 
 async fn read_unchecked(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
     let sql = format!(
-        "SELECT *, {} AS seal, {PARTITIONERS_SQL} AS partitioners, {WRITTEN_BY_SQL} AS written_by
+        "SELECT *, {} AS seal, {} AS partitioners, {WRITTEN_BY_SQL} AS written_by
          FROM outbox_tailer.position WHERE slot = $1",
-        seal_sql()
+        seal_sql(),
+        partitioners_sql()
     );
     let Some(row): Option<Row> = client
         .optional("read the position row", &sql, &[&slot])

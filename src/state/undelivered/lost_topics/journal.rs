@@ -5,41 +5,30 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
 use tokio_postgres::types::Json;
 
 use crate::error::Result;
 use crate::kafka::reading::offsets::{PartitionOffsets, raise};
 use crate::postgres::Query;
-use crate::state::audit::{AuditAction, actions_sql};
+use crate::state::audit::{
+    AcceptLostTopicDetail, AuditAction, OffsetsDetail, actions_sql, insert_selected_sql, with_keys,
+};
 
 /// Returns the SQL condition that audit record `r` has a loss of topic `$2` that still applies to slot `$1`.
 pub(super) fn is_current_loss_sql() -> String {
-    format!(
+    with_keys!(OffsetsDetail { lost, accepted }, AcceptLostTopicDetail { topic } =>
         "
-r.slot = $1::text || '/offsets' AND r.detail->'lost' ? $2::text AND NOT EXISTS (
+r.slot = $1::text || '/offsets' AND r.detail->'{lost}' ? $2::text AND NOT EXISTS (
   SELECT FROM outbox_tailer.audit later WHERE later.id > r.id AND (
-    later.slot = r.slot AND later.detail->'accepted' ? $2::text
-    OR later.slot = $1 AND later.action = 'accept-lost-topic' AND later.detail->>'topic' = $2
-    OR later.slot = $1 AND later.action IN ({})))",
-        actions_sql(AuditAction::ends_stream)
+    later.slot = r.slot AND later.detail->'{accepted}' ? $2::text
+    OR later.slot = $1 AND later.action = 'accept-lost-topic' AND later.detail->>'{topic}' = $2
+    OR later.slot = $1 AND later.action IN ({ends_stream})))",
+        ends_stream = actions_sql(AuditAction::ends_stream)
     )
 }
 
-/// Changes to the stored state of topics, which apply in the order of the fields.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(super) struct JournalEntry {
-    /// The topics whose offsets no longer apply.
-    pub reset: BTreeSet<String>,
-    /// The topics whose loss no longer applies.
-    pub accepted: BTreeSet<String>,
-    pub lost: BTreeSet<String>,
-    pub ends: PartitionOffsets,
-}
-
-pub(super) async fn append(client: &impl Query, slot: &str, entry: &JournalEntry) -> Result<()> {
-    let sql = "INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES ($1::text || '/offsets', 'offsets', $2)";
+pub(super) async fn append(client: &impl Query, slot: &str, entry: &OffsetsDetail) -> Result<()> {
+    let sql = &insert_selected_sql::<OffsetsDetail>("$1::text || '/offsets'", "$2::jsonb");
     let what = "record the offsets of the topics in outbox_tailer.audit";
     client.write(what, sql, &[&slot, &Json(entry)]).await
 }
@@ -50,14 +39,16 @@ pub(super) async fn read(
     slot: &str,
 ) -> Result<(PartitionOffsets, BTreeSet<String>)> {
     let ends = actions_sql(AuditAction::ends_stream);
-    let sql = &format!("SELECT CASE action WHEN 'offsets' THEN detail
-                      ELSE jsonb_build_object('reset', ARRAY[detail->'topic'], 'accepted', ARRAY[detail->'topic']) END
-               FROM outbox_tailer.audit
-               WHERE (slot = $1::text || '/offsets' OR slot = $1 AND action = 'accept-lost-topic')
-                 AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({ends}))
-               ORDER BY id");
+    let sql = &with_keys!(OffsetsDetail { reset, accepted }, AcceptLostTopicDetail { topic } =>
+        "SELECT CASE action WHEN 'offsets' THEN detail
+                ELSE jsonb_build_object('{reset}', ARRAY[detail->'{topic}'], '{accepted}', ARRAY[detail->'{topic}']) END
+         FROM outbox_tailer.audit
+         WHERE (slot = $1::text || '/offsets' OR slot = $1 AND action = 'accept-lost-topic')
+           AND id > (SELECT coalesce(max(id), 0) FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({ends}))
+         ORDER BY id"
+    );
     let what = "read the offsets of the topics from outbox_tailer.audit";
-    let entries: Vec<Json<JournalEntry>> = client.rows(what, sql, &[&slot]).await?;
+    let entries: Vec<Json<OffsetsDetail>> = client.rows(what, sql, &[&slot]).await?;
     let (mut ends, mut lost) = (PartitionOffsets::new(), BTreeSet::new());
     for Json(entry) in entries {
         for topic in &entry.reset {

@@ -16,7 +16,8 @@ use tokio_postgres::types::Json;
 use crate::error::Result;
 use crate::kafka::reading::offsets::checks::Destination;
 use crate::postgres::{Query, apply, from_row};
-use crate::state::{audit, schema};
+use crate::state::audit::{self, PublishExistingDetail};
+use crate::state::schema;
 
 const TRACK: &str = "track the published rows in outbox_tailer.not_streamed";
 
@@ -49,7 +50,9 @@ pub(crate) async fn destination(client: &impl Query, slot: &str) -> Result<Desti
         "action = 'publish-existing' AND EXISTS (SELECT FROM outbox_tailer.not_streamed WHERE slot = $1 || '/published')",
     );
     let found = client.optional(TRACK, &sql, &[&slot]).await?;
-    Ok(found.map(|Json(to)| to).unwrap_or_default())
+    Ok(found
+        .map(|Json(PublishExistingDetail { destination })| destination)
+        .unwrap_or_default())
 }
 
 /// Records rows as published to `destination`, and ends the batch that was being sent.
@@ -60,13 +63,18 @@ pub(crate) async fn record(
     digests: &[&str],
     destination: &Destination,
 ) -> Result<()> {
-    let sql = "WITH ended AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = $1::text || '/sending'),
-               noted AS (INSERT INTO outbox_tailer.audit (slot, action, detail)
-                         SELECT $1::text, 'publish-existing', $4::jsonb WHERE cardinality($2::oid[]) > 0)
-               INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
-               SELECT $1::text || '/published', r.* FROM unnest($2::oid[], $3::text[]) r ON CONFLICT DO NOTHING";
+    let noted = audit::insert_selected_sql::<PublishExistingDetail>("$1::text", "$4::jsonb");
+    let sql = format!(
+        "WITH ended AS (DELETE FROM outbox_tailer.not_streamed WHERE slot = $1::text || '/sending'),
+         noted AS ({noted} WHERE cardinality($2::oid[]) > 0)
+         INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id)
+         SELECT $1::text || '/published', r.* FROM unnest($2::oid[], $3::text[]) r ON CONFLICT DO NOTHING"
+    );
+    let detail = PublishExistingDetail {
+        destination: destination.clone(),
+    };
     client
-        .write(TRACK, sql, &[&slot, &tables, &digests, &Json(destination)])
+        .write(TRACK, &sql, &[&slot, &tables, &digests, &Json(detail)])
         .await
 }
 
