@@ -8,6 +8,7 @@ pub(crate) mod errors;
 pub(crate) mod login;
 pub(crate) mod page_ranges;
 pub(crate) mod query;
+pub(crate) mod repeated;
 pub(crate) mod replication;
 pub(crate) mod socket;
 pub(crate) mod sql;

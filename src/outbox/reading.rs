@@ -9,13 +9,15 @@ use futures_util::TryStreamExt as _;
 use postgres_protocol::escape::escape_identifier;
 use serde_json::Value;
 use tokio::time::sleep;
-use tokio_postgres::types::{FromSql, Type};
+use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, IsolationLevel, Portal, Row, RowStream, Transaction};
 
 use crate::config::{TableConfig, qualified};
 use crate::error::{Cause, Error, Result};
 use crate::output::note;
 use crate::postgres::catalog::descriptor::table_parameters;
+use crate::postgres::page_ranges::{IN_PAGES, PageRanges, bounds};
+use crate::postgres::repeated::RepeatedStatement;
 use crate::postgres::{CouldNot, Query, rows_as_streamed};
 
 /// The purpose of most statements on an outbox table, for [`Query`].
@@ -27,7 +29,12 @@ pub(crate) struct Scan(Pin<Box<RowStream>>);
 impl Scan {
     /// Runs a query without parameters.
     pub(crate) async fn start(transaction: &Transaction<'_>, sql: &str) -> Result<Self> {
-        let rows = rows_as_streamed(transaction, sql).await;
+        let portal = transaction.bind(sql, &[]).await.could_not(READ_TABLE)?;
+        Self::of_portal(transaction, portal).await
+    }
+
+    async fn of_portal(transaction: &Transaction<'_>, portal: Portal) -> Result<Self> {
+        let rows = rows_as_streamed(transaction, portal).await;
         Ok(Scan(Box::pin(rows.could_not(READ_TABLE)?)))
     }
 
@@ -64,32 +71,39 @@ impl ScanTimer {
     }
 }
 
-/// The rows of several queries on one table, in one [`snapshot`]. The table is unlocked between
-/// the queries, and a rewrite meanwhile gives an error that [`Restarts`] accepts.
+/// The rows of a query on one table, in one [`snapshot`]. The table is unlocked between its
+/// ranges of pages, and a rewrite meanwhile gives an error that [`Restarts`] accepts.
 pub(crate) struct ScanInParts<'a> {
     snapshot: &'a Transaction<'a>,
     table: &'a TableConfig,
-    /// A query that ends with its WHERE clause.
-    sql: &'a str,
-    /// The further condition of each remaining query.
-    parts: std::slice::Iter<'a, String>,
+    statement: RepeatedStatement,
+    /// The parameters of each remaining part.
+    parts: std::vec::IntoIter<Vec<String>>,
     timer: Option<&'a ScanTimer>,
     current: Option<(Scan, Instant)>,
 }
 
 impl<'a> ScanInParts<'a> {
+    /// `sql` must end with its WHERE clause. Without `ranges`, the whole table is one part.
     pub(crate) fn new(
         snapshot: &'a Transaction<'a>,
         table: &'a TableConfig,
-        sql: &'a str,
-        parts: &'a [String],
+        sql: &str,
+        ranges: Option<&PageRanges>,
         timer: Option<&'a ScanTimer>,
     ) -> Self {
+        let (sql, parts) = match ranges {
+            None => (sql.to_owned(), vec![Vec::new()]),
+            Some(PageRanges { pages, .. }) => {
+                let parts = pages.iter().map(|pages| bounds(pages.clone()).to_vec());
+                (format!("{sql} AND {IN_PAGES}"), parts.collect())
+            }
+        };
         ScanInParts {
             snapshot,
             table,
-            sql,
-            parts: parts.iter(),
+            statement: RepeatedStatement::new(sql),
+            parts: parts.into_iter(),
             timer,
             current: None,
         }
@@ -111,8 +125,11 @@ impl<'a> ScanInParts<'a> {
                 return Ok(None);
             };
             lock_briefly(self.snapshot, self.table).await?;
-            let (sql, began) = (format!("{} AND {part}", self.sql), Instant::now());
-            self.current = Some((Scan::start(self.snapshot, &sql).await?, began));
+            let began = Instant::now();
+            let params = Vec::from_iter(part.iter().map(|bound| bound as &(dyn ToSql + Sync)));
+            let portal = self.statement.bind(self.snapshot, &params).await;
+            let portal = portal.could_not(READ_TABLE)?;
+            self.current = Some((Scan::of_portal(self.snapshot, portal).await?, began));
         }
     }
 }

@@ -12,8 +12,16 @@ use crate::error::{Error, Result};
 pub(crate) const PAGES: u32 = 1024;
 
 /// Returns the SQL condition that row `r` is in these pages.
-pub(crate) fn in_pages(Range { start, end }: Range<u32>) -> String {
-    format!("r.ctid >= '({start},0)'::tid AND r.ctid < '({end},0)'::tid")
+pub(crate) fn in_pages(pages: Range<u32>) -> String {
+    let [start, end] = bounds(pages);
+    format!("r.ctid >= '{start}'::tid AND r.ctid < '{end}'::tid")
+}
+
+/// Works like [`in_pages`], with the [`bounds`] of the pages as `$1` and `$2`.
+pub(crate) const IN_PAGES: &str = "r.ctid >= $1::text::tid AND r.ctid < $2::text::tid";
+
+pub(crate) fn bounds(Range { start, end }: Range<u32>) -> [String; 2] {
+    [start, end].map(|page| format!("({page},0)"))
 }
 
 /// The ranges that cover the present rows of a table, including those of its partitions.
@@ -21,7 +29,9 @@ pub(crate) struct PageRanges {
     table: u32,
     /// The OID and the filenode of each relation that stores rows.
     files: Vec<(u32, Option<u32>)>,
-    /// The SQL condition on row `r` for each range. There is at least one.
+    /// There is at least one range.
+    pub pages: Vec<Range<u32>>,
+    /// The SQL condition on row `r` for each range.
     pub conditions: Vec<String>,
 }
 
@@ -36,10 +46,12 @@ impl PageRanges {
             .rows("read the size of the outbox table", sql, &[&table])
             .await?;
         let sizes = Vec::from_iter(heaps.iter().map(|&(_, _, pages)| pages as u32));
+        let pages = divide(&sizes);
         Ok(PageRanges {
             table,
             files: heaps.iter().map(|&(oid, file, _)| (oid, file)).collect(),
-            conditions: divide(&sizes).into_iter().map(in_pages).collect(),
+            conditions: pages.iter().cloned().map(in_pages).collect(),
+            pages,
         })
     }
 

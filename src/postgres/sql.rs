@@ -5,7 +5,7 @@ use std::{error::Error as _, time::Duration};
 use futures_util::FutureExt as _;
 use tokio::time::timeout;
 use tokio_postgres::config::{Host, SslMode};
-use tokio_postgres::{Client, IsolationLevel, NoTls, RowStream, Transaction};
+use tokio_postgres::{Client, IsolationLevel, NoTls, Portal, RowStream, Transaction};
 
 use super::endpoint::{AFTER_LOGIN, Endpoint, SQL_OPTIONS, endpoints, options};
 use super::errors::missing_password;
@@ -258,14 +258,12 @@ pub(crate) async fn repeatable_read<'a>(
 }
 
 /// Runs a query whose values are formatted with the walsender's `search_path`, so that they match
-/// streamed values. The query is parsed earlier with the session's own path, so that no user can
+/// streamed values. The query was parsed earlier with the session's own path, so that no user can
 /// inject a function into it.
 pub(crate) async fn rows_as_streamed(
     transaction: &Transaction<'_>,
-    sql: &str,
+    portal: Portal,
 ) -> SqlResult<RowStream> {
-    let statement = transaction.prepare(sql).await?;
-    let portal = transaction.bind(&statement, &[]).await?;
     use_walsender_search_path(transaction, true).await?;
     let rows = transaction.query_portal_raw(&portal, 0).await?;
     // This statement is sent now, and runs after the last row.

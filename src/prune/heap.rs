@@ -5,6 +5,7 @@
 //! to the size of the table.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
@@ -16,7 +17,8 @@ use super::rules::{TableRules, keep_reason};
 use crate::config::qualified;
 use crate::core::plural::counted;
 use crate::error::Result;
-use crate::postgres::page_ranges::in_pages;
+use crate::postgres::page_ranges::{IN_PAGES, bounds};
+use crate::postgres::repeated::RepeatedStatement;
 use crate::postgres::xid::full_xid;
 use crate::postgres::{CouldNot, Query, SqlResult, apply, from_row};
 use crate::state::rows::acknowledged::Heap;
@@ -62,7 +64,6 @@ pub(super) async fn prune(
     report: &mut PruneReport,
 ) -> Result<()> {
     let name = &heap.name;
-    let (old_events, reason) = (rules.old_events(), rules.reason());
     let proven = &rules.deletable();
     if rules.blocks.is_empty() && heap.is_partition() && is_expired(client, heap, limits).await? {
         let references = References::to(client, heap).await?;
@@ -98,8 +99,6 @@ pub(super) async fn prune(
     let mut pruner = RowPruner {
         source: RowSource::of(client, rules, heap).await?,
         client,
-        old_events: &old_events,
-        reason: &reason,
         proven,
         heap,
         references,
@@ -108,6 +107,8 @@ pub(super) async fn prune(
         kept: BTreeMap::new(),
         is_changed: false,
     };
+    let mut scan = pruner.scan_statement(&rules.old_events(), &rules.reason());
+    let mut delete = RepeatedStatement::new(format!("DELETE {}", pruner.batch_sql()));
     let floors = floors.of(heap.oid, heap.filenode);
     let mut pages = page_ranges(heap);
     let is_backward = pruner.references.has_self_reference();
@@ -124,14 +125,14 @@ pub(super) async fn prune(
             continue;
         }
         let began = Instant::now();
-        let RangeScan { rows, floor } = pruner.scan(&in_pages(range), is_backward).await?;
+        let RangeScan { rows, floor } = pruner.scan(&mut scan, range).await?;
         report.scan_time += began.elapsed();
         let limit = limits.rows_max - report.rows;
         if limits.dry_run {
             report.rows += limit.min(rows.len() as u64);
             continue;
         }
-        let deleted = pruner.delete_all(&rows, limit).await?;
+        let deleted = pruner.delete_all(&mut delete, &rows, limit).await?;
         report.rows += deleted;
         // After a locked or rejected row, the range keeps its old floor and is scanned again.
         if deleted == rows.len() as u64 {
@@ -294,10 +295,7 @@ impl RowSource {
 struct RowPruner<'a> {
     client: &'a mut Client,
     source: RowSource,
-    /// The SQL of [`TableRules::old_events`] and [`TableRules::reason`].
-    old_events: &'a Condition,
-    reason: &'a str,
-    /// The condition for the rows that those allow to be deleted.
+    /// See [`TableRules::deletable`].
     proven: &'a Condition,
     heap: &'a Heap,
     references: References,
@@ -311,16 +309,9 @@ struct RowPruner<'a> {
 }
 
 impl RowPruner<'_> {
-    /// Finds the rows in `pages` that are proven to be published and that no
-    /// readable foreign key references. A delayed row is always kept, because the ownership column
-    /// does not prove that a poller has sent it.
-    async fn scan(&mut self, pages: &str, is_backward: bool) -> Result<RangeScan> {
-        let RowPruner {
-            heap,
-            old_events,
-            reason,
-            ..
-        } = *self;
+    /// Returns the statement of [`Self::scan`], for the SQL of [`TableRules::old_events`] and [`TableRules::reason`].
+    fn scan_statement(&self, old_events: &Condition, reason: &str) -> RepeatedStatement {
+        let is_backward = self.references.has_self_reference();
         let order = if is_backward { "DESC" } else { "ASC" };
         // `facts` is NULL unless the row is an old event. OFFSET keeps the planner from evaluating
         // it once for each use.
@@ -329,21 +320,43 @@ impl RowPruner<'_> {
                     ARRAY(SELECT p.place::text FROM unnest(places) p (place) ORDER BY p.place {order}) AS places
              FROM (SELECT facts, count(*), min(xid) AS oldest, array_agg(place) FILTER (WHERE facts = '{{NULL,NULL,0}}') AS places
                    FROM (SELECT r.ctid AS place, {} AS xid, CASE WHEN {old_events} THEN ARRAY[{reason}, {}, {}::integer] END AS facts
-                         {} AND {pages} OFFSET 0) rows
+                         {} AND {IN_PAGES} OFFSET 0) rows
                    GROUP BY facts) groups",
             full_xid("r.xmin"),
             self.references.referencing_key_sql(),
-            heap.is_delayed,
+            self.heap.is_delayed,
             self.source.from_where,
         );
-        let what = &format!("scan {}", heap.name);
+        RepeatedStatement::new(sql)
+    }
+
+    /// Returns the FROM and WHERE clauses for the rows of batch `$1` that may be deleted. Each row is
+    /// checked again, because `VACUUM FULL` can move other rows to these ctids, and a row might have
+    /// been referenced since the scan.
+    fn batch_sql(&self) -> String {
+        format!(
+            "{} AND r.ctid = ANY ($1::text[]::tid[]) AND {} AND NOT {} AND {} IS NULL",
+            self.source.from_where,
+            self.proven,
+            self.heap.is_delayed,
+            self.references.referencing_key_sql()
+        )
+    }
+
+    /// Finds the rows in `pages` that are proven to be published and that no
+    /// readable foreign key references. A delayed row is always kept, because the ownership column
+    /// does not prove that a poller has sent it.
+    async fn scan(&mut self, scan: &mut RepeatedStatement, pages: Range<u32>) -> Result<RangeScan> {
+        let what = &format!("scan {}", self.heap.name);
         let transaction = self.client.transaction().await.could_not(what)?;
         // The `xmin` of this snapshot is at most that of the scan's. A parallel scan would read the
         // whole heap.
         let prepare = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint,
                               set_config('max_parallel_workers_per_gather', '0', true)";
         let mut floor: i64 = transaction.one(what, prepare, &[]).await?;
-        let groups: Vec<Row> = transaction.rows(what, &sql, &[]).await?;
+        let [start, end] = bounds(pages);
+        let groups = scan.query(&transaction, &[&start, &end]).await;
+        let groups = groups.could_not(what)?;
         transaction.commit().await.could_not(what)?;
         let mut rows = Vec::new();
         for group in groups {
@@ -357,7 +370,7 @@ impl RowPruner<'_> {
             floor = floor.min(group.get("oldest"));
         }
         // Start at a random row, so that the same undeletable rows do not block every pass.
-        if self.references.hidden().next().is_some() && !is_backward {
+        if self.references.hidden().next().is_some() && !self.references.has_self_reference() {
             let start = fastrand::usize(..=rows.len());
             rows.rotate_left(start);
         }
@@ -376,20 +389,16 @@ impl RowPruner<'_> {
     }
 
     /// Deletes up to `limit` of the rows in batches, and returns how many were deleted.
-    async fn delete_all(&mut self, mut rest: &[String], limit: u64) -> Result<u64> {
+    async fn delete_all(
+        &mut self,
+        delete: &mut RepeatedStatement,
+        mut rest: &[String],
+        limit: u64,
+    ) -> Result<u64> {
         let PruneLimits {
             batch_rows, pause, ..
         } = *self.limits;
         let name = &self.heap.name;
-        // Each row is checked again, because `VACUUM FULL` can move other rows to these ctids, and a
-        // row might have been referenced since the scan.
-        let from = format!(
-            "{} AND r.ctid = ANY ($1::text[]::tid[]) AND {} AND NOT {} AND {} IS NULL",
-            self.source.from_where,
-            self.proven,
-            self.heap.is_delayed,
-            self.references.referencing_key_sql()
-        );
         let mut all = 0;
         let mut rejections = 0;
         while !rest.is_empty() && all < limit {
@@ -401,7 +410,7 @@ impl RowPruner<'_> {
                     "not tried, because the server rejected too many consecutive deletes",
                 )
             } else {
-                self.delete(&from, batch)
+                self.delete(delete, batch)
                     .await
                     .or_else(outcome_of)
                     .could_not(&format!("delete from {name}"))?
@@ -410,7 +419,7 @@ impl RowPruner<'_> {
                 DeleteOutcome::Deleted(deleted) => {
                     // A trigger or rule can suppress a DELETE without an error.
                     if deleted < size as u64 {
-                        let sql = format!("SELECT count(*) {from}");
+                        let sql = format!("SELECT count(*) {}", self.batch_sql());
                         let kept = self
                             .client
                             .one(&format!("count the rows of {name}"), &sql, &[&batch])
@@ -441,7 +450,11 @@ impl RowPruner<'_> {
         Ok(all)
     }
 
-    async fn delete(&mut self, from: &str, rows: &[String]) -> SqlResult<DeleteOutcome> {
+    async fn delete(
+        &mut self,
+        delete: &mut RepeatedStatement,
+        rows: &[String],
+    ) -> SqlResult<DeleteOutcome> {
         let transaction = self.client.transaction().await?;
         if !lock(
             &transaction,
@@ -454,9 +467,7 @@ impl RowPruner<'_> {
             return Ok(DeleteOutcome::Changed);
         }
         let before = self.references.changes(&transaction).await?;
-        let deleted = transaction
-            .execute(&format!("DELETE {from}"), &[&rows])
-            .await?;
+        let deleted = delete.execute(&transaction, &[&rows]).await?;
         let after = self.references.changes(&transaction).await?;
         if let Some(((text, _), _)) = before
             .into_iter()

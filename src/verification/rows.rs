@@ -131,13 +131,12 @@ impl RowScan<'_> {
             .unwrap_or(&Selection::default())
             .condition(client, &stored)
             .await?;
-        let mut parts = vec!["true".to_owned()];
+        let mut ranges = None;
         if let Some(narrower) = narrower {
             condition += &format!(" AND {}", narrower(&stored));
-            parts = PageRanges::read(&self.snapshot, stored.oid)
-                .await?
-                .conditions;
+            ranges = Some(PageRanges::read(&self.snapshot, stored.oid).await?);
         }
+        let ranges = ranges.as_ref();
         let order_types = probe(client, &stored, &stored.order.join(", "), &condition).await?;
         let rank_columns = decisions::rank_columns(
             &stored.order_source,
@@ -146,7 +145,7 @@ impl RowScan<'_> {
             narrower.is_none(),
         );
         let mut builder = self.add_table(table, &stored).await?;
-        self.exclude_unconvertible(table, &mut stored, &condition, &parts, is_selected)
+        self.exclude_unconvertible(table, &mut stored, &condition, ranges, is_selected)
             .await?;
 
         let (snapshot, scanned) = (&self.snapshot, &mut self.scanned);
@@ -172,7 +171,7 @@ impl RowScan<'_> {
         let mut progress =
             ProgressMeter::estimated(format!("rows of {} read", stored.name), estimate);
         let confirmed_before = history.position.map(|_| history.confirmed_before);
-        let mut rows = ScanInParts::new(snapshot, table, &query.sql, &parts, self.timer);
+        let mut rows = ScanInParts::new(snapshot, table, &query.sql, ranges, self.timer);
         let mut count = 0;
         let mut topic = 0;
         while let Some(row) = rows.next().await? {
@@ -353,14 +352,15 @@ impl RowScan<'_> {
         table: &TableConfig,
         stored: &mut StoredTable,
         condition: &str,
-        parts: &[String],
+        ranges: Option<&PageRanges>,
         is_selected: bool,
     ) -> Result<()> {
         let Some(encoding) = &self.encoding else {
             return Ok(());
         };
         let mut unconvertible = Vec::new();
-        for part in parts {
+        let whole = ["true".to_owned()];
+        for part in ranges.map_or(&whole[..], |ranges| &ranges.conditions) {
             let condition = format!("{condition} AND {part}");
             let find = stored.find_unconvertible_in(&self.snapshot, encoding, &condition);
             unconvertible.extend(while_locked(&self.snapshot, table, find).await?);

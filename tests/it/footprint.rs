@@ -18,12 +18,14 @@
 //! | bytes fetched from Kafka after a restart with an unverified event | the same at both sizes, within a factor of two | within the limit |
 //! | dead rows in the worker's tables besides the position row, with 50 active partitions | 2 a second | 0.8 |
 //! | pages of those tables read for each position write, after eight hours of an open snapshot | 100 | about 40, at ten writes a second |
+//! | bytes that `prune` sends for each further range of pages or batch of rows, with 10,000 dead letters | 10 kB | 2.7 kB |
 //! | alarms, and rows left unpruned | none | none |
 //!
 //! The first and the last limit also hold after a new column, a GRANT, batched updates, a change of leaders, and another producer's transactions.
 //! A search reads whole ranges, and a retention of days has about 40 searches. So the pages of a table below about 160 MiB can be read more than four times.
 
 mod cut_over;
+mod dead_letters;
 mod own_tables;
 mod passes;
 mod statements;

@@ -152,7 +152,8 @@ impl Standings {
     }
 
     /// Reads the skipped and quarantined events. They become part of the SQL, because a snapshot of
-    /// the rows would not see those that the worker parks while a command waits for it.
+    /// the rows would not see those that the worker parks while a command waits for it. A scan
+    /// therefore uses a [`RepeatedStatement`](crate::postgres::repeated::RepeatedStatement).
     pub(crate) async fn read_withheld(
         &mut self,
         client: &impl Query,

@@ -59,6 +59,7 @@ struct State {
     triggers: Vec<Trigger>,
     /// The number of faults injected so far.
     injected: usize,
+    client_bytes: u64,
 }
 
 #[derive(Default)]
@@ -103,6 +104,11 @@ impl Proxy {
     fn change(&self, change: impl FnOnce(&mut State)) {
         change(&mut self.shared.lock());
         self.shared.changed.notify_all();
+    }
+
+    /// Returns the number of bytes that all clients have sent.
+    pub fn client_bytes(&self) -> u64 {
+        self.shared.lock().client_bytes
     }
 
     /// Forwards new connections to a different server.
@@ -278,6 +284,9 @@ fn pump(shared: &Shared, number: usize, way: Direction, mut from: TcpStream, mut
 fn apply_faults(shared: &Shared, number: usize, way: Direction, chunk: &mut [u8]) -> Option<usize> {
     let mut state = shared.lock();
     state.fire_triggers(number, way, chunk);
+    if way == ToServer {
+        state.client_bytes += chunk.len() as u64;
+    }
     let rejects = state.rejects;
     let connection = &mut state.connections[number];
     if way == ToServer && connection.opening.len() < 1024 {

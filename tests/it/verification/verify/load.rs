@@ -62,11 +62,11 @@ fn a_migration_waits_for_one_range_of_a_pass_which_then_starts_again() {
     migration.batch_execute(LOCK).unwrap();
     let mut worker = env.start();
     let compared = "SELECT compared_events FROM outbox_tailer.verification";
-    while !env.postgres.log().contains("r.ctid < '(1024,0)'") {
+    while !env.postgres.log().contains("$2 = '(1024,0)'") {
         assert_eq!(env.value::<i64>(compared), 0, "the scan had no ranges");
         migration = admit_one_read(&mut env, migration);
     }
-    assert!(!env.postgres.log().contains("r.ctid >= '(1024,0)'"));
+    assert!(!env.postgres.log().contains("$1 = '(1024,0)'"));
     migration
         .batch_execute("ALTER TABLE outbox_event ADD noise float8 DEFAULT random(); COMMIT")
         .unwrap();
