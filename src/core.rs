@@ -20,7 +20,7 @@ mod text;
 mod wal;
 
 #[doc(hidden)]
-pub use delivery::{batches, driver, resend, sender, window};
+pub use delivery::{acknowledged, batches, driver, resend, sender, window};
 pub use delivery::{flush, progress, published, quarantine, relay, session_state};
 pub use formats::convert;
 #[doc(hidden)]

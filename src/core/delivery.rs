@@ -9,7 +9,10 @@
 //! - `quarantine` tracks parked and dead-lettered events.
 //! - `resend` decides what a publisher of stored rows sends again after a failed delivery.
 //! - `published` describes the last event of a Kafka transaction.
+//! - `acknowledged` lets the session after a rejection omit what the broker has acknowledged.
 
+#[doc(hidden)]
+pub mod acknowledged;
 #[doc(hidden)]
 pub mod batches;
 #[doc(hidden)]

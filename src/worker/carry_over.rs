@@ -30,8 +30,6 @@ pub(super) struct CarryOver {
     /// The error with which the last session ended, if the broker was not accepting its oldest
     /// event.
     pub blocked_reason: Option<Diagnostic>,
-    /// The last event that the broker might have rejected while it was blocking.
-    pub suspects_until: Option<EventPosition>,
     /// Batch sizes for topics that have rejected larger batches, because their limit is unknown or was lowered.
     pub batch_limits: BTreeMap<String, usize>,
     /// Whether the last session ended because the witness record could not be written.
@@ -73,7 +71,6 @@ impl CarryOver {
             startup: Startup::new(&config.postgres.slot, config.witness != WitnessConfig::None)
                 .fencing(config.kafka.exactly_once),
             blocked_reason: None,
-            suspects_until: None,
             batch_limits: BTreeMap::new(),
             witness_failed: false,
             delivery_failed: false,

@@ -90,6 +90,7 @@ async fn run_sessions(
     while !*stop.borrow() {
         if hangups.has_changed().unwrap_or(false) {
             hangups.mark_unchanged();
+            carry.startup.set_acknowledged_prefix(None);
             status.lock().pool_failure = None;
             status.lock().has_reduced_requests = false;
         }

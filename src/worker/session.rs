@@ -108,6 +108,10 @@ impl Session {
         if *stop.borrow() {
             carry.batch_limits.clear();
         }
+        // Without a stored offset, nothing would show that a partition has lost the omitted events.
+        let has_offsets = !producer.offsets().is_urgent();
+        let prefix = state.acknowledged_prefix().filter(|_| has_offsets);
+        carry.startup.set_acknowledged_prefix(prefix);
         outcome.carry_over(&state, &counters, carry);
         outcome
     }

@@ -204,7 +204,6 @@ pub(super) async fn start(
         outcome: SessionOutcome::default(),
         tables: config.tables.clone(),
         server_end: system.wal_end,
-        suspects_until: carry.suspects_until,
         began: Instant::now(),
         last_dispatch: Duration::ZERO,
         reports: Vec::new(),

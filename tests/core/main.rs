@@ -13,6 +13,7 @@ mod golden;
 mod histories;
 mod logical;
 mod quarantine;
+mod rejections;
 mod sender;
 mod session_state;
 mod topics;

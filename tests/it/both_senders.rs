@@ -12,6 +12,7 @@ const SELECTED: &[&str] = &[
     "delivery::parked::a_kill_during_an_exactly_once_retry",
     "delivery::quarantine::a_dead_letter",
     "delivery::quarantine::an_event_that_only_the_broker_rejects",
+    "delivery::quarantine::many_invalid_events",
     "delivery::record_bytes::batches_stay_below",
     "delivery::record_bytes::the_timestamp_is",
     "delivery::senders::a_partition_that_is_lost",

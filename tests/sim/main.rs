@@ -8,6 +8,7 @@
 //! - [`transactions`]: Kafka transactions, which only the `exactly_once` histories use.
 //! - [`worker`]: a process that follows the real `Startup` and `SessionState`.
 //! - [`quarantine`]: unpublishable events, and an operator who retries them.
+//! - [`repeats`]: what the session after a rejection may omit, and what it must.
 //! - [`recovery`]: reissued ids, and a `recover` at the end of each history.
 //! - [`world`]: the scheduler, external changes, and the invariants at each step and at the end.
 //! - [`world::automatic`]: slots that are lost repeatedly, and workers that recover by themselves.
@@ -22,6 +23,7 @@
 mod broker;
 mod quarantine;
 mod recovery;
+mod repeats;
 mod resend;
 mod sender;
 mod server;
@@ -55,6 +57,7 @@ struct Totals {
     set_aside: u64,
     stream_commits: u64,
     fallbacks: u64,
+    omitted: u64,
     recoveries: u64,
     declined: BTreeMap<Decline, u64>,
     foreign: BTreeMap<ExternalChange, (u64, u64)>,
@@ -87,6 +90,7 @@ enum Variant {
     Messages,
     Recovery,
     Pool,
+    Rejections,
 }
 
 fn history(
@@ -102,6 +106,7 @@ fn history(
         Variant::Messages => world.enable_messages(),
         Variant::Recovery => world.enable_recovery(),
         Variant::Pool => world.enable_pool(),
+        Variant::Rejections => world.enable_rejections(),
     }
     catch_unwind(AssertUnwindSafe(|| world.run()))
         .map_err(|_| LAST_PANIC.with_borrow(String::clone))
@@ -194,6 +199,18 @@ fn every_history_with_a_pool_satisfies_the_invariants() {
     }
 }
 
+/// The broker rejects many events. A failover or another worker often comes between two sessions.
+#[test]
+fn every_history_with_many_rejections_satisfies_the_invariants() {
+    let seeds = variable("SEEDS", 5_000).div_ceil(10);
+    let totals = run_histories(seeds, false, Variant::Rejections);
+    assert!(
+        seeds < 100 || totals.omitted > seeds / 2,
+        "too few events are omitted"
+    );
+    run_histories(seeds.div_ceil(4), true, Variant::Rejections);
+}
+
 /// The slot is lost again and again, and the workers recover by themselves.
 #[test]
 fn every_history_with_automatic_recovery_satisfies_the_invariants() {
@@ -243,6 +260,7 @@ fn run_histories(seeds: u64, exactly_once: bool, variant: Variant) -> Totals {
                             totals.set_aside += ended.set_aside;
                             totals.stream_commits += ended.stream_commits;
                             totals.fallbacks += ended.fallbacks;
+                            totals.omitted += ended.omitted;
                             totals.recoveries += ended.recoveries;
                             for reason in ended.declined {
                                 *totals.declined.entry(reason).or_default() += 1;
@@ -267,7 +285,7 @@ fn run_histories(seeds: u64, exactly_once: bool, variant: Variant) -> Totals {
     totals.violations.sort();
     let took = began.elapsed().as_secs_f64();
     println!(
-        "sim: exactly_once={exactly_once} variant={variant:?} seeds={seeds} first={first} steps={} events={} repeats={} sessions={} set_aside={} stream_commits={} fallbacks={} seeds_per_second={:.0} violations={}",
+        "sim: exactly_once={exactly_once} variant={variant:?} seeds={seeds} first={first} steps={} events={} repeats={} sessions={} set_aside={} stream_commits={} fallbacks={} omitted={} seeds_per_second={:.0} violations={}",
         totals.steps,
         totals.events,
         totals.repeats,
@@ -275,6 +293,7 @@ fn run_histories(seeds: u64, exactly_once: bool, variant: Variant) -> Totals {
         totals.set_aside,
         totals.stream_commits,
         totals.fallbacks,
+        totals.omitted,
         seeds as f64 / took,
         totals.violations.len()
     );

@@ -49,6 +49,8 @@ pub struct UnpublishableEvents {
     /// Whether the topic's size limit is unknown, so that an oversized event shares a batch with
     /// others.
     pub limit_unknown: bool,
+    /// The broker rejects one in this many events.
+    rejected_one_in: u8,
     /// A separate generator, so that these draws do not change histories without unpublishable
     /// events.
     rng: Rng,
@@ -67,13 +69,27 @@ impl UnpublishableEvents {
         Some(UnpublishableEvents {
             on_poison,
             limit_unknown,
+            rejected_one_in: 24,
             rng,
         })
     }
 
+    /// Returns a generator whose events the broker often rejects, mostly in batches.
+    pub fn frequent(rng: &mut Rng) -> Self {
+        UnpublishableEvents {
+            on_poison: match rng.u8(..3) {
+                0 => OnPoison::ParkKey,
+                _ => OnPoison::DeadLetter(DEAD_LETTER_TOPIC.to_owned()),
+            },
+            limit_unknown: rng.u8(..4) > 0,
+            rejected_one_in: rng.u8(4..12),
+            rng: rng.fork(),
+        }
+    }
+
     /// Returns the payload size of the next event.
     pub fn bytes(&mut self) -> u16 {
-        match self.rng.u8(..24) {
+        match self.rng.u8(..self.rejected_one_in) {
             0 => TOO_LARGE,
             1 => REJECTED_BY_BROKER,
             _ => 0,

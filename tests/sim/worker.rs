@@ -27,6 +27,7 @@ use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources, Unpub
 
 use crate::broker::PARTITIONS;
 use crate::quarantine::{DEAD_LETTER_TOPIC, ParkedRetry};
+use crate::repeats::Repeats;
 use crate::server::{Event, Message, Row, walsender};
 use crate::streaming::PREFIX;
 use crate::wire::OUTBOX_OID;
@@ -45,6 +46,8 @@ pub struct Worker {
     fallback: Fallback,
     /// The position that the previous session persisted, as far as this worker knows.
     published: Lsn,
+    /// The record of the previous session, if a rejection has ended it.
+    rejected: Option<Repeats>,
     wait_until: Duration,
 }
 
@@ -92,6 +95,9 @@ pub struct Session {
     why: Option<End>,
     /// A rejected event that the next session must quarantine.
     refused: Option<UnpublishableEvent>,
+    /// Whether the session is ending because the broker has rejected an event or a batch.
+    is_rejected: bool,
+    repeats: Repeats,
     /// Whether the session is restarting because an operator has asked to retry parked events.
     is_restarting: bool,
     began: Duration,
@@ -122,6 +128,7 @@ impl Worker {
             startup: Startup::new("s", settings.witness).fencing(settings.exactly_once),
             fallback: Fallback::default(),
             published: Lsn::from(0),
+            rejected: None,
             wait_until: Duration::ZERO,
         }
     }
@@ -139,7 +146,7 @@ impl Worker {
             Phase::Starting(start) => {
                 match start.step(env, self.server, &mut self.startup, self.published) {
                     Ok(None) => {}
-                    Ok(Some(session)) => {
+                    Ok(Some(mut session)) => {
                         note!(
                             env,
                             "{} streams from {}, epoch {}",
@@ -148,6 +155,9 @@ impl Worker {
                             session.epoch
                         );
                         self.published = self.published.max(Lsn::from(session.position));
+                        if let Some(previous) = self.rejected.take() {
+                            session.repeats.follow(previous);
+                        }
                         self.phase = Phase::Streaming(Box::new(session));
                     }
                     Err(why) => {
@@ -198,6 +208,10 @@ impl Worker {
         };
         note!(env, "{} ends its session: {end}", self.name);
         self.startup.ended(session.state.ended());
+        self.startup
+            .set_acknowledged_prefix(session.state.acknowledged_prefix());
+        let is_rejected = session.is_rejected && session.state.moves_position();
+        self.rejected = is_rejected.then(|| session.repeats.end(&session.state));
         self.published = session.state.flush.position();
         let refused = session.refused.take();
         let is_restarting = session.is_restarting || session.state.is_switching();
@@ -221,6 +235,9 @@ impl Worker {
                 env.refused(self.server, &why);
                 self.phase = Phase::Refused;
             }
+        }
+        if is_rejected {
+            env.after_rejection();
         }
     }
 
@@ -488,6 +505,7 @@ impl Start {
         }
         relay.track_last_published(env.servers[at].timeline, taken.record.set_aside);
         let epoch = taken.record.epoch;
+        let repeats = Repeats::new(&taken.record, env.settings.exactly_once);
         let position = taken.record.lsn.into();
         let mut line = opening.session_state(relay, taken, env.settings.bounds);
         line.streams = StreamedTransactions::new(self.mode(env));
@@ -502,6 +520,8 @@ impl Start {
             incarnation: self.incarnation,
             position,
             refused: None,
+            is_rejected: false,
+            repeats,
             is_restarting: false,
             position_write: None,
             witness_write: None,
@@ -805,6 +825,7 @@ impl Session {
                         event.id,
                         event.key
                     );
+                    self.repeats.sent(event);
                     if env
                         .broker
                         .send(self.producer, partition, seq, event)
@@ -821,14 +842,14 @@ impl Session {
                         return;
                     }
                 }
-                Ok(
-                    None
-                    | Some(
-                        driver::Outcome::Parked(_)
-                        | driver::Outcome::Ignored(_)
-                        | driver::Outcome::Blocked { .. },
-                    ),
-                ) => {}
+                Ok(Some(driver::Outcome::Parked(event))) => self.repeats.parked(&event),
+                Ok(Some(driver::Outcome::Ignored(driver::IgnoreReason::AlreadyPublished)))
+                    if !env.settings.exactly_once =>
+                {
+                    self.repeats.omitted();
+                    env.omitted += 1;
+                }
+                Ok(None | Some(driver::Outcome::Ignored(_) | driver::Outcome::Blocked { .. })) => {}
                 Err(unmet @ RelayError::Unmet(_)) => {
                     self.why = Some(End::Refused(StartError::Identity(unmet.to_string())));
                     self.state.end(now, false);
@@ -843,6 +864,10 @@ impl Session {
         if let Err(fault) = self.state.report(report, env.now - self.began) {
             env.broker.purge(self.producer);
             self.why = Some(End::Failed(format!("{fault:?}")));
+            self.is_rejected = matches!(
+                fault,
+                DeliveryFault::ToSetAside(_) | DeliveryFault::Batch(_)
+            );
             if let DeliveryFault::ToSetAside(poison) = fault {
                 self.refused = Some(*poison);
             }

@@ -18,6 +18,7 @@ use outbox_tailer::core::start_check::{Checkpoint, StartError};
 use crate::broker::{Broker, PARTITIONS};
 use crate::quarantine::UnpublishableEvents;
 use crate::recovery::recover;
+use crate::repeats;
 use crate::server::{Connection, Event, Server};
 use crate::streaming::Wal;
 use crate::transactions::{LateCommit, State};
@@ -80,6 +81,8 @@ pub struct Settings {
     steps: usize,
     workers: usize,
     pub unpublishable: Option<UnpublishableEvents>,
+    /// Whether a standby server is often promoted right after a rejection has ended a session.
+    promotes_after_rejections: bool,
     faults: [u32; FAULTS.len()],
 }
 
@@ -142,6 +145,7 @@ impl Settings {
             steps: rng.usize(200..1500),
             workers: rng.usize(1..=2),
             unpublishable: poisoning,
+            promotes_after_rejections: false,
             faults,
         }
     }
@@ -191,6 +195,8 @@ pub struct Env {
     pub issued: HashMap<u32, (u8, u32)>,
     pub stream_commits: u64,
     pub fallbacks: u64,
+    /// The number of events that a session has omitted after a rejection.
+    pub omitted: u64,
     /// `None` unless the workers recover by themselves.
     pub automatic: Option<automatic::Automatic>,
     healing: bool,
@@ -254,6 +260,7 @@ pub struct HistoryStats {
     pub set_aside: u64,
     pub stream_commits: u64,
     pub fallbacks: u64,
+    pub omitted: u64,
     pub recoveries: u64,
     pub declined: Vec<Decline>,
 }
@@ -388,6 +395,11 @@ impl Env {
             );
         }
         self.oracle.set_aside += asides.len() as u64;
+        // The reason is lost if the event has become publishable, or a server lacks its rejection.
+        if !self.broker.has_raised_limits && !self.oracle.promoted && self.oracle.foreign.is_none()
+        {
+            repeats::check_reasons(&asides);
+        }
         self.oracle
             .parked
             .extend(server.parked.iter().map(|parked| parked.event.id));
@@ -404,6 +416,10 @@ impl Env {
                     || self.oracle.foreign.is_some(),
                 "position {to} is persisted, event {id} before it is not acknowledged"
             );
+            // With `exactly_once`, a failover can lose the entry of a dead letter.
+            if !self.settings.exactly_once {
+                repeats::check_stored(event, &asides, &self.broker);
+            }
         }
         note!(self, "position {to} is persisted");
         true
@@ -635,6 +651,19 @@ impl Env {
         }
     }
 
+    /// Sometimes promotes a standby server, which might have all WAL, before the next session starts.
+    pub fn after_rejection(&mut self) {
+        let may_promote = self.settings.promotes_after_rejections
+            && !self.healing
+            && self.oracle.foreign.is_none();
+        if may_promote && self.rng.u8(..8) == 0 {
+            if self.rng.bool() {
+                self.standby = Some(self.copy());
+            }
+            self.promote();
+        }
+    }
+
     fn copy(&self) -> Server {
         let mut copy = self.servers[0].clone();
         copy.restart(false);
@@ -847,6 +876,7 @@ impl World {
             issued: HashMap::new(),
             stream_commits: 0,
             fallbacks: 0,
+            omitted: 0,
             automatic: None,
             healing: false,
             instances: 0,
@@ -878,6 +908,30 @@ impl World {
 
     pub fn enable_pool(&mut self) {
         self.env.broker.pool = Some(if self.env.settings.exactly_once { 1 } else { 2 });
+    }
+
+    /// Makes the broker reject many events. Other faults become rare, so that one rejection follows
+    /// another.
+    pub fn enable_rejections(&mut self) {
+        let env = &mut self.env;
+        let events = UnpublishableEvents::frequent(&mut env.rng);
+        let settings = &mut env.settings;
+        env.broker.mixes = events.limit_unknown;
+        settings.bounds.knows_limits = !events.limit_unknown;
+        settings.bounds.alone_over_bytes = if events.limit_unknown {
+            usize::MAX
+        } else {
+            1000
+        };
+        settings.unpublishable = Some(events);
+        settings.promotes_after_rejections = true;
+        settings.faults = settings.faults.map(|rate| rate / 4);
+        settings.steps *= 3;
+        match env.rng.u8(..4) {
+            0 => self.enable_pool(),
+            1 => self.enable_messages(),
+            _ => {}
+        }
     }
 
     /// Runs the history to its end, and panics if an invariant is violated.
@@ -932,6 +986,7 @@ impl World {
             set_aside: self.env.oracle.set_aside,
             stream_commits: self.env.stream_commits,
             fallbacks: self.env.fallbacks,
+            omitted: self.env.omitted,
             recoveries: self.env.automatic.as_ref().map_or(0, |all| all.completed),
             declined: self.env.automatic.map_or(Vec::new(), |all| all.declined),
         }

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::core::delivery::acknowledged::{AcknowledgedPrefix, Repeat};
 use crate::core::delivery::progress::{Progress, Seq};
 use crate::core::delivery::quarantine::{Quarantine, QuarantinedEvent};
 use crate::core::delivery::window::{Window, WindowLimits};
@@ -207,6 +208,10 @@ pub struct Driver {
     pub(crate) has_failed: bool,
     /// The next driver should send records one by one, to find the one that the broker rejects.
     pub suspects_batch: bool,
+    /// Whether the first failed delivery was a rejection that the next driver can get past by itself.
+    is_rejected: bool,
+    /// The events that the previous driver has dealt with, until another event is submitted.
+    prefix: Option<Box<AcknowledgedPrefix>>,
 }
 
 impl Driver {
@@ -227,6 +232,8 @@ impl Driver {
             full_at: None,
             has_failed: false,
             suspects_batch: false,
+            is_rejected: false,
+            prefix: None,
         }
     }
 
@@ -236,6 +243,41 @@ impl Driver {
 
     pub fn has_failed(&self) -> bool {
         self.has_failed
+    }
+
+    /// Returns the events that the next driver need not send again after a rejection. With Kafka
+    /// transactions there are none, because the rejection aborts what was acknowledged.
+    pub(in crate::core) fn acknowledged_prefix(&self) -> Option<AcknowledgedPrefix> {
+        if !self.is_rejected || self.window.is_transactional() {
+            return None;
+        }
+        let end = self.progress().front()?;
+        Some(AcknowledgedPrefix::new(end, &self.router, &self.quarantine))
+    }
+
+    /// Omits the events of the previous driver's prefix, unless the tables have changed since.
+    pub(in crate::core) fn omit(&mut self, prefix: AcknowledgedPrefix) {
+        self.prefix = prefix.fits(&self.router).then(|| Box::new(prefix));
+    }
+
+    /// Returns whether the previous driver has published this event or its dead letter.
+    #[inline]
+    fn take_from_prefix(&mut self, event: &Event<'_>) -> bool {
+        let Some(prefix) = &self.prefix else {
+            return false;
+        };
+        match prefix.classify(event, &self.router) {
+            Repeat::Outside => {
+                self.prefix = None;
+                false
+            }
+            Repeat::Route => false,
+            Repeat::Omit => true,
+            Repeat::Store(dead_letter) => {
+                self.quarantine.add(dead_letter.into());
+                true
+            }
+        }
     }
 
     /// Lowers the size above which a record for a known topic is sent alone.
@@ -287,6 +329,9 @@ impl Driver {
             !self.has_failed,
             "an event is submitted after a failed delivery"
         );
+        if self.take_from_prefix(event) {
+            return Outcome::Ignored(IgnoreReason::AlreadyPublished);
+        }
         let Driver {
             router,
             window,
@@ -385,6 +430,10 @@ impl Driver {
             Report::Failed { seq, why } => {
                 let fault = self.fault(seq, *why);
                 if !std::mem::replace(&mut self.has_failed, true) {
+                    self.is_rejected = matches!(
+                        fault,
+                        DeliveryFault::ToSetAside(_) | DeliveryFault::Batch(_)
+                    );
                     return Err(fault);
                 }
             }
@@ -435,6 +484,11 @@ impl Driver {
             Unpublishable::Rejected { bytes, reason },
         ) {
             Some(poison) if self.quarantines(&poison) => {
+                // The other events in flight are duplicated now. Sent alone, they are not duplicated
+                // again by the next rejection.
+                let oldest = self.progress().front().map(|event| event.place);
+                self.suspects_batch |=
+                    !self.window.is_transactional() && oldest != self.progress().last_sent();
                 DeliveryFault::ToSetAside(Box::new(poison))
             }
             Some(poison) => DeliveryFault::Event(Box::new(poison)),

@@ -215,6 +215,14 @@ impl Progress {
         }
     }
 
+    /// Returns the position of the last event that was sent, unless all events are acknowledged.
+    pub(in crate::core) fn last_sent(&self) -> Option<EventPosition> {
+        self.queue.iter().rev().find_map(|entry| match entry {
+            QueueEntry::Event { event, .. } => Some(event.place),
+            QueueEntry::Position(_) => None,
+        })
+    }
+
     /// Returns the sequence number of the oldest unacknowledged event, or of the next event if none
     /// is in flight.
     pub fn oldest(&self) -> Seq {

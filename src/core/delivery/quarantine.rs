@@ -283,6 +283,11 @@ impl Quarantine {
             .collect()
     }
 
+    /// Returns the events that are not committed to the database yet, oldest first.
+    pub(in crate::core) fn unpersisted_events(&self) -> impl Iterator<Item = &QuarantinedEvent> {
+        self.unpersisted.iter().map(Arc::as_ref)
+    }
+
     /// Returns the position and disposition of each event that is not committed to the database
     /// yet.
     pub(in crate::core) fn unpersisted(&self) -> Vec<(RowPosition, Disposition)> {

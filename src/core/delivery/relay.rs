@@ -532,6 +532,10 @@ fn settle(
     match outcome {
         Outcome::Publish { .. } | Outcome::DeadLetter { .. } => replay.settle(begin, event, true),
         Outcome::Ignored(IgnoreReason::Skipped(_)) => ignored.skipped += 1,
+        Outcome::Ignored(IgnoreReason::AlreadyPublished) => {
+            ignored.passed_over += 1;
+            replay.settle(begin, event, false);
+        }
         Outcome::Parked(_) | Outcome::Ignored(_) => replay.settle(begin, event, false),
         _ => return Some(PendingState::of(outcome)),
     }

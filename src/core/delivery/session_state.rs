@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::core::delivery::acknowledged::AcknowledgedPrefix;
 use crate::core::delivery::driver::Outcome;
 pub use crate::core::delivery::driver::{DeliveryError, DeliveryFault, Report};
 use crate::core::delivery::flush::Flush;
@@ -10,7 +11,7 @@ use crate::core::delivery::progress::{Position, Progress, Seq};
 use crate::core::delivery::relay::{Relay, RelayError};
 use crate::core::delivery::window::{Window, WindowLimits};
 use crate::core::start::start_check::Checkpoint;
-use crate::core::wal::event_position::Lsn;
+use crate::core::wal::event_position::{EventPosition, Lsn};
 use crate::core::wal::fallback::ReadProgress;
 use crate::core::wal::streaming::{Replay, StreamedTransactions};
 
@@ -55,8 +56,13 @@ pub struct SessionSummary {
     pub requested: Lsn,
     /// The commit LSN of the last quarantined event whose copy is stored in the database.
     pub set_aside: Option<Lsn>,
-    /// The broker rejected a batch of several events without saying which one was at fault.
+    /// The broker rejected one of several events in flight, so the next session must send them one
+    /// by one.
     pub batch_refused: bool,
+    /// The last event that was sent, unless all events are acknowledged.
+    pub(in crate::core) last_sent: Option<EventPosition>,
+    /// The last suspect of an earlier rejection, unless the session has got past it.
+    pub(in crate::core) last_suspect: Option<EventPosition>,
 }
 
 /// A timeout that ends a session although no operation has failed.
@@ -371,7 +377,17 @@ impl SessionState {
             requested: self.flush.requested(),
             set_aside: self.relay.quarantine().last_persisted_lsn(),
             batch_refused: self.relay.driver.suspects_batch,
+            last_sent: self.progress().last_sent(),
+            last_suspect: self.window().last_suspect(),
         }
+    }
+
+    /// Returns the events that the next session may omit, if this one has ended only because of a
+    /// rejection. Pass them to `Startup::set_acknowledged_prefix`.
+    #[doc(hidden)]
+    pub fn acknowledged_prefix(&self) -> Option<AcknowledgedPrefix> {
+        let prefix = self.relay.driver.acknowledged_prefix();
+        prefix.filter(|_| self.moves_position())
     }
 
     pub fn received(&self) -> Lsn {

@@ -7,6 +7,7 @@ use crate::core::delivery::progress::{InFlight, Progress, Seq};
 use crate::core::mapping::router::{Partition, Routed, Router};
 use crate::core::mapping::row::Event;
 use crate::core::mapping::topics::TopicIndex;
+use crate::core::wal::event_position::EventPosition;
 
 /// Positions and acknowledged events may queue up behind an unacknowledged event, up to this many windows.
 const QUEUED_WINDOWS: usize = 4;
@@ -34,6 +35,8 @@ pub struct Window {
     alone: Option<Seq>,
     /// This many more records are sent alone.
     one_by_one: usize,
+    /// The last event that might have caused a rejection. Later ones are batched, whatever `one_by_one` is.
+    last_suspect: Option<EventPosition>,
     /// The first record of each partition, until it is acknowledged. Nothing follows it meanwhile, so that a topic which
     /// rejects every record names one event. Order does not depend on this: see [`super::batches`].
     firsts: BTreeMap<Seq, Partition>,
@@ -101,6 +104,17 @@ impl Window {
             .map_or(0, |limits| limits.events.saturating_mul(QUEUED_WINDOWS + 1));
     }
 
+    /// Works like [`Window::send_one_by_one`], but ends after the event at `last_suspect`.
+    pub(in crate::core) fn send_one_by_one_through(&mut self, last_suspect: EventPosition) {
+        self.send_one_by_one();
+        self.last_suspect = Some(last_suspect);
+    }
+
+    /// Returns the last event to be sent alone, until batching resumes.
+    pub(in crate::core) fn last_suspect(&self) -> Option<EventPosition> {
+        self.last_suspect.filter(|_| self.one_by_one > 0)
+    }
+
     /// Ends [`Window::send_one_by_one`] early.
     pub fn resume_batching(&mut self) {
         self.one_by_one = 0;
@@ -155,6 +169,9 @@ impl Window {
         if !std::mem::replace(&mut topic.used[partition], true) {
             self.firsts.insert(seq, routed.partition());
             self.blocked.insert(routed.partition());
+        }
+        if (self.last_suspect()).is_some_and(|last| event.origin.place > last) {
+            self.resume_batching();
         }
         self.alone = (is_large || self.one_by_one > 0).then_some(seq);
         self.one_by_one = self.one_by_one.saturating_sub(1);
@@ -222,7 +239,7 @@ impl Window {
 
     /// Returns whether too much is queued behind the oldest event in flight.
     pub(in crate::core) fn is_full(&self) -> bool {
-        // A Kafka transaction must commit before batching resumes. Otherwise the same batch could
+        // A Kafka transaction must commit before `one_by_one` runs out. Otherwise the same batch could
         // abort it in every attempt.
         let windows = if self.is_transactional() && self.one_by_one == 0 {
             TRANSACTION_WINDOWS

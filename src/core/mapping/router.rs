@@ -247,7 +247,18 @@ impl Router {
 
         // The reason is `None` for an event that is only parked behind an earlier event of its key.
         let reason = if event.origin.has_dead_letter {
-            Some("the event's dead letter was published by an earlier streaming session".to_owned())
+            // The witness record does not hold the reason, so it is determined again.
+            Some(match rejection() {
+                Some(rejection) => rejection.why.clone(),
+                None => match self.record(plan, event, own, members, &mut scratch.record) {
+                    Ok(_) => {
+                        "the event's dead letter was published by an earlier streaming session"
+                            .to_owned()
+                    }
+                    Err(NoRecord::Unpublishable(why)) => why.to_string(),
+                    Err(needed) => return self.without_record(event, needed),
+                },
+            })
         } else if !self.options.skips.is_empty() && self.is_skipped(event) {
             return RoutingDecision::Skip;
         } else if !quarantine.is_empty() && quarantine.is_parked(plan.mapping.oid, own.key) {

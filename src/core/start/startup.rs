@@ -3,13 +3,14 @@
 //! The worker and the simulator (`tests/sim`) do the I/O and ask [`Startup`] for each next step.
 //! Another worker, an operator or a failover can intervene between any two steps.
 
+use crate::core::delivery::acknowledged::AcknowledgedPrefix;
 use crate::core::delivery::flush::Flush;
 use crate::core::delivery::relay::Relay;
 use crate::core::delivery::session_state::{SessionLimits, SessionState, SessionSummary};
 use crate::core::start::start_check::{
     Checkpoint, Persisted, Server, Slot, Start, StartError, System,
 };
-use crate::core::wal::event_position::Lsn;
+use crate::core::wal::event_position::{EventPosition, Lsn};
 
 /// The next action that the caller of [`Startup::next_step`] must perform. Where a step has a
 /// result, its description names the [`Startup`] method that receives it.
@@ -154,9 +155,11 @@ pub struct Startup<C> {
     fences: bool,
     /// The checkpoint of this worker's previous streaming session.
     last_checkpoint: Option<Checkpoint>,
-    /// Whether the broker rejected a batch in the previous session, so that the next one must send
-    /// events one by one to find the event at fault.
-    one_by_one: bool,
+    /// The last event that might have caused a rejection. Sessions send the events up to it one by
+    /// one. It outlasts another worker's session, so that two workers in turn still find the event.
+    last_suspect: Option<EventPosition>,
+    /// The events that the very next session may omit.
+    prefix: Option<AcknowledgedPrefix>,
     /// The id of the latest operator decision when the most recent startup began.
     decision: Option<i64>,
     /// The publication change that ended the previous session, if any. It remains in effect even if
@@ -197,6 +200,7 @@ pub struct Claim {
     /// The first witness record of the session.
     pub record: Checkpoint,
     pub flush: Flush,
+    prefix: Option<AcknowledgedPrefix>,
 }
 
 impl Observations {
@@ -234,7 +238,8 @@ impl<C> Startup<C> {
             has_witness,
             fences: false,
             last_checkpoint: None,
-            one_by_one: false,
+            last_suspect: None,
+            prefix: None,
             decision: None,
             changed: None,
             observed: Observations::new(Vec::new()),
@@ -307,10 +312,12 @@ impl<C> Startup<C> {
             .is_some_and(|before| before != newest)
         {
             self.changed = None;
+            self.prefix = None;
         }
         if started_over {
             // The checkpoint belongs to a history that the operator has abandoned.
             self.last_checkpoint = None;
+            self.last_suspect = None;
             self.observed.checkpoints.clear();
         }
     }
@@ -421,6 +428,7 @@ impl<C> Startup<C> {
     /// the start position. The new checkpoint vouches for that position after a failover, even if
     /// no session follows, so it must include `kept`.
     pub fn claimed(&mut self, epoch: i64, instance: String, kept: Option<Lsn>) -> Claim {
+        let prefix = self.prefix.take().filter(|_| self.follows_own_session());
         let Observations {
             server,
             checkpoints,
@@ -462,32 +470,49 @@ impl<C> Startup<C> {
         Claim {
             record,
             flush: Flush::new(position, witnessed),
+            prefix,
         }
     }
 
+    /// Returns whether this worker was the last to claim the position row, and did so on the
+    /// server's current timeline.
+    fn follows_own_session(&self) -> bool {
+        let (Some(last), Some(row)) = (&self.last_checkpoint, &self.observed.row) else {
+            return false;
+        };
+        last.epoch == row.epoch && last.timeline == self.observed.server.system.timeline
+    }
+
     /// Creates the state of the streaming session, once the position row is claimed.
-    pub fn session_state(
-        &self,
-        relay: Relay,
-        Claim { record, flush }: Claim,
-        limits: SessionLimits,
-    ) -> SessionState {
-        let mut line = SessionState::new(relay, flush, limits);
-        line.set_checkpoint(record);
-        if self.one_by_one {
-            line.send_one_by_one();
+    pub fn session_state(&self, relay: Relay, claim: Claim, limits: SessionLimits) -> SessionState {
+        let mut state = SessionState::new(relay, claim.flush, limits);
+        state.set_checkpoint(claim.record);
+        let driver = &mut state.relay.driver;
+        if let Some(last) = self.last_suspect {
+            driver.window.send_one_by_one_through(last);
         }
-        line
+        if let Some(prefix) = claim.prefix {
+            driver.omit(prefix);
+        }
+        state
     }
 
     /// Updates this worker's checkpoint from a session that has ended, for the next startup to
     /// check against.
     pub fn ended(&mut self, session: SessionSummary) {
-        self.one_by_one = session.batch_refused;
+        let new_suspect = session.last_sent.filter(|_| session.batch_refused);
+        self.last_suspect = session.last_suspect.max(new_suspect);
         if let Some(checkpoint) = &mut self.last_checkpoint {
             (checkpoint.lsn, checkpoint.requested) = (session.persisted, Some(session.requested));
             checkpoint.set_aside = checkpoint.set_aside.max(session.set_aside);
         }
+    }
+
+    /// Sets the events that the next session may omit, or forgets them. They are also forgotten after
+    /// an operator's decision, another worker's claim or a failover.
+    #[doc(hidden)]
+    pub fn set_acknowledged_prefix(&mut self, prefix: Option<AcknowledgedPrefix>) {
+        self.prefix = prefix;
     }
 }
 
@@ -534,6 +559,8 @@ mod tests {
             requested,
             set_aside: None,
             batch_refused: false,
+            last_sent: None,
+            last_suspect: None,
         });
         startup.changed = Some("altered");
         startup.begin();

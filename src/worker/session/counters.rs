@@ -28,8 +28,6 @@ pub(crate) struct Counters {
     pub status: SharedStatus,
     pub notes: Arc<Mutex<SessionNotes>>,
     pub unacknowledged: Unacknowledged,
-    /// The last event that this session gave to the producer.
-    pub last_sent: Option<EventPosition>,
     /// The last event that any session of this process gave to the producer.
     published: Option<EventPosition>,
     /// The last event in a committed Kafka transaction, if `in_transactions` is set.
@@ -142,12 +140,11 @@ impl Counters {
         }
         let entry = &mut self.entries[self.entry_by_index[usize::from(event.table)]];
         entry.published += 1;
-        self.last_sent = Some(event.place);
-        if self.last_sent <= self.published {
+        if Some(event.place) <= self.published {
             self.counts.duplicates += 1;
             entry.duplicates += 1;
         } else {
-            self.published = self.last_sent;
+            self.published = Some(event.place);
         }
         if let Some((id, key)) = shown {
             self.shown += 1;

@@ -186,10 +186,6 @@ impl SessionOutcome {
         carry.startup.ended(summary);
         let error = self.error.as_ref();
         carry.is_routine_restart = error.is_none() && (self.retries_parked || state.is_switching());
-        carry.suspects_until = counters
-            .last_sent
-            .max(carry.suspects_until)
-            .filter(|_| state.untaken);
         let is_blocked = state.untaken || self.is_commit_denied;
         carry.blocked_reason = error.filter(|_| is_blocked).map(Error::diagnostic);
         carry.delivery_failed = state.relay.driver.has_failed();

@@ -9,9 +9,9 @@ use super::counters::Counters;
 use super::outcome::{SessionOutcome, is_refusal};
 use super::streaming::{Input, Source, falls_back_after, unsendable_row};
 use crate::config::{TableConfig, stream_error};
+use crate::core::Lsn;
 use crate::core::driver::{Outcome, Report};
 use crate::core::session_state::SessionState;
-use crate::core::{EventPosition, Lsn};
 use crate::error::{Error, Result};
 use crate::kafka::{KafkaHealth, Producer};
 use crate::postgres::encoding::is_untranslatable;
@@ -44,9 +44,6 @@ pub(crate) struct Pipeline {
     pub tables: Vec<TableConfig>,
     /// The server's WAL end when it was last queried.
     pub server_end: Lsn,
-    /// The last event that might have caused the broker to reject the previous session's records.
-    /// Later events are batched again.
-    pub suspects_until: Option<EventPosition>,
     pub began: Instant,
     pub last_dispatch: Duration,
     /// A buffer that is empty between calls.
@@ -149,14 +146,6 @@ impl Pipeline {
                     let shown = self.counters.sending(seq, &record, is_dead_letter);
                     self.producer.send(seq, &record);
                     self.counters.sent(state, seq, shown);
-                    let sent = self.counters.last_sent;
-                    if self
-                        .suspects_until
-                        .take_if(|last| sent >= Some(*last))
-                        .is_some()
-                    {
-                        state.relay.driver.window.resume_batching();
-                    }
                 }
                 Outcome::Ignored(reason) => self.counters.log_ignored(state, reason),
                 Outcome::NeedsTopic(topic) => self.topics.request(topic)?,

@@ -215,6 +215,48 @@ fn an_event_that_only_the_broker_rejects_becomes_a_dead_letter() {
     becomes_a_dead_letter("\"compression.type\" = \"lz4\"");
 }
 
+/// Commits one transaction of 200 events, of which the broker rejects every 20th for its timestamp.
+/// Checks that those become dead letters with their reason, and returns the number of duplicates.
+fn duplicates_of_invalid_events(mut env: TestEnv) -> usize {
+    env.sql("ALTER TABLE outbox_event ADD valid_from timestamptz DEFAULT now()");
+    configure_on_poison(&mut env, "dead_letter");
+    env.settings.outbox += "timestamp_column = 'valid_from'\n";
+    env.write_config();
+    env.init();
+    let mut worker = env.start_and_deliver(1);
+    let invalid: Vec<String> = env.value(
+        "WITH inserted AS (
+           INSERT INTO outbox_event (order_id, revision, event_type, payload, valid_from)
+           SELECT 100 + n % 30, n, 'Price', '{}', now() + (n % 20 = 0)::int * interval '1 year'
+           FROM generate_series(1, 200) n RETURNING event_id, revision)
+         SELECT array_agg(event_id::text ORDER BY revision) FROM inserted WHERE revision % 20 = 0",
+    );
+    env.skipped_ids.extend(invalid.clone());
+    env.wait_confirmed();
+    let entries = listed(&env);
+    let ids = Vec::from_iter(entries.iter().map(|it| it["event_id"].as_str().unwrap()));
+    assert_eq!(ids, invalid);
+    for entry in &entries {
+        let why = entry["why"].as_str().unwrap();
+        assert!(why.contains("too far in the future"), "{entry}");
+    }
+    worker.stop();
+    env.wait_delivered_except_skipped().1.duplicates
+}
+
+#[apply(test)]
+fn many_invalid_events_in_a_transaction_duplicate_each_other_event_at_most_once() {
+    let duplicates = duplicates_of_invalid_events(TestEnv::new());
+    assert!(duplicates <= 190, "{duplicates} duplicates");
+}
+
+#[apply(test)]
+fn many_invalid_events_keep_their_reasons_with_exactly_once() {
+    let mut env = TestEnv::new();
+    env.settings.kafka = "delivery = 'exactly_once'".to_owned();
+    assert_eq!(duplicates_of_invalid_events(env), 0);
+}
+
 #[apply(test)]
 fn a_dead_letter_that_is_too_large_itself_says_where_its_value_is() {
     let mut env = small_limit("\"compression.type\" = \"lz4\"");
