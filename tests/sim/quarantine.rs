@@ -51,6 +51,8 @@ pub struct UnpublishableEvents {
     pub limit_unknown: bool,
     /// The broker rejects one in this many events.
     rejected_one_in: u8,
+    /// Whether the operator may raise the size limits before the history heals.
+    raises_limits: bool,
     /// A separate generator, so that these draws do not change histories without unpublishable
     /// events.
     rng: Rng,
@@ -70,6 +72,7 @@ impl UnpublishableEvents {
             on_poison,
             limit_unknown,
             rejected_one_in: 24,
+            raises_limits: true,
             rng,
         })
     }
@@ -82,7 +85,8 @@ impl UnpublishableEvents {
                 _ => OnPoison::DeadLetter(DEAD_LETTER_TOPIC.to_owned()),
             },
             limit_unknown: rng.u8(..4) > 0,
-            rejected_one_in: rng.u8(4..12),
+            rejected_one_in: rng.u8(3..8),
+            raises_limits: rng.u8(..3) == 0,
             rng: rng.fork(),
         }
     }
@@ -99,7 +103,7 @@ impl UnpublishableEvents {
     /// Occasionally lets the operator retry a parked key or raise the size limits.
     pub fn operate(&mut self, server: &mut Server, is_mended: &mut bool) {
         match self.rng.u16(..1000) {
-            0 => *is_mended = true,
+            0 => *is_mended |= self.raises_limits,
             1..12 => {
                 if let Some(key) = self
                     .rng

@@ -81,8 +81,8 @@ pub struct Settings {
     steps: usize,
     workers: usize,
     pub unpublishable: Option<UnpublishableEvents>,
-    /// Whether a standby server is often promoted right after a rejection has ended a session.
-    promotes_after_rejections: bool,
+    /// See [`World::enable_rejections`].
+    has_many_rejections: bool,
     faults: [u32; FAULTS.len()],
 }
 
@@ -145,7 +145,7 @@ impl Settings {
             steps: rng.usize(200..1500),
             workers: rng.usize(1..=2),
             unpublishable: poisoning,
-            promotes_after_rejections: false,
+            has_many_rejections: false,
             faults,
         }
     }
@@ -653,9 +653,8 @@ impl Env {
 
     /// Sometimes promotes a standby server, which might have all WAL, before the next session starts.
     pub fn after_rejection(&mut self) {
-        let may_promote = self.settings.promotes_after_rejections
-            && !self.healing
-            && self.oracle.foreign.is_none();
+        let may_promote =
+            self.settings.has_many_rejections && !self.healing && self.oracle.foreign.is_none();
         if may_promote && self.rng.u8(..8) == 0 {
             if self.rng.bool() {
                 self.standby = Some(self.copy());
@@ -910,8 +909,8 @@ impl World {
         self.env.broker.pool = Some(if self.env.settings.exactly_once { 1 } else { 2 });
     }
 
-    /// Makes the broker reject many events. Other faults become rare, so that one rejection follows
-    /// another.
+    /// Makes the broker reject many events. They arrive in bursts, so that several are in flight at
+    /// once. Other faults become rare, except for a failover right after a rejection.
     pub fn enable_rejections(&mut self) {
         let env = &mut self.env;
         let events = UnpublishableEvents::frequent(&mut env.rng);
@@ -924,8 +923,10 @@ impl World {
             1000
         };
         settings.unpublishable = Some(events);
-        settings.promotes_after_rejections = true;
+        settings.has_many_rejections = true;
         settings.faults = settings.faults.map(|rate| rate / 4);
+        settings.bounds.window_events += 4;
+        settings.bounds.window_bytes = 100_000; // a rejected event does not fill the window
         settings.steps *= 3;
         match env.rng.u8(..4) {
             0 => self.enable_pool(),
@@ -1024,7 +1025,12 @@ impl World {
         let env = &mut self.env;
         let at = env.rng.usize(..env.servers.len());
         if let Some(connection) = env.walsender(at) {
-            for _ in 0..env.rng.usize(1..4) {
+            let burst = if env.settings.has_many_rejections {
+                40
+            } else {
+                4
+            };
+            for _ in 0..env.rng.usize(1..burst) {
                 env.connections[connection].send(&env.servers[at], &mut env.rng);
             }
         }
