@@ -245,7 +245,7 @@ fn duplicates_of_invalid_events(mut env: TestEnv) -> usize {
 }
 
 #[apply(test)]
-fn many_invalid_events_in_a_transaction_duplicate_each_other_event_at_most_once() {
+fn many_invalid_events_in_a_transaction_duplicate_a_valid_one_at_most_once() {
     let duplicates = duplicates_of_invalid_events(TestEnv::new());
     assert!(duplicates <= 190, "{duplicates} duplicates");
 }
