@@ -479,6 +479,14 @@ pub(crate) async fn require_replication(config: &Config) -> Result<()> {
         .map(drop)
 }
 
+/// Returns what to change in the server's settings before a slot is created.
+pub(crate) async fn settings_for_slot(server: &Server) -> Result<Vec<Finding>> {
+    slot::wal_level(server);
+    slot::free_slots(server, false).await?;
+    slot::wal_limit(server).await?;
+    Ok(server.findings.take())
+}
+
 /// Fails if the role lacks a privilege for the command, so that the command does not fail halfway
 /// through.
 pub(crate) async fn require_privileges(config: &Config, purpose: Purpose) -> Result<()> {

@@ -5,6 +5,7 @@
 //! known name.
 
 mod connection;
+pub(crate) mod draft;
 pub(crate) mod effective;
 mod http_url;
 mod kafka;
@@ -347,6 +348,7 @@ pub fn parse(
 }
 
 /// The values of all layers, before validation.
+#[derive(Clone)]
 struct Merged {
     table: toml::Table,
     /// The content of the file.

@@ -38,6 +38,7 @@
 //! - `postgres`: SQL connections, the replication connection and system catalog queries.
 //! - `state`: the worker's own tables, such as the position row, and whether a row is delivered.
 //! - `outbox`: the rows that an outbox table still holds, and their records in the topics.
+//!   `outbox/predecessor` compares the worker's records with those of a poller or of Debezium.
 //! - `verification`: compares those rows with their records.
 //! - `prune`: deletes the rows that are delivered and have expired.
 //! - `republish`: publishes rows from the tables instead of the WAL.

@@ -111,7 +111,7 @@ pub(super) fn failover_slots(server: &Server) {
     }
 }
 
-async fn wal_limit(server: &Server) -> Result<()> {
+pub(super) async fn wal_limit(server: &Server) -> Result<()> {
     let setting = "max_slot_wal_keep_size";
     let checkpoint = server.number("max_wal_size").unwrap_or(0);
     let (kind, found, needed) = match server.number(setting) {

@@ -40,7 +40,10 @@ fn overview() -> String {
             &["recover", "repair", "parked", "skip", "accept-gap"],
         ),
         ("Manage stored events", &["backfill", "prune"]),
-        ("Migrate", &["cutover", "handback", "adopt", "handover"]),
+        (
+            "Migrate",
+            &["compare", "cutover", "handback", "adopt", "handover"],
+        ),
         ("Try it and read about it", &["demo", "manual"]),
     ];
     let all = Command::augment_subcommands(clap::Command::new(""));
@@ -68,8 +71,8 @@ const EXIT_CODES: &str = "\
 For examples of a command, run: outbox-tailer help COMMAND
 
 Exit codes: 0 success; 1 internal error; 2 configuration or usage error (the publication and the slot are unchanged); \
-3 refusal (publishing is halted because events might be missing or an event cannot be published), or check, verify or locate found a fault; \
-4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), only warnings (check), or incomplete (verify, locate).";
+3 refusal (publishing is halted because events might be missing or an event cannot be published), or check, verify or locate found a fault, or compare a difference; \
+4 a server or another resource was unavailable; 5 terminated by a second signal; 6 lagging (status), only warnings (check), or incomplete (verify, locate, compare).";
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
@@ -177,6 +180,14 @@ pub enum Command {
     /// List the events that continuous verification could not verify, or release them for pruning
     #[command(after_help = examples!["unverified", "unverified --release --verdict retention --reason 'older than the topic'"])]
     Unverified(UnverifiedArgs),
+    /// Compare a poller's records with the worker's, and print the configuration and the steps to take
+    /// over, without changing anything
+    #[command(after_help = examples![
+        "compare --database-url postgres://reader@localhost/shop --brokers localhost:9092 --table outbox --topic orders",
+        "compare --table outbox --topic orders --topic invoices --write new.toml",
+        "compare --config outbox-tailer.toml --json",
+    ])]
+    Compare(CompareArgs),
     /// Migrate from pollers to WAL streaming; the pollers can keep running
     #[command(after_help = examples!["cutover --dry-run", "cutover", "cutover --flag status --pending NEW --delivered SENT", "cutover --after-id 100"])]
     Cutover(CutoverArgs),
@@ -300,6 +311,22 @@ pub struct PeekArgs {
     #[arg(long, value_name = "K", allow_negative_numbers = true)]
     pub key: Option<String>,
     /// Print one JSON object per record
+    #[arg(long)]
+    pub json: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct CompareArgs {
+    /// Outbox table for which to find the settings [default: compare the configured tables with their settings]
+    #[arg(long, value_name = "NAME", requires = "topic")]
+    pub table: Option<String>,
+    /// Topic to which the poller publishes the rows of --table; can be repeated
+    #[arg(long, value_name = "NAME", requires = "table")]
+    pub topic: Vec<String>,
+    /// Write the configuration for --table to this file, which must not exist
+    #[arg(long, value_name = "FILE", requires = "table")]
+    pub write: Option<PathBuf>,
+    /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,
 }

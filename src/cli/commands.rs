@@ -3,6 +3,7 @@
 pub(crate) mod accept_gap;
 pub(crate) mod backfill;
 pub(crate) mod check;
+pub(crate) mod compare;
 pub(crate) mod demo;
 pub(crate) mod drop;
 pub(crate) mod handover;

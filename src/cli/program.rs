@@ -10,8 +10,8 @@ use tokio::{runtime::Builder, sync::watch};
 use crate::check::{Purpose, with_real_owner};
 use crate::cli::args::{Cli, Command, GlobalArgs, LogFormat};
 use crate::cli::commands::{
-    accept_gap, backfill, check, demo, drop, handover, init, manual, parked, peek, prune, recover,
-    repair, skip, status, unverified, verify,
+    accept_gap, backfill, check, compare, demo, drop, handover, init, manual, parked, peek, prune,
+    recover, repair, skip, status, unverified, verify,
 };
 use crate::cli::terminal::logs::{EscapedFields, EscapedJson};
 use crate::cli::terminal::problem::{self, Problem};
@@ -106,6 +106,9 @@ async fn command(cli: Cli) -> Result<u8> {
     {
         return check::check_offline(file.as_deref(), &overrides, args);
     }
+    if let Command::Compare(args) = &cli.command {
+        return Box::pin(compare::compare(file.as_deref(), &overrides, args)).await;
+    }
     let config: Config = config::load(file.as_deref(), config::environment(), &overrides)?;
     match configured_command(cli.command, &config).await {
         Err(error) => Err(with_real_owner(&config, error).await),
@@ -140,7 +143,9 @@ async fn configured_command(command: Command, config: &Config) -> Result<u8> {
         Command::AcceptGap(args) => accept_gap::accept_gap(&expanded().await?, &args).await?,
         Command::Drop(args) => drop::drop_slot(&expanded().await?, &args).await?,
         Command::Handover(args) => handover::handover(&expanded().await?, &args).await?,
-        Command::Demo(_) | Command::Adopt(_) | Command::Manual(_) => unreachable!("handled above"),
+        Command::Demo(_) | Command::Adopt(_) | Command::Compare(_) | Command::Manual(_) => {
+            unreachable!("handled above")
+        }
     }
     Ok(0)
 }
@@ -178,10 +183,18 @@ fn repeat_options_in_suggestions(args: &GlobalArgs) {
 /// Returns whether Ctrl-C should print that the command can be rerun. `run` and `demo` handle
 /// signals themselves.
 fn changes_something(command: &Command) -> bool {
-    use Command::{Check, Demo, Locate, Manual, Peek, Run, Status, Verify};
+    use Command::{Check, Compare, Demo, Locate, Manual, Peek, Run, Status, Verify};
     !matches!(
         command,
-        Run(_) | Demo(_) | Check(_) | Status(_) | Verify(_) | Locate(_) | Peek(_) | Manual(_)
+        Run(_)
+            | Demo(_)
+            | Check(_)
+            | Compare(_)
+            | Status(_)
+            | Verify(_)
+            | Locate(_)
+            | Peek(_)
+            | Manual(_)
     )
 }
 

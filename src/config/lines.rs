@@ -10,7 +10,7 @@ use super::layers::{Origin, Origins, dotted, env_name, variables};
 use crate::error::Error;
 
 /// Where the file sets the values that are in effect.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Lines {
     file: String,
     /// The values that do not come from the file.

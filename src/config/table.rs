@@ -32,7 +32,7 @@ pub struct TableConfig {
     /// The columns that the preset supplied, each with the key that would override it.
     pub(super) preset_columns: Vec<(&'static str, ColumnName)>,
     /// Whether this is the table that applies if the configuration has no `[[outbox]]` section.
-    pub(super) is_default: bool,
+    pub(crate) is_default: bool,
     pub(crate) section: OutboxSection,
 }
 

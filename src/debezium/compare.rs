@@ -63,8 +63,11 @@ pub(crate) async fn compare(
     for (kind, found) in comparison.shown() {
         if *kind != DifferenceKind::ExpandedOrder {
             let (what, [before, after]) = (kind.describe(found.records), &found.example);
-            let what =
+            let mut what =
                 format!("{what}: Debezium wrote {before}, but outbox-tailer would write {after}");
+            if !found.members.is_empty() {
+                what += &format!(" ({})", found.members);
+            }
             differences.push((found.event.clone(), what));
         }
     }

@@ -10,7 +10,6 @@
 //!
 //! Nothing changes for Debezium before the last step, and every step can be rerun.
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -157,9 +156,7 @@ fn output_configuration(plan: &AdoptionPlan, to: Option<&Path>) -> Result<()> {
         return print_verbatim(&plan.file).map(drop);
     };
     let name = path.to_string_lossy();
-    std::fs::File::create_new(path)
-        .and_then(|mut file| file.write_all(plan.file.as_bytes()))
-        .map_err(|e| Error::usage(format!("could not write {name}")).with_source(e))?;
+    config::draft::write_new(path, &plan.file)?;
     let next = match second_slot_advice(plan) {
         Some(advice) => format!("Note that {advice}"),
         None => format!(

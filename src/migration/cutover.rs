@@ -12,6 +12,7 @@
 //! Each step checks the current state first, so an interrupted cutover can be rerun.
 
 mod after_id;
+pub(super) mod cautions;
 mod drain;
 mod flag_values;
 mod old_rows;
@@ -255,7 +256,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             set_timestamps(ctx, tables).await?;
         }
         init::set_up(ctx, setup).await?;
-        note(preflight::SECOND_PRODUCER);
+        note(cautions::SECOND_PRODUCER);
         let flag = tables.iter().find_map(|table| table.flag.as_ref());
         preflight::note_effects_of_trigger(&column, flag);
         for table in tables {

@@ -163,7 +163,11 @@ impl<'a> RecordIdentity<'a> {
 /// Returns whether a header is part of the event. The others are not compared: they say who
 /// published the record, or are null, which counts as absent.
 pub(crate) fn is_event_header(&(name, value): &RecordHeader<'_>) -> bool {
-    value.is_some() && name != REPUBLISHED_HEADER && !name.starts_with(DEBEZIUM_CONTEXT)
+    value.is_some() && is_event_header_name(name)
+}
+
+pub(crate) fn is_event_header_name(name: &str) -> bool {
+    name != REPUBLISHED_HEADER && !name.starts_with(DEBEZIUM_CONTEXT)
 }
 
 /// Returns whether a header holds the W3C trace context, which a tracing Debezium rewrites in each

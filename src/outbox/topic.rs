@@ -196,12 +196,13 @@ impl TopicReader {
     }
 
     /// Passes the records at the last `count` offsets of each partition to `take`, until it breaks.
+    /// Returns those offsets.
     pub(crate) fn read_newest(
         &self,
         (topic, partitions): Partitioned<'_>,
         count: i64,
         take: impl FnMut(&BorrowedMessage<'_>) -> ControlFlow<()>,
-    ) -> Result<()> {
+    ) -> Result<Vec<Range<i64>>> {
         let starts = self.topic_offsets(topic, partitions, Offset::Beginning)?;
         let ends = self.topic_offsets(topic, partitions, Offset::End)?;
         let newest = |(start, end): (i64, i64)| start.max(end - count)..end;
@@ -209,7 +210,8 @@ impl TopicReader {
         let read = self
             .0
             .read_ranges(topic, &ranges, SAMPLE_IDLE_TIMEOUT, take);
-        read.map_err(|e| self.failed(topic, e))
+        read.map_err(|e| self.failed(topic, e))?;
+        Ok(ranges)
     }
 
     /// Calls `request` for batches of the topics, and joins the results. A batch that fails is retried topic by topic, so that

@@ -4,7 +4,7 @@
 const TESTING_PAGE: &str = include_str!("../../CONTRIBUTING.md");
 
 /// The main paths of the commands. A run fails if it has left out a command.
-const COMMANDS: [&str; 17] = [
+const COMMANDS: [&str; 18] = [
     "init_prints_what_it_created_and_changes_nothing_the_second_time",
     "a_correct_setup_has_no_findings",
     "status_is_fine_with_a_running_worker_and_does_not_disturb_it",
@@ -17,6 +17,7 @@ const COMMANDS: [&str; 17] = [
     "a_parked_key_waits_and_is_delivered_in_order_once_it_can_be",
     "a_dropped_slot_is_recovered_without_loss_or_duplicates",
     "an_advanced_slot_records_exactly_the_skipped_events",
+    "compare_leads_from_a_poller_that_sets_a_status_to_the_worker",
     "pollers_that_use_a_status_column_need_no_changes",
     "a_slot_is_adopted_only_once_debezium_has_confirmed",
     "late_events_remove_the_seal_and_the_same_server_can_accept_it",

@@ -49,6 +49,10 @@ const TUTORIAL: &str = "docs/tutorial.md";
 /// The headings of the tutorial's two paths, of which a reader follows one.
 const NEW_SERVICE: &str = "For a new service";
 const POLLER: &str = "In place of a poller";
+/// The headings under which the tutorial's path for a poller, and the README, show `compare`.
+const BEFORE_POLLER: &str = "Before you replace a poller";
+const README_POLLER: &str = "Replacing a poller";
+const MARK_SENT: &str = "UPDATE outbox_event SET status = 'SENT' WHERE status = 'NEW'";
 const WRITE: &str = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
     SELECT n, txid_current(), 'OrderPaid', '{}' FROM generate_series(1, 30) n";
 
@@ -68,7 +72,7 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
         let text = std::fs::read_to_string(format!("{ROOT}/{page}")).unwrap();
         let mut debezium = None;
         // That section has its own test.
-        for part in parts_without(&text, NEW_SERVICE) {
+        for part in parts_without(&text, &[NEW_SERVICE]) {
             match part {
                 PagePart::Heading(heading) => {
                     let began = Instant::now();
@@ -109,11 +113,11 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                             stage.stop(); // the page tells the reader to stop the worker
                         }
                         let mark = match page.as_str() {
-                            TUTORIAL => MARK.replace("outbox", "outbox_event"),
-                            _ => MARK.to_owned(),
+                            TUTORIAL => MARK_SENT,
+                            _ => MARK,
                         };
                         let mut polls =
-                            |client: &mut postgres::Client| client.batch_execute(&mark).unwrap();
+                            |client: &mut postgres::Client| client.batch_execute(mark).unwrap();
                         let mut stops = |_: &mut postgres::Client| drop(debezium.take());
                         let cues: &mut [OutputTrigger<'_>] = &mut [
                             ("still to be delivered by the pollers", &mut polls),
@@ -179,11 +183,23 @@ fn prepare_section(
     match (page, heading) {
         ("README.md", "outbox-tailer") => stage.reset("DROP ROLE shop_owner"), // the example creates it
         (TUTORIAL, "Tutorial") => stage.reset(""),
-        (TUTORIAL, POLLER) => {
-            stage.topic();
-            stage.sql("ALTER TABLE outbox_event ADD published_at timestamptz");
-            stage.sql(WRITE);
+        ("README.md", README_POLLER) => {
+            let tutorial = production::tutorial_without(&[]).into_iter();
+            let mut statements = tutorial.filter_map(|part| match part {
+                PagePart::Sql(sql) => Some(sql),
+                _ => None,
+            });
+            stage.reset(&statements.next().unwrap());
+            prepare_section(stage, TUTORIAL, BEFORE_POLLER, debezium);
         }
+        (TUTORIAL, BEFORE_POLLER) => {
+            stage.topic();
+            stage.sql("ALTER TABLE outbox_event ADD status text NOT NULL DEFAULT 'NEW'");
+            stage.sql(WRITE);
+            stage.sql(WRITE);
+            production::poll_once(&mut stage.connect(), &stage.localize("localhost:9092"));
+        }
+        (TUTORIAL, POLLER) => stage.sql(WRITE),
         (TUTORIAL, "4. Start the worker") => stage.sql(WRITE),
         ("docs/setup.md", "Setup") => {
             stage.reset(TABLE);

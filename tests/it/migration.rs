@@ -1,6 +1,7 @@
 //! Taking over from pollers, from Debezium and from another server.
 
 pub mod adopt;
+pub mod compare;
 pub mod cutover;
 pub mod debezium_connectors;
 pub mod frameworks;

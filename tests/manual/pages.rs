@@ -379,7 +379,7 @@ fn the_help_groups_every_command_and_keeps_overrides_out_of_the_short_form() {
         String::from_utf8(program.unwrap().stdout).unwrap()
     };
     let overview = help(&["--help"]);
-    assert!(overview.contains("\nMigrate:\n  cutover "), "{overview}");
+    assert!(overview.contains("\nMigrate:\n  compare "), "{overview}");
     for command in program().get_subcommands() {
         let line = format!("\n  {} ", command.get_name());
         let is_listed = overview.contains(&line) || command.get_name() == "help";

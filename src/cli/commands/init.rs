@@ -159,7 +159,11 @@ async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<St
         ));
     }
     let is_delivered = if args.from_now { "true" } else { "NULL" };
-    let published = |table| PublishedTable::new(table, is_delivered);
+    let published = |table| {
+        let mut published = PublishedTable::new(table, is_delivered);
+        published.has_unknown_marks = true;
+        published
+    };
     let tables = ctx.config.tables.iter().map(published).collect();
     let publishes = ctx
         .config

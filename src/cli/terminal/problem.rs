@@ -80,34 +80,56 @@ pub(crate) struct Fix<'a>(pub &'a Diagnostic);
 impl fmt::Display for Fix<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, step) in self.0.steps().iter().enumerate() {
-            write_step(f, if index == 0 { "fix" } else { "" }, index + 1, step)?;
+            let label = if index == 0 { "fix" } else { "" };
+            write_step(f, [label, ""].map(indent), index + 1, step)?;
         }
         Ok(())
     }
 }
 
-fn write_line(f: &mut fmt::Formatter<'_>, label: &str, text: &str) -> fmt::Result {
-    writeln!(f, "  {label:<8}{}", visible(text))
+/// Displays steps without a label, and numbers them from the given number on.
+pub(crate) struct Steps<'a>(pub &'a [Step], pub usize);
+
+impl fmt::Display for Steps<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut numbered = (self.1..).zip(self.0);
+        numbered
+            .try_for_each(|(number, step)| write_step(f, ["  "; 2].map(String::from), number, step))
+    }
 }
 
-/// Writes a step, with its command on a line of its own.
-fn write_step(f: &mut fmt::Formatter<'_>, label: &str, number: usize, step: &Step) -> fmt::Result {
+fn indent(label: &str) -> String {
+    format!("  {label:<8}")
+}
+
+fn write_line(f: &mut fmt::Formatter<'_>, label: &str, text: &str) -> fmt::Result {
+    writeln!(f, "{}{}", indent(label), visible(text))
+}
+
+/// Writes a step, with its command on a line of its own. Its first line begins with `first`, and the
+/// others with `rest`.
+fn write_step(
+    f: &mut fmt::Formatter<'_>,
+    [first, rest]: [String; 2],
+    number: usize,
+    step: &Step,
+) -> fmt::Result {
     let role = (step.role()).map_or(String::new(), |role| format!(" (as {role})"));
     let Some(command) = step.command() else {
-        return write_line(f, label, &format!("{number}. {}{role}", step.text()));
+        return writeln!(f, "{first}{number}. {}{role}", visible(step.text()));
     };
     let (before, after) = step.around_command();
-    let before = before.trim_end_matches([':', ' ']);
-    write_line(f, label, &format!("{number}. {before}{role}:"))?;
+    let before = visible(before.trim_end_matches([':', ' ']));
+    writeln!(f, "{first}{number}. {before}{role}:")?;
     let command = format!("`{command}`");
-    write_line(
+    writeln!(
         f,
-        "",
-        &format!("     {}", with_options(&command).trim_matches('`')),
+        "{rest}     {}",
+        visible(with_options(&command).trim_matches('`'))
     )?;
     match after.trim_start_matches([',', ' ']) {
         "" => Ok(()),
-        after => write_line(f, "", &format!("   {after}")),
+        after => writeln!(f, "{rest}   {}", visible(after)),
     }
 }
 

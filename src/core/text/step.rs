@@ -148,7 +148,8 @@ impl Role {
             | ["outbox-tailer", "unverified", "--release", ..] => Some(Role::TableOwner),
             [
                 "outbox-tailer",
-                "status" | "check" | "verify" | "locate" | "peek" | "parked" | "unverified" | "run",
+                "status" | "check" | "compare" | "verify" | "locate" | "peek" | "parked"
+                | "unverified" | "run",
                 ..,
             ] => None,
             ["outbox-tailer", ..] | ["ALTER", "PUBLICATION" | "TABLE", ..] => {

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
-use super::preflight;
+use super::{cautions, preflight};
 use crate::config::{TableConfig, qualified};
 use crate::core::member::MemberType;
 use crate::core::outbox::ColumnName;
@@ -115,7 +115,8 @@ pub(super) async fn cutover(
             None => format!("NOT ({backlog})"),
         };
         preflight::records(ctx, vec![PublishedTable::new(table, &delivered)], left > 0).await?;
-        note(preflight::SECOND_PRODUCER);
+        note(cautions::SECOND_PRODUCER);
+        note(cautions::OTHER_CLEANUP_JOBS);
     }
     let left = counted(left, "event");
     if ctx.dry_run {

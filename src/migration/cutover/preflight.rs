@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-use super::drain::begin;
+use super::{cautions, drain::begin};
 use crate::config::{TableConfig, WitnessConfig};
 use crate::core::quote;
 use crate::core::{Step, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
 use crate::outbox::predecessor::{self, PublishedTable};
+use crate::outbox::rows::{StoredTable, null_key_remedy};
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
 use crate::outbox::topics::{check_topic_count, topics_of_matching_rows, topics_of_rows};
-use crate::outbox::{reading::READ_TABLE, records::RecordBuilder, rows::StoredTable};
+use crate::outbox::{reading::READ_TABLE, records::RecordBuilder};
 use crate::output::{closing_note, note};
 use crate::postgres::catalog::descriptor::table_parameters;
 use crate::postgres::catalog::tables::{tables, topic};
@@ -22,9 +23,6 @@ use crate::postgres::{
 };
 use crate::setup::trigger::FlagColumn;
 use crate::state::context::Context;
-
-/// A condition of every cutover that the command cannot check.
-pub(super) const SECOND_PRODUCER: &str = "the application must not also send events itself after the commit, as some outbox libraries do, or they are published twice";
 
 /// `$1` and `$2`: schemas and names of the outbox tables, `$3`: the publication, `$4`: whether triggers are changed.
 const MISSING_PRIVILEGES: &str = "
@@ -45,16 +43,13 @@ WHERE NOT has_table_privilege(c.oid, w.privilege)";
 /// Prints what the trigger means for the pollers, alerts and jobs that read its columns.
 pub(super) fn note_effects_of_trigger(column: &str, flag: Option<&FlagColumn>) {
     let selected = quote::quoted_identifier(flag.map_or(column, |flag| &flag.column));
-    let column = quote::quoted_identifier(column);
     note(&format!(
         "pollers must select rows by column {selected}, or they publish the worker's events a second time; that includes pollers that delete rows, or claim them by another column; stop any that do not after the cutover completes, and before the worker starts"
     ));
     note(
         "no new row is pending after the cutover, so an alert on the oldest pending row never fires again; alert on outbox_tailer_slot_lag_seconds instead",
     );
-    note(&format!(
-        "new rows get a date in the year 9000 in column {column}, so a cleanup by its age stops deleting, and a cleanup by IS NOT NULL or by a flag deletes unpublished events; stop such jobs, and set prune.retention instead"
-    ));
+    note(&cautions::cleanup_jobs(column));
 }
 
 /// Prints how the worker's records differ from the pollers', and returns whether keys move to other
@@ -179,7 +174,7 @@ pub(super) async fn stored_events(
                     builder.driver.halted_topic(),
                     &event.why,
                 );
-                let remedy = raise.unwrap_or_else(|| {
+                let remedy = raise.or_else(|| null_key_remedy(&event.why)).unwrap_or_else(|| {
                     Step::new(
                         "correct the row so that it can be published, and run this command again",
                     )

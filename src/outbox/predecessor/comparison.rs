@@ -2,9 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::differences::{DifferenceKind, Occurrences, between, header_name, some_of};
+use super::differences::{DifferenceKind, Occurrences, between};
+use super::excerpts::{header_name, some_of};
+use super::json_members::MemberChanges;
+use super::marking::{MarkSearch, PollerKind};
 use super::pairing::{Pairs, Predecessor, pair};
-use super::sample::{BuiltRecord, ComparedRecord, Sample};
+use super::sample::{BuiltRecord, ComparedRecord, Pair, Sample};
+use super::timestamps::timestamp_columns;
+use super::unrecorded::{self, UnrecordedRows};
+use crate::core::event::Time;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote;
 
@@ -20,43 +26,101 @@ pub(crate) struct Comparison {
     pub differences: BTreeMap<DifferenceKind, Occurrences>,
     /// The number of records with a difference other than [`DifferenceKind::ExpandedOrder`].
     pub differing: usize,
+    pub unrecorded: Vec<UnrecordedRows>,
+    /// The kinds that a poller might be of, according to any of the tables.
+    pub kinds: Vec<PollerKind>,
 }
 
 impl Comparison {
-    pub(super) fn new(sample: Sample, predecessor: Predecessor) -> Self {
+    pub(super) fn new(mut sample: Sample, predecessor: Predecessor) -> Self {
         let ours = sample.build_all();
         let pairs = pair(&sample, &ours, predecessor);
-        let (mut differences, mut differing) = (BTreeMap::new(), 0);
-        for (&record, &at) in &pairs {
+        let (mut kinds, mut unrecorded) = (Vec::new(), Vec::new());
+        if predecessor == Predecessor::Poller {
+            kinds = learn_marks(&mut sample, &pairs);
+            unrecorded = unrecorded::find(&sample, &ours, &pairs);
+        }
+        let mut comparison = Comparison {
+            sample,
+            ours,
+            pairs,
+            differences: BTreeMap::new(),
+            differing: 0,
+            unrecorded,
+            kinds,
+        };
+        comparison.count_differences(predecessor);
+        comparison
+    }
+
+    fn count_differences(&mut self, predecessor: Predecessor) {
+        let sample = &self.sample;
+        let loses_timestamps =
+            Vec::from_iter(sample.tables.iter().enumerate().map(|(at, table)| {
+                predecessor == Predecessor::Poller
+                    && !matches!(table.config.timestamp, Time::Column(..))
+                    && !timestamp_columns(table, &self.pairs_of(at)).is_empty()
+            }));
+        for (&record, &at) in &self.pairs {
             let (theirs, row) = (&sample.records[record], &sample.rows[at]);
-            let table = &sample.tables[row.table];
-            let found = between(theirs, &ours[at], &table.config, predecessor);
-            differing += usize::from(
+            let (table, ours) = (&sample.tables[row.table], &self.ours[at]);
+            let mut found = between(theirs, ours, &table.config, predecessor);
+            if let Some(time) = theirs.timestamp_ms.filter(|_| loses_timestamps[row.table]) {
+                let example = [
+                    format!("{time}, from a column"),
+                    "the time of publishing, unless timestamp_column is set".to_owned(),
+                ];
+                found.insert(DifferenceKind::Timestamp, example);
+            }
+            self.differing += usize::from(
                 found
                     .keys()
                     .any(|kind| *kind != DifferenceKind::ExpandedOrder),
             );
             for (kind, example) in found {
-                let first = || Occurrences {
+                let has_members =
+                    matches!(kind, DifferenceKind::Value | DifferenceKind::JsonNotation);
+                let occurrences = self.differences.entry(kind).or_insert_with(|| Occurrences {
                     records: 0,
                     event: format!("event {} in {}", quote::value(&table.id(row)), theirs.topic),
                     example,
-                };
-                differences.entry(kind).or_insert_with(first).records += 1;
+                    members: MemberChanges::default(),
+                });
+                occurrences.records += 1;
+                if let (true, Ok(ours)) = (has_members, ours) {
+                    let values = [theirs, ours].map(|record| record.value.as_deref());
+                    occurrences.members.add(values);
+                }
             }
         }
-        Comparison {
-            sample,
-            ours,
-            pairs,
-            differences,
-            differing,
-        }
+    }
+
+    /// Returns the pairs whose row belongs to the table with this index, in the order of the records.
+    pub(super) fn pairs_of(&self, table: usize) -> Vec<Pair<'_>> {
+        let Sample { records, rows, .. } = &self.sample;
+        let pairs = self.pairs.iter();
+        let pairs = pairs.map(|(&record, &row)| (&records[record], &rows[row]));
+        pairs.filter(|(_, row)| row.table == table).collect()
     }
 
     /// Returns the number of records that were compared.
     pub(crate) fn compared(&self) -> usize {
         self.pairs.len()
+    }
+
+    /// Returns the number of records that were read.
+    pub(crate) fn sampled(&self) -> usize {
+        self.sample.records.len()
+    }
+
+    /// Returns the topics that were read.
+    pub(crate) fn topics(&self) -> impl Iterator<Item = &String> {
+        self.sample.partitions.keys()
+    }
+
+    /// Returns whether consumers would notice more than minor differences.
+    pub(crate) fn is_noticeable(&self) -> bool {
+        !self.unrecorded.is_empty() || self.differences.keys().any(|kind| !kind.is_minor())
     }
 
     /// Returns the most serious differences.
@@ -141,7 +205,7 @@ impl Comparison {
                 .sample
                 .tables
                 .iter()
-                .filter(|table| table.topic.may_route_to(topic))
+                .filter(|table| table.may_route_to(topic))
             {
                 configured.insert(&*table.config.id_header);
                 configured.extend(table.config.headers.iter().map(|header| header.name()));
@@ -158,4 +222,35 @@ impl Comparison {
         let records = self.sample.records.iter().enumerate();
         records.filter_map(|(at, record)| (!self.pairs.contains_key(&at)).then_some(record))
     }
+}
+
+/// Notes in `sample` which columns the poller updates, and which rows it has delivered if that was
+/// unknown. Returns the kinds that it might be of.
+fn learn_marks(sample: &mut Sample, pairs: &Pairs) -> Vec<PollerKind> {
+    let mut all = Vec::new();
+    for index in 0..sample.tables.len() {
+        // Only a table whose topics have records is read.
+        if sample.tables[index].columns.is_empty() {
+            continue;
+        }
+        let search = MarkSearch::new(sample, pairs, index);
+        let (kinds, updated) = (search.kinds(), search.updated_columns());
+        let has_pairs = pairs.values().any(|&at| sample.rows[at].table == index);
+        let table = &mut sample.tables[index];
+        table.late_columns.extend(updated);
+        if table.has_unknown_marks && has_pairs {
+            for row in sample.rows.iter_mut().filter(|row| row.table == index) {
+                row.is_delivered = match &*kinds {
+                    [only] => only.has_marked(table, row),
+                    _ => None,
+                };
+            }
+        }
+        for kind in kinds {
+            if !all.contains(&kind) {
+                all.push(kind);
+            }
+        }
+    }
+    all
 }

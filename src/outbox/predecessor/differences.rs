@@ -1,21 +1,20 @@
 //! Finds and counts the differences between two records of the same row.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use super::excerpts::{BeforeAndAfter, excerpts, header_name};
+use super::json_members::MemberChanges;
 use super::pairing::Predecessor;
 use super::sample::{BuildError, BuiltRecord, ComparedRecord};
 use crate::core::{Outbox, avro::schema_id, canonical_json::canonical, convert::Format};
 use crate::core::{plural::counted, quote};
 use crate::outbox::records::is_trace_header;
 
-/// The most bytes of a key, a value or a header that are shown. SECURITY.md states this limit.
-pub(super) const EXCERPT_BYTES: usize = 60;
-
-/// A kind of difference. The most serious comes first.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+/// A kind of difference. The most serious comes first. `compare --json` prints its name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(crate) enum DifferenceKind {
     Unpublishable,
     Topic,
@@ -28,6 +27,8 @@ pub(crate) enum DifferenceKind {
     Timestamp,
     RemovedHeader(String),
     ChangedHeader(String),
+    /// The worker would write a header with a null value, on which many consumers fail.
+    NullHeader(String),
     AddedHeader(String),
     HeaderOrder,
     JsonLayout,
@@ -35,20 +36,19 @@ pub(crate) enum DifferenceKind {
     ExpandedOrder,
 }
 
-/// What the predecessor wrote, and what the worker would write. Both are escaped for a terminal.
-pub(super) type BeforeAndAfter = [String; 2];
-
 /// The records that have one kind of difference, with the first as an example.
 pub(crate) struct Occurrences {
     pub records: usize,
     /// Names the example's event and topic.
     pub event: String,
     pub example: BeforeAndAfter,
+    /// The JSON members that differ in any of the records.
+    pub members: MemberChanges,
 }
 
 impl DifferenceKind {
     /// Returns whether a consumer that parses JSON, and finds headers by name, cannot notice it.
-    pub(super) fn is_minor(&self) -> bool {
+    pub(crate) fn is_minor(&self) -> bool {
         use DifferenceKind::*;
         matches!(
             self,
@@ -78,7 +78,7 @@ impl DifferenceKind {
             Value | JsonNotation | JsonLayout | ExpandedOrder => "the value",
             Timestamp => "the timestamp",
             HeaderOrder => "the order of the headers",
-            RemovedHeader(name) | ChangedHeader(name) | AddedHeader(name) => {
+            RemovedHeader(name) | ChangedHeader(name) | NullHeader(name) | AddedHeader(name) => {
                 return format!("header {}", header_name(name));
             }
         }
@@ -93,8 +93,9 @@ impl DifferenceKind {
             ValueSchema => "differs, which payload_schema_version selects",
             JsonNotation => "has another notation for JSON numbers or strings",
             RemovedHeader(_) => "disappears",
+            NullHeader(_) => "is added with a null value, which null_headers can prevent",
             AddedHeader(_) => "is added",
-            JsonLayout | ExpandedOrder => "differs only in JSON spacing or member order",
+            JsonLayout | ExpandedOrder => "differs only in JSON spacing, escapes or member order",
             Topic | Key | Partition | Value | Timestamp | ChangedHeader(_) | HeaderOrder => {
                 "differs"
             }
@@ -121,7 +122,7 @@ pub(super) fn between(
         Err(BuildError::NeedsSchema(name)) => return unpublishable(&format!("it needs {name}")),
     };
     let (both, is_debezium) = ([theirs, ours], predecessor == Predecessor::Debezium);
-    let mut found = in_headers(both, outbox);
+    let mut found = in_headers(both, outbox, !is_debezium);
     // A record without a key can go to any partition, unless a column chooses it.
     let has_partition = theirs.key.is_some() || (outbox.partition.is_some() && !is_debezium);
     if theirs.topic != ours.topic {
@@ -143,7 +144,8 @@ pub(super) fn between(
         let texts = values.map(Option::unwrap_or_default);
         found.insert(in_values(texts, is_expanded), excerpts(values));
     }
-    if is_debezium && ours.timestamp_ms.is_some() && theirs.timestamp_ms != ours.timestamp_ms {
+    let has_own_time = is_debezium || !theirs.has_append_time;
+    if has_own_time && ours.timestamp_ms.is_some() && theirs.timestamp_ms != ours.timestamp_ms {
         let time = |record: &ComparedRecord| record.timestamp_ms.unwrap_or(-1).to_string();
         found.insert(Timestamp, both.map(time));
     }
@@ -154,30 +156,42 @@ pub(super) fn between(
 fn in_headers(
     both: [&ComparedRecord; 2],
     outbox: &Outbox,
+    with_nulls: bool,
 ) -> BTreeMap<DifferenceKind, BeforeAndAfter> {
     let is_traced = |name: &str| is_trace_header(name, std::slice::from_ref(&outbox.id_header));
-    let mut by_name = BTreeMap::<_, [Vec<&[u8]>; 2]>::new();
-    for (side, record) in both.iter().enumerate() {
-        for (name, value) in &record.headers {
-            by_name.entry(name).or_default()[side].push(value);
+    let headers = both.map(|record| {
+        let all = record.headers.iter();
+        Vec::from_iter(all.filter(|(_, value)| with_nulls || value.is_some()))
+    });
+    let mut by_name = BTreeMap::<_, [Vec<Option<&[u8]>>; 2]>::new();
+    for (side, headers) in headers.iter().enumerate() {
+        for (name, value) in headers {
+            by_name.entry(name).or_default()[side].push(value.as_deref());
         }
     }
     let mut found = BTreeMap::new();
     for (name, values) in by_name {
         let kind = match &values {
             [_, ours] if ours.is_empty() => DifferenceKind::RemovedHeader,
+            [theirs, ours] if theirs.is_empty() && ours.contains(&None) => {
+                DifferenceKind::NullHeader
+            }
             [theirs, _] if theirs.is_empty() => DifferenceKind::AddedHeader,
             [theirs, ours] if theirs != ours && !is_traced(name) => DifferenceKind::ChangedHeader,
             _ => continue,
         };
-        let joined = values.map(|all| (!all.is_empty()).then(|| all.join(&b", "[..])));
+        let joined = values.map(|all| {
+            let all = Vec::from_iter(all.into_iter().map(|value| value.unwrap_or(b"(null)")));
+            (!all.is_empty()).then(|| all.join(&b", "[..]))
+        });
         found.insert(
             kind(name.clone()),
             excerpts(joined.each_ref().map(Option::as_deref)),
         );
     }
-    let names = both.map(|record| {
-        Vec::from_iter(record.header_names().filter(|name| !is_traced(name))).join(", ")
+    let names = headers.map(|headers| {
+        let names = headers.into_iter().map(|(name, _)| &**name);
+        Vec::from_iter(names.filter(|name| !is_traced(name))).join(", ")
     });
     if found.is_empty() && names[0] != names[1] {
         let names = names.each_ref().map(|names| Some(names.as_bytes()));
@@ -195,24 +209,42 @@ fn in_values([theirs, ours]: [&[u8]; 2], is_expanded: bool) -> DifferenceKind {
         }
         Some(value)
     };
+    let is_same_document = document(theirs).is_some_and(|theirs| Some(theirs) == document(ours));
     // A parser reads 1.50 as 1.5, so the characters are compared too.
-    let characters = |text: &[u8]| {
-        let mut counts = [0_usize; 256];
-        let visible = text.iter().filter(|byte| !byte.is_ascii_whitespace());
-        visible.for_each(|&byte| counts[usize::from(byte)] += 1);
-        counts
+    let has_same = |characters: fn(&[u8]) -> Vec<u8>| {
+        let counts = |text| {
+            let mut counts = [0_usize; 256];
+            let visible = characters(text).into_iter();
+            for byte in visible.filter(|byte| !byte.is_ascii_whitespace()) {
+                counts[usize::from(byte)] += 1;
+            }
+            counts
+        };
+        is_same_document && counts(theirs) == counts(ours)
     };
-    let is_rearranged = characters(theirs) == characters(ours)
-        && document(theirs).is_some_and(|theirs| Some(theirs) == document(ours));
-    if is_rearranged && is_expanded {
+    if is_expanded && has_same(<[u8]>::to_vec) {
         DifferenceKind::ExpandedOrder
     } else if canonical(theirs).is_none_or(|theirs| Some(theirs) != canonical(ours)) {
         DifferenceKind::Value
-    } else if is_rearranged {
+    } else if has_same(outside_of_strings) {
         DifferenceKind::JsonLayout
     } else {
         DifferenceKind::JsonNotation
     }
+}
+
+/// Returns a JSON text without its strings.
+fn outside_of_strings(json: &[u8]) -> Vec<u8> {
+    let (mut outside, mut is_inside, mut bytes) = (Vec::new(), false, json.iter());
+    while let Some(&byte) = bytes.next() {
+        match byte {
+            b'"' => is_inside = !is_inside,
+            b'\\' => _ = bytes.next(),
+            _ if !is_inside => outside.push(byte),
+            _ => {}
+        }
+    }
+    outside
 }
 
 /// Sorts the lists of fields in a Kafka Connect schema.
@@ -233,62 +265,17 @@ fn other_schemas([theirs, ours]: [Option<&[u8]>; 2]) -> Option<BeforeAndAfter> {
     (ids[0] != ids[1]).then(|| ids.map(|id| format!("schema id {id}")))
 }
 
-/// Formats both values. Long ones start shortly before the first byte that differs.
-fn excerpts(both: [Option<&[u8]>; 2]) -> BeforeAndAfter {
-    let [theirs, ours] = both.map(Option::unwrap_or_default);
-    let equal = theirs.iter().zip(ours).take_while(|(a, b)| a == b).count();
-    let from = match theirs.len().max(ours.len()) {
-        ..=EXCERPT_BYTES => 0,
-        _ => equal.saturating_sub(EXCERPT_BYTES / 3),
-    };
-    both.map(|bytes| bytes.map_or("(none)".to_owned(), |bytes| excerpt(bytes, from)))
-}
-
-fn excerpt(bytes: &[u8], from: usize) -> String {
-    if bytes.is_empty() {
-        return "(empty)".to_owned();
-    }
-    // Text is cut between its characters.
-    let boundary = |at| str::from_utf8(bytes).map_or(at, |text| text.floor_char_boundary(at));
-    let from = boundary(from);
-    let end = boundary(bytes.len().min(from + EXCERPT_BYTES));
-    let mut text = String::from(if from > 0 { "..." } else { "" });
-    for chunk in bytes[from..end].utf8_chunks() {
-        let _ = write!(
-            text,
-            "{}{}",
-            quote::text(chunk.valid()),
-            chunk.invalid().escape_ascii()
-        );
-    }
-    text + if end < bytes.len() { "..." } else { "" }
-}
-
-/// Formats a name that comes from a record.
-pub(super) fn header_name(name: &str) -> String {
-    format!("\"{}\"", excerpt(name.as_bytes(), 0))
-}
-
-/// Joins the first few names.
-pub(super) fn some_of(names: impl IntoIterator<Item = String>) -> String {
-    const SHOWN: usize = 10;
-    let mut names = Vec::from_iter(BTreeSet::from_iter(names));
-    if names.len() > SHOWN {
-        let more = names.split_off(SHOWN).len();
-        names.push(format!("and {more} more"));
-    }
-    names.join(", ")
-}
-
 #[cfg(test)]
 mod tests {
     use super::DifferenceKind::{ExpandedOrder, JsonLayout, JsonNotation, Value};
-    use super::{excerpts, in_values};
+    use super::in_values;
 
     #[test]
-    fn only_spacing_and_member_order_are_layout() {
+    fn only_spacing_escapes_and_member_order_are_layout() {
         for (theirs, ours, expected) in [
             (r#"{"b":[1],"a":2}"#, r#"{"a": 2, "b": [1]}"#, JsonLayout),
+            (r#"{"\u00e9":"\/\""}"#, r#"{"é": "/\u0022"}"#, JsonLayout),
+            (r#"["\u00e9",1.50]"#, r#"["é",1.5]"#, JsonNotation),
             (r#"{"a":10.0}"#, r#"{"a": 10}"#, JsonNotation),
             (r#"{"a":"[1,2]"}"#, r#"{"a":"[1, 2]"}"#, JsonNotation),
             ("[1,2]", "[2,1]", Value),
@@ -317,25 +304,5 @@ mod tests {
         .map(str::as_bytes);
         assert_eq!(in_values(both, true), ExpandedOrder);
         assert_eq!(in_values(both, false), Value);
-    }
-
-    #[test]
-    fn an_excerpt_is_short_escaped_and_shows_the_first_difference() {
-        let accents = "é".repeat(40) + "x";
-        let [cut, _] = excerpts([
-            Some(accents.as_bytes()),
-            Some(format!("{accents}y").as_bytes()),
-        ]);
-        assert_eq!(cut, format!("...{}x", "é".repeat(10)));
-        let long = |middle| format!("{}{middle}{}", "a".repeat(100), "b".repeat(100));
-        let [before, _] = excerpts([Some(long('x').as_bytes()), Some(long('y').as_bytes())]);
-        assert_eq!(
-            before,
-            format!("...{}x{}...", "a".repeat(20), "b".repeat(39))
-        );
-        assert_eq!(
-            excerpts([Some(b"\x1b`\xff"), None]),
-            [r"\u{1b}\u{60}\xff", "(none)"]
-        );
     }
 }

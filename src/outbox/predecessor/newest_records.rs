@@ -1,12 +1,12 @@
 //! Reads the newest records of topics, within limits on time and memory.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::time::{Duration, Instant};
 
-use rdkafka::message::Message as _;
+use rdkafka::message::{BorrowedMessage, Message as _, Timestamp};
 
-use super::sample::{ComparedRecord, Sample, event_headers};
+use super::sample::{ComparedRecord, Extent, Sample, event_headers};
 use crate::core::plural::counted;
 use crate::error::Result;
 use crate::kafka::workarounds::headers::headers_of;
@@ -38,9 +38,7 @@ pub(super) fn read(reader: &TopicReader, topics: &BTreeSet<String>) -> Sample {
         };
         match read_topic(reader, topic, share, &mut sample) {
             Ok(bytes) => bytes_left = bytes_left.saturating_sub(bytes),
-            Err(e) => sample
-                .omissions
-                .push(format!("topic {topic} was not compared: {}", e.line())),
+            Err(e) => sample.omit(&format!("topic {topic} was not compared"), e),
         }
     }
     sample
@@ -66,11 +64,13 @@ fn read_topic(
         return Ok(0);
     };
     let count = (share.records / partitions as usize).clamp(PER_PARTITION.0, PER_PARTITION.1);
-    let (mut records, mut bytes) = (Vec::new(), 0);
-    reader.read_newest((topic, partitions as usize), count as i64, |message| {
+    let (mut records, mut bytes, mut is_cut_short) = (Vec::new(), 0, false);
+    let take = |message: &BorrowedMessage<'_>| {
         let headers = event_headers(headers_of(message));
-        let header_bytes = headers.iter().map(|header| size_of_val(header) + header.0.len() + header.1.len());
-        bytes += message.key_len() + message.payload_len() + header_bytes.sum::<usize>();
+        bytes += message.key_len() + message.payload_len() + size_of_val(&*headers);
+        for (name, value) in &headers {
+            bytes += name.len() + value.as_ref().map_or(0, Vec::len);
+        }
         records.push(ComparedRecord {
             topic: topic.to_owned(),
             partition: message.partition(),
@@ -78,14 +78,36 @@ fn read_topic(
             value: message.payload().map(Vec::from),
             headers,
             timestamp_ms: message.timestamp().to_millis(),
+            has_append_time: matches!(message.timestamp(), Timestamp::LogAppendTime(_)),
         });
-        if bytes < share.bytes && Instant::now() < share.deadline {
-            return ControlFlow::Continue(());
+        is_cut_short = bytes >= share.bytes || Instant::now() >= share.deadline;
+        match is_cut_short {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(()),
         }
+    };
+    let ranges = reader.read_newest((topic, partitions as usize), count as i64, take)?;
+    if is_cut_short {
         sample.omissions.push(format!("read only some of the newest records in topic {topic} within the comparison's limits on time and memory"));
-        ControlFlow::Break(())
-    })?;
+    } else {
+        let extents = extents(&ranges, &records);
+        sample.extents.insert(topic.to_owned(), extents);
+    }
     sample.partitions.insert(topic.to_owned(), partitions);
     sample.records.append(&mut records);
     Ok(bytes)
+}
+
+/// Returns the extent of each partition, given the offsets that were read and their records.
+fn extents(ranges: &[Range<i64>], records: &[ComparedRecord]) -> Vec<Extent> {
+    let mut counts = vec![0; ranges.len()];
+    for record in records {
+        counts[record.partition as usize] += 1;
+    }
+    let extent = |(range, count): (&Range<i64>, i64)| match range.start {
+        start if count < range.end - start => Extent::Sparse,
+        0 => Extent::All,
+        _ => Extent::Newest,
+    };
+    ranges.iter().zip(counts).map(extent).collect()
 }

@@ -116,6 +116,7 @@ pub(super) fn candidate_ids(record: &ComparedRecord) -> BTreeSet<(IdLocation, St
         }
     };
     for (name, value) in &record.headers {
+        let value = value.as_deref().unwrap_or_default();
         add(IdLocation::Header(name.clone()), value);
     }
     add(IdLocation::Key, record.key.as_deref().unwrap_or_default());
@@ -258,20 +259,18 @@ impl<'a> RowIndex<'a> {
         let is_credible = |pair: &PossiblePair| {
             let row = &self.rows[pair.row];
             let is_unique = |payload| self.by_payload[payload].len() == 1;
-            if has_payload(pair) && (row.has_long_id || row.payloads.iter().all(is_unique)) {
-                true
-            } else if repeats_key || is_foreign(pair) {
-                false
-            } else if row.has_long_id {
-                true
-            } else if !pair.is_in_id_header {
-                all_keys_agree && keys >= KEYS_MIN
-            } else if predecessor == Predecessor::Debezium {
+            let payload_confirms =
+                has_payload(pair) && (row.has_long_id || row.payloads.iter().all(is_unique));
+            let only_refers_to_row = repeats_key || is_foreign(pair);
+            let short_id_is_confirmed = match (pair.is_in_id_header, predecessor) {
+                (false, _) => all_keys_agree && keys >= KEYS_MIN,
                 // Other converters can change both the key and the value beyond recognition.
-                agrees(pair) || nothing_agrees
-            } else {
-                all_keys_agree || (pair.has_same_key && has_payload(pair))
-            }
+                (true, Predecessor::Debezium) => agrees(pair) || nothing_agrees,
+                (true, Predecessor::Poller) => {
+                    all_keys_agree || (pair.has_same_key && has_payload(pair))
+                }
+            };
+            payload_confirms || (!only_refers_to_row && (row.has_long_id || short_id_is_confirmed))
         };
         all.iter().copied().filter(is_credible).collect()
     }
@@ -282,7 +281,7 @@ impl<'a> RowIndex<'a> {
     }
 }
 
-fn for_each_member(record: &ComparedRecord, mut each: impl FnMut(&str, &[u8])) {
+pub(super) fn for_each_member(record: &ComparedRecord, mut each: impl FnMut(&str, &[u8])) {
     // A value that is not a JSON object has no members.
     let _ = spread(
         record.value.as_deref().unwrap_or_default(),
@@ -292,13 +291,22 @@ fn for_each_member(record: &ComparedRecord, mut each: impl FnMut(&str, &[u8])) {
     );
 }
 
+/// Returns the names of the members of a JSON object. Any other value has none.
+pub(super) fn member_names(value: Option<&[u8]>) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    let _ = spread(value.unwrap_or_default(), |name, _| {
+        names.insert(name.to_owned());
+    });
+    names
+}
+
 /// Hashes a payload, so that all texts of one JSON document are equal.
-fn content(payload: Option<&[u8]>) -> Digest {
+pub(super) fn content(payload: Option<&[u8]>) -> Digest {
     digest([payload.and_then(canonical).as_deref().or(payload)])
 }
 
 /// Decodes an id or a key to the text that PostgreSQL prints, whichever serializer wrote it.
-fn decode(bytes: &[u8]) -> String {
+pub(super) fn decode(bytes: &[u8]) -> String {
     if let ([0, ..], 4 | 8) = (bytes, bytes.len()) {
         return num_bigint::BigInt::from_signed_bytes_be(bytes).to_string();
     }

@@ -1,10 +1,17 @@
-//! Describes a comparison with a poller, for `cutover` and `init`.
+//! Describes a comparison with a poller, for `compare`, `cutover` and `init`.
 
 use super::comparison::Comparison;
-use super::differences::{DifferenceKind, some_of};
+use super::differences::DifferenceKind;
+use super::excerpts::some_of;
 use super::moved_keys;
 use super::suggestion::{Suggestion, suggest};
+use super::unrecorded::UnrecordedRows;
 use crate::config::Config;
+use crate::core::{plural::counted_as, quote};
+
+/// Says what a verdict covers.
+const COVERAGE: &str = "note: a verdict covers the topic, partition, key, headers and value of the compared records, and timestamps that come from a column; other kinds of events might differ";
+const BUILT_AT_INSERT: &str = "note: the worker builds a record at the INSERT, but this comparison reads today's rows; check that nothing sets a column of the record later, even in the same transaction";
 
 #[derive(Clone, Copy)]
 pub(super) struct ReportOptions {
@@ -18,6 +25,8 @@ pub(super) struct ReportOptions {
 pub(crate) struct TakeoverReport {
     pub lines: Vec<String>,
     pub keys_move: bool,
+    /// The suggested settings and comments, which are among the lines too.
+    pub settings: Vec<String>,
 }
 
 pub(super) fn report(
@@ -29,21 +38,54 @@ pub(super) fn report(
         true => Suggestion::default(),
         false => suggest(comparison, config, options.is_dry_run),
     };
+    let mut report = findings(comparison, config, &suggestion, options);
+    if !report.settings.is_empty() {
+        report.lines.push(match options.is_dry_run {
+            true => "then repeat this dry run",
+            false => "this command continues with the current settings; change them only if the worker has published nothing yet, and then run `outbox-tailer init --accept-kafka`",
+        }.to_owned());
+    }
+    report
+}
+
+/// Returns the warnings, the verdict, the differences and the suggested settings.
+pub(super) fn findings(
+    comparison: &Comparison,
+    config: &Config,
+    suggestion: &Suggestion,
+    options: ReportOptions,
+) -> TakeoverReport {
     let mut lines = moved_keys::warnings(comparison, config, suggestion.partitioner);
     let keys_move = !lines.is_empty();
     lines.extend(comparison.notes());
     lines.extend(differences(comparison, options));
-    lines.extend(advice(&suggestion, options));
-    TakeoverReport { lines, keys_move }
+    if comparison.compared() > 0 {
+        lines.push(COVERAGE.to_owned());
+    }
+    // Without a record, a real run is probably that of a new service.
+    if comparison.sampled() > 0 || options.is_dry_run {
+        lines.push(BUILT_AT_INSERT.to_owned());
+    }
+    lines.extend(advice(suggestion));
+    TakeoverReport {
+        lines,
+        keys_move,
+        settings: suggestion.toml(),
+    }
 }
 
 fn differences(comparison: &Comparison, options: ReportOptions) -> Vec<String> {
-    let (label, verdict) = match comparison.differences.keys().next() {
-        None => ("note", "all are equal"),
-        Some(worst) if worst.is_minor() => ("note", "all differences are minor"),
-        Some(_) => ("warning", "consumers would notice differences"),
+    let (label, verdict) = if comparison.is_noticeable() {
+        ("warning", "consumers would notice differences")
+    } else if comparison.differences.is_empty() {
+        ("note", "all are equal")
+    } else {
+        ("note", "all differences are minor")
     };
     let mut lines = vec![format!("{label}: {}", comparison.summary(verdict))];
+    for rows in &comparison.unrecorded {
+        lines.extend(unrecorded(rows, options));
+    }
     for (kind, found) in comparison.shown() {
         let mark = if kind.is_minor() { "minor:" } else { "!" };
         lines.push(format!("  {mark} {}", kind.describe(found.records)));
@@ -58,27 +100,50 @@ fn differences(comparison: &Comparison, options: ReportOptions) -> Vec<String> {
             lines.push(format!("      before: {before}"));
             lines.push(format!("      after:  {after}"));
         }
+        if !found.members.is_empty() {
+            lines.push(format!("      {}", found.members));
+        }
+        if matches!(kind, DifferenceKind::AddedHeader(name) if name == "id") {
+            lines.push("      Spring reserves this name for its own message ids; if consumers use Spring, choose another with id_header".to_owned());
+        }
     }
     lines
 }
 
-fn advice(suggestion: &Suggestion, options: ReportOptions) -> Vec<String> {
-    let mut lines = Vec::new();
-    if !suggestion.toml.is_empty() {
-        lines.push("to match these records, add or replace the settings below, and decide what a comment leaves open; a column must be final at the INSERT, because the worker sees no UPDATE:".to_owned());
-        lines.extend(suggestion.toml.iter().map(|line| format!("  {line}")));
-        lines.push(match options.is_dry_run {
-            true => "then repeat this dry run",
-            false => "this command continues with the current settings; change them only if the worker has published nothing yet, and then run `outbox-tailer init --accept-kafka`",
-        }.to_owned());
+fn unrecorded(found: &UnrecordedRows, options: ReportOptions) -> Vec<String> {
+    let rows = counted_as(found.rows, "delivered row has", "delivered rows have");
+    let (event, table) = (quote::value(&found.event), quote::text(&found.table));
+    let mut lines = vec![format!(
+        "  ! {rows} no record in the topic that the worker would choose, such as event {event} of {table}"
+    )];
+    if let Some(column) = found.columns.first() {
+        let column = quote::quoted_identifier(column);
+        let values = match options.is_dry_run {
+            true => format!(": {}", some_of(found.values.clone())),
+            false => String::new(),
+        };
+        lines.push(format!(
+            "      column {column} sets such rows apart{values}"
+        ));
     }
+    lines.push("      if the poller sends them to another topic, set topic to a column or a map; if it has skipped them, no takeover publishes them".to_owned());
+    lines
+}
+
+fn advice(suggestion: &Suggestion) -> Vec<String> {
+    let mut lines = Vec::new();
     let parts = suggestion
         .remaining
         .iter()
         .filter(|kind| **kind != DifferenceKind::Unpublishable);
     let parts = some_of(parts.map(DifferenceKind::part));
     if !parts.is_empty() {
-        lines.push(format!("found no id_header, headers, key or partitioner that is certain to reproduce: {parts}; docs/messages.md has the other settings, such as key_format and envelope"));
+        lines.push(format!("found no setting that is certain to reproduce: {parts}; docs/configuration.md has more, such as maps, key templates, key_format and envelope"));
+    }
+    let toml = suggestion.toml();
+    if !toml.is_empty() {
+        lines.push("to match these records, add or replace the settings below, and decide what a comment leaves open:".to_owned());
+        lines.extend(toml.iter().map(|line| format!("  {line}")));
     }
     lines
 }

@@ -1,6 +1,6 @@
 //! The records and rows that a comparison has read, and the worker's records for those rows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::FutureExt as _;
 
@@ -11,7 +11,8 @@ use crate::core::pgoutput::{self, Relation};
 use crate::core::row::EventOrigin;
 use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::{Outbox, event::Time, router::Record, topics::TopicPattern};
-use crate::outbox::records::{RecordBuilder, RecordHeader, is_event_header, unlimited_topic};
+use crate::error::Error;
+use crate::outbox::records::{RecordBuilder, RecordHeader, is_event_header_name, unlimited_topic};
 use crate::state::rows::ownership::POLLERS_COLUMN;
 
 /// An outbox table, and what is known about its earlier publisher.
@@ -20,21 +21,47 @@ pub(crate) struct PublishedTable {
     pub config: TableConfig,
     /// The topics to which the predecessor publishes the rows.
     pub topic: TopicPattern,
+    /// The topics that the user has named, if no configuration describes the table. `topic` and the
+    /// columns of `config` are then unknown.
+    pub named_topics: Vec<String>,
     /// The SQL condition that it has published the row `r`, or NULL if that is unknown. It cannot
     /// use members.
     pub is_delivered: String,
+    /// Whether `is_delivered` is only an assumption, because the user has not said how the poller
+    /// marks its rows.
+    pub has_unknown_marks: bool,
+    /// Whether the table is read even if its topics have no records, to learn about its poller.
+    pub(super) is_surveyed: bool,
     /// The columns whose stored values the WAL does not have at the INSERT. They are never suggested.
     pub late_columns: Vec<String>,
     pub(super) columns: Vec<Column>,
+    pub(super) constraints: Constraints,
+}
+
+/// What the catalog says about a table's columns, beyond their types and defaults.
+#[derive(Clone, Default)]
+pub(super) struct Constraints {
+    /// The columns that identify a row by themselves. The primary key comes first.
+    pub unique: Vec<String>,
+    /// The columns that a sequence fills.
+    pub serial: Vec<String>,
+    /// The string constants in the CHECK constraints of each column.
+    pub checked: BTreeMap<String, Vec<String>>,
 }
 
 /// The text of each column of a stored row.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SampledRow {
     /// The index in [`Sample::tables`].
     pub table: usize,
     pub values: Vec<Option<Vec<u8>>>,
     pub is_delivered: Option<bool>,
+    /// The number of transactions since the one that last wrote the row.
+    pub age: i32,
+    /// Whether that transaction ended only after the reading of the records had begun.
+    pub is_new: bool,
+    /// Whether the row was deleted while the table was being watched.
+    pub is_deleted: bool,
 }
 
 /// A Kafka record as a consumer sees it.
@@ -45,8 +72,20 @@ pub(crate) struct ComparedRecord {
     pub key: Option<Vec<u8>>,
     pub value: Option<Vec<u8>>,
     /// The result of [`event_headers`].
-    pub headers: Vec<(String, Vec<u8>)>,
+    pub headers: Vec<(String, Option<Vec<u8>>)>,
     pub timestamp_ms: Option<i64>,
+    /// Whether the broker has replaced the producer's timestamp.
+    pub has_append_time: bool,
+}
+
+/// Which of the records that were ever written to a partition the sample has.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Extent {
+    All,
+    /// It has all from some offset on.
+    Newest,
+    /// Compaction might have removed some between the others.
+    Sparse,
 }
 
 /// The reason why the worker has no record for a row.
@@ -57,18 +96,26 @@ pub(super) enum BuildError {
     Unpublishable(String),
 }
 
+/// A record of the predecessor, and the row from which it was built.
+pub(super) type Pair<'a> = (&'a ComparedRecord, &'a SampledRow);
+
 pub(super) type BuiltRecord = Result<ComparedRecord, BuildError>;
 
 #[derive(Default)]
 pub(super) struct Sample {
     /// The partition count of each topic that was read.
     pub partitions: BTreeMap<String, i32>,
+    /// The extent of each partition, for the topics that were read to their end.
+    pub extents: BTreeMap<String, Vec<Extent>>,
+    /// Those of one partition are in the order of their offsets.
     pub records: Vec<ComparedRecord>,
     pub tables: Vec<PublishedTable>,
     pub rows: Vec<SampledRow>,
     pub schemas: Vec<(SchemaName, Result<SchemaVersion, BuildError>)>,
     /// Describes each topic or table that was not read.
     pub omissions: Vec<String>,
+    /// The error behind the first omission that has one.
+    pub failure: Option<Error>,
 }
 
 impl PublishedTable {
@@ -76,10 +123,30 @@ impl PublishedTable {
         PublishedTable {
             config: config.clone(),
             topic: config.topic.clone(),
+            named_topics: Vec::new(),
             is_delivered: is_delivered.to_owned(),
+            has_unknown_marks: false,
+            is_surveyed: false,
             late_columns: vec![POLLERS_COLUMN.to_owned()],
             columns: Vec::new(),
+            constraints: Constraints::default(),
         }
+    }
+
+    /// Returns whether a configuration describes the table.
+    pub(super) fn is_configured(&self) -> bool {
+        self.named_topics.is_empty()
+    }
+
+    /// Returns whether the predecessor might publish a row to this topic.
+    pub(super) fn may_route_to(&self, topic: &str) -> bool {
+        !self.is_configured() || self.topic.may_route_to(topic)
+    }
+
+    /// Returns each column that is final at the INSERT, as far as is known, with its index.
+    pub(super) fn final_columns(&self) -> impl Iterator<Item = (usize, &Column)> {
+        let columns = self.columns.iter().enumerate();
+        columns.filter(|(_, column)| !self.late_columns.contains(&column.name))
     }
 
     pub(super) fn position(&self, column: &ColumnName) -> Option<usize> {
@@ -102,7 +169,8 @@ impl PublishedTable {
         let value = |name| self.value(row, &ColumnName::new(name));
         let values = Vec::from_iter(self.topic.columns().map(value));
         let topic = self.topic.topic(values.iter().map(Option::as_deref));
-        topic.ok().map(String::from)
+        let known = topic.ok().filter(|_| self.is_configured());
+        known.map(String::from)
     }
 
     fn builder(&self, change: impl Fn(&mut Outbox)) -> Result<RecordBuilder, BuildError> {
@@ -123,11 +191,18 @@ impl PublishedTable {
     }
 }
 
+impl SampledRow {
+    /// Returns the value of the column with this index, unless it is NULL.
+    pub(super) fn text(&self, column: usize) -> Option<&str> {
+        str::from_utf8(self.values[column].as_deref()?).ok()
+    }
+}
+
 impl ComparedRecord {
-    /// Returns the values of a header, which can occur more than once.
+    /// Returns the values of a header, which can occur more than once. Null ones are left out.
     pub(super) fn header(&self, name: &str) -> Vec<&[u8]> {
         let named = self.headers.iter().filter(|header| header.0 == name);
-        named.map(|(_, value)| &**value).collect()
+        named.filter_map(|(_, value)| value.as_deref()).collect()
     }
 
     pub(super) fn header_names(&self) -> impl Iterator<Item = &str> {
@@ -136,6 +211,19 @@ impl ComparedRecord {
 }
 
 impl Sample {
+    /// Notes that `what` has failed.
+    pub(super) fn omit(&mut self, what: &str, error: Error) {
+        self.omissions.push(format!("{what}: {}", error.line()));
+        self.failure.get_or_insert(error);
+    }
+
+    /// Forgets all topics but these.
+    pub(super) fn retain_topics(&mut self, topics: &BTreeSet<String>) {
+        self.partitions.retain(|topic, _| topics.contains(topic));
+        self.extents.retain(|topic, _| topics.contains(topic));
+        self.records.retain(|record| topics.contains(&record.topic));
+    }
+
     /// Returns the worker's record for each row.
     pub(super) fn build_all(&self) -> Vec<BuiltRecord> {
         self.rows.iter().map(self.builder(|_| {})).collect()
@@ -173,6 +261,7 @@ impl Sample {
             value: record.value.map(Vec::from),
             headers: event_headers(record.headers.iter().copied()),
             timestamp_ms: record.timestamp_ms.filter(|_| has_time),
+            has_append_time: false,
         };
         let values = Vec::from_iter(row.values.iter().map(Option::as_deref));
         builder
@@ -186,9 +275,9 @@ impl Sample {
 /// Copies the headers that are compared.
 pub(super) fn event_headers<'a>(
     headers: impl Iterator<Item = RecordHeader<'a>>,
-) -> Vec<(String, Vec<u8>)> {
+) -> Vec<(String, Option<Vec<u8>>)> {
     headers
-        .filter(is_event_header)
-        .filter_map(|(name, value)| Some((name.into(), value?.into())))
+        .filter(|(name, _)| is_event_header_name(name))
+        .map(|(name, value)| (name.into(), value.map(Vec::from)))
         .collect()
 }

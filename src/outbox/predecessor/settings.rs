@@ -1,7 +1,8 @@
 //! Changes to one `[[outbox]]` section, and their TOML.
 
 use crate::config::{ORDER_HEADER, TableConfig};
-use crate::core::event::{Header, NullKey};
+use crate::core::convert::Unit;
+use crate::core::event::{Header, NullKey, Time};
 use crate::core::{Outbox, member::Member, outbox::ColumnName, quote};
 
 /// The settings to change. `None` keeps the configured value.
@@ -11,6 +12,12 @@ pub(super) struct SettingChanges {
     pub id_header: Option<String>,
     /// Each follows the configured headers, or replaces the one that has its name.
     pub headers: Vec<Header>,
+    /// The names of the configured headers to remove.
+    pub removed_headers: Vec<String>,
+    pub omits_null_headers: Option<bool>,
+    pub timestamp: Option<(String, Unit)>,
+    /// The TOML value of `topic`. No record is rebuilt with it, because its topics were not read.
+    pub topic: Option<String>,
 }
 
 impl SettingChanges {
@@ -26,6 +33,18 @@ impl SettingChanges {
             outbox.id_header.clone_from(name);
             outbox.headers.retain(|header| header.name() != name);
         }
+        if let Some(omits) = self.omits_null_headers {
+            outbox.omits_null_headers = omits;
+        }
+        if let Some((column, unit)) = &self.timestamp {
+            outbox.timestamp = Time::Column(ColumnName::new(column), *unit);
+        }
+        let is_removed = |header: &Header| {
+            self.removed_headers
+                .iter()
+                .any(|name| name == header.name())
+        };
+        outbox.headers.retain(|header| !is_removed(header));
         for new in &self.headers {
             let is_replaced =
                 |old: &&mut Header| !new.name().is_empty() && old.name() == new.name();
@@ -40,7 +59,7 @@ impl SettingChanges {
     pub(super) fn to_toml(&self, table: &TableConfig) -> Vec<String> {
         let mut changed = table.outbox.clone();
         self.apply(&mut changed);
-        let mut lines = Vec::new();
+        let mut lines = Vec::from_iter(self.topic.iter().map(|topic| format!("topic = {topic}")));
         lines.extend(self.key.iter().map(|key| format!("key = {}", string(key))));
         lines.extend(
             self.id_header
@@ -50,6 +69,18 @@ impl SettingChanges {
         if changed.headers != table.headers {
             let headers = Vec::from_iter(changed.headers.iter().map(header));
             lines.push(format!("headers = [{}]", headers.join(", ")));
+        }
+        if let Some(omits) = self.omits_null_headers {
+            let value = if omits { "omit" } else { "keep" };
+            lines.push(format!("null_headers = {}", string(value)));
+        }
+        if let Some((column, unit)) = &self.timestamp {
+            lines.push(format!("timestamp_column = {}", string(column)));
+            if *unit == Unit::Microseconds {
+                lines.push(r#"timestamp_unit = "us""#.to_owned());
+            } else if matches!(table.timestamp, Time::Column(_, Unit::Microseconds)) {
+                lines.push(r#"timestamp_unit = "ms""#.to_owned());
+            }
         }
         let order_header = |outbox: &Outbox| {
             outbox
@@ -64,6 +95,15 @@ impl SettingChanges {
             lines.push(format!("order = {}", column(order)));
         }
         lines
+    }
+}
+
+/// Returns a sentence that leaves the choice among `settings` to the user.
+pub(super) fn undecided(reason: &str, settings: impl IntoIterator<Item = String>) -> String {
+    let settings = Vec::from_iter(settings);
+    match &*settings {
+        [] => reason.to_owned(),
+        _ => format!("{reason}; it might be {}", settings.join(" or ")),
     }
 }
 

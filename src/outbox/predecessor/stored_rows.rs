@@ -1,18 +1,19 @@
 //! Reads the rows from which the sampled records might have been built, without scanning a table.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use postgres_protocol::escape::escape_literal;
-use postgres_types::Type;
+use postgres_types::{Json, Type};
 use tokio_postgres::{Client, Transaction};
 use uuid::Uuid;
 
-use super::sample::{PublishedTable, SampledRow};
+use super::sample::{Constraints, PublishedTable, SampledRow};
 use crate::config::qualified;
+use crate::core::convert::Column;
 use crate::error::Result;
 use crate::outbox::reading::{self, READ_TABLE, Scan};
 use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters};
-use crate::postgres::{CouldNot, Query, use_walsender_search_path};
+use crate::postgres::{CouldNot, Query, apply, from_row, use_walsender_search_path};
 
 /// The number of pages at the end of a table that are read. Its partitions share them.
 const PAGES: i64 = 1_000;
@@ -29,13 +30,37 @@ const ROWS_PER_FETCH: i32 = 20;
 const SETTINGS: &str = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY; SET LOCAL statement_timeout = '10s';
                         SET LOCAL enable_seqscan = off; SET LOCAL jit = off";
 
-/// Selects the OID of table `$1`, its generated columns, and the columns with which an index begins.
+/// Selects the [`TableFacts`] of table `$1`. A unique index of a partitioned table must include the
+/// partition key, so its time columns do not count.
 const CATALOG: &str = "
-SELECT t.oid, ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = t.oid AND attgenerated <> ''),
+SELECT t.oid, ARRAY(SELECT attname::text FROM pg_attribute WHERE attrelid = t.oid AND attgenerated <> '') AS generated,
        ARRAY(SELECT attname::text FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[0]
              WHERE indrelid = t.oid AND indisvalid AND indpred IS NULL AND indcollation[0] = attcollation
-               AND pg_index_has_property(indexrelid, 'index_scan'))
-FROM (SELECT $1::text::regclass::oid) t (oid)";
+               AND pg_index_has_property(indexrelid, 'index_scan')) AS indexed,
+       ARRAY(SELECT min(attname::text) FROM pg_index
+             JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY ((indkey::int2[])[:indnkeyatts - 1])
+             WHERE indrelid = t.oid AND indisunique AND indpred IS NULL AND indexprs IS NULL
+               AND (t.relkind <> 'p' OR atttypid <> ALL ('{date,timestamp,timestamptz}'::regtype[]))
+             GROUP BY indexrelid, indisprimary HAVING count(*) = 1 ORDER BY indisprimary DESC, indexrelid) AS unique_columns,
+       ARRAY(SELECT attname::text FROM pg_attribute LEFT JOIN pg_attrdef ON adrelid = attrelid AND adnum = attnum
+             WHERE attrelid = t.oid AND (attidentity <> '' OR pg_get_expr(adbin, adrelid) LIKE 'nextval(%') ORDER BY attnum) AS serial,
+       (SELECT coalesce(jsonb_object_agg(attname, constants), '{}') FROM (
+          SELECT attname, array_agg(DISTINCT found[1]) AS constants
+          FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND conkey = ARRAY[attnum],
+               regexp_matches(pg_get_expr(conbin, conrelid), $$'([^']+)'::$$, 'g') found
+          WHERE conrelid = t.oid AND contype = 'c' GROUP BY attname) c) AS checked
+FROM pg_class t WHERE t.oid = $1::text::regclass";
+
+#[apply(from_row)]
+struct TableFacts {
+    oid: u32,
+    generated: Vec<String>,
+    /// The columns with which an index begins.
+    indexed: Vec<String>,
+    unique_columns: Vec<String>,
+    serial: Vec<String>,
+    checked: Json<BTreeMap<String, Vec<String>>>,
+}
 
 /// Selects the name and the number of pages of table `$1`, or of up to `$2` of its partitions.
 const SIZES: &str = "
@@ -51,6 +76,17 @@ pub(super) struct RowRequest<'a> {
     pub ids: Vec<&'a str>,
     pub filters: &'a RowFilters,
     pub bytes_max: usize,
+    /// The result of [`is_new_sql`].
+    pub is_new: &'a str,
+}
+
+/// Returns the SQL condition that the writer of row `r` has not ended by now. A row that is 2^31
+/// transactions old can count as new too, which only keeps it out of a count.
+pub(super) async fn is_new_sql(client: &Client) -> Result<String> {
+    let sql = "SELECT format('age(r.xmin) <= age(%L::xid) OR r.xmin = ANY (%L::xid[])',
+                             pg_snapshot_xmax(s)::xid, ARRAY(SELECT pg_snapshot_xip(s)::xid))
+               FROM pg_current_snapshot() s";
+    client.one("read the current snapshot", sql, &[]).await
 }
 
 /// Reads a table's columns into `table`, and returns its rows.
@@ -62,32 +98,40 @@ pub(super) async fn read(
     let transaction = client.transaction().await.could_not(READ_TABLE)?;
     transaction.script(READ_TABLE, SETTINGS).await?;
     let name = qualified(&table.config);
-    let (oid, generated, indexed): (u32, Vec<String>, Vec<String>) =
-        transaction.one(READ_TABLE, CATALOG, &[&name]).await?;
+    let facts: TableFacts = transaction.one(READ_TABLE, CATALOG, &[&name]).await?;
+    let oid = facts.oid;
+    table.constraints = Constraints {
+        unique: facts.unique_columns,
+        serial: facts.serial,
+        checked: facts.checked.0,
+    };
     table.columns = read_columns(&transaction, &table.config).await?;
     // pgoutput leaves generated columns out.
     table
         .columns
-        .retain(|column| !generated.contains(&column.name));
+        .retain(|column| !facts.generated.contains(&column.name));
     let filter = request.filters.condition(oid);
     let mut reader = RowReader {
         transaction: &transaction,
         table,
         index: request.table,
+        is_new: request.is_new,
         rows: BTreeSet::new(),
         bytes: 0,
     };
-    let id = table
-        .position(&table.config.id)
-        .map(|at| &table.columns[at]);
-    if let Some(id) = id.filter(|id| indexed.contains(&id.name)) {
+    let may_be_id = |(at, column): &(usize, &Column)| match table.is_configured() {
+        true => table.position(&table.config.id) == Some(*at),
+        false => table.constraints.unique.contains(&column.name),
+    };
+    let ids = table.columns.iter().enumerate().filter(may_be_id);
+    for (_, id) in ids.filter(|(_, id)| facts.indexed.contains(&id.name)) {
         let literals = request
             .ids
             .iter()
             .filter_map(|text| literal(id.type_oid, text));
         for ids in Vec::from_iter(literals.take(IDS_MAX)).chunks(IDS_PER_QUERY) {
             let (id, ids) = (reading::column(&id.name), ids.join(", "));
-            let rows = format!("SELECT * FROM {name} r WHERE {id} IN ({ids}) AND {filter}");
+            let rows = format!("SELECT r.xmin, * FROM {name} r WHERE {id} IN ({ids}) AND {filter}");
             reader.read(&rows, request.bytes_max / 2).await?;
         }
     }
@@ -144,6 +188,7 @@ struct RowReader<'a> {
     transaction: &'a Transaction<'a>,
     table: &'a PublishedTable,
     index: usize,
+    is_new: &'a str,
     rows: BTreeSet<SampledRow>,
     bytes: usize,
 }
@@ -158,8 +203,10 @@ impl RowReader<'_> {
         } = self.table;
         let values = reading::select_list(columns.iter().map(|column| &*column.name));
         // With the subquery, only the fetched rows are converted to text.
-        let sql =
-            format!("SELECT {values}, ({is_delivered})::boolean FROM ({rows} LIMIT {ROWS_MAX}) r");
+        let sql = format!(
+            "SELECT {values}, ({is_delivered})::boolean, age(r.xmin), {} FROM ({rows} LIMIT {ROWS_MAX}) r",
+            self.is_new
+        );
         let portal = self
             .transaction
             .bind(&*sql, &[])
@@ -179,6 +226,9 @@ impl RowReader<'_> {
                     table: self.index,
                     values: (0..columns.len()).map(|at| row.get(at)).collect(),
                     is_delivered: row.get(columns.len()),
+                    age: row.get(columns.len() + 1),
+                    is_new: row.get(columns.len() + 2),
+                    is_deleted: false,
                 });
             }
         }

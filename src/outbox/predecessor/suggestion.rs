@@ -1,4 +1,4 @@
-//! Finds the settings with which the worker would write a poller's keys, headers and partitions.
+//! Finds the settings with which the worker would write a poller's records.
 //!
 //! A setting is suggested only if it is the one way to explain values that vary. Any other
 //! possibility becomes a comment, because the sample cannot decide it.
@@ -6,23 +6,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::comparison::Comparison;
-use super::differences::{DifferenceKind, EXCERPT_BYTES, between, header_name};
+use super::differences::{DifferenceKind, between};
+use super::excerpts::{EXCERPT_BYTES, header_name};
 use super::moved_keys::better_partitioners;
 use super::pairing::Predecessor;
-use super::sample::{BuiltRecord, ComparedRecord, PublishedTable, SampledRow};
-use super::settings::{self, SettingChanges, string};
+use super::routing;
+use super::sample::{BuiltRecord, ComparedRecord, Pair, PublishedTable, SampledRow};
+use super::settings::{self, SettingChanges, string, undecided};
+use super::timestamps::timestamp_columns;
 use crate::config::{Config, ORDER_HEADER};
+use crate::core::event::{Header, Time};
 use crate::core::member::MemberType;
-use crate::core::{Outbox, event::Header, outbox::ColumnName, router::Partitioner};
+use crate::core::{Outbox, outbox::ColumnName, router::Partitioner};
 
 /// The number of header names for which a column is sought.
 const HEADERS_MAX: usize = 50;
+/// The number of records that do not all have one header value by chance.
+const CONSTANT_MIN: usize = 10;
 
 #[derive(Default)]
 pub(super) struct Suggestion {
     pub partitioner: Option<Partitioner>,
-    /// Settings and comments, each section after a comment that names it.
-    pub toml: Vec<String>,
+    /// The settings and comments for `[kafka]`.
+    pub kafka: Vec<String>,
+    /// The settings and comments for each `[[outbox]]` section, by its table.
+    pub outboxes: BTreeMap<String, Vec<String>>,
+    /// What the sample cannot decide. Each is also one of the comments.
+    pub choices: Vec<String>,
     /// The differences that the settings leave, except minor ones.
     pub remaining: BTreeSet<DifferenceKind>,
 }
@@ -32,11 +42,13 @@ struct SectionSearch<'a> {
     comparison: &'a Comparison,
     /// One of the section's tables.
     table: &'a PublishedTable,
-    pairs: Vec<(&'a ComparedRecord, &'a SampledRow)>,
+    pairs: Vec<Pair<'a>>,
     partitioner: Partitioner,
     shows_values: bool,
     changes: SettingChanges,
-    comments: Vec<String>,
+    choices: Vec<String>,
+    /// What the user should check about a suggested setting.
+    cautions: Vec<String>,
 }
 
 /// Returns the settings to suggest. Unless `shows_values` is set, no comment has a header's value.
@@ -55,11 +67,12 @@ pub(super) fn suggest(comparison: &Comparison, config: &Config, shows_values: bo
             ) =>
         {
             suggestion.partitioner = Some(*only);
-            suggestion.add_section("[kafka]", vec![setting(only)]);
+            suggestion.kafka.push(setting(only));
         }
         several => {
-            let comment = undecided("the sample has too few keys", several.iter().map(setting));
-            suggestion.add_section("[kafka]", vec![comment]);
+            let choice = undecided("the sample has too few keys", several.iter().map(setting));
+            suggestion.kafka.push(format!("# {choice}"));
+            suggestion.choices.push(choice);
         }
     }
     let mut sections = BTreeMap::new();
@@ -74,37 +87,53 @@ pub(super) fn suggest(comparison: &Comparison, config: &Config, shows_values: bo
                 partitioner: suggestion.partitioner.unwrap_or(config.kafka.partitioner),
                 shows_values,
                 changes: SettingChanges::default(),
-                comments: Vec::new(),
+                choices: Vec::new(),
+                cautions: Vec::new(),
             });
         search
             .pairs
             .push((&sample.records[record], &sample.rows[row]));
     }
     for (name, mut search) in sections {
-        let lines = search.run();
-        suggestion.add_section(&format!("the [[outbox]] of {}", string(&name)), lines);
+        suggestion.outboxes.insert(name, search.run());
         suggestion.remaining.extend(search.remaining());
+        suggestion.choices.append(&mut search.choices);
     }
     suggestion
 }
 
 impl Suggestion {
-    fn add_section(&mut self, name: &str, lines: Vec<String>) {
-        if !lines.is_empty() {
-            self.toml.push(format!("# in {name}"));
-            self.toml.extend(lines);
+    /// Returns the settings and comments, each section after a comment that names it.
+    pub(super) fn toml(&self) -> Vec<String> {
+        let outboxes = (self.outboxes.iter())
+            .map(|(table, lines)| (format!("the [[outbox]] of {}", string(table)), lines));
+        let mut toml = Vec::new();
+        for (name, lines) in [("[kafka]".to_owned(), &self.kafka)]
+            .into_iter()
+            .chain(outboxes)
+        {
+            if !lines.is_empty() {
+                toml.push(format!("# in {name}"));
+                toml.extend_from_slice(lines);
+            }
         }
+        toml
     }
 }
 
 impl<'a> SectionSearch<'a> {
     /// Returns the section's settings and comments.
     fn run(&mut self) -> Vec<String> {
-        // An unpublishable row might only lack a value in the wrong key column.
-        let before = self.remaining();
-        if before.contains(&DifferenceKind::Key) || before.contains(&DifferenceKind::Unpublishable)
-        {
-            self.find_key();
+        // Otherwise, `discovery` has looked for these.
+        if self.table.is_configured() {
+            self.find_topic();
+            // An unpublishable row might only lack a value in the wrong key column.
+            let before = self.remaining();
+            if before.contains(&DifferenceKind::Key)
+                || before.contains(&DifferenceKind::Unpublishable)
+            {
+                self.find_key();
+            }
         }
         self.find_spread();
         for name in self.wrong_headers() {
@@ -113,11 +142,91 @@ impl<'a> SectionSearch<'a> {
         for name in self.wrong_headers() {
             self.find_header(&name);
         }
-        [
-            self.changes.to_toml(&self.table.config),
-            self.comments.clone(),
-        ]
-        .concat()
+        self.find_timestamp();
+        if !self.changes.to_toml(&self.table.config).is_empty() {
+            self.changes.removed_headers = self.unwritten_headers();
+        }
+        self.find_null_headers();
+        let comments = self.choices.iter().chain(&self.cautions);
+        let mut lines = self.changes.to_toml(&self.table.config);
+        lines.extend(comments.map(|comment| format!("# {comment}")));
+        lines
+    }
+
+    /// Looks for a column that names the topic, and another one for the rows without a record.
+    fn find_topic(&mut self) {
+        let config = &self.table.config;
+        let mut unrecorded = self.comparison.unrecorded.iter();
+        let Some(unrecorded) = unrecorded.find(|rows| rows.table == config.name()) else {
+            return;
+        };
+        // These keys would restrict or rewrite a template.
+        if config.topic.fixed().is_some() && config.topic.allowed().next().is_none() {
+            let mut templates = routing::templates(self.table, &self.pairs).into_iter();
+            let found = templates.find(|template| {
+                unrecorded
+                    .columns
+                    .iter()
+                    .any(|name| name == template.column)
+            });
+            self.changes.topic = found.map(|template| template.to_toml());
+        }
+    }
+
+    fn find_timestamp(&mut self) {
+        let is_different = self
+            .comparison
+            .differences
+            .contains_key(&DifferenceKind::Timestamp);
+        if !is_different || self.table.config.timestamp == Time::Commit {
+            return;
+        }
+        let mut columns = timestamp_columns(self.table, &self.pairs);
+        if let Time::Column(configured, unit) = &self.table.config.timestamp
+            && (columns.iter()).any(|found| configured.0.contains(&found.0) && found.1 == *unit)
+        {
+            return;
+        }
+        if columns.len() > 1 {
+            let settings =
+                (columns.iter()).map(|(name, _)| format!("timestamp_column = {}", string(name)));
+            self.choices
+                .push(undecided("several columns fit the timestamp", settings));
+        } else {
+            self.changes.timestamp = columns.pop();
+        }
+    }
+
+    /// Returns the configured headers that the worker would write, and the poller never has.
+    fn unwritten_headers(&self) -> Vec<String> {
+        let records = self.comparison.sample.records.iter();
+        let written = BTreeSet::from_iter(records.flat_map(ComparedRecord::header_names));
+        let is_added = |name: &str| {
+            let added = DifferenceKind::AddedHeader(name.to_owned());
+            self.comparison.differences.contains_key(&added) && !written.contains(name)
+        };
+        let names = self.table.config.headers.iter().map(Header::name);
+        names
+            .filter(|name| is_added(name))
+            .map(String::from)
+            .collect()
+    }
+
+    /// Omits null headers unless the poller writes some, because many consumers fail on them.
+    fn find_null_headers(&mut self) {
+        let is_null = |(_, value): &(String, Option<Vec<u8>>)| value.is_none();
+        let has_nulls = (self.pairs.iter()).any(|(theirs, _)| theirs.headers.iter().any(is_null));
+        let is_nullable = |header: &Header| {
+            let at = header.column().and_then(|name| self.table.position(name));
+            at.is_some_and(|at| self.table.columns[at].optional)
+        };
+        let mut remaining = self.remaining().into_iter();
+        let may_write_nulls = self.changes.headers.iter().any(is_nullable)
+            || remaining.any(|kind| matches!(kind, DifferenceKind::NullHeader(_)));
+        self.changes.omits_null_headers = match self.table.config.omits_null_headers {
+            true => has_nulls.then_some(false),
+            false => (may_write_nulls && !has_nulls).then_some(true),
+        };
     }
 
     fn find_key(&mut self) {
@@ -135,26 +244,28 @@ impl<'a> SectionSearch<'a> {
         let settings = columns
             .iter()
             .map(|column| format!("key = {}", string(column)));
-        let comment = match columns[..] {
+        let choice = match columns[..] {
             _ if keys().all(Option::is_none) => {
-                "# the records have no key; key = false writes none, but then events have no order"
+                "the records have no key; key = false writes none, but then events have no order"
                     .to_owned()
             }
             [] => return,
             _ if !varies(keys()) => undecided("the key never varies", settings),
             [column] => {
                 self.changes.key = Some(column.to_owned());
-                let Some(order) = &self.table.config.order else {
-                    return;
+                let caution = |order: &ColumnName| {
+                    format!(
+                        "check that column {} also orders the events of the new key, because recover relies on it",
+                        string(&order.0[0])
+                    )
                 };
-                format!(
-                    "# check that column {} also orders the events of the new key, because recover relies on it",
-                    string(&order.0[0])
-                )
+                return self
+                    .cautions
+                    .extend(self.table.config.order.iter().map(caution));
             }
             _ => undecided("several columns fit the key", settings),
         };
-        self.comments.push(comment);
+        self.choices.push(choice);
     }
 
     /// Makes this header the id header if it holds the id, and the configured one does not.
@@ -210,7 +321,7 @@ impl<'a> SectionSearch<'a> {
         }
         if spreads.len() > 1 {
             let settings = spreads.iter().map(settings::header);
-            self.comments
+            self.choices
                 .push(undecided("several columns hold headers", settings));
         } else {
             self.changes.headers.extend(spreads);
@@ -231,6 +342,11 @@ impl<'a> SectionSearch<'a> {
                 .ok()
                 .filter(|_| self.shows_values && value.len() <= EXCERPT_BYTES);
             options.push(Header::Constant(name.into(), shown.unwrap_or("...").into()));
+            if options.len() == 1 && shown.is_some() && self.pairs.len() >= CONSTANT_MIN {
+                let name = header_name(name);
+                self.cautions.push(format!("check that header {name} is the same for the kinds of events that are not in the sample"));
+                return self.changes.headers.extend(options);
+            }
             "never varies"
         } else if options.is_empty() {
             return;
@@ -238,14 +354,27 @@ impl<'a> SectionSearch<'a> {
             "fits several columns"
         } else if name == self.changes.id_header.as_ref().unwrap_or(&config.id_header) {
             "does not hold the configured id, so first give id_header another name"
-        } else if name == ORDER_HEADER && config.order.is_none() {
+        } else if name == ORDER_HEADER && config.order.is_none() && !self.increases(name) {
             "would also set the order of a key's rows, on which recover relies"
         } else {
             return self.changes.headers.extend(options);
         };
         let obstacle = format!("header {} {obstacle}", header_name(name));
-        self.comments
+        self.choices
             .push(undecided(&obstacle, options.iter().map(settings::header)));
+    }
+
+    /// Returns whether a header is a number that increases with each of a key's records.
+    fn increases(&self, name: &str) -> bool {
+        let (mut last, mut seen) = (BTreeMap::new(), BTreeSet::new());
+        // A duplicate repeats an earlier number.
+        let mut originals = self.pairs.iter().filter(|(_, row)| seen.insert(*row));
+        originals.all(|(theirs, _)| {
+            let text = theirs.header(name).concat();
+            let number = String::from_utf8_lossy(&text).parse::<i64>().ok();
+            let stream = (&theirs.topic, theirs.partition, &theirs.key);
+            last.insert(stream, number).flatten() < number
+        })
     }
 
     /// Returns the columns that give a header its value in every record.
@@ -359,16 +488,8 @@ fn with_header(header: Header) -> SettingChanges {
     }
 }
 
-fn varies<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
+pub(super) fn varies<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
     values
         .next()
         .is_some_and(|first| values.any(|value| value != first))
-}
-
-/// Returns a comment that leaves the choice to the user.
-fn undecided(reason: &str, settings: impl Iterator<Item = String>) -> String {
-    format!(
-        "# {reason}; it might be {}",
-        Vec::from_iter(settings).join(" or ")
-    )
 }

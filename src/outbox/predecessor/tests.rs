@@ -46,7 +46,8 @@ impl TestRow {
 
     /// Returns a record with this row's payload. The key and each header come from the named column.
     fn record(&self, key: &str, headers: &[(&str, &str)]) -> ComparedRecord {
-        let header = |(name, column): &(&str, &str)| (name.to_string(), self.get(column).into());
+        let header =
+            |(name, column): &(&str, &str)| (name.to_string(), Some(self.get(column).into()));
         ComparedRecord {
             topic: "orders".into(),
             key: Some(self.get(key).into()),
@@ -138,7 +139,11 @@ impl Takeover {
         let mut table = PublishedTable::new(&self.config().tables[0], "true");
         let column = |name: &str| Column {
             name: name.into(),
-            type_oid: Type::TEXT.oid(),
+            type_oid: match name == "spare" && self.rows.iter().any(|row| row.get(name).len() == 13)
+            {
+                true => Type::INT8.oid(), // milliseconds since 1970
+                false => Type::TEXT.oid(),
+            },
             ..Column::default()
         };
         table.columns = COLUMNS.map(column).into();
@@ -150,6 +155,7 @@ impl Takeover {
                 .map(|text| (!text.is_empty()).then(|| text.into()))
                 .into(),
             is_delivered: Some(true),
+            ..SampledRow::default()
         };
         let sample = Sample {
             partitions: self
@@ -187,7 +193,7 @@ impl Takeover {
 
     /// Applies the suggested TOML, and returns the keys that it sets.
     fn paste(&mut self) -> Vec<String> {
-        let lines = suggest(&self.compare(), &self.config(), true).toml;
+        let lines = suggest(&self.compare(), &self.config(), true).toml();
         let mut settings: toml::Table = lines.join("\n").parse().unwrap();
         let keys = settings.keys().cloned().collect();
         self.kafka.extend(settings.remove_entry("partitioner"));
@@ -216,10 +222,10 @@ fn the_suggested_settings_leave_only_minor_differences() {
     takeover.assert_says("! the key differs (24 records)\n      before: c0\n      after:  0\n");
     assert_eq!(
         takeover.paste(),
-        ["headers", "id_header", "key", "partitioner"]
+        ["headers", "id_header", "key", "order", "partitioner"]
     );
     assert_eq!(takeover.result(), (ROWS, vec![]));
-    takeover.assert_says(r#"minor: header "eventType" is added"#);
+    assert!(!takeover.report(DRY_RUN).contains("eventType"));
     takeover.assert_says("minor: the value differs only in JSON spacing");
     assert!(!report(&takeover.compare(), &takeover.config(), DRY_RUN).keys_move);
     assert!(takeover.paste().is_empty());
@@ -399,7 +405,7 @@ fn suggestions_keep_the_effective_order() {
 fn the_name_of_the_id_header_can_go_to_another_column() {
     let mut takeover = Takeover::new("")
         .publish(|row| row.record("order_id", &[("id", "customer"), ("uuid", "event_id")]));
-    assert_eq!(takeover.paste(), ["headers", "id_header"]);
+    assert_eq!(takeover.paste(), ["headers", "id_header", "order"]);
     assert_eq!(takeover.result(), (ROWS, vec![]));
 }
 
@@ -415,19 +421,71 @@ fn a_column_of_headers_is_spread() {
 }
 
 #[test]
-fn trace_values_and_null_headers_are_ignored() {
+fn trace_values_are_ignored() {
     let record = |row: &TestRow| {
         row.record(
             "order_id",
             &[("traceparent", "published_at"), ("id", "event_id")],
         )
     };
-    let traced = "headers = [{ name = 'traceparent', column = 'customer' }, { name = 'null', column = 'spare' }]";
+    let traced = "headers = [{ name = 'traceparent', column = 'customer' }]";
     Takeover::new(traced)
         .publish(record)
         .assert_says("all are equal");
     let untraced = Takeover::new("").publish(record);
     assert_eq!(untraced.result().1, [RemovedHeader("traceparent".into())]);
+}
+
+#[test]
+fn a_null_header_is_a_difference_only_from_a_pollers_record() {
+    let nullable = "headers = [{ name = 'null', column = 'spare' }]";
+    let record = |row: &TestRow| row.record("order_id", &[("id", "event_id")]);
+    let mut takeover = Takeover::new(nullable).publish(record);
+    assert_eq!(takeover.result().1, [NullHeader("null".into())]);
+    assert_eq!(takeover.compare_with(Predecessor::Debezium).differing, 0);
+    assert_eq!(takeover.paste(), ["null_headers"]);
+    takeover.assert_says("all are equal");
+    for record in &mut takeover.records {
+        record.headers.push(("null".into(), None));
+    }
+    assert_eq!(takeover.result().1, [RemovedHeader("null".into())]);
+    takeover.paste();
+    takeover.assert_says("all are equal");
+}
+
+#[test]
+fn a_timestamp_is_reported_only_if_it_comes_from_a_column() {
+    let stamped = |outbox, offset: i64| {
+        let takeover = Takeover::new(outbox).set("spare", |n| format!("17672256{n:02}000"));
+        takeover.publish(|row| ComparedRecord {
+            timestamp_ms: row.get("spare").parse().ok().map(|ms: i64| ms + offset),
+            ..row.record("order_id", &[("id", "event_id")])
+        })
+    };
+    assert_eq!(stamped("headers = []", 7).result().1, []);
+    assert_eq!(
+        stamped("timestamp_column = 'spare'", 7).result().1,
+        [Timestamp]
+    );
+    let mut takeover = stamped("headers = []", 0);
+    assert_eq!(takeover.result().1, [Timestamp]);
+    assert_eq!(takeover.paste(), ["timestamp_column"]);
+    takeover.assert_says("all are equal");
+}
+
+#[test]
+fn the_report_names_members_springs_header_and_what_it_cannot_see() {
+    let takeover = Takeover::new("").publish(|row| {
+        let value = row.get("payload").replace("true", "false");
+        with_value(row.record("order_id", &[("uuid", "event_id")]), &value)
+    });
+    for expected in [
+        "members changed: a\n",
+        "Spring reserves",
+        "a record at the INSERT",
+    ] {
+        takeover.assert_says(expected);
+    }
 }
 
 #[test]
@@ -468,7 +526,7 @@ fn data_stays_text_in_the_terminal_and_in_the_toml() {
     for line in report(&takeover.compare(), &takeover.config(), DRY_RUN).lines {
         assert_eq!(crate::core::quote::text(&line), line);
     }
-    assert_eq!(takeover.paste(), ["headers"]);
+    assert_eq!(takeover.paste(), ["headers", "order"]);
     assert_eq!(takeover.result().1, [RemovedHeader("h".into())]);
 }
 

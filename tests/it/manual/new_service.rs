@@ -2,8 +2,8 @@
 
 use super::production::{assert_delivered, follow, tutorial_without};
 use super::stage::ManualEnv;
-use super::{POLLER, WRITE, prepare_section};
-use crate::support::blocks::{PagePart, parts};
+use super::{BEFORE_POLLER, POLLER, README_POLLER, WRITE, prepare_section};
+use crate::support::blocks::{PagePart, parts_without};
 use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::servers::ROOT;
@@ -42,7 +42,7 @@ fn assert_can_be_operated(stage: &mut ManualEnv, config: &toml::Table) {
 #[apply(test)]
 fn the_tutorial_leads_a_new_service_to_a_pruning_worker_and_a_backfill() {
     let mut stage = ManualEnv::new();
-    let config = follow(&mut stage, tutorial_without(POLLER));
+    let config = follow(&mut stage, tutorial_without(&[BEFORE_POLLER, POLLER]));
     assert_can_be_operated(&mut stage, &config);
 }
 
@@ -52,8 +52,8 @@ fn the_tutorial_continues_the_example_of_the_readme() {
     let mut stage = ManualEnv::new();
     prepare_section(&mut stage, "README.md", "outbox-tailer", &mut None);
     let readme = std::fs::read_to_string(format!("{ROOT}/README.md")).unwrap();
-    follow(&mut stage, parts(&readme));
-    let steps = tutorial_without(POLLER)
+    follow(&mut stage, parts_without(&readme, &[README_POLLER]));
+    let steps = tutorial_without(&[BEFORE_POLLER, POLLER])
         .into_iter()
         .skip_while(|part| !matches!(part, PagePart::Heading(heading) if heading == "Install"));
     let config = follow(&mut stage, steps.collect());

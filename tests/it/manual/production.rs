@@ -11,7 +11,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::{Value, json};
 
 use super::stage::ManualEnv;
-use super::{NEW_SERVICE, POLLER, TUTORIAL, WRITE, prepare_section, psql};
+use super::{MARK_SENT, NEW_SERVICE, TUTORIAL, WRITE, prepare_section, psql};
 use crate::support::blocks::{PagePart, parts_without};
 use crate::support::eventually;
 use crate::support::helm::{Pod, example, object, render};
@@ -21,14 +21,14 @@ use crate::support::servers::{self, ROOT};
 use crate::support::worker::{self, Worker};
 
 /// Publishes the pending rows with librdkafka's default partitioner, which is not the worker's.
-fn poll_once(client: &mut Client, brokers: &str) {
+pub(super) fn poll_once(client: &mut Client, brokers: &str) {
     let producer: BaseProducer = ClientConfig::new()
         .set("bootstrap.servers", brokers)
         .set("enable.idempotence", "true")
         .create()
         .unwrap();
     let pending = "SELECT event_id::text, order_id::text, revision::text FROM outbox_event e
-        WHERE published_at IS NULL ORDER BY e.revision";
+        WHERE status = 'NEW' ORDER BY e.revision";
     for row in client.query(pending, &[]).unwrap() {
         let header = |key, column| Header {
             key,
@@ -43,8 +43,7 @@ fn poll_once(client: &mut Client, brokers: &str) {
             .unwrap();
     }
     producer.flush(Duration::from_secs(60)).unwrap();
-    let mark = "UPDATE outbox_event SET published_at = now() WHERE published_at IS NULL";
-    client.batch_execute(mark).unwrap();
+    client.batch_execute(MARK_SENT).unwrap();
 }
 
 /// Asserts that the topic has every row exactly once, and each key's events in one partition and in order.
@@ -67,8 +66,8 @@ pub(super) fn assert_delivered(stage: &ManualEnv) {
     }
 }
 
-/// Returns the parts of the tutorial, without the path that has this heading.
-pub(super) fn tutorial_without(path: &str) -> Vec<PagePart> {
+/// Returns the parts of the tutorial, without the path that has these headings.
+pub(super) fn tutorial_without(path: &[&str]) -> Vec<PagePart> {
     parts_without(
         &std::fs::read_to_string(format!("{ROOT}/{TUTORIAL}")).unwrap(),
         path,
@@ -81,13 +80,7 @@ pub(super) fn follow(stage: &mut ManualEnv, parts: Vec<PagePart>) -> toml::Table
     let mut config = toml::Table::new();
     for part in parts {
         match part {
-            PagePart::Heading(heading) => {
-                prepare_section(stage, TUTORIAL, &heading, &mut None);
-                if heading == POLLER {
-                    poll_once(&mut stage.connect(), &brokers);
-                    stage.sql(WRITE);
-                }
-            }
+            PagePart::Heading(heading) => prepare_section(stage, TUTORIAL, &heading, &mut None),
             PagePart::Sql(sql) => psql(stage, &sql),
             PagePart::Toml(file, text) => {
                 for (name, section) in text.parse::<toml::Table>().unwrap() {
@@ -125,7 +118,7 @@ pub(super) fn follow(stage: &mut ManualEnv, parts: Vec<PagePart>) -> toml::Table
 #[apply(test)]
 fn the_tutorial_leads_to_production_on_hosts_and_then_with_the_chart() {
     let mut stage = ManualEnv::new();
-    let config = follow(&mut stage, tutorial_without(NEW_SERVICE));
+    let config = follow(&mut stage, tutorial_without(&[NEW_SERVICE]));
 
     // Step 6 on two hosts.
     let config = config.to_string().replace("0.0.0.0:9464", "127.0.0.1:0");

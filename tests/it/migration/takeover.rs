@@ -141,7 +141,7 @@ fn cut_over(mut env: TestEnv, mut send: SendRecords, claim: &str, record: &str, 
     paste(&mut env, &before);
     let after = env.run_ok(&dry_run).stderr;
     assert!(
-        after.contains("all differences are minor") && !after.contains(" move to "),
+        after.contains("note: compared 40 ") && !after.contains("warning: "),
         "{after}"
     );
 

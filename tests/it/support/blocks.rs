@@ -57,13 +57,13 @@ pub fn parts(page: &str) -> Vec<PagePart> {
     parts
 }
 
-/// Returns the parts of a page, except those from this heading to the next.
-pub fn parts_without(page: &str, skipped: &str) -> Vec<PagePart> {
+/// Returns the parts of a page, except those from one of these headings to the next.
+pub fn parts_without(page: &str, skipped: &[&str]) -> Vec<PagePart> {
     let mut parts = parts(page);
     let mut is_skipping = false;
     parts.retain(|part| {
         if let PagePart::Heading(heading) = part {
-            is_skipping = heading == skipped;
+            is_skipping = skipped.contains(&heading.as_str());
         }
         !is_skipping
     });

@@ -1,0 +1,274 @@
+//! `compare`: prints the configuration, the steps and the differences of a takeover from a poller.
+//! It only reads the table and the topics.
+
+mod report;
+
+use std::path::Path;
+
+use self::report::{Alternative, CompareReport};
+use crate::check::server::Server;
+use crate::cli::args::CompareArgs;
+use crate::config::draft::{self, Draft, DraftFile};
+use crate::config::{self, Config, Overrides, qualified, reject_with_hint};
+use crate::core::{Diagnostic, Step, quote};
+use crate::error::Result;
+use crate::migration::steps::{self, Operator, Takeover};
+use crate::outbox::order::{EventOrder, order_of};
+use crate::outbox::predecessor::{PollerKind, Subject, Survey};
+use crate::outbox::reading::READ_TABLE;
+use crate::output::Report as _;
+use crate::postgres::Query;
+use crate::postgres::catalog::columns::{check_columns, read_columns, unsuitable_types};
+use crate::postgres::catalog::{delayed, descriptor::table_parameters};
+use crate::state::tables::{self, Scope};
+
+/// The file to which the steps tell the user to save a new configuration.
+const DEFAULT_FILE: &str = "outbox-tailer.toml";
+
+/// What the configured replication slot is used for.
+#[derive(PartialEq)]
+enum SlotUse {
+    None,
+    ThisOutbox,
+    Other,
+}
+
+/// Prints the report, and returns its exit code.
+pub(crate) async fn compare(
+    file: Option<&Path>,
+    flags: &Overrides,
+    args: &CompareArgs,
+) -> Result<u8> {
+    if let Some(path) = &args.write {
+        reject_with_hint(
+            path.symlink_metadata().is_ok(),
+            format!("could not write {}, because it exists", path.display()),
+            "name another file with --write",
+        )?;
+    }
+    let report = match &args.table {
+        Some(table) => for_new_table(&Draft::read(file, flags)?, table, args).await?,
+        None => for_configuration(config::load(file, config::environment(), flags)?, file).await?,
+    };
+    report.emit(args.json)
+}
+
+async fn for_configuration(config: Config, file: Option<&Path>) -> Result<CompareReport> {
+    config.require_table("compare")?;
+    let config = &tables::expand_connecting(&config, Scope::Matching).await?;
+    reject_with_hint(
+        config.tables.iter().all(|table| table.is_default),
+        "the configuration has no outbox table",
+        "name the poller's table with --table, and its topic with --topic",
+    )?;
+    let server = &Server::connect(config).await?;
+    let client = &server.sql.client;
+    check_columns(client, &config.tables).await?;
+    let slot = slot_use(client, config).await?;
+    let has_begun = slot == SlotUse::ThisOutbox;
+    let mut survey = Survey::take(Subject::Configured { config, has_begun }, client).await?;
+    let operator = Operator::choose(client, &config.tables[0], true).await?;
+    let mut first = Vec::new();
+    if !survey.report.settings.is_empty() {
+        first.push(Step::new(
+            "apply the suggested settings below, and run this command again",
+        ));
+    }
+    let takeover = Takeover {
+        tables: &config.tables,
+        file: file.map(|file| file.to_string_lossy().into_owned()),
+        owner: (!operator.is_current).then_some(&operator.role),
+        has_order: ensure_order(client, &mut survey).await?,
+        keys_move: survey.report.keys_move,
+    };
+    plan(server, &operator, &survey, &takeover, &slot, first).await
+}
+
+async fn for_new_table(draft: &Draft, table: &str, args: &CompareArgs) -> Result<CompareReport> {
+    let topics = &args.topic;
+    let subject = Subject::New {
+        draft,
+        table,
+        topics,
+    };
+    let config = &subject.config()?;
+    reject_with_hint(
+        config.tables.is_empty(),
+        "--table cannot be a pattern",
+        "name one of its tables, or compare a configuration file that has the pattern",
+    )?;
+    let server = &Server::connect(config).await?;
+    let (client, outbox) = (&server.sql.client, &config.tables[0]);
+    reject_with_hint(
+        read_columns(client, outbox).await?.is_empty(),
+        format!(
+            "table {} does not exist in database {}",
+            outbox.name(),
+            quote::identifier(&server.database)
+        ),
+        "correct --table, which is case-sensitive and can begin with the schema, or the connection string",
+    )?;
+    let mut survey = Survey::take(subject, client).await?;
+    let operator = Operator::choose(client, outbox, false).await?;
+    let has_order = ensure_order(client, &mut survey).await?;
+    let file = draft.file(
+        &config.postgres,
+        &operator.role,
+        &survey.kafka,
+        &survey.outbox,
+    )?;
+    let path = args.write.as_deref().unwrap_or(Path::new(DEFAULT_FILE));
+    let takeover = Takeover {
+        tables: &config.tables,
+        file: Some(path.to_string_lossy().into_owned()),
+        owner: None,
+        has_order,
+        keys_move: survey.report.keys_move,
+    };
+    let needs_password =
+        !file.has_password && (config.postgres.has_password() || !operator.is_current);
+    let first = complete_file(
+        &file,
+        args,
+        &survey,
+        needs_password.then_some(&operator.role),
+    );
+    let slot = slot_use(client, config).await?;
+    let mut report = plan(server, &operator, &survey, &takeover, &slot, first).await?;
+    if let Some(path) = &args.write {
+        draft::write_new(path, &file.text)?;
+        report.written_to = takeover.file;
+    }
+    report.configuration = Some(file.text);
+    Ok(report)
+}
+
+/// Returns the steps after which a new configuration is ready. `login` is the role whose password it lacks.
+fn complete_file(
+    file: &DraftFile,
+    args: &CompareArgs,
+    survey: &Survey,
+    login: Option<&String>,
+) -> Vec<Step> {
+    let mut steps = Vec::new();
+    if args.write.is_none() {
+        steps.push(format!(
+            "save the configuration as {DEFAULT_FILE}, or run this command again with --write"
+        ));
+    }
+    if !survey.choices.is_empty() {
+        steps.push("decide what its comments leave open, and run this command again with that file, without --table and --topic".to_owned());
+    }
+    steps.extend(login.map(|role| {
+        let role = quote::quoted_identifier(role);
+        format!("unless ~/.pgpass has the password of role {role}, put it into the variable OUTBOX_TAILER_POSTGRES_PASSWORD, or set postgres.password_file")
+    }));
+    let variable = file.url_variable.iter();
+    steps.extend(variable.map(|name| format!("unset {name}, which would override postgres.url")));
+    if !file.withheld.is_empty() {
+        let keys = quote::text(&file.withheld.join(", ")).into_owned();
+        steps.push(format!("add {keys} to the file, unless variables set them"));
+    }
+    steps.into_iter().map(Step::new).collect()
+}
+
+/// Completes the report with the steps that follow `steps`.
+async fn plan(
+    server: &Server,
+    operator: &Operator,
+    survey: &Survey,
+    takeover: &Takeover<'_>,
+    slot: &SlotUse,
+    mut steps: Vec<Step>,
+) -> Result<CompareReport> {
+    let (mut report, config) = (CompareReport::new(survey), &survey.config);
+    let name = &config.postgres.slot;
+    if *slot == SlotUse::ThisOutbox {
+        report.steps = vec![Step::new(format!(
+            "replication slot {name} already streams this table, so keep its configuration, and finish or undo that takeover"
+        ))];
+        return Ok(report);
+    }
+    if *slot == SlotUse::Other {
+        report.choices.push(format!(
+            "replication slot {name} is in use; choose other names with --slot and --publication, or in [postgres]"
+        ));
+    }
+    if !operator.is_owner {
+        report.choices.push(
+            "the table's owner cannot log in; put a role that is a member of it into postgres.url"
+                .to_owned(),
+        );
+    }
+    let unsuitable = unsuitable_types(&server.sql.client, &config.tables).await?;
+    report
+        .choices
+        .extend(unsuitable.iter().map(Diagnostic::to_string));
+    // After the takeover, no poller waits for a due time any more.
+    let delayed = delayed::Signs::read(&server.sql.client, config).await?;
+    let warnings = delayed.warnings.iter().chain(&delayed.notes);
+    report
+        .messages
+        .splice(..0, warnings.map(|warning| format!("warning: {warning}")));
+    steps.extend(steps::prepare_server(server, operator).await?);
+    if config.kafka.properties.contains_key("security.protocol") {
+        steps.push(Step::new(
+            "if Kafka has an authorizer, grant the worker's ACLs (docs/setup.md#2-kafka)",
+        ));
+    }
+    let kinds = &survey.comparison.kinds;
+    if let [kind] = &**kinds {
+        steps.extend(takeover.steps(kind));
+        report.poller = Some(kind.clone());
+    } else {
+        report.alternatives = Vec::from_iter(kinds.iter().map(|kind| Alternative {
+            poller: kind.clone(),
+            steps: takeover.steps(kind),
+        }));
+    }
+    if !matches!(&**kinds, [kind] if kind.is_complete()) {
+        report.choices.push("the sample does not show for certain how the poller finds its pending rows; look at its code".to_owned());
+    }
+    report.steps = steps;
+    Ok(report)
+}
+
+/// Returns whether a column orders the events of each key. If the takeover will publish stored rows,
+/// this sets `order` in a new configuration where it can.
+async fn ensure_order(client: &impl Query, survey: &mut Survey) -> Result<bool> {
+    let mut has_order = true;
+    for table in survey.config.tables.iter().filter(|table| table.has_key()) {
+        let sql = "SELECT $1::text::regclass::oid";
+        let oid = client.one(READ_TABLE, sql, &[&qualified(table)]).await?;
+        let order = order_of(client, table, oid).await?;
+        has_order &= !matches!(order, EventOrder::Unknown | EventOrder::CommitTimes);
+    }
+    Ok(has_order
+        || match survey.comparison.kinds.clone().as_slice() {
+            [PollerKind::RemembersId { column, .. }] => survey.set_order(column.as_deref()),
+            [PollerKind::Deletes { .. }] => survey.set_order(None),
+            _ => false,
+        })
+}
+
+/// Reads only the system catalogs, because the role might have no privilege on the worker's tables.
+async fn slot_use(client: &impl Query, config: &Config) -> Result<SlotUse> {
+    let sql = "SELECT database IS NOT DISTINCT FROM current_database() AND EXISTS (
+                 SELECT FROM pg_publication_tables, unnest($3::text[], $4::text[]) AS w(schema, name)
+                 WHERE pubname::text = $2 AND schemaname = w.schema AND tablename = w.name)
+               FROM pg_replication_slots WHERE slot_name::text = $1";
+    let (postgres, (schemas, names)) = (&config.postgres, table_parameters(&config.tables));
+    let what = "read the replication slots";
+    let found = client
+        .optional(
+            what,
+            sql,
+            &[&postgres.slot, &postgres.publication, &schemas, &names],
+        )
+        .await?;
+    Ok(match found {
+        None => SlotUse::None,
+        Some(true) => SlotUse::ThisOutbox,
+        Some(false) => SlotUse::Other,
+    })
+}

@@ -1,0 +1,143 @@
+//! The result of `compare`, as text and as JSON.
+
+use std::fmt;
+
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use crate::cli::terminal::problem::Steps;
+use crate::core::{Step, quote::visible};
+use crate::migration::steps::describe;
+use crate::outbox::predecessor::{PollerKind, Survey};
+use crate::output::Report;
+
+/// The exit codes if consumers would notice a difference, and if that is not known.
+const DIFFERENT: u8 = 3;
+const INCOMPLETE: u8 = 6;
+
+#[derive(Clone, Copy, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Verdict {
+    Equal,
+    Minor,
+    Different,
+    NotCompared,
+}
+
+/// A kind that the poller might be of, and the steps for it.
+#[derive(Serialize)]
+pub(super) struct Alternative {
+    pub poller: PollerKind,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Serialize)]
+pub(super) struct CompareReport {
+    verdict: Verdict,
+    topics: Vec<String>,
+    records: usize,
+    compared: usize,
+    differences: Vec<Value>,
+    rows_without_record: Value,
+    keys_move: bool,
+    /// The text of a new configuration.
+    pub configuration: Option<String>,
+    pub written_to: Option<String>,
+    /// The lines to add to an existing one.
+    suggested_settings: Vec<String>,
+    pub poller: Option<PollerKind>,
+    pub steps: Vec<Step>,
+    /// The steps that follow `steps` if `poller` is not known.
+    pub alternatives: Vec<Alternative>,
+    /// What the user must decide.
+    pub choices: Vec<String>,
+    /// The lines of the comparison.
+    pub messages: Vec<String>,
+    /// Whether an open setting might be the cause of a difference.
+    #[serde(skip)]
+    has_open_settings: bool,
+}
+
+impl CompareReport {
+    pub(super) fn new(survey: &Survey) -> Self {
+        let Survey {
+            comparison, report, ..
+        } = survey;
+        let verdict = if comparison.compared() == 0 {
+            Verdict::NotCompared
+        } else if comparison.is_noticeable() || report.keys_move {
+            Verdict::Different
+        } else if comparison.differences.is_empty() {
+            Verdict::Equal
+        } else {
+            Verdict::Minor
+        };
+        let differences = comparison.shown().map(|(kind, found)| {
+            json!({
+                "kind": <&str>::from(kind),
+                "description": kind.describe(found.records),
+                "minor": kind.is_minor(),
+                "records": found.records,
+                "before": found.example[0],
+                "after": found.example[1],
+                "members": found.members,
+            })
+        });
+        CompareReport {
+            verdict,
+            topics: comparison.topics().cloned().collect(),
+            records: comparison.sampled(),
+            compared: comparison.compared(),
+            differences: differences.collect(),
+            rows_without_record: json!(comparison.unrecorded),
+            keys_move: report.keys_move,
+            configuration: None,
+            written_to: None,
+            suggested_settings: report.settings.clone(),
+            poller: None,
+            steps: Vec::new(),
+            alternatives: Vec::new(),
+            choices: survey.choices.clone(),
+            messages: report.lines.clone(),
+            has_open_settings: !survey.choices.is_empty(),
+        }
+    }
+}
+
+impl Report for CompareReport {
+    fn exit_code(&self) -> u8 {
+        match self.verdict {
+            Verdict::Different if !self.has_open_settings => DIFFERENT,
+            Verdict::Equal | Verdict::Minor if self.choices.is_empty() => 0,
+            _ => INCOMPLETE,
+        }
+    }
+}
+
+impl fmt::Display for CompareReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(configuration) = &self.configuration {
+            writeln!(f, "{configuration}")?;
+        }
+        if let Some(file) = &self.written_to {
+            writeln!(f, "wrote this configuration to {}", visible(file))?;
+        }
+        match &self.poller {
+            Some(kind) => writeln!(f, "the poller {}; to take over:", describe(kind))?,
+            None => writeln!(f, "to take over:")?,
+        }
+        write!(f, "{}", Steps(&self.steps, 1))?;
+        for Alternative { poller, steps } in &self.alternatives {
+            writeln!(f, "if the poller {}:", describe(poller))?;
+            write!(f, "{}", Steps(steps, self.steps.len() + 1))?;
+        }
+        writeln!(f)?;
+        for line in &self.messages {
+            writeln!(f, "{}", visible(line))?;
+        }
+        for choice in &self.choices {
+            writeln!(f, "open: {}", visible(choice))?;
+        }
+        Ok(())
+    }
+}

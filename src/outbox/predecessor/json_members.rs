@@ -1,0 +1,101 @@
+//! Names the members in which two JSON values differ.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use serde::Serialize;
+use serde_json::Value;
+
+use super::excerpts::{excerpt, some_of};
+
+/// The most paths in each set. The names of members can be data, such as ids.
+const PATHS_MAX: usize = 100;
+
+/// The paths of the members that differ, such as `lines[].price`, escaped for a terminal.
+#[derive(Default, Serialize)]
+pub(crate) struct MemberChanges {
+    removed: BTreeSet<String>,
+    changed: BTreeSet<String>,
+    added: BTreeSet<String>,
+}
+
+impl MemberChanges {
+    /// Adds the differences between the predecessor's value and the worker's, if both are JSON.
+    pub(super) fn add(&mut self, values: [Option<&[u8]>; 2]) {
+        let parse = |text: Option<&[u8]>| serde_json::from_slice::<Value>(text?).ok();
+        if let [Some(theirs), Some(ours)] = values.map(parse) {
+            self.add_at("", &theirs, &ours);
+        }
+    }
+
+    fn add_at(&mut self, path: &str, theirs: &Value, ours: &Value) {
+        let member = |name: &str| match path {
+            "" => excerpt(name.as_bytes(), 0),
+            _ => format!("{path}.{}", excerpt(name.as_bytes(), 0)),
+        };
+        match (theirs, ours) {
+            (Value::Object(theirs), Value::Object(ours)) => {
+                for (name, value) in theirs {
+                    match ours.get(name) {
+                        Some(other) => self.add_at(&member(name), value, other),
+                        None => insert(&mut self.removed, member(name)),
+                    }
+                }
+                for name in ours.keys().filter(|name| !theirs.contains_key(*name)) {
+                    insert(&mut self.added, member(name));
+                }
+            }
+            (Value::Array(theirs), Value::Array(ours)) if theirs.len() == ours.len() => {
+                let path = format!("{path}[]");
+                for (theirs, ours) in theirs.iter().zip(ours) {
+                    self.add_at(&path, theirs, ours);
+                }
+            }
+            _ if theirs != ours && !path.is_empty() => insert(&mut self.changed, path.to_owned()),
+            _ => {}
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.removed.is_empty() && self.changed.is_empty() && self.added.is_empty()
+    }
+}
+
+fn insert(paths: &mut BTreeSet<String>, path: String) {
+    if paths.len() < PATHS_MAX {
+        paths.insert(path);
+    }
+}
+
+impl fmt::Display for MemberChanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let sets = [
+            ("removed", &self.removed),
+            ("changed", &self.changed),
+            ("added", &self.added),
+        ];
+        let sets = sets.into_iter().filter(|(_, paths)| !paths.is_empty());
+        let parts = sets.map(|(how, paths)| format!("{how}: {}", some_of(paths.clone())));
+        write!(f, "members {}", Vec::from_iter(parts).join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nested_members_are_named_by_their_path() {
+        let mut changes = MemberChanges::default();
+        changes.add([Some(b"1"), Some(b"2")]);
+        assert!(changes.is_empty());
+        changes.add([
+            Some(br#"{"lines":[{"n":1},{"n":2}],"sent":1,"same":{}}"#),
+            Some(br#"{"lines":[{"n":1},{"n":3,"\u001b":0}],"same":{}}"#),
+        ]);
+        assert_eq!(
+            changes.to_string(),
+            r"members removed: sent; changed: lines[].n; added: lines[].\u{1b}"
+        );
+    }
+}

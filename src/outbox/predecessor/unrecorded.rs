@@ -1,0 +1,226 @@
+//! Goes from rows to records: finds the delivered rows whose record should be in the sample, and is not.
+//!
+//! The poller has sent such a row to another topic, or has skipped it. A false warning would stop a
+//! takeover, so a row counts only if nothing else explains the absence of its record.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+
+use serde::Serialize;
+
+use super::columns::is_time;
+use super::excerpts::excerpt;
+use super::pairing::{IdLocation, Pairs, candidate_ids, content};
+use super::recency::Recency;
+use super::sample::{BuiltRecord, ComparedRecord, Extent, PublishedTable, Sample, SampledRow};
+use crate::core::quote;
+use crate::outbox::records::Digest;
+
+/// The delivered rows of one table that have no record.
+#[derive(Serialize)]
+pub(crate) struct UnrecordedRows {
+    pub table: String,
+    pub rows: usize,
+    /// The id of one of them.
+    pub event: String,
+    /// The columns in which they have other values than the rows with a record, the simplest first.
+    pub columns: Vec<String>,
+    /// Excerpts of their values in the first of those.
+    pub values: BTreeSet<String>,
+}
+
+/// A record of the predecessor, its row, and the worker's record for that row.
+type Triple<'a> = (&'a ComparedRecord, &'a SampledRow, &'a BuiltRecord);
+
+/// The rows whose record would be in the sample, if the poller had sent it to one partition.
+#[derive(Clone)]
+struct Window {
+    /// The record of a row that is not after this one might precede the sample.
+    edge: Option<Recency>,
+    /// The poller has passed the rows up to this one.
+    newest: Option<Recency>,
+}
+
+/// What the sample of one topic shows about one table's rows.
+struct TopicEvidence<'a> {
+    /// The topic might not have existed before this row.
+    oldest: Recency,
+    /// The window of each partition. It is `None` if the partition shows nothing.
+    windows: Vec<Option<Window>>,
+    /// The ids, payloads and keys by which a record without a row might still be that of a row.
+    unpaired_ids: HashSet<String>,
+    unpaired_payloads: HashSet<Digest>,
+    unpaired_keys: HashSet<Option<&'a [u8]>>,
+    has_same_keys: bool,
+}
+
+/// Returns an entry for each table that has such rows.
+pub(super) fn find(sample: &Sample, ours: &[BuiltRecord], pairs: &Pairs) -> Vec<UnrecordedRows> {
+    let mut groups = BTreeMap::<_, Vec<Triple<'_>>>::new();
+    for (&record, &at) in pairs {
+        let (record, row) = (&sample.records[record], &sample.rows[at]);
+        let group = groups.entry((row.table, &*record.topic)).or_default();
+        group.push((record, row, &ours[at]));
+    }
+    let evidence = BTreeMap::from_iter(groups.iter().filter_map(|(&(table, topic), paired)| {
+        let records = sample.records.iter().enumerate();
+        let unpaired = records
+            .filter(|(at, record)| record.topic == topic && !pairs.contains_key(at))
+            .map(|(_, record)| record);
+        let extents = sample.extents.get(topic)?;
+        let evidence = TopicEvidence::new(&sample.tables[table], extents, paired, unpaired)?;
+        Some(((table, topic), evidence))
+    }));
+    let recorded = BTreeSet::from_iter(pairs.values().copied());
+    let mut lacking = BTreeMap::<_, Vec<_>>::new();
+    for (at, row) in sample.rows.iter().enumerate() {
+        if let (false, Ok(ours)) = (recorded.contains(&at), &ours[at])
+            && let Some(evidence) = evidence.get(&(row.table, &*ours.topic))
+            && evidence.lacks(&sample.tables[row.table], row, ours)
+        {
+            lacking.entry(row.table).or_default().push(row);
+        }
+    }
+    let describe = |(index, rows): (usize, Vec<&SampledRow>)| {
+        let table = &sample.tables[index];
+        let others = recorded.iter().map(|&at| &sample.rows[at]);
+        let others = Vec::from_iter(others.filter(|row| row.table == index));
+        let (columns, values): (_, Vec<_>) = distinguishing_columns(table, &rows, &others)
+            .into_iter()
+            .unzip();
+        UnrecordedRows {
+            table: table.config.name(),
+            rows: rows.len(),
+            event: quote::text(&table.id(rows[0])).into(),
+            columns,
+            values: values.into_iter().next().unwrap_or_default(),
+        }
+    };
+    lacking.into_iter().map(describe).collect()
+}
+
+impl<'a> TopicEvidence<'a> {
+    fn new(
+        table: &PublishedTable,
+        extents: &[Extent],
+        paired: &[Triple<'_>],
+        unpaired: impl Iterator<Item = &'a ComparedRecord>,
+    ) -> Option<Self> {
+        let all_agree = |agrees: fn(&ComparedRecord, &ComparedRecord) -> bool| {
+            let mut built = paired.iter().flat_map(|(theirs, _, ours)| {
+                let ours = ours.as_ref().ok()?;
+                Some(agrees(theirs, ours))
+            });
+            built.all(|agrees| agrees)
+        };
+        let mut partitions = vec![Vec::new(); extents.len()];
+        for (record, row, _) in paired {
+            partitions[record.partition as usize].push(Recency::of(table, row));
+        }
+        let windows = extents.iter().zip(&partitions);
+        let mut windows = Vec::from_iter(windows.map(|(extent, rows)| Window::new(*extent, rows)));
+        if !all_agree(|theirs, ours| theirs.key.is_some() && theirs.partition == ours.partition) {
+            // A row's record can be in any partition.
+            let common = Window::common(&windows);
+            windows.fill(common);
+        }
+        let mut evidence = TopicEvidence {
+            oldest: Recency::oldest(partitions.concat())?,
+            windows,
+            unpaired_ids: HashSet::new(),
+            unpaired_payloads: HashSet::new(),
+            unpaired_keys: HashSet::new(),
+            has_same_keys: all_agree(|theirs, ours| theirs.key == ours.key),
+        };
+        let locations = id_locations(table, paired);
+        for record in unpaired {
+            let mut ids = candidate_ids(record);
+            ids.retain(|(location, _)| locations.contains(location));
+            if ids.is_empty() {
+                let payload = content(record.value.as_deref());
+                evidence.unpaired_payloads.insert(payload);
+                evidence.unpaired_keys.insert(record.key.as_deref());
+            }
+            (evidence.unpaired_ids).extend(ids.into_iter().map(|(_, id)| id));
+        }
+        Some(evidence)
+    }
+
+    /// Returns whether the record of a row without a pair is certain to be absent.
+    fn lacks(&self, table: &PublishedTable, row: &SampledRow, ours: &ComparedRecord) -> bool {
+        let Some(Some(Window { edge, newest })) = self.windows.get(ours.partition as usize) else {
+            return false;
+        };
+        let recency = Recency::of(table, row);
+        let is_passed = || (newest.as_ref()).is_some_and(|newest| newest.is_after(&recency));
+        let was_delivered = !row.is_new && row.is_delivered.unwrap_or_else(is_passed);
+        let is_in_window = recency.is_at_least(&self.oldest)
+            && edge.as_ref().is_none_or(|edge| recency.is_after(edge));
+        let has_unpaired_key = match self.has_same_keys {
+            true => self.unpaired_keys.contains(&ours.key.as_deref()),
+            false => !self.unpaired_keys.is_empty(),
+        };
+        let may_be_unpaired = has_unpaired_key
+            || self.unpaired_ids.contains(&table.id(row))
+            || (self.unpaired_payloads).contains(&content(ours.value.as_deref()));
+        was_delivered && is_in_window && !may_be_unpaired
+    }
+}
+
+impl Window {
+    /// `rows` belong to the partition's paired records, in their order.
+    fn new(extent: Extent, rows: &[Recency]) -> Option<Self> {
+        // Concurrent pollers do not send rows in order, so the older half is a margin.
+        let older_half = rows[..rows.len().div_ceil(2)].iter().cloned();
+        Some(Window {
+            edge: match extent {
+                Extent::All => None,
+                Extent::Newest => Some(Recency::newest(older_half)?),
+                Extent::Sparse => return None,
+            },
+            newest: Recency::newest(rows.iter().cloned()),
+        })
+    }
+
+    /// Returns the rows that are in every window.
+    fn common(windows: &[Option<Window>]) -> Option<Window> {
+        let windows: Vec<&Window> = windows.iter().map(Option::as_ref).collect::<Option<_>>()?;
+        Some(Window {
+            edge: Recency::newest(windows.iter().filter_map(|window| window.edge.clone())),
+            newest: Recency::oldest(windows.iter().filter_map(|window| window.newest.clone())),
+        })
+    }
+}
+
+/// Returns the places in which every paired record has the id of its row.
+fn id_locations(table: &PublishedTable, paired: &[Triple<'_>]) -> BTreeSet<IdLocation> {
+    let of_record = |(record, row, _): &Triple<'_>| {
+        let id = table.id(row);
+        let found = candidate_ids(record).into_iter();
+        BTreeSet::from_iter(found.filter_map(|(location, text)| (text == id).then_some(location)))
+    };
+    let common = paired.iter().map(of_record).reduce(|a, b| &a & &b);
+    common.unwrap_or_default()
+}
+
+/// Returns the columns in which `rows` and `others` have no value in common, each with excerpts of the
+/// values of `rows`. Those with the fewest come first. A column whose values rarely repeat explains nothing.
+fn distinguishing_columns(
+    table: &PublishedTable,
+    rows: &[&SampledRow],
+    others: &[&SampledRow],
+) -> Vec<(String, BTreeSet<String>)> {
+    let columns = table.final_columns().filter(|(_, column)| !is_time(column));
+    let found = columns.filter_map(|(at, column)| {
+        let [own, other] = [rows, others]
+            .map(|rows| BTreeSet::from_iter(rows.iter().map(|row| row.values[at].as_deref())));
+        let repeats = own.len() <= rows.len().div_ceil(2) && other.len() <= others.len() / 2;
+        (repeats && own.is_disjoint(&other)).then(|| (own.len() + other.len(), column, own))
+    });
+    let mut found = Vec::from_iter(found);
+    found.sort_by_key(|(count, ..)| *count);
+    let show = |value: Option<&[u8]>| value.map_or("NULL".to_owned(), |value| excerpt(value, 0));
+    let found = found
+        .into_iter()
+        .map(|(_, column, values)| (column.name.clone(), values.into_iter().map(show).collect()));
+    found.collect()
+}
