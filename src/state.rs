@@ -2,7 +2,9 @@
 //! contents.
 
 pub(crate) mod audit;
+pub(crate) mod chronology;
 pub(crate) mod context;
+pub(crate) mod milestones;
 pub(crate) mod notes;
 pub(crate) mod rows;
 pub(crate) mod schema;

@@ -25,7 +25,7 @@ use crate::output::note;
 use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters, slot::active_pid};
 use crate::postgres::time::{now_ms, postgres_micros};
 use crate::postgres::{self, CouldNot, Query};
-use crate::state::audit;
+use crate::state::milestones;
 use crate::state::rows::watermark::Watermark;
 use crate::state::slot::position::PositionRow;
 
@@ -77,7 +77,7 @@ pub(crate) async fn check_stream(config: &Config, row: Option<&PositionRow>) -> 
         Some(match found.ok()? {
             Some(watermark) => format!("NOT ({})", watermark.covers("r")),
             // No worker has run since the last command, so take the rows that are newer than that.
-            None => audit::IS_NEWER_SQL.to_owned(),
+            None => milestones::follows_last_command(client).await.ok()?,
         })
     }
     .await;

@@ -27,8 +27,7 @@ use crate::postgres::{
 use crate::recovery::sightings::{Candidate, Sightings};
 use crate::recovery::{assessment::Assessment, omissions::SafeBound, uncertain::Decision};
 use crate::recovery::{memory, report::RecoveryReport, rows::OutboxRows, topics::Findings};
-use crate::state::audit;
-use crate::state::audit::accepted_losses;
+use crate::state::milestones::{accepted_losses, predates_takeover};
 use crate::state::slot::forks::CLOCK_SKEW;
 use crate::state::slot::position;
 
@@ -63,6 +62,7 @@ pub(super) async fn find_missing(
             sightings: Sightings::new(rows.forks.all()),
             ..Findings::default()
         },
+        predates_takeover: predates_takeover(transaction, &rows.config.postgres.slot).await?,
         tables: Vec::new(),
         without_values: Vec::new(),
         unidentifiable: Vec::new(),
@@ -88,7 +88,7 @@ pub(super) async fn find_missing(
     }
     // A recreated topic begins at offset 0, but lacks the earlier records.
     let accepted = accepted_losses(transaction, &search.rows.config.postgres.slot).await?;
-    let has_lost = (accepted.iter()).any(|(topic, _)| search.found.topics.contains_key(topic));
+    let has_lost = (accepted.keys()).any(|topic| search.found.topics.contains_key(topic));
     let has_all_records = search.found.has_all_records() && !has_lost;
     for (table, gaps) in search.rows.tables.iter().zip(&mut search.found.gaps) {
         report
@@ -128,6 +128,8 @@ struct TableSearch {
 struct Search<'a, 'r> {
     rows: &'a mut OutboxRows<'r>,
     transaction: &'a Transaction<'a>,
+    /// The SQL condition that row `r` is older than a takeover from another publisher.
+    predates_takeover: String,
     tables: Vec<TableSearch>,
     found: Findings,
     /// The rows that any record with their fingerprint matches.
@@ -161,7 +163,7 @@ impl Search<'_, '_> {
         }
         let event = &stored.standings.event;
         let is_sealed = sealed.as_deref().unwrap_or("false");
-        let any_value = any_value(self.rows, stored);
+        let any_value = any_value(self.rows, stored, &self.predates_takeover);
         let has_pollers = stored.standings.owner_column.is_some();
         let is_counted = format!("SELECT {}", has_updates("$1::oid"));
         let is_counted = is_checked
@@ -430,7 +432,7 @@ impl Search<'_, '_> {
 
 /// Returns the SQL condition that a record with the topic, key and id of row `r` is its record.
 /// A random id names one event, and another publisher's values need not equal ours.
-fn any_value(rows: &OutboxRows<'_>, table: &StoredTable) -> String {
+fn any_value(rows: &OutboxRows<'_>, table: &StoredTable, predates_takeover: &str) -> String {
     if rows.plan.backlog.is_some() {
         return "true".to_owned();
     }
@@ -442,7 +444,7 @@ fn any_value(rows: &OutboxRows<'_>, table: &StoredTable) -> String {
             column.is_stream_owned(),
             column.is_pending()
         ),
-        None => audit::predates_takeover(&rows.config.postgres.slot),
+        None => predates_takeover.to_owned(),
     };
     format!(
         "({} OR {is_foreign})",

@@ -10,6 +10,7 @@ mod migration;
 mod owed;
 mod recovery;
 mod setup;
+pub(crate) mod writer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -21,6 +22,7 @@ pub(crate) use self::action::AuditAction;
 pub(super) use self::action::actions_sql;
 pub(crate) use self::detail::AuditDetail;
 pub(super) use self::detail::with_keys;
+use self::writer::{WRITER_KEY_SQL, is_original_sql};
 pub(crate) use self::{events::*, migration::*, owed::OwedCounts, recovery::*, setup::*};
 use crate::config::{Config, TableConfig};
 use crate::core::{EventPosition, router::Partitioner};
@@ -58,7 +60,7 @@ pub(crate) async fn record_each<D: AuditDetail>(
 pub(super) fn insert_selected_sql<D: AuditDetail>(slot: &str, detail: &str) -> String {
     let action = D::ACTION.name();
     format!(
-        "INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT {slot}, '{action}', {detail}"
+        "INSERT INTO outbox_tailer.audit (slot, action, detail) SELECT {slot}, '{action}', ({detail}) || {WRITER_KEY_SQL}"
     )
 }
 
@@ -212,13 +214,15 @@ pub(crate) async fn cutover_after(
 /// logical copy, the audit row has the xid of the copying transaction, and its table has another OID.
 pub(super) fn seal_sql() -> String {
     let actions = actions_sql(AuditAction::decides_seal);
-    format!("
-(SELECT detail || jsonb_build_object('at', extract(epoch FROM at), 'same_files',
-          xmin::text::bigint = (detail->>'xid')::bigint % 4294967296 AND tableoid::bigint = (detail->>'table')::bigint)
+    let is_original = is_original_sql("detail");
+    format!(
+        "
+(SELECT detail || jsonb_build_object('at', extract(epoch FROM at), 'same_files', {is_original})
  FROM outbox_tailer.audit
  WHERE action = 'seal' AND id = (
    SELECT max(id) FROM outbox_tailer.audit
-   WHERE slot = $1 AND action IN ({actions})))")
+   WHERE slot = $1 AND action IN ({actions})))"
+    )
 }
 
 /// Records a seal. `held` has a checksum of each table's rows, all of which are delivered.
@@ -254,7 +258,7 @@ pub(crate) async fn undo_skips(
     // A skip that has the key of no row might name any of them.
     let sql = with_keys!(SkipDetail { undone, table, key, event_id } =>
         "WITH rows (id, key, is_published) AS ({rows})
-         UPDATE outbox_tailer.audit SET detail = detail || jsonb_build_object('{undone}', now())
+         UPDATE outbox_tailer.audit SET detail = detail || {WRITER_KEY_SQL} || jsonb_build_object('{undone}', now())
          WHERE slot = $1 AND action = 'skip' AND detail->>'{table}' = $2 AND NOT detail ? '{undone}'
            AND (SELECT coalesce(bool_and(is_published) FILTER (WHERE key = detail->>'{key}'), bool_and(is_published))
                 FROM rows WHERE id = detail->>'{event_id}')"
@@ -273,45 +277,10 @@ pub(super) fn is_table_removed() -> String {
     )
 }
 
-/// Returns an SQL condition that row `r` is older than the slot's takeover from another publisher.
-pub(crate) fn predates_takeover(slot: &str) -> String {
-    format!(
-        "coalesce(age(r.xmin) >= (SELECT min(age(xmin)) FROM outbox_tailer.audit WHERE slot = {} AND action IN ({is_takeover})), false)",
-        escape_literal(slot),
-        is_takeover = actions_sql(AuditAction::is_takeover)
-    )
-}
-
-/// Returns the 32-bit id of the transaction that began the last `cutover --after-id`. Nothing marks
-/// the older rows as the poller's.
-pub(crate) async fn cutover_after_xid(client: &impl Query, slot: &str) -> Result<Option<i64>> {
-    let sql = last_sql(
-        "xmin::text::bigint",
-        &with_keys!(CutoverDetail { after_id } => "action = 'cutover' AND detail ? '{after_id}'"),
-    );
-    client.optional(READ, &sql, &[&slot]).await
-}
-
-/// Returns the 32-bit id of the transaction that last accepted a loss, by topic.
-pub(crate) async fn accepted_losses(client: &impl Query, slot: &str) -> Result<Vec<(String, i64)>> {
-    let sql = &with_keys!(AcceptLostTopicDetail { topic } =>
-        "SELECT DISTINCT ON (1) detail->>'{topic}', xmin::text::bigint FROM outbox_tailer.audit
-         WHERE slot = $1 AND action = $2 ORDER BY 1, id DESC"
-    );
-    let action = AuditAction::AcceptLostTopic.name();
-    client.rows(READ, sql, &[&slot, &action]).await
-}
-
-/// Returns the time of the slot's first audit record in milliseconds since 1970, its 32-bit transaction
-/// id, and whether an operator has ever accepted another Kafka cluster, other partition counts or
-/// another partitioner.
-pub(crate) async fn overview(
-    client: &impl Query,
-    slot: &str,
-) -> Result<(Option<i64>, Option<i64>, bool)> {
-    let sql = "SELECT floor(extract(epoch FROM min(at)) * 1000)::bigint,
-                      (SELECT xmin::text::bigint FROM outbox_tailer.audit WHERE slot = $1 ORDER BY id LIMIT 1),
-                      coalesce(bool_or(action = 'accept-kafka'), false)
+/// Returns the time of the slot's first audit record in milliseconds since 1970, and whether an operator
+/// has ever accepted another Kafka cluster, other partition counts or another partitioner.
+pub(crate) async fn overview(client: &impl Query, slot: &str) -> Result<(Option<i64>, bool)> {
+    let sql = "SELECT floor(extract(epoch FROM min(at)) * 1000)::bigint, coalesce(bool_or(action = 'accept-kafka'), false)
                FROM outbox_tailer.audit WHERE slot = $1";
     client.one(READ, sql, &[&slot]).await
 }
@@ -339,10 +308,6 @@ pub(crate) async fn record_partitioner(
     let used = used.map(|used| used.name().to_owned()).collect();
     record(client, slot, &PartitionerDetail { used }).await
 }
-
-/// An SQL condition that row `r` was written after the newest audit record.
-pub(crate) const IS_NEWER_SQL: &str =
-    "age(r.xmin) < (SELECT min(age(xmin)) FROM outbox_tailer.audit)";
 
 /// The point before which Kafka has acknowledged all events of a backfill.
 ///
@@ -484,7 +449,9 @@ impl BackfillRun {
     }
 
     async fn add(&self, client: &impl Query, detail: &BackfillDetail) -> Result<()> {
-        let sql = "UPDATE outbox_tailer.audit SET detail = detail || $2 WHERE id = $1";
+        let sql = &format!(
+            "UPDATE outbox_tailer.audit SET detail = detail || $2::jsonb || {WRITER_KEY_SQL} WHERE id = $1"
+        );
         client
             .write(TRACK_BACKFILL, sql, &[&self.id, &json!(detail)])
             .await

@@ -35,6 +35,8 @@ pub(crate) enum NoteKind {
     Pruning,
     /// The transaction that wrote a watermark: see [`crate::state::rows::watermark`].
     Origin,
+    /// The transaction that wrote a catalog row: see [`crate::state::chronology::catalog`].
+    Catalog,
 }
 
 impl NoteKind {
@@ -53,6 +55,7 @@ impl NoteKind {
             Self::Expired => "the count of events with expired timestamps",
             Self::Pruning => "the result of pruning",
             Self::Origin => "the origin of the watermarks",
+            Self::Catalog => "the age of the catalog rows",
         };
         format!("{verb} {subject}")
     }

@@ -17,6 +17,7 @@ use crate::outbox::records::{
     REPUBLISHED_HEADER, RecordHeader, RecordIdentity, is_event_header, is_trace_header,
 };
 use crate::postgres::catalog::columns::read_columns;
+use crate::state::chronology::Chronology;
 
 /// The hashes of a record. Two different inputs of `n` bytes have equal hashes with a
 /// probability of at most `n` × 2^-60, whatever they contain (PolymurHash's universality proof).
@@ -75,7 +76,9 @@ impl RecordHasher {
         let mut is_identity_altered = false;
         for table in &config.tables {
             is_identified_by_value |= !table.has_ids(&read_columns(client, table).await?);
-            is_identity_altered |= Alterations::read(client, table).await?.identity.is_any();
+            // It does not matter when a column was altered.
+            let alterations = Alterations::read(client, table, &Chronology::default()).await?;
+            is_identity_altered |= alterations.identity.is_any();
         }
         if is_identified_by_value && config.uses_avro() {
             return Err(

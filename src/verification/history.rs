@@ -17,12 +17,13 @@ use crate::output::note;
 use crate::postgres::Query;
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::xid::{FullXid, Xid};
-use crate::state::audit;
 use crate::state::audit::Destinations;
+use crate::state::chronology::Chronology;
 use crate::state::rows::verification;
 use crate::state::rows::watermark::{self, Watermark};
 use crate::state::slot::position;
 use crate::state::slot::position::destinations::EarlierDestinations;
+use crate::state::{audit, milestones};
 
 /// The state of the stream at the time of the snapshot in which the rows are read.
 #[derive(Default)]
@@ -50,6 +51,7 @@ pub(super) struct StreamHistory {
     set_up_ms: Option<i64>,
     /// The transaction that first set the stream up, or 0.
     pub set_up_xid: i64,
+    pub chronology: Chronology,
     /// The `xmax` of each watermark with its time, in ascending order. A transaction with that id or
     /// a greater one committed after that time.
     watermarks: Vec<(i64, i64)>,
@@ -77,6 +79,7 @@ impl StreamHistory {
         let mut history = StreamHistory {
             wal_end: wal_end.to_string(),
             next_xid,
+            chronology: Chronology::read(client).await?,
             ..Self::default()
         };
         let waits = has_schema && is_active && !is_for_pruning && !wait.is_zero();
@@ -95,18 +98,22 @@ impl StreamHistory {
                     Watermark::find(client, slot, row.confirmed, Duration::ZERO).await?;
                 watermark.map_or(0, |watermark| watermark.xid)
             };
-            let (set_up_ms, set_up_xid, were_keys_moved) = audit::overview(client, slot).await?;
+            let (set_up_ms, were_keys_moved) = audit::overview(client, slot).await?;
             history.set_up_ms = set_up_ms;
-            history.set_up_xid = set_up_xid.map_or(0, |xid| history.widen(xid));
+            let chronology = &history.chronology;
+            let set_up = milestones::set_up(client, chronology, slot).await?;
+            history.set_up_xid = set_up.map_or(0, |xid| xid.0);
             let destinations = Destinations::read(client, slot).await?;
             // An implicit comparison raises no alarm over a new topic, an accepted loss or a poller's rows.
             if is_for_pruning && config.verify.is_none() {
                 history.earlier_destinations =
                     destinations.earlier_than_used(client, config, &row).await?;
-                let cutover = audit::cutover_after_xid(client, slot).await?;
-                history.polled_before = cutover.map(|xid| history.widen(xid));
-                for (topic, xid) in audit::accepted_losses(client, slot).await? {
-                    history.accepted_losses.insert(topic, history.widen(xid));
+                let cutover = milestones::cutover_after_id(client, chronology, slot).await?;
+                history.polled_before = cutover.map(|xid| xid.0);
+                for (topic, writer) in milestones::accepted_losses(client, slot).await? {
+                    if let Some(xid) = chronology.known(&writer) {
+                        history.accepted_losses.insert(topic, xid.0);
+                    }
                 }
             } else {
                 history.earlier_destinations = destinations.earlier(client, config, &row).await?;

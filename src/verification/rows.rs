@@ -308,7 +308,7 @@ impl RowScan<'_> {
             found.ok_or_else(|| Error::usage(format!("table {} does not exist", table.name())))?;
         let changes = TableChanges {
             has_updates,
-            alterations: Alterations::read(client, table).await?,
+            alterations: Alterations::read(client, table, &history.chronology).await?,
             topic_before: history.earlier_destinations.topic_before(table),
             format_before: history.earlier_destinations.format_before(table),
             cluster_before: history.earlier_destinations.cluster_before,

@@ -20,8 +20,11 @@ use crate::core::{convert::Format, fork::is_random_id};
 use crate::error::Result;
 use crate::postgres::catalog::event::{EventSql, output};
 use crate::postgres::page_ranges::PageRanges;
+use crate::postgres::xid::{FullXid, is_older};
 use crate::postgres::{Query, apply, from_row};
+use crate::state::audit::writer::Writer;
 use crate::state::audit::{SkipDetail, is_table_removed, with_keys};
+use crate::state::chronology::Chronology;
 use crate::state::undelivered::not_streamed::Entries;
 use crate::state::undelivered::quarantine;
 
@@ -73,8 +76,8 @@ pub(crate) struct Standings {
     withheld: BTreeMap<String, Vec<Withheld>>,
     /// Those of them that have no complete dead letter.
     unpublished: Vec<strays::NamedEvent>,
-    /// The `xmin` of the newest row that a stray entry might have named.
-    newest_in_doubt: Option<String>,
+    /// The transaction of the newest row that a stray entry might have named.
+    newest_in_doubt: Option<FullXid>,
 }
 
 #[derive(serde::Serialize)]
@@ -82,8 +85,8 @@ struct Withheld {
     /// `None` if any key matches.
     key: Option<String>,
     standing: i32,
-    /// The transaction that wrote the entry.
-    xid: String,
+    /// The transaction that wrote the entry, or 0 if that is unknown.
+    xid: FullXid,
 }
 
 /// A skipped or quarantined event, as the worker's tables record it.
@@ -92,7 +95,7 @@ struct WithheldRow {
     id: Option<String>,
     key: Option<Vec<u8>>,
     standing: i32,
-    xid: String,
+    writer: Writer,
     /// Whether the key can be that of the Kafka record: converted, and cut.
     is_record_key: bool,
 }
@@ -164,25 +167,32 @@ impl Standings {
         // A skip names its table, which might have been renamed since.
         let mut sql = with_keys!(SkipDetail { event_id, key, table, commit_lsn, undone } =>
             "SELECT detail->>'{event_id}' AS id, convert_to(detail->>'{key}', 'UTF8') AS key, CASE WHEN detail->>'{table}' = $2 THEN {skipped} ELSE {disputed} END AS standing,
-                    a.xmin::text AS xid, detail->>'{commit_lsn}' IS DISTINCT FROM '0/0' AS is_record_key
+                    {skipped_by} AS writer, detail->>'{commit_lsn}' IS DISTINCT FROM '0/0' AS is_record_key
              FROM outbox_tailer.audit a WHERE slot = ANY ($1) AND action = 'skip' AND NOT detail ? '{undone}'
                AND (detail->>'{table}' = $2 OR NOT {is_table_removed} AND NOT EXISTS (
                  SELECT FROM outbox_tailer.position p WHERE p.slot = a.slot
                    AND (p.descriptor->'tables' ? (detail->>'{table}') OR starts_with(detail->>'{table}', 'prefix:'))))",
             skipped = Standing::Skipped.sql(),
             disputed = Standing::Disputed.sql(),
-            is_table_removed = is_table_removed()
+            is_table_removed = is_table_removed(),
+            skipped_by = Writer::of_audit_sql()
         );
         if quarantine::table_exists(client).await? {
             sql += &format!(
-                " UNION ALL SELECT event_id, key, CASE WHEN way = 'parked' THEN {} WHEN message IS NULL THEN {} ELSE {} END, xmin::text, false
+                " UNION ALL SELECT event_id, key, CASE WHEN way = 'parked' THEN {} WHEN message IS NULL THEN {} ELSE {} END, {set_aside_by}, false
                   FROM outbox_tailer.set_aside WHERE slot = ANY ($1) AND table_oid = {}::oid AND way <> 'refused'",
                 Standing::Parked.sql(),
                 Standing::DeadLetter.sql(),
                 Standing::PartialDeadLetter.sql(),
-                self.event.table
+                self.event.table,
+                set_aside_by = Writer::of_time_sql("set_aside_at")
             );
         }
+        let rows: Vec<WithheldRow> = client.rows(what, &sql, &[&slots, &table.name()]).await?;
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let chronology = Chronology::read(client).await?;
         let has_text_keys = table.key_form == Format::Text && table.key_schema.is_none();
         // Such a key has no escapes, and no replacements for other bytes.
         let is_plain = |key: &str| {
@@ -195,14 +205,21 @@ impl Standings {
             id,
             key,
             standing,
-            xid,
+            writer,
             is_record_key,
-        } in client.rows(what, &sql, &[&slots, &table.name()]).await?
+        } in rows
         {
             let Some(id) = id else { continue };
             // Each retry renews the xmin of a parked event, so only its key tells it from a row
             // that has taken over its id.
             let is_parked = standing == Standing::Parked.sql();
+            let (xid, latest) = if is_parked {
+                let retried_by = chronology.recent(writer.xmin);
+                (retried_by, retried_by)
+            } else {
+                let known = chronology.known(&writer);
+                (known.unwrap_or_default(), chronology.latest(&writer))
+            };
             let can_repeat =
                 (is_parked || !self.event.is_id_unique) && !is_random_id(id.as_bytes());
             let key = key
@@ -210,7 +227,7 @@ impl Standings {
                 .filter(|key| !key.contains('\0'));
             if standing <= Standing::PartialDeadLetter.sql() {
                 let key = key.clone().filter(|key| !is_record_key || is_plain(key));
-                self.unpublished.push((id.clone(), key, xid.clone()));
+                self.unpublished.push((id.clone(), key, latest));
             }
             let key = key.filter(|_| can_repeat);
             if let Some(key) = &key
@@ -283,7 +300,7 @@ impl Standings {
             parts.push(format!("(SELECT {standing} {})", entries.of_row));
         }
         if let Some(of_row) = self.withheld_of_row() {
-            let standing = covering("w.standing".into(), "age(r.xmin) >= age(w.xid)".into());
+            let standing = covering("w.standing".into(), is_older("r", "w.xid + 1"));
             parts.push(format!("(SELECT {standing} {of_row})"));
         }
         if self.newest_in_doubt.is_some() {
@@ -300,7 +317,7 @@ impl Standings {
         }
         let withheld = escape_literal(&serde_json::json!(self.withheld).to_string());
         Some(format!(
-            "FROM jsonb_to_recordset({withheld}::jsonb -> {}) w (key text, standing integer, xid xid)
+            "FROM jsonb_to_recordset({withheld}::jsonb -> {}) w (key text, standing integer, xid bigint)
              WHERE (w.key IS NULL OR {key} IS NULL OR w.key = {})",
             output(&self.event.id),
             output(&self.event.key),
@@ -323,8 +340,8 @@ impl Standings {
 
     /// Returns the SQL condition that a stray entry might have named row `r`.
     pub(crate) fn is_in_doubt(&self) -> Condition {
-        match &self.newest_in_doubt {
-            Some(xid) => Condition::new(format!("age(r.xmin) >= age('{xid}'::xid)")),
+        match self.newest_in_doubt {
+            Some(xid) => Condition::new(is_older("r", xid + 1)),
             None => Condition::FALSE,
         }
     }

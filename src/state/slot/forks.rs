@@ -15,12 +15,13 @@ use crate::core::fork::{Fork, HistoryLoss, LossEvidence, PositionUpdate};
 use crate::core::start_check::{Checkpoint, Server};
 use crate::error::{Refusal, Result};
 use crate::kafka::witness::WitnessRecord;
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{Xid, full_xid};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{
     self, AdoptSlotDetail, AuditAction, ForkDetail, ForkDiscovery, InitDetail, RecoverDetail,
     actions_sql, last_sql, with_keys,
 };
+use crate::state::chronology::Chronology;
 
 const DETERMINE: &str = "determine whether the database has lost published events";
 
@@ -59,7 +60,7 @@ struct DatabaseEvidence {
     server_started_ms: i64,
     position_table: u32,
     /// The transaction that created the primary key of the position table.
-    schema_xid: i64,
+    schema_xmin: Xid,
     /// The last write to the position row, other than a refusal.
     update_xid: i64,
     updated_ms: Option<i64>,
@@ -76,7 +77,7 @@ impl DatabaseEvidence {
     async fn read(client: &Client, slot: &str) -> Result<Self> {
         // The transaction id is NULL after a refusal of an older release.
         let sql = format!(
-            "SELECT {} AS now_ms, {} AS server_started_ms, k.conrelid AS position_table, {} AS schema_xid,
+            "SELECT {} AS now_ms, {} AS server_started_ms, k.conrelid AS position_table, k.xmin AS schema_xmin,
                     coalesce({}, 0) AS update_xid, {} AS updated_ms, ({}) AS began_at, ({}) AS started_over_ms,
                     EXISTS (SELECT FROM outbox_tailer.audit WHERE slot = $1 AND at >= updated_at
                               AND action NOT IN ({keeps_update_credible})) AS is_update_doubtful
@@ -84,7 +85,6 @@ impl DatabaseEvidence {
              WHERE k.conrelid = 'outbox_tailer.position'::regclass AND k.contype = 'p'",
             milliseconds("now()"),
             milliseconds("pg_postmaster_start_time()"),
-            full_xid("k.xmin"),
             full_xid(WRITTEN_BY_SQL),
             milliseconds("updated_at"),
             last_sql(&began_at_sql(), &format!("action IN ({})", actions_sql(AuditAction::begins_stream))),
@@ -99,8 +99,8 @@ impl DatabaseEvidence {
     ///
     /// `pg_dump` restores all data before it adds constraints (its manual, `--section`), and
     /// `pg_upgrade` recreates the catalogs.
-    fn is_restored_dump(&self) -> bool {
-        (1..=self.schema_xid).contains(&self.update_xid)
+    fn is_restored_dump(&self, schema_xid: i64) -> bool {
+        (1..=schema_xid).contains(&self.update_xid)
     }
 }
 
@@ -140,6 +140,8 @@ impl Forks {
         is_older_copy: bool,
     ) -> Result<Self> {
         let traces = DatabaseEvidence::read(client, slot).await?;
+        let chronology = Chronology::read(client).await?;
+        let schema_xid = chronology.of_catalog_row(traces.schema_xmin).0;
         let system = &server.system;
         let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
         let stored: Vec<Json<ForkDetail>> = client.rows(DETERMINE, sql, &[&slot]).await?;
@@ -200,7 +202,7 @@ impl Forks {
             was_restarted: traces
                 .updated_ms
                 .is_some_and(|at_ms| at_ms < traces.server_started_ms),
-            is_logical_copy: is_other_server || traces.is_restored_dump(),
+            is_logical_copy: is_other_server || traces.is_restored_dump(schema_xid),
         };
         let refusal = row.and_then(|row| row.refusal.as_ref());
         let is_older_copy =
@@ -222,7 +224,7 @@ impl Forks {
                 ..before(traces.now_ms)
             };
             if evidence.is_logical_copy {
-                fork.shared_below_xid = traces.schema_xid + 1;
+                fork.shared_below_xid = schema_xid + 1;
             } else if let Some(row) = row {
                 let switch = server
                     .history

@@ -12,6 +12,7 @@ use crate::error::{Error, Result};
 use crate::postgres::xid::full_xid;
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{self, RecoverDetail, with_keys};
+use crate::state::chronology::Chronology;
 use crate::state::rows::pruning;
 
 /// The key of the advisory lock of slot `$1`.
@@ -137,19 +138,17 @@ pub(crate) async fn delete_foreign_watermarks(
     is_same_cluster: bool,
     position: Lsn,
 ) -> Result<()> {
+    let what = "delete old watermarks";
+    let sql = "SELECT xmin FROM pg_constraint WHERE conrelid = 'outbox_tailer.watermark'::regclass AND contype = 'p'";
+    let key_xmin = client.one(what, sql, &[]).await?;
+    let key_added_by = Chronology::read(client).await?.of_catalog_row(key_xmin);
     let sql = format!(
         "DELETE FROM outbox_tailer.watermark w WHERE slot = $1 AND NOT (
-           $2 AND lsn <= $3 AND {written} >= pg_snapshot_xmax(snapshot)::text::bigint
-           AND EXISTS (SELECT FROM pg_constraint k WHERE k.conrelid = w.tableoid AND k.contype = 'p' AND {written} > {}))",
-        full_xid("k.xmin"),
+           $2 AND lsn <= $3 AND {written} >= pg_snapshot_xmax(snapshot)::text::bigint AND {written} > {key_added_by})",
         written = full_xid("w.xmin"),
     );
     client
-        .write(
-            "delete old watermarks",
-            &sql,
-            &[&slot, &is_same_cluster, &position],
-        )
+        .write(what, &sql, &[&slot, &is_same_cluster, &position])
         .await
 }
 

@@ -14,6 +14,7 @@ use crate::error::Result;
 use crate::kafka::reading::offsets::UnstoredOffsets;
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
+use crate::state::audit::writer::WRITER_KEY_SQL;
 use crate::state::audit::{AdoptSlotDetail, SkipDetail, with_keys};
 use crate::state::rows::verification;
 use crate::state::schema;
@@ -86,7 +87,7 @@ impl Split<'_> {
         ));
         let sql = format!(
             "INSERT INTO outbox_tailer.audit (at, slot, action, actor, detail)
-             SELECT at, $2, action, actor, detail FROM outbox_tailer.audit WHERE id IN ({skips}) ORDER BY id"
+             SELECT at, $2, action, actor, detail || {WRITER_KEY_SQL} FROM outbox_tailer.audit WHERE id IN ({skips}) ORDER BY id"
         );
         let name = share.table.name();
         client.write(CARRY, &sql, &[origin, copy, &name]).await?;

@@ -6,6 +6,7 @@
 use crate::core::plural::counted_as;
 use crate::error::Result;
 use crate::postgres::Query;
+use crate::state::audit::writer::WRITER_KEY_SQL;
 use crate::state::audit::{CutoverDetail, with_keys};
 use crate::state::notes::NoteKind;
 
@@ -31,8 +32,9 @@ pub(crate) async fn add_streamed(client: &impl Query, slot: &str, events: u64) -
 pub(crate) async fn add_drained(client: &impl Query, slot: &str, events: u64) -> Result<()> {
     let sql = &with_keys!(CutoverDetail { expired_events } =>
         "UPDATE outbox_tailer.audit
-         SET detail = detail || jsonb_build_object('{expired_events}', coalesce((detail->>'{expired_events}')::bigint, 0) + $2)
-         WHERE id = (SELECT max(id) FROM outbox_tailer.audit WHERE slot = $1 AND action = 'cutover')"
+         SET detail = detail || {writer} || jsonb_build_object('{expired_events}', coalesce((detail->>'{expired_events}')::bigint, 0) + $2)
+         WHERE id = (SELECT max(id) FROM outbox_tailer.audit WHERE slot = $1 AND action = 'cutover')",
+        writer = WRITER_KEY_SQL
     );
     client
         .write(COUNT, sql, &[&slot, &events.cast_signed()])

@@ -20,12 +20,14 @@ use crate::kafka::existing_topics;
 use crate::kafka::reading::offsets::checks::compare_all;
 use crate::kafka::reading::offsets::last_records::{self, LastRecords};
 use crate::kafka::reading::offsets::{ComparedTopics, PartitionOffsets, UnstoredOffsets, raise};
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{self, Query};
+use crate::state::audit::writer::Writer;
 use crate::state::audit::{
     AcceptLostTopicDetail, AuditAction, BackfillDetail, BackfillSelection, OffsetsDetail,
     actions_sql, with_keys,
 };
+use crate::state::chronology::Chronology;
 use crate::state::notes::NoteKind;
 use crate::state::tables::{self, Scope};
 
@@ -191,13 +193,17 @@ pub(crate) async fn with_outdated_offsets(
     // A loss that is accepted between the two queries is in both results.
     let lost = TopicNotes::read_all(client, slot).await?.lost;
     let sql = with_keys!(AcceptLostTopicDetail { topic } =>
-        "SELECT detail->>'{topic}' FROM outbox_tailer.audit
-         WHERE slot = $1 AND action IN ({can_end_loss}) AND {xid} >= $2",
-        xid = full_xid("xmin"),
+        "SELECT detail->>'{topic}', {writer} FROM outbox_tailer.audit WHERE slot = $1 AND action IN ({can_end_loss})",
+        writer = Writer::of_audit_sql(),
         can_end_loss = actions_sql(AuditAction::can_end_loss)
     );
     let what = "read the accepted losses from outbox_tailer.audit";
-    let accepted: Vec<Option<String>> = client.rows(what, &sql, &[&slot, &xid]).await?;
+    let mut accepted: Vec<(Option<String>, Writer)> = client.rows(what, &sql, &[&slot]).await?;
+    if !accepted.is_empty() {
+        let chronology = Chronology::read(client).await?;
+        accepted.retain(|(_, writer)| chronology.latest(writer) >= FullXid(xid));
+    }
+    let accepted = Vec::from_iter(accepted.into_iter().map(|(topic, _)| topic));
     if !accepted.contains(&None) {
         topics.retain(|topic| lost.contains(topic) || accepted.contains(&Some(topic.clone())));
     }
@@ -382,24 +388,36 @@ pub(crate) async fn backfilled_tables(
     slot: &str,
     topic: &str,
 ) -> Result<Vec<String>> {
-    // Neither a note nor the end of a backfill has a time, so their transaction ids are compared.
+    // Neither a note nor the end of a backfill has a time, so their transaction ids are compared. An old
+    // loss can seem newer than it is, which only repeats the advice to backfill.
     let sql = with_keys!(BackfillDetail { selection, done }, BackfillSelection { tables, topic } =>
         "WITH loss (xid) AS (
            SELECT {xid} FROM outbox_tailer.watermark r WHERE slot = $3::text || $2::text || '/'
            UNION ALL
            SELECT {xid} FROM outbox_tailer.audit r WHERE {is_journaled})
-         SELECT DISTINCT jsonb_array_elements_text(detail->'{selection}'->'{tables}') FROM outbox_tailer.audit r
-         WHERE slot = $1 AND action = 'backfill' AND detail->>'{done}' = 'true' AND {xid} > (SELECT max(xid) FROM loss)
+         SELECT jsonb_array_elements_text(detail->'{selection}'->'{tables}'), {writer}, (SELECT max(xid) FROM loss)
+         FROM outbox_tailer.audit r
+         WHERE slot = $1 AND action = 'backfill' AND detail->>'{done}' = 'true' AND EXISTS (SELECT FROM loss)
            AND coalesce(detail->'{selection}'->>'{topic}', $2) = $2
            AND NOT EXISTS (SELECT FROM jsonb_each(detail->'{selection}') criterion
                            WHERE criterion.key NOT IN ('{tables}', '{topic}') AND criterion.value::text NOT IN ('null', '[]', 'false'))",
         xid = full_xid("r.xmin"),
+        writer = Writer::of_audit_sql(),
         is_journaled = journal::is_current_loss_sql(),
     );
     let what = "read the backfills from outbox_tailer.audit";
     let notes = NoteKind::Lost.prefix(slot);
-    let tables = client.rows(what, &sql, &[&slot, &topic, &notes]).await;
-    Ok(if_allowed(tables)?.unwrap_or_default())
+    let backfills = client.rows(what, &sql, &[&slot, &topic, &notes]).await;
+    let backfills: Vec<(String, Writer, FullXid)> = if_allowed(backfills)?.unwrap_or_default();
+    if backfills.is_empty() {
+        return Ok(Vec::new());
+    }
+    let chronology = Chronology::read(client).await?;
+    let since_loss = backfills
+        .into_iter()
+        .filter(|(_, writer, loss)| chronology.known(writer) > Some(*loss));
+    let tables = BTreeSet::from_iter(since_loss.map(|(table, ..)| table));
+    Ok(Vec::from_iter(tables))
 }
 
 /// Deletes the recorded loss and the last records of a topic, and its stored offsets unless

@@ -15,10 +15,13 @@ use crate::core::{Diagnostic, Step, plural::counted_as, step::Role};
 use crate::error::{Error, Refusal, Result};
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
+use crate::postgres::xid::{FullXid, Landmarks, is_older};
 use crate::state::audit::{
     AdoptSlotDetail, AuditAction, BackfillDetail, BackfillSelection, InitDetail,
     ReleaseNotStreamedDetail, actions_sql, with_keys,
 };
+use crate::state::chronology::Chronology;
+use crate::state::milestones;
 
 const READ: &str = "read outbox_tailer.not_streamed";
 const UPDATE: &str = "update outbox_tailer.not_streamed";
@@ -270,6 +273,10 @@ pub(crate) struct Entries {
     /// The expressions for `event_key` and `content`, which the table can lack.
     key: &'static str,
     content: &'static str,
+    /// The commands that have written the entries. Those of unknown age precede every row.
+    known_writers: Landmarks,
+    /// The same commands, with the newest id that each can have had.
+    latest_writers: Landmarks,
 }
 
 impl Entries {
@@ -279,8 +286,8 @@ impl Entries {
         slots: &[&str],
         event: &EventSql,
     ) -> Result<Option<Self>> {
-        let slots = Vec::from_iter(slots.iter().map(|slot| escape_literal(slot))).join(", ");
-        let of_table = format!("n.slot IN ({slots}) AND n.table_oid = {}::oid", event.table);
+        let names = Vec::from_iter(slots.iter().map(|slot| escape_literal(slot))).join(", ");
+        let of_table = format!("n.slot IN ({names}) AND n.table_oid = {}::oid", event.table);
         let all = format!("FROM outbox_tailer.not_streamed n WHERE {of_table}");
         let sql = format!("SELECT EXISTS (SELECT {all}), {HAS_KEYS}");
         let (has_entries, has_keys): (bool, _) = client.one(READ, &sql, &[]).await?;
@@ -297,7 +304,16 @@ impl Entries {
                 false => format!(" AND n.event_key = ANY (ARRAY['', {key}])"), // can use the index
             };
         }
+        let writers = milestones::of_commands(client, slots).await?;
+        let chronology = Chronology::read(client).await?;
+        let known = writers.iter().map(|writer| {
+            let before_all = writer.xmin.before(FullXid(0));
+            chronology.known(writer).unwrap_or(before_all)
+        });
+        let latest = writers.iter().map(|writer| chronology.latest(writer));
         Ok(Some(Entries {
+            known_writers: Landmarks::new(known, chronology.now()),
+            latest_writers: Landmarks::new(latest, chronology.now()),
             event: event.clone(),
             of_table,
             of_row,
@@ -309,7 +325,8 @@ impl Entries {
     /// Returns the condition that row `r` existed when entry `n` was written.
     pub(crate) fn existed(&self) -> String {
         let [.., content] = values(&self.event);
-        format!("age(r.xmin) >= age(n.xmin) OR {} = {content}", self.content)
+        let after = format!("{} + 1", self.known_writers.widen_sql("n.xmin"));
+        format!("{} OR {} = {content}", is_older("r", after), self.content)
     }
 
     /// Returns a query for each [`Entry`] that can name row `r`, as JSON.
@@ -321,13 +338,14 @@ impl Entries {
         )
     }
 
-    /// Returns a query for the id, the key and the age of all entries. The key begins with `=`, or is
+    /// Returns a query for the id, the key and the writer of all entries. The key begins with `=`, or is
     /// empty if it is unknown.
     pub(in crate::state) fn identities(&self) -> String {
         let (key, prefix) = (self.key, key_prefix(&self.event));
         format!(
-            "SELECT n.event_id, CASE WHEN starts_with({key}, {prefix}) THEN substr({key}, length({prefix})) ELSE '' END, age(n.xmin)
+            "SELECT n.event_id, CASE WHEN starts_with({key}, {prefix}) THEN substr({key}, length({prefix})) ELSE '' END, {}
              FROM outbox_tailer.not_streamed n WHERE {}",
+            self.latest_writers.widen_sql("n.xmin"),
             self.of_table
         )
     }

@@ -12,7 +12,8 @@ use crate::config::{TableConfig, qualified};
 use crate::core::outbox::ColumnName;
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::Xid;
+use crate::state::chronology::Chronology;
 
 const READ: &str = "read the changes to the outbox table's columns";
 
@@ -43,37 +44,34 @@ impl AlteredColumns {
 }
 
 impl Alterations {
-    pub(crate) async fn read(client: &Client, table: &TableConfig) -> Result<Self> {
+    pub(crate) async fn read(
+        client: &Client,
+        table: &TableConfig,
+        chronology: &Chronology,
+    ) -> Result<Self> {
         let name = qualified(table);
+        let widen = |xmin| chronology.of_catalog_row(xmin).0;
         // The row of a system column keeps the id of the transaction that created the table.
-        let sql = format!(
-            "SELECT a.attname::text, {}, a.atttypid IN ('timestamp'::regtype, 'timestamptz'::regtype)
-             FROM pg_attribute a JOIN pg_attribute created ON created.attrelid = a.attrelid AND created.attnum = -1
-             WHERE a.attrelid = to_regclass($1) AND a.attnum > 0 AND NOT a.xmin = created.xmin",
-            full_xid("a.xmin")
-        );
-        let altered: Vec<(String, i64, bool)> = client.rows(READ, &sql, &[&name]).await?;
+        let sql = "SELECT a.attname::text, a.xmin, a.atttypid IN ('timestamp'::regtype, 'timestamptz'::regtype)
+                   FROM pg_attribute a JOIN pg_attribute created ON created.attrelid = a.attrelid AND created.attnum = -1
+                   WHERE a.attrelid = to_regclass($1) AND a.attnum > 0 AND NOT a.xmin = created.xmin";
+        let altered: Vec<(String, Xid, bool)> = client.rows(READ, sql, &[&name]).await?;
         // A rewrite creates a new TOAST table, whose columns outlast later changes to the other rows.
-        let sql = format!(
-            "SELECT {} FROM pg_class c
-             JOIN pg_attribute created ON created.attrelid = c.oid AND created.attnum = -1
-             LEFT JOIN pg_attribute toast ON toast.attrelid = c.reltoastrelid AND toast.attnum = -1,
-             LATERAL (VALUES (c.xmin), (toast.xmin)) AS writer (xid)
-             WHERE c.oid IN (SELECT to_regclass($1)::oid UNION SELECT relid::oid FROM pg_partition_tree(to_regclass($1)))
-               AND NOT writer.xid = created.xmin",
-            full_xid("writer.xid")
-        );
-        let mut rewrites: Vec<i64> = client.rows(READ, &sql, &[&name]).await?;
-        rewrites.extend(altered.iter().map(|(_, xid, _)| xid));
+        let sql = "SELECT writer.xid FROM pg_class c
+                   JOIN pg_attribute created ON created.attrelid = c.oid AND created.attnum = -1
+                   LEFT JOIN pg_attribute toast ON toast.attrelid = c.reltoastrelid AND toast.attnum = -1,
+                   LATERAL (VALUES (c.xmin), (toast.xmin)) AS writer (xid)
+                   WHERE c.oid IN (SELECT to_regclass($1)::oid UNION SELECT relid::oid FROM pg_partition_tree(to_regclass($1)))
+                     AND NOT writer.xid = created.xmin";
+        let mut rewrites: Vec<Xid> = client.rows(READ, sql, &[&name]).await?;
+        rewrites.extend(altered.iter().map(|(_, xmin, _)| xmin));
         // A replacement is filled before it is renamed, and before it joins a publication. With
         // `FOR ALL TABLES` it joins none, but its row type is renamed too, and no GRANT changes that.
-        let sql = format!(
-            "SELECT max(least({}, {})) FROM pg_class c JOIN pg_type t ON t.oid = c.reltype
-             LEFT JOIN pg_publication_rel p ON p.prrelid = c.oid WHERE c.oid = to_regclass($1)",
-            full_xid("c.xmin"),
-            full_xid("coalesce(p.xmin, t.xmin)")
-        );
-        let filled_until = client.one(READ, &sql, &[&name]).await?;
+        let sql = "SELECT c.xmin, coalesce(p.xmin, t.xmin) FROM pg_class c JOIN pg_type t ON t.oid = c.reltype
+                   LEFT JOIN pg_publication_rel p ON p.prrelid = c.oid WHERE c.oid = to_regclass($1)";
+        let replacements: Vec<(Xid, Xid)> = client.rows(READ, sql, &[&name]).await?;
+        let earlier = |(renamed, joined)| widen(renamed).min(widen(joined));
+        let filled_until = replacements.into_iter().map(earlier).max();
 
         let part = |columns: Vec<&ColumnName>| {
             let containers = columns
@@ -81,16 +79,18 @@ impl Alterations {
                 .filter_map(|column| table.container(column));
             let names = BTreeSet::from_iter(containers.flat_map(|column| &column.0));
             let mut part = AlteredColumns::default();
-            for (_, xid, is_timestamp) in altered.iter().filter(|(name, ..)| names.contains(name)) {
-                part.last_xid = part.last_xid.max(Some(*xid));
-                part.last_timestamp_xid = part.last_timestamp_xid.max(is_timestamp.then_some(*xid));
+            for (_, xmin, is_timestamp) in altered.iter().filter(|(name, ..)| names.contains(name))
+            {
+                let xid = widen(*xmin);
+                part.last_xid = part.last_xid.max(Some(xid));
+                part.last_timestamp_xid = part.last_timestamp_xid.max(is_timestamp.then_some(xid));
             }
             part
         };
         let key_parts = table.key_parts();
         let envelope = table.envelope.iter().map(|(_, column)| column);
         Ok(Alterations {
-            rewrites: BTreeSet::from_iter(rewrites),
+            rewrites: rewrites.into_iter().map(widen).collect(),
             filled_until,
             identity: part(key_parts.iter().chain([&table.id]).collect()),
             value: part(envelope.chain([&table.payload]).collect()),

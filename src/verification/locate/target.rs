@@ -117,7 +117,7 @@ impl Target {
         if schema::exists(client).await?
             && let Some(row) = position::read(client, slot).await?
         {
-            let were_keys_moved = audit::overview(client, slot).await?.2
+            let were_keys_moved = audit::overview(client, slot).await?.1
                 || audit::last_cutover(client, slot).await?.keys_move
                 || row.check_partitioner(config).is_err();
             let counts = row

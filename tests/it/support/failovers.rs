@@ -38,6 +38,11 @@ pub fn promote(env: &mut TestEnv, standby: Postgres) {
 /// Starts a new server and restores a `pg_dump` of the database into it.
 pub fn restored(env: &TestEnv, options: &str) -> Postgres {
     let new = Postgres::start(&[]);
+    restore_into(&new, env, options);
+    new
+}
+
+pub fn restore_into(new: &Postgres, env: &TestEnv, options: &str) {
     let script = format!(
         "\"$0/pg_dump\" {options} -d \"$1\" | \"$0/psql\" -X -q -v ON_ERROR_STOP=1 -d \"$2\""
     );
@@ -51,7 +56,6 @@ pub fn restored(env: &TestEnv, options: &str) -> Postgres {
         copied.status.success() && copied.stderr.is_empty(),
         "{copied:?}"
     );
-    new
 }
 
 pub fn new_env(server: Postgres, witness: &str) -> TestEnv {

@@ -192,6 +192,14 @@ impl Postgres {
         server
     }
 
+    /// Starts a server whose transaction ids have wrapped around this many times.
+    pub fn start_in_epoch(epoch: u32) -> Self {
+        let server = Self::stopped(&DEFAULT_VERSION, &[]);
+        server.reset_wal(&["-e", &epoch.to_string()]);
+        server.start_again();
+        server
+    }
+
     /// Initializes a server without starting it, so that files can be added to its data directory.
     pub fn stopped(version: &str, settings: &[&str]) -> Self {
         Self::stopped_in(folder("postgres"), version, settings)
@@ -364,7 +372,8 @@ impl Postgres {
             String::from_utf8_lossy(&vacuumed.stderr)
         );
         self.stop("fast");
-        self.reset_wal(&["-x", &next.to_string()]);
+        let [epoch, xid] = [next >> 32, next % (1 << 32)].map(|part| part.to_string());
+        self.reset_wal(&["-e", &epoch, "-x", &xid]);
         self.start_again();
     }
 

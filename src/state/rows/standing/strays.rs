@@ -12,6 +12,7 @@
 //! The table is read in page ranges. A join would read all entries again for each range, so the
 //! entries and the rows are matched here, by their hashes.
 
+use std::collections::BTreeSet;
 use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
@@ -22,7 +23,9 @@ use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::catalog::event::{EventSql, output};
 use crate::postgres::page_ranges::PageRanges;
+use crate::postgres::xid::{FullXid, Xid};
 use crate::postgres::{CouldNot, Query};
+use crate::state::chronology::Chronology;
 use crate::state::undelivered::not_streamed::{Entries, KEY_CHARACTERS};
 
 const WHAT: &str = "compare the unpublished events with the outbox rows";
@@ -32,13 +35,12 @@ const ENTRIES_PER_SCAN: i64 = 2_000_000;
 
 /// The id of a skipped or quarantined event, its key if that is certain, and the transaction that
 /// wrote its entry.
-pub(super) type NamedEvent = (String, Option<String>, String);
+pub(super) type NamedEvent = (String, Option<String>, FullXid);
 
 struct Entry {
     /// See [`hash`].
     hash: i64,
-    /// See [`Search::age`].
-    age: i64,
+    written_by: FullXid,
     has_key: bool,
     has_row: bool,
 }
@@ -57,7 +59,7 @@ fn with_hash(entries: &[Entry], hash: i64) -> std::ops::Range<usize> {
     first..first + same.count()
 }
 
-/// Returns the `xmin` of the newest row that a stray entry might have named. It scans the table if
+/// Returns the transaction of the newest row that a stray entry might have named. It scans the table if
 /// there are entries.
 pub(super) async fn newest_in_doubt(
     client: &impl Query,
@@ -65,27 +67,26 @@ pub(super) async fn newest_in_doubt(
     event: &EventSql,
     withheld: &[NamedEvent],
     not_streamed: Option<&Entries>,
-) -> Result<Option<String>> {
+) -> Result<Option<FullXid>> {
     if withheld.is_empty() && not_streamed.is_none() {
         return Ok(None);
     }
-    let not_streamed = not_streamed.map(Entries::identities);
+    let identities = not_streamed.map(Entries::identities);
     let sql = format!(
-        "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, count(*) FROM ({}) entries",
-        not_streamed.as_deref().unwrap_or("SELECT")
+        "SELECT count(*) FROM ({}) entries",
+        identities.as_deref().unwrap_or("SELECT")
     );
-    let (origin, count): (i64, i64) = client.one(WHAT, &sql, &[]).await?;
+    let count: i64 = client.one(WHAT, &sql, &[]).await?;
     let search = Search {
         table,
         event,
-        origin,
+        chronology: Chronology::read(client).await?,
         ranges: PageRanges::read(client, event.table).await?,
     };
     let mut doubted = Vec::new();
     let shares = count / ENTRIES_PER_SCAN + 1;
     for share in 0..shares {
         let is_in_share = format!("abs(hash % {shares}) = {share}");
-        let not_streamed = not_streamed.as_deref();
         let mut entries = search
             .read_entries(client, withheld, not_streamed, &is_in_share)
             .await?;
@@ -95,47 +96,36 @@ pub(super) async fn newest_in_doubt(
         }
     }
     search.ranges.check_not_rewritten(client).await?;
-    let newest = doubted.into_iter().min_by_key(|&xid| search.age(xid));
-    Ok(newest.map(|xid| xid.to_string()))
+    Ok(doubted.into_iter().max())
 }
 
 struct Search<'a> {
     table: &'a TableConfig,
     event: &'a EventSql,
-    /// The transaction id from which ages count.
-    origin: i64,
+    chronology: Chronology,
     ranges: PageRanges,
 }
 
 impl Search<'_> {
-    /// Works like PostgreSQL's `age()`, whose result differs from one transaction to the next.
-    fn age(&self, xid: i64) -> i64 {
-        match xid {
-            // These are `BootstrapTransactionId` and `FrozenTransactionId`.
-            ..3 => i64::MAX,
-            _ => i64::from((self.origin - xid) as i32),
-        }
-    }
-
     /// Returns the entries whose `hash` meets an SQL condition, sorted by it.
     async fn read_entries(
         &self,
         client: &impl Query,
         withheld: &[NamedEvent],
-        not_streamed: Option<&str>,
+        not_streamed: Option<&Entries>,
         condition: &str,
     ) -> Result<Vec<Entry>> {
         let sql = format!(
             "SELECT * FROM (
-               SELECT {} AS hash, age::bigint - age('{}'::xid), key <> '' FROM (
-                 SELECT id, coalesce('=' || left(key, {KEY_CHARACTERS}), ''), age(xid::xid) FROM unnest($1::text[], $2::text[], $3::text[]) w (id, key, xid)
-                 {}) entries (id, key, age)) hashed
+               SELECT {} AS hash, xid, key <> '' FROM (
+                 SELECT id, coalesce('=' || left(key, {KEY_CHARACTERS}), ''), xid FROM unnest($1::text[], $2::text[], $3::bigint[]) w (id, key, xid)
+                 {}) entries (id, key, xid)) hashed
              WHERE {condition}",
             hash("id", "key"),
-            self.origin as u32,
-            not_streamed.map_or(String::new(), |sql| format!("UNION ALL {sql}")),
+            not_streamed.map_or(String::new(), |entries| format!("UNION ALL {}", entries.identities())),
         );
-        let (ids, keys, xids): (Vec<_>, Vec<_>, Vec<_>) = withheld.iter().cloned().collect();
+        let columns = withheld.iter().map(|(id, key, xid)| (id, key, xid.0));
+        let (ids, keys, xids): (Vec<_>, Vec<_>, Vec<_>) = columns.collect();
         let parameters: [&(dyn ToSql + Sync); 3] = [&ids, &keys, &xids];
         let rows = client.query_raw(sql.as_str(), parameters).await;
         let mut rows = pin!(rows.could_not(WHAT)?);
@@ -143,7 +133,7 @@ impl Search<'_> {
         while let Some(row) = rows.try_next().await.could_not(WHAT)? {
             entries.push(Entry {
                 hash: row.get(0),
-                age: row.get(1),
+                written_by: row.get(1),
                 has_key: row.get(2),
                 has_row: false,
             });
@@ -159,9 +149,9 @@ impl Search<'_> {
         let key = format!("('=' || left({key}, {KEY_CHARACTERS}))");
         format!(
             "SELECT coalesce(array_agg(hash), '{{}}'), coalesce(array_agg(xid), '{{}}') FROM (
-               SELECT unnest(ARRAY[{}, {}]) AS hash, r.xmin::text::bigint AS xid FROM {} r WHERE {range}) stored",
+               SELECT unnest(ARRAY[{}, {}]) AS hash, r.xmin AS xid FROM {} r WHERE {range}) stored",
             hash(id, &key),
- hash(id, "''"),
+            hash(id, "''"),
             qualified(self.table)
         )
     }
@@ -171,7 +161,7 @@ impl Search<'_> {
         let id = output(&self.event.id);
         for range in &self.ranges.conditions {
             let sql = self.hashes_sql(&id, range);
-            let (hashes, _): (Vec<i64>, Vec<i64>) = client.one(WHAT, &sql, &[]).await?;
+            let (hashes, _): (Vec<i64>, Vec<Xid>) = client.one(WHAT, &sql, &[]).await?;
             for hash in hashes {
                 for at in with_hash(entries, hash) {
                     entries[at].has_row = true;
@@ -182,22 +172,28 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Returns the `xmin` of the newest row that shows one of the two signs.
-    async fn newest_named_by(&self, client: &impl Query, strays: &[Entry]) -> Result<Option<i64>> {
-        let event = self.event;
-        let sql = "SELECT attname::text, xmin::text::bigint FROM pg_attribute WHERE attrelid = $1
-                   UNION ALL SELECT '', xmin::text::bigint FROM pg_class WHERE oid = $1
-                   UNION ALL SELECT '', xmin::text::bigint FROM pg_index WHERE indrelid = $1";
-        let definition: Vec<(String, i64)> = client.rows(WHAT, sql, &[&event.table]).await?;
-        let ages = definition.iter().map(|&(_, xid)| self.age(xid));
-        let definition_age = ages.min().unwrap_or(i64::MAX);
+    /// Returns the transaction of the newest row that shows one of the two signs.
+    async fn newest_named_by(
+        &self,
+        client: &impl Query,
+        strays: &[Entry],
+    ) -> Result<Option<FullXid>> {
+        let (event, chronology) = (self.event, &self.chronology);
+        let sql = "SELECT attname::text, xmin FROM pg_attribute WHERE attrelid = $1
+                   UNION ALL SELECT '', xmin FROM pg_class WHERE oid = $1
+                   UNION ALL SELECT '', xmin FROM pg_index WHERE indrelid = $1";
+        let definition: Vec<(String, Xid)> = client.rows(WHAT, sql, &[&event.table]).await?;
+        let widen = |(name, xmin)| (name, chronology.of_catalog_row(xmin));
+        let definition = Vec::from_iter(definition.into_iter().map(widen));
+        let changes = BTreeSet::from_iter(definition.iter().map(|&(_, xid)| xid));
+        let last_change = changes.last().copied().unwrap_or_default();
         let is_identity_altered = definition.iter().any(|(name, xid)| {
-            let mut older = strays.iter().filter(|stray| stray.age > self.age(*xid));
+            let mut older = strays.iter().filter(|stray| stray.written_by < *xid);
             older.any(|stray| {
                 *name == event.id_name || (event.key_parts.contains(name) && stray.has_key)
             })
         });
-        let rewrites = Vec::from_iter(definition.iter().map(|(_, xid)| xid.to_string()));
+        let rewrites = Vec::from_iter(changes.iter().map(|xid| xid.xid().0.to_string()));
         let others = other_id_columns(client, self.table, event).await?;
 
         let mut newest = None;
@@ -205,9 +201,10 @@ impl Search<'_> {
             let mut doubted = Vec::from_iter(newest);
             for other in &others {
                 let sql = self.hashes_sql(other, range);
-                let (hashes, xids): (Vec<i64>, Vec<i64>) = client.one(WHAT, &sql, &[]).await?;
-                for (hash, xid) in hashes.into_iter().zip(xids) {
-                    let is_as_old = |stray: &Entry| self.age(xid) >= stray.age.min(definition_age);
+                let (hashes, xids): (Vec<i64>, Vec<Xid>) = client.one(WHAT, &sql, &[]).await?;
+                for (hash, xmin) in hashes.into_iter().zip(xids) {
+                    let xid = chronology.recent(xmin);
+                    let is_as_old = |stray: &Entry| xid <= stray.written_by.max(last_change);
                     if strays[with_hash(strays, hash)].iter().any(is_as_old) {
                         doubted.push(xid);
                     }
@@ -215,12 +212,14 @@ impl Search<'_> {
             }
             if is_identity_altered {
                 let sql = format!(
-                    "SELECT DISTINCT r.xmin::text::bigint FROM {} r WHERE {range} AND r.xmin = ANY ($1::text[]::xid[])",
+                    "SELECT DISTINCT r.xmin::text::oid FROM {} r WHERE {range} AND r.xmin = ANY ($1::text[]::xid[])",
                     qualified(self.table)
                 );
-                doubted.extend(client.rows::<i64>(WHAT, &sql, &[&rewrites]).await?);
+                let found: Vec<u32> = client.rows(WHAT, &sql, &[&rewrites]).await?;
+                let found = found.into_iter().map(|xmin| chronology.recent(Xid(xmin)));
+                doubted.extend(found.filter(|xid| changes.contains(xid)));
             }
-            newest = doubted.into_iter().min_by_key(|&xid| self.age(xid));
+            newest = doubted.into_iter().max();
         }
         Ok(newest)
     }

@@ -1,0 +1,94 @@
+//! The audit records that serve as dates: outbox rows are older or newer than their transactions.
+//!
+//! A record of unknown age counts as older than every row, so it excuses no missing event.
+
+use std::collections::BTreeMap;
+
+use super::audit::writer::Writer;
+use super::audit::{
+    AcceptLostTopicDetail, AuditAction, CutoverDetail, READ, actions_sql, last_sql, with_keys,
+};
+use super::chronology::Chronology;
+use crate::error::Result;
+use crate::postgres::Query;
+use crate::postgres::xid::{FullXid, is_older};
+
+/// Returns the writer of the slot's newest record that meets an SQL condition.
+async fn last_writer(client: &impl Query, slot: &str, condition: &str) -> Result<Option<Writer>> {
+    let sql = last_sql(&Writer::of_audit_sql(), condition);
+    client.optional(READ, &sql, &[&slot]).await
+}
+
+/// Returns the transaction that first set the slot up.
+pub(crate) async fn set_up(
+    client: &impl Query,
+    chronology: &Chronology,
+    slot: &str,
+) -> Result<Option<FullXid>> {
+    let is_first = "id = (SELECT min(id) FROM outbox_tailer.audit WHERE slot = $1)";
+    let writer = last_writer(client, slot, is_first).await?;
+    Ok(writer.and_then(|writer| chronology.known(&writer)))
+}
+
+/// Returns an SQL condition that row `r` is older than the slot's takeover from another publisher.
+pub(crate) async fn predates_takeover(client: &impl Query, slot: &str) -> Result<String> {
+    let is_takeover = format!("action IN ({})", actions_sql(AuditAction::is_takeover));
+    let takeover = match last_writer(client, slot, &is_takeover).await? {
+        Some(writer) => Chronology::read(client).await?.known(&writer),
+        None => None,
+    };
+    Ok(takeover.map_or("false".to_owned(), |xid| is_older("r", xid + 1)))
+}
+
+/// Returns the transaction that began the last `cutover --after-id`. Nothing marks the older rows as
+/// the poller's.
+pub(crate) async fn cutover_after_id(
+    client: &impl Query,
+    chronology: &Chronology,
+    slot: &str,
+) -> Result<Option<FullXid>> {
+    let is_after_id =
+        with_keys!(CutoverDetail { after_id } => "action = 'cutover' AND detail ? '{after_id}'");
+    let writer = last_writer(client, slot, &is_after_id).await?;
+    Ok(writer.and_then(|writer| chronology.known(&writer)))
+}
+
+/// Returns the writer of the record that last accepted a loss, by topic.
+pub(crate) async fn accepted_losses(
+    client: &impl Query,
+    slot: &str,
+) -> Result<BTreeMap<String, Writer>> {
+    let sql = with_keys!(AcceptLostTopicDetail { topic } =>
+        "SELECT DISTINCT ON (1) detail->>'{topic}', {writer} FROM outbox_tailer.audit
+         WHERE slot = $1 AND action = $2 ORDER BY 1, id DESC",
+        writer = Writer::of_audit_sql()
+    );
+    let action = AuditAction::AcceptLostTopic.name();
+    let losses: Vec<(String, Writer)> = client.rows(READ, &sql, &[&slot, &action]).await?;
+    Ok(BTreeMap::from_iter(losses))
+}
+
+/// Returns an SQL condition that row `r` was written after the newest audit record of any slot.
+pub(crate) async fn follows_last_command(client: &impl Query) -> Result<String> {
+    let sql = format!(
+        "SELECT {} FROM outbox_tailer.audit ORDER BY id DESC LIMIT 1",
+        Writer::of_audit_sql()
+    );
+    let writer: Option<Writer> = client.optional(READ, &sql, &[]).await?;
+    let Some(writer) = writer else {
+        return Ok("false".to_owned());
+    };
+    let last = Chronology::read(client).await?.latest(&writer);
+    Ok(format!("NOT ({})", is_older("r", last + 1)))
+}
+
+/// Returns the writers of the slots' records, except for those of frequent commands that add no entry
+/// to `not_streamed`. Each entry was written by one of these transactions, or close to one.
+pub(super) async fn of_commands(client: &impl Query, slots: &[&str]) -> Result<Vec<Writer>> {
+    let sql = format!(
+        "SELECT {} FROM outbox_tailer.audit
+         WHERE slot = ANY ($1) AND action NOT IN ('prune', 'backfill', 'skip', 'publish-existing')",
+        Writer::of_audit_sql()
+    );
+    client.rows(READ, &sql, &[&slots]).await
+}
