@@ -300,3 +300,47 @@ async fn read_key_schema(
 fn note_name(subject: &str) -> String {
     subject.replace('%', "%25").replace('/', "%2F")
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    /// Returns the names and values of the notes of a kind that release 0e46f41c has written.
+    fn recorded(kind: NoteKind) -> Vec<String> {
+        let text = std::fs::read_to_string("tests/compat/0e46f41c/notes.jsonl").unwrap();
+        let of_kind = |line: &str| {
+            let row: Value = line.parse().unwrap();
+            let note = row["slot"]
+                .as_str()?
+                .strip_prefix(&kind.prefix("s_{name}"))?;
+            Some(note.to_owned())
+        };
+        text.lines().filter_map(of_kind).collect()
+    }
+
+    #[test]
+    fn each_kind_has_the_name_that_the_release_has_stored() {
+        use NoteKind::*;
+        for kind in [
+            Offset, Lost, Route, Blocked, KeySchema, Expired, Pruning, Origin,
+        ] {
+            assert!(!recorded(kind).is_empty(), "{kind}");
+        }
+    }
+
+    #[test]
+    fn a_blocked_event_of_the_release_can_be_skipped() {
+        let notes = recorded(NoteKind::Blocked);
+        let (name, value) = notes[0].split_once('/').unwrap();
+        assert_eq!(name, OLDEST);
+        let event: BlockedEvent = serde_json::from_str(value).unwrap();
+        assert_eq!(json!(event), value.parse::<Value>().unwrap());
+        let skip = event.as_refusal().skip_record("a test");
+        assert_eq!(
+            (skip.event_id, skip.table, skip.key, skip.commit_lsn),
+            (event.event_id, event.table, event.key, event.commit_lsn)
+        );
+    }
+}

@@ -7,6 +7,7 @@ mod baseline;
 mod documents;
 mod live;
 mod parked;
+mod rows;
 mod stored;
 mod surface;
 

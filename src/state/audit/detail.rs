@@ -52,3 +52,123 @@ macro_rules! with_keys {
     }};
 }
 pub(in crate::state) use with_keys;
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use serde_json::{Value, json};
+
+    use crate::state::audit::*;
+
+    /// Returns the details of the records of an action that release 0e46f41c has written.
+    fn recorded(action: impl Fn(&str) -> bool) -> Vec<Value> {
+        let text = std::fs::read_to_string("tests/compat/0e46f41c/audit.jsonl").unwrap();
+        let records = text.lines().map(|line| line.parse::<Value>().unwrap());
+        let records = records.filter(|record| action(record["action"].as_str().unwrap()));
+        records.map(|mut record| record["detail"].take()).collect()
+    }
+
+    /// Asserts that `written` has every key and value of `stored`, at any depth.
+    fn assert_keeps(written: &Value, stored: &Value, path: &str) {
+        let Value::Object(stored) = stored else {
+            return assert_eq!(written, stored, "{path}");
+        };
+        for (key, value) in stored {
+            let path = format!("{path}.{key}");
+            let written = written.get(key).unwrap_or_else(|| panic!("{path} is lost"));
+            assert_keeps(written, value, &path);
+        }
+    }
+
+    /// Tests the struct of an action against its records, and returns the action's name.
+    fn check<D: AuditDetail>() -> &'static str {
+        let name = D::ACTION.name();
+        let details = recorded(|action| action == name);
+        assert!(!details.is_empty(), "the fixture lacks {name}");
+        for mut stored in details {
+            if D::ACTION == AuditAction::Destinations {
+                // Only SQL writes and reads this key.
+                stored.as_object_mut().unwrap().remove("xid").unwrap();
+            }
+            let mut later = stored.clone();
+            later["added_later"] = json!([1]);
+            assert_keeps(&json!(D::deserialize(&later).unwrap()), &stored, name);
+            assert_keeps(&json!(D::from_stored(later)), &stored, name);
+
+            for key in stored.as_object().unwrap().keys() {
+                let mut earlier = stored.clone();
+                earlier.as_object_mut().unwrap().remove(key);
+                assert!(D::deserialize(earlier).is_ok(), "{name} requires {key}");
+            }
+        }
+        name
+    }
+
+    #[test]
+    fn each_struct_keeps_what_the_release_has_stored() {
+        let checked = BTreeSet::from([
+            check::<AcceptGapDetail>(),
+            check::<AcceptKafkaDetail>(),
+            check::<AcceptLostTopicDetail>(),
+            check::<AddPrefixDetail>(),
+            check::<AddTableDetail>(),
+            check::<AdoptDetail>(),
+            check::<AdoptSlotDetail>(),
+            check::<BackfillDetail>(),
+            check::<CutoverDetail>(),
+            check::<CutoverForGoodDetail>(),
+            check::<Destinations>(),
+            check::<DropDetail>(),
+            check::<ForkDetail>(),
+            check::<HandbackDetail>(),
+            check::<HandoverDetail>(),
+            check::<InitDetail>(),
+            check::<InitDoneDetail>(),
+            check::<OffsetsDetail>(),
+            check::<PartitionerDetail>(),
+            check::<PruneDetail>(),
+            check::<PublishExistingDetail>(),
+            check::<RecoverDetail>(),
+            check::<RecoverStartDetail>(),
+            check::<ReleaseNotStreamedDetail>(),
+            check::<ReleaseUnverifiedDetail>(),
+            check::<RemovePrefixDetail>(),
+            check::<RemoveTableDetail>(),
+            check::<SealDetail>(),
+            check::<SkipDetail>(),
+            check::<StartOverDetail>(),
+            check::<StopVerifyingDetail>(),
+            check::<UnsealDetail>(),
+        ]);
+        assert_eq!(checked.len(), 32);
+        assert_eq!(
+            recorded(|action| !checked.contains(action)),
+            [Value::Null; 0]
+        );
+    }
+
+    /// A skip keeps unknown keys, so a renamed field would pass the test above.
+    #[test]
+    fn a_skip_has_a_field_for_each_key_but_the_size() {
+        for stored in recorded(|action| action == "skip") {
+            let other = SkipDetail::from_stored(stored).other;
+            assert!(other.keys().all(|key| key == "bytes"), "{other:?}");
+        }
+    }
+
+    #[test]
+    fn a_backfill_can_resume_because_its_selection_is_stored_as_before() {
+        for stored in recorded(|action| action == "backfill") {
+            let selection = BackfillDetail::from_stored(stored.clone()).selection;
+            assert_eq!(json!(selection), stored["selection"]);
+        }
+    }
+
+    #[test]
+    fn a_value_of_another_type_spoils_no_other_field() {
+        let cutover = CutoverDetail::from_stored(json!({ "flag": [1], "keys_move": true }));
+        assert_eq!((cutover.flag, cutover.keys_move), (None, true));
+        assert!(!CutoverDetail::from_stored(json!("text")).keys_move);
+    }
+}

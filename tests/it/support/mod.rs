@@ -23,6 +23,7 @@ pub mod progress;
 pub mod proxied;
 pub mod proxy;
 pub mod pruning;
+mod recorded_rows;
 pub mod recovery;
 pub mod registry;
 pub mod released;

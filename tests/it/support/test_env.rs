@@ -216,6 +216,7 @@ impl TestEnv {
     }
 
     pub fn run(&self, arguments: &[&str]) -> CommandOutput {
+        super::recorded_rows::collect(self);
         worker::run(&self.config, arguments)
     }
 
@@ -802,6 +803,7 @@ impl TestEnv {
 
 impl Drop for TestEnv {
     fn drop(&mut self) {
+        super::recorded_rows::collect(self);
         let samples = self.sampler.take().map(Sampler::stop);
         let verdict = samples.map_or(Ok(()), |samples| {
             if !std::thread::panicking() {
