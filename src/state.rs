@@ -1,5 +1,5 @@
 //! Reads and writes the worker's own tables in schema `outbox_tailer`, and diagnoses their
-//! contents.
+//! contents. `docs/stored-state.md` says what is stored where, and why.
 
 pub(crate) mod audit;
 pub(crate) mod chronology;
