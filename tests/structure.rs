@@ -1,5 +1,6 @@
 //! Checks the structural rules for `src/` that the compiler cannot enforce.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -145,6 +146,39 @@ const LAYERS: [&str; 24] = [
     "cli",
     "internal",
 ];
+
+/// SQL's `age()` turns negative after 2^31 transactions, so an old row seems new. `postgres::xid` has
+/// the formulas for ids that can be old.
+#[test]
+fn the_signed_age_is_used_only_for_recent_transaction_ids() {
+    // Each file with its number of calls.
+    let allowed = [
+        // This is the formula that corrects it.
+        ("src/postgres/xid.rs", 1),
+        // These ids are of running transactions, of a snapshot, or of a slot's `catalog_xmin`.
+        ("src/outbox/gaps/predecessors.rs", 1),
+        ("src/setup/open_transactions.rs", 4),
+        ("src/setup/publication.rs", 1),
+        ("src/worker/publication.rs", 1),
+        // These test whether an id is between two recent ones, which no negative age is.
+        ("src/outbox/read_back.rs", 4),
+        ("src/verification/pass.rs", 4),
+    ];
+    // The command line has no such SQL, but a function of that name for times.
+    let calls = files_outside("src/cli")
+        .into_iter()
+        .filter_map(|(path, _)| {
+            let code = product_code(&path);
+            let is_call = |(at, _): &(usize, &str)| {
+                let before = &code[..*at];
+                !before.ends_with(|c| is_in_name(c) || c == '.') && !before.ends_with("fn ")
+            };
+            let count = code.match_indices("age(").filter(is_call).count();
+            (count > 0).then_some((path, count))
+        });
+    let allowed = allowed.map(|(path, count)| (PathBuf::from(path), count));
+    assert_eq!(BTreeMap::from_iter(calls), BTreeMap::from(allowed));
+}
 
 /// Returns a file's module path, such as `core::relay` for `src/core/delivery/relay.rs`.
 fn module(path: &Path) -> String {

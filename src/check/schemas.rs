@@ -23,6 +23,7 @@ use crate::outbox::rows::StoredTable;
 use crate::outbox::schemas::{FetchError, SchemaFetcher, ambiguity, key_change, length_prefix};
 use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters};
+use crate::postgres::xid::long_age;
 use crate::postgres::{self, CouldNot, Query};
 use crate::republish::backfill::omission;
 use crate::state::schema;
@@ -349,11 +350,11 @@ impl SchemaCheck<'_> {
         newest: bool,
     ) -> Result<()> {
         let transaction = client.transaction().await.could_not(READ_TABLE)?;
-        let mut order = "";
+        let mut order = String::new();
         if newest {
             let limit = format!("SET LOCAL statement_timeout = '{SORT_TIME_LIMIT}'");
             transaction.script(READ_TABLE, &limit).await?;
-            order = "ORDER BY age(r.xmin)";
+            order = format!("ORDER BY {}", long_age("r.xmin"));
         }
         let sql = format!(
             "SELECT {} FROM {} WHERE NOT {} AND {} {order} LIMIT {ROWS}",

@@ -12,6 +12,7 @@ use super::order_sequence::OrderSequence;
 use crate::config::TableConfig;
 use crate::core::member::MemberType;
 use crate::error::{Error, Result};
+use crate::postgres::xid::long_age;
 use crate::postgres::{Query, apply, from_row};
 
 /// What determines the order of a key's stored events.
@@ -132,7 +133,7 @@ impl TransactionOrder {
     pub(crate) fn sort_keys(self) -> [String; 3] {
         let transaction = match self {
             TransactionOrder::CommitTime => "pg_xact_commit_timestamp(r.xmin)",
-            TransactionOrder::TransactionId => "-age(r.xmin)::bigint",
+            TransactionOrder::TransactionId => &format!("-{}", long_age("r.xmin")),
         };
         [transaction, "r.cmin::text::bigint", "r.ctid"].map(String::from)
     }

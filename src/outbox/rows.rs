@@ -26,6 +26,7 @@ use crate::core::{Step, quote, router::Unpublishable};
 use crate::error::{Cause, Error, Refusal, Result};
 use crate::postgres::catalog::{delayed::delayed_sql, members::MemberSql, row_filters::RowFilters};
 use crate::postgres::encoding::{AS_STORED_SQL, Utf8Converter};
+use crate::postgres::xid::long_age;
 use crate::postgres::{self, CouldNot, Query};
 use crate::state::rows::standing::{Standing, Standings};
 
@@ -291,17 +292,18 @@ impl StoredTable {
         }
         // Rows are grouped by transaction age. Restored rows are also older than newly written
         // ones.
+        let row_age = long_age("r.xmin");
         let sql = format!(
             "SELECT age FROM (
                SELECT age, sum(rows) OVER older || '/' || sum(ids) OVER older AS sum FROM (
-                 SELECT age(r.xmin), count(*) AS rows, sum(hashtextextended(format('%s', {}), 0)) AS ids
+                 SELECT {row_age} AS age, count(*) AS rows, sum(hashtextextended(format('%s', {}), 0)) AS ids
                  FROM {} GROUP BY 1) by_age
                WINDOW older AS (ORDER BY age DESC)) sums
              WHERE sum = $1",
             self.id, self.from
         );
-        let age: Option<i32> = transaction.optional(READ_TABLE, &sql, &[&sum]).await?;
-        Ok(age.map(|age| format!("age(r.xmin) >= {age}")))
+        let age: Option<i64> = transaction.optional(READ_TABLE, &sql, &[&sum]).await?;
+        Ok(age.map(|age| format!("{row_age} >= {age}")))
     }
 
     pub(crate) fn key_of<'a>(&self, row: &'a Row) -> Option<&'a [u8]> {

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`Xid::before`], [`full_xid`] | is among the 2^32 before a known one, or before the statement's snapshot |
 //! | [`is_older`] | is among the 2^32 before the statement's snapshot, or up to 2^24 after it |
+//! | [`long_age`] | is among the 2^32 before the caller's transaction, or up to 2^24 after it |
 //! | [`nearest_full_xid`] | is less than 2^31 from the statement's snapshot, and can still be running |
 //! | [`Landmarks`] | is close to one of several known ones |
 //!
@@ -119,6 +120,16 @@ pub(crate) fn is_older(row: &str, xid: impl Display) -> String {
     format!(
         "({next} - 1 - {row}.xmin::text::bigint + {CYCLE}) % {CYCLE} BETWEEN {next} - ({xid}) AND {age_max}"
     )
+}
+
+/// Returns an SQL expression of type `bigint` that works like `age()`, for the `xmin` of a row that can
+/// be old. `age()` itself turns negative after 2^31 transactions, so that the oldest rows seem to be the
+/// newest. `tests/structure.rs` lists the places that may use it.
+///
+/// This has the limit of [`is_older`]. Only results from the same transaction can be compared.
+pub(crate) fn long_age(xid: &str) -> String {
+    let mask = CYCLE - 1;
+    format!("(((age({xid})::bigint + {AHEAD_MAX}) & {mask}) - {AHEAD_MAX})")
 }
 
 impl Add<i64> for FullXid {

@@ -12,6 +12,7 @@ use crate::error::Result;
 use crate::outbox::reading::{self, Scan};
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::{order::EventOrder, rows::StoredTable};
+use crate::postgres::xid::long_age;
 use crate::recovery::{deliveries::Delivery, rows::OutboxRows, topics::TopicSearch};
 use crate::state::rows::standing::Standing;
 
@@ -61,7 +62,7 @@ struct MissingRow {
     /// Whether it has the revision with which a key begins.
     is_first: bool,
     /// The age of its transaction id.
-    age: i32,
+    age: i64,
 }
 
 impl KeyRows {
@@ -221,8 +222,9 @@ fn select(rows: &OutboxRows<'_>, table: &StoredTable, has_columns: bool, label: 
     let is_covered = rows.is_covered();
     let is_acknowledged =
         (table.standings).any(&is_covered, |standing| standing == Standing::Acknowledged);
+    let age = long_age("r.xmin");
     let order = match has_columns {
-        false => "-age(r.xmin)".to_owned(),
+        false => format!("-{age}"),
         true => table.order.join(", "),
     };
     let is_first = match &*table.order {
@@ -233,7 +235,7 @@ fn select(rows: &OutboxRows<'_>, table: &StoredTable, has_columns: bool, label: 
     };
     let unproven = rows.condition(table);
     format!(
-        "SELECT {}, CASE WHEN num_nulls({order}) = 0 THEN rank() OVER (PARTITION BY {key} ORDER BY {order}) END, {is_acknowledged}, {is_first}, age(r.xmin), {label}
+        "SELECT {}, CASE WHEN num_nulls({order}) = 0 THEN rank() OVER (PARTITION BY {key} ORDER BY {order}) END, {is_acknowledged}, {is_first}, {age}, {label}
          FROM {from} WHERE {key} IN (SELECT {key} FROM {from} WHERE {unproven}) AND ({unproven} OR {is_acknowledged}) ORDER BY 6",
         table.standings.event.digest()
     )

@@ -14,6 +14,7 @@ use crate::outbox::schemas::SchemaFetcher;
 use crate::output::note;
 use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, slot::database};
+use crate::postgres::xid::long_age;
 use crate::recovery::assessment::{Assessment, Doubt};
 use crate::recovery::filters::updated_out_of_filter;
 use crate::recovery::old_slot::doubt_deleted;
@@ -346,8 +347,10 @@ impl Examination<'_, '_> {
                 continue;
             };
             let kept = format!(
-                "SELECT EXISTS (SELECT FROM {} WHERE r.tableoid = {oid} AND age(r.xmin) >= age('{xmin}'::xid))",
-                table.from
+                "SELECT EXISTS (SELECT FROM {} WHERE r.tableoid = {oid} AND {} >= {})",
+                table.from,
+                long_age("r.xmin"),
+                long_age(&format!("'{xmin}'::xid"))
             );
             if !self.transaction.one::<bool>(READ_TABLE, &kept, &[]).await? {
                 return Ok(Some(

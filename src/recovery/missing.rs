@@ -18,7 +18,7 @@ use crate::outbox::{
     unproven::PassedWatermark,
 };
 use crate::output::ProgressMeter;
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{full_xid, long_age};
 use crate::postgres::{
     Query,
     catalog::descriptor::Descriptor,
@@ -456,9 +456,10 @@ fn any_value(rows: &OutboxRows<'_>, table: &StoredTable, predates_takeover: &str
 /// `is_counted`: PostgreSQL has counted updates of the table.
 fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable, is_counted: bool) -> [String; 3] {
     let is_passed = position::is_older_than_position(&rows.config.postgres.slot);
+    let [heap_age, row_age] = ["c.xmin", "r.xmin"].map(long_age);
     // Rows that a watermark still covers show that a rewrite has kept `xmin`, as VACUUM FULL does.
     let is_rewritten = format!(
-        "CASE WHEN EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND age(c.xmin) BETWEEN 0 AND age(r.xmin))
+        "CASE WHEN EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND {heap_age} <= {row_age})
               THEN r.tableoid NOT IN (SELECT DISTINCT r.tableoid FROM {} WHERE {}) ELSE false END",
         table.from,
         rows.is_covered()

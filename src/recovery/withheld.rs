@@ -25,6 +25,7 @@ use crate::error::{Error, Result};
 use crate::outbox::reading::{self, READ_TABLE, Scan, bytes};
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::{rows::StoredTable, unproven::PassedWatermark};
+use crate::postgres::xid::long_age;
 use crate::postgres::{Query, catalog::event::output};
 use crate::state::rows::standing::Standing;
 use crate::state::undelivered::withheld::{self, WithheldEntry};
@@ -261,13 +262,14 @@ impl EntryMatcher<'_> {
             "SELECT {values}{}, {looks_withheld}, {is_unproven} FROM {}
              WHERE ({}, {}) IN (SELECT e->>0, e->>1 FROM jsonb_array_elements({}) e)
                 OR {is_unproven} AND {looks_withheld} AND NOT {}
-             ORDER BY age(r.xmin) DESC, r.cmin::text::bigint, r.ctid",
+             ORDER BY {} DESC, r.cmin::text::bigint, r.ctid",
             event.digest(),
             table.from,
             output(&event.id),
             output(&event.key),
             escape_literal(&serde_json::json!(names).to_string()),
-            event.has_random_id()
+            event.has_random_id(),
+            long_age("r.xmin")
         );
         let is_utf8 = "SELECT getdatabaseencoding() = 'UTF8'";
         let is_utf8: bool = self.transaction.one(READ_TABLE, is_utf8, &[]).await?;

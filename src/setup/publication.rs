@@ -11,6 +11,7 @@ use crate::core::{
 };
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
+use crate::postgres::xid::long_age;
 use crate::postgres::{
     Query,
     catalog::descriptor::{Descriptor, table_parameters},
@@ -191,9 +192,10 @@ pub(crate) async fn publication_may_be_newer(
     publication: &str,
     slot: &str,
 ) -> Result<bool> {
-    let sql = "SELECT EXISTS (SELECT FROM pg_publication p LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid, pg_replication_slots s
+    let [publication_age, member_age] = ["p.xmin", "r.xmin"].map(long_age);
+    let sql = format!("SELECT EXISTS (SELECT FROM pg_publication p LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid, pg_replication_slots s
                WHERE p.pubname = $1 AND s.slot_name = $2
-                 AND least(age(p.xmin), age(r.xmin)) <= age(s.catalog_xmin))";
+                 AND least({publication_age}, {member_age}) <= age(s.catalog_xmin))");
     let what = "check whether the publication is newer than the replication slot";
-    client.one(what, sql, &[&publication, &slot]).await
+    client.one(what, &sql, &[&publication, &slot]).await
 }

@@ -12,6 +12,7 @@ use crate::core::{Step, plural::counted_as, step::Role};
 use crate::error::{Error, Result};
 use crate::output::note;
 use crate::postgres::Query;
+use crate::postgres::xid::long_age;
 use crate::setup::trigger::{CutoverTable, FLAG_VALUES, FlagColumn, SPECIFY_VALUES};
 use crate::state::audit;
 use crate::state::context::Context;
@@ -248,8 +249,9 @@ impl<'a> FlagValues<'a> {
         // Wait only for the rows that are in progress now, because the pollers keep claiming new
         // ones.
         let oldest = format!(
-            "SELECT array_agg(xmin)::text FROM (SELECT r.xmin FROM {} r WHERE {other} ORDER BY age(r.xmin) DESC LIMIT 1000) oldest",
-            self.target.table
+            "SELECT array_agg(xmin)::text FROM (SELECT r.xmin FROM {} r WHERE {other} ORDER BY {} DESC LIMIT 1000) oldest",
+            self.target.table,
+            long_age("r.xmin")
         );
         let Some(writers): Option<String> =
             self.ctx.client().one(QUERY_TABLE, &oldest, &[]).await?

@@ -3,6 +3,7 @@
 use crate::error::Result;
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable};
 use crate::postgres::Query;
+use crate::postgres::xid::long_age;
 use crate::state::rows::standing::Standing;
 
 /// Returns a query for the rows that match `condition`. Its columns are `key`, `number`, the
@@ -61,22 +62,23 @@ pub(super) async fn has_index(client: &impl Query, table: &StoredTable) -> Resul
     };
     // The operators of an extension's type, such as citext, are not in the search path. A domain
     // over an enum has none. `indcheckxmin` hides a new index from older snapshots (manual, "pg_index").
-    let sql = "SELECT NOT EXISTS (
+    let index_age = long_age("i.xmin");
+    let sql = format!("SELECT NOT EXISTS (
                  SELECT FROM pg_class t
                  WHERE t.oid IN (SELECT $1::oid UNION SELECT relid::oid FROM pg_partition_tree($1::oid)) AND t.relkind <> 'p'
                    AND NOT EXISTS (
                      SELECT FROM pg_index i
                      WHERE i.indrelid = t.oid AND i.indisvalid AND i.indpred IS NULL
-                       AND (NOT i.indcheckxmin OR age(i.xmin) > age(pg_snapshot_xmin(pg_current_snapshot())::xid))
+                       AND (NOT i.indcheckxmin OR {index_age} > age(pg_snapshot_xmin(pg_current_snapshot())::xid))
                        AND 2 = (SELECT count(*) FROM (VALUES (0, $2::text), (1, $3::text)) wanted (place, name)
                                 JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[place]
                                 JOIN pg_opclass c ON c.oid = i.indclass[place]
                                 JOIN pg_am m ON m.oid = c.opcmethod
                                 WHERE a.attname::text = name AND a.attcollation = i.indcollation[place] AND m.amname = 'btree'
-                                  AND c.opcdefault AND c.opcnamespace = 'pg_catalog'::regnamespace AND c.opcname <> 'enum_ops')))";
+                                  AND c.opcdefault AND c.opcnamespace = 'pg_catalog'::regnamespace AND c.opcname <> 'enum_ops')))");
     let key = &table.columns[table.key_at].name;
     client
-        .one(READ_TABLE, sql, &[&table.oid, key, number])
+        .one(READ_TABLE, &sql, &[&table.oid, key, number])
         .await
 }
 

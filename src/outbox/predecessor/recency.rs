@@ -13,7 +13,7 @@ pub(super) struct Recency(Vec<i64>);
 
 impl Recency {
     pub(super) fn of(table: &PublishedTable, row: &SampledRow) -> Self {
-        let mut measures = vec![-i64::from(row.age)];
+        let mut measures = vec![-row.age];
         for (at, column) in table.final_columns() {
             let is_id = table.position(&table.config.id) == Some(at);
             let measure = if is_integer(column)

@@ -57,7 +57,7 @@ pub(super) struct SampledRow {
     pub values: Vec<Option<Vec<u8>>>,
     pub is_delivered: Option<bool>,
     /// The number of transactions since the one that last wrote the row.
-    pub age: i32,
+    pub age: i64,
     /// Whether that transaction ended only after the reading of the records had begun.
     pub is_new: bool,
     /// Whether the row was deleted while the table was being watched.

@@ -13,6 +13,7 @@ use crate::core::convert::Column;
 use crate::error::Result;
 use crate::outbox::reading::{self, READ_TABLE, Scan};
 use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters};
+use crate::postgres::xid::long_age;
 use crate::postgres::{CouldNot, Query, apply, from_row, use_walsender_search_path};
 
 /// The number of pages at the end of a table that are read. Its partitions share them.
@@ -80,13 +81,15 @@ pub(super) struct RowRequest<'a> {
     pub is_new: &'a str,
 }
 
-/// Returns the SQL condition that the writer of row `r` has not ended by now. A row that is 2^31
-/// transactions old can count as new too, which only keeps it out of a count.
+/// Returns the SQL condition that the writer of row `r` has not ended by now.
 pub(super) async fn is_new_sql(client: &Client) -> Result<String> {
-    let sql = "SELECT format('age(r.xmin) <= age(%L::xid) OR r.xmin = ANY (%L::xid[])',
-                             pg_snapshot_xmax(s)::xid, ARRAY(SELECT pg_snapshot_xip(s)::xid))
-               FROM pg_current_snapshot() s";
-    client.one("read the current snapshot", sql, &[]).await
+    let sql = "SELECT pg_snapshot_xmax(s)::xid::text, ARRAY(SELECT pg_snapshot_xip(s)::xid)::text FROM pg_current_snapshot() s";
+    let (xmax, running): (String, String) =
+        client.one("read the current snapshot", sql, &[]).await?;
+    let [row_age, xmax_age] = ["r.xmin", &format!("'{xmax}'::xid")].map(long_age);
+    Ok(format!(
+        "{row_age} <= {xmax_age} OR r.xmin = ANY ('{running}'::xid[])"
+    ))
 }
 
 /// Reads a table's columns into `table`, and returns its rows.
@@ -181,7 +184,8 @@ fn last_pages(table: &PublishedTable, sizes: &[(String, i64)], filter: &str) -> 
         )
     };
     let all = Vec::from_iter(sizes.iter().map(select)).join(" UNION ALL ");
-    format!("SELECT * FROM ({all}) r ORDER BY age(r.xmin), r.ctid DESC")
+    let age = long_age("r.xmin");
+    format!("SELECT * FROM ({all}) r ORDER BY {age}, r.ctid DESC")
 }
 
 struct RowReader<'a> {
@@ -204,7 +208,8 @@ impl RowReader<'_> {
         let values = reading::select_list(columns.iter().map(|column| &*column.name));
         // With the subquery, only the fetched rows are converted to text.
         let sql = format!(
-            "SELECT {values}, ({is_delivered})::boolean, age(r.xmin), {} FROM ({rows} LIMIT {ROWS_MAX}) r",
+            "SELECT {values}, ({is_delivered})::boolean, {}, {} FROM ({rows} LIMIT {ROWS_MAX}) r",
+            long_age("r.xmin"),
             self.is_new
         );
         let portal = self

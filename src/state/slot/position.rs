@@ -14,6 +14,7 @@ use crate::config::Config;
 use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result, UNMARKED};
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition};
+use crate::postgres::xid::long_age;
 use crate::postgres::{CouldNot, Query, encoding::storable_json};
 use crate::state::audit;
 use crate::state::schema::SlotRows;
@@ -350,7 +351,9 @@ pub(crate) async fn flush_wal(client: &Client, slot: &str) -> Result<()> {
 /// Returns the SQL condition that the transaction of row `r` began before the position last moved.
 pub(crate) fn is_older_than_position(slot: &str) -> String {
     format!(
-        "coalesce(age(r.xmin) >= (SELECT age(({WRITTEN_BY_SQL})::xid) FROM outbox_tailer.position WHERE slot = {}), false)",
+        "coalesce({} >= (SELECT {} FROM outbox_tailer.position WHERE slot = {}), false)",
+        long_age("r.xmin"),
+        long_age(&format!("({WRITTEN_BY_SQL})::xid")),
         escape_literal(slot)
     )
 }

@@ -9,7 +9,7 @@ use super::position::WRITTEN_BY_SQL;
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{full_xid, long_age};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{self, RecoverDetail, with_keys};
 use crate::state::chronology::Chronology;
@@ -119,7 +119,9 @@ pub(crate) async fn rewritten_since_position(
                UNION SELECT t, relid::oid FROM unnest($2::oid[]) t, pg_partition_tree(t::regclass)) tree(root, member)
          JOIN pg_class c ON c.oid = tree.member AND c.relkind = 'r' AND c.relfilenode <> c.oid
          JOIN outbox_tailer.position ON position.slot = $1
-         WHERE age(c.xmin) BETWEEN 0 AND age(({WRITTEN_BY_SQL})::xid)"
+         WHERE {} <= {}",
+        long_age("c.xmin"),
+        long_age(&format!("({WRITTEN_BY_SQL})::xid"))
     );
     client
         .rows("read the system catalogs", &sql, &[&slot, &tables])

@@ -78,6 +78,20 @@ fn transaction_ids_order_the_events_if_the_operator_chooses_them() {
 }
 
 #[apply(test)]
+fn transaction_ids_order_events_that_are_more_than_half_a_cycle_old() {
+    let mut env = environment(Arc::new(Postgres::start(&[])), "");
+    drop_slot(&mut env);
+    for (number, next) in [(1, 60_000), (2, 70_000)] {
+        env.sql(&insert(number));
+        env.postgres.skip_transactions(next * 32_768);
+        env.client = env.connect();
+    }
+    env.sql(&insert(3));
+    recovers(&env, &["--order-by", "transaction-id"]);
+    assert_published_in_order(&env, 3);
+}
+
+#[apply(test)]
 #[before_release]
 fn a_column_keeps_its_order_and_transaction_ids_break_its_ties() {
     let column = ", at timestamptz DEFAULT clock_timestamp()";

@@ -48,7 +48,7 @@ fn event_type(n: usize) -> String {
 impl Shop {
     fn new() -> Self {
         let row = |n| SampledRow {
-            age: (ROWS - n) as i32,
+            age: (ROWS - n) as i64,
             ..SampledRow::default()
         };
         let shop = Shop {
