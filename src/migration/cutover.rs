@@ -245,7 +245,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             .extend(table.flag.iter().map(|flag| flag.column.clone()));
         polled
     });
-    let keys_move = preflight::records(ctx, polled.collect(), args.drain).await?;
+    let keys_move = preflight::records(ctx, polled.collect(), args.drain)
+        .await?
+        .keys_move;
 
     // From here on, a dry run prints what a real run changes.
     if needs_slot {

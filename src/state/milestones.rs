@@ -4,11 +4,15 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::Value;
+
 use super::audit::writer::Writer;
 use super::audit::{
-    AcceptLostTopicDetail, AuditAction, CutoverDetail, READ, actions_sql, last_sql, with_keys,
+    AcceptLostTopicDetail, AddTableDetail, AuditAction, AuditDetail as _, CutoverDetail, READ,
+    actions_sql, last_sql, with_keys,
 };
 use super::chronology::Chronology;
+use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::xid::{FullXid, is_older};
@@ -40,17 +44,29 @@ pub(crate) async fn predates_takeover(client: &impl Query, slot: &str) -> Result
     Ok(takeover.map_or("false".to_owned(), |xid| is_older("r", xid + 1)))
 }
 
-/// Returns the transaction that began the last `cutover --after-id`. Nothing marks the older rows as
-/// the poller's.
-pub(crate) async fn cutover_after_id(
+/// Returns the `cutover --after-id` that has taken this table over, with its transaction. It had only
+/// one table, so that is any table that was not added later.
+pub(super) async fn cutover_after_id(
     client: &impl Query,
-    chronology: &Chronology,
     slot: &str,
-) -> Result<Option<FullXid>> {
-    let is_after_id =
-        with_keys!(CutoverDetail { after_id } => "action = 'cutover' AND detail ? '{after_id}'");
-    let writer = last_writer(client, slot, &is_after_id).await?;
-    Ok(writer.and_then(|writer| chronology.known(&writer)))
+    table: &TableConfig,
+) -> Result<Option<(CutoverDetail, FullXid)>> {
+    let is_in_effect = with_keys!(CutoverDetail { after_id }, AddTableDetail { tables } =>
+        "action = 'cutover' AND detail ? '{after_id}' AND NOT EXISTS (
+           SELECT FROM outbox_tailer.audit WHERE slot = $1 AND id > a.id
+             AND (action IN ({ends}) OR action = 'add-table' AND detail->'{tables}' ? $2))",
+        ends = actions_sql(AuditAction::ends_cutover_after_id)
+    );
+    let columns = format!("detail, {}", Writer::of_audit_sql());
+    let sql = last_sql(&columns, &is_in_effect);
+    let found: Option<(Value, Writer)> = client
+        .optional(READ, &sql, &[&slot, &qualified(table)])
+        .await?;
+    let Some((detail, writer)) = found else {
+        return Ok(None);
+    };
+    let xid = Chronology::read(client).await?.known(&writer);
+    Ok(xid.map(|xid| (CutoverDetail::from_stored(detail), xid)))
 }
 
 /// Returns the writer of the record that last accepted a loss, by topic.

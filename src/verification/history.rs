@@ -37,9 +37,8 @@ pub(super) struct StreamHistory {
     /// have never moved.
     pub earlier_partitioners: Vec<Partitioner>,
     pub earlier_destinations: EarlierDestinations,
-    /// The transaction ids below which rows need no record, in one topic or in all.
+    /// The transaction ids below which rows need no record, by topic.
     accepted_losses: BTreeMap<String, i64>,
-    polled_before: Option<i64>,
     /// The name under which `outbox_tailer.unverified` lists missing events, if there are any.
     pub missing_list: Option<String>,
     /// The partition counts that the worker's partitioner uses, or would use.
@@ -104,12 +103,10 @@ impl StreamHistory {
             let set_up = milestones::set_up(client, chronology, slot).await?;
             history.set_up_xid = set_up.map_or(0, |xid| xid.0);
             let destinations = Destinations::read(client, slot).await?;
-            // An implicit comparison raises no alarm over a new topic, an accepted loss or a poller's rows.
+            // An implicit comparison raises no alarm over a new topic or an accepted loss.
             if is_for_pruning && config.verify.is_none() {
                 history.earlier_destinations =
                     destinations.earlier_than_used(client, config, &row).await?;
-                let cutover = milestones::cutover_after_id(client, chronology, slot).await?;
-                history.polled_before = cutover.map(|xid| xid.0);
                 for (topic, writer) in milestones::accepted_losses(client, slot).await? {
                     if let Some(xid) = chronology.known(&writer) {
                         history.accepted_losses.insert(topic, xid.0);
@@ -148,8 +145,7 @@ impl StreamHistory {
 
     /// Returns the transaction id below which an implicit comparison expects no record in the topic.
     pub(super) fn excused_before(&self, topic: &str) -> Option<i64> {
-        let accepted = self.accepted_losses.get(topic).copied();
-        accepted.max(self.polled_before)
+        self.accepted_losses.get(topic).copied()
     }
 
     pub(super) fn partition_count(&self, topic: &str) -> i32 {

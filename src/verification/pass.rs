@@ -305,7 +305,7 @@ async fn run_locked(
             }
             _ => new_rows.clone(),
         };
-        if stored.standings.owner_column.is_none() {
+        if !stored.standings.had_pollers() {
             return by_age;
         }
         // Whether `prune` deletes a row that a poller has published does not depend on its record.

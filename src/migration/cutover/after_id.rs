@@ -6,17 +6,17 @@ use std::time::SystemTime;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
-use super::{cautions, preflight};
+use super::{cautions, drain, preflight};
 use crate::config::{TableConfig, qualified};
 use crate::core::member::MemberType;
 use crate::core::outbox::ColumnName;
-use crate::core::plural::counted;
-use crate::core::{Step, quote::Command};
+use crate::core::plural::{counted, counted_as};
+use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::{Error, Result};
 use crate::outbox::{predecessor::PublishedTable, reading::READ_TABLE, rows::StoredTable};
 use crate::output::{note, outln};
-use crate::postgres::Query;
-use crate::postgres::catalog::{members::MemberSql, row_filters::RowFilters};
+use crate::postgres::catalog::{event::output, members::MemberSql, row_filters::RowFilters};
+use crate::postgres::{CouldNot, Query};
 use crate::recovery::{PollerBacklog, start_after_poller};
 use crate::setup::{init::validate, options::InitOptions};
 use crate::setup::{kafka::prepare_witness, migrations::migrate};
@@ -24,6 +24,7 @@ use crate::state::audit::{self, CutoverDetail};
 use crate::state::context::Context;
 use crate::state::schema;
 use crate::state::slot::forks::CLOCK_SKEW;
+use crate::state::undelivered::not_streamed;
 
 /// Publishes the rows with an id above `id`, in order per key, and creates a slot that streams the
 /// events after them.
@@ -105,6 +106,7 @@ pub(super) async fn cutover(
     }
     refuse_delayed_rows(ctx, table, &backlog).await?;
     preflight::privileges(ctx, false).await?;
+    let mut unrecorded_ids = Vec::new();
     // A run that resumes skips the events that it finds in the topic, so their order no longer matters.
     if begun.is_none() {
         validate(ctx, setup).await?;
@@ -114,7 +116,10 @@ pub(super) async fn cutover(
             Some(_) => "true".to_owned(),
             None => format!("NOT ({backlog})"),
         };
-        preflight::records(ctx, vec![PublishedTable::new(table, &delivered)], left > 0).await?;
+        let tables = vec![PublishedTable::new(table, &delivered)];
+        unrecorded_ids = preflight::records(ctx, tables, left > 0)
+            .await?
+            .unrecorded_ids;
         note(cautions::SECOND_PRODUCER);
         note(cautions::OTHER_CLEANUP_JOBS);
     }
@@ -128,13 +133,20 @@ pub(super) async fn cutover(
     }
     let epoch = prepare_witness(ctx, false).await?;
     migrate(ctx, true).await?;
+    let mut unrecorded = 0;
     if begun.is_none() {
+        // A run that resumes makes no comparison, so its result is committed with the audit record.
+        let transaction = drain::begin(&mut ctx.sql.client).await?;
+        unrecorded =
+            record_unrecorded(&transaction, slot, table, &backlog, &unrecorded_ids).await?;
         let detail = CutoverDetail {
+            rows_not_streamed: Some(unrecorded),
             after_id: Some(id.to_owned()),
             column: Some(column.to_owned()),
             ..CutoverDetail::default()
         };
-        audit::record(ctx.client(), slot, &detail).await?;
+        audit::record(&transaction, slot, &detail).await?;
+        transaction.commit().await.could_not("record the cutover")?;
     }
     outln!("{left} after id {id} to publish");
     if before > 0 {
@@ -144,6 +156,16 @@ pub(super) async fn cutover(
             if before == 1 { "is" } else { "are" }
         ));
     }
+    if unrecorded > 0 {
+        let events = counted_as(unrecorded, "event that has", "events that have");
+        let kept = Diagnostic::new(format!(
+            "prune keeps the {events} no record (ids in outbox_tailer.not_streamed)"
+        ));
+        note(&format!(
+            "warning: {}",
+            kept.with_step(not_streamed::remedy())
+        ));
+    }
     // Recovery publishes each selected row that has not appeared in the topic since `since`.
     let backlog = PollerBacklog {
         condition: backlog,
@@ -151,6 +173,31 @@ pub(super) async fn cutover(
         epoch,
     };
     start_after_poller(ctx, backlog).await
+}
+
+/// Records the rows with these ids as not streamed, except for those that the SQL condition `backlog`
+/// selects, and returns their number. They would otherwise count as delivered.
+async fn record_unrecorded(
+    client: &impl Query,
+    slot: &str,
+    table: &TableConfig,
+    backlog: &str,
+    ids: &[String],
+) -> Result<u64> {
+    if ids.is_empty() {
+        return Ok(0);
+    }
+    let stored = StoredTable::find(client, table).await?;
+    let stored = stored.ok_or_else(|| Error::usage(table.not_found()))?;
+    let event = &stored.standings.event;
+    let events = format!(
+        "SELECT {} FROM {} WHERE NOT ({backlog}) AND {} IN ({})",
+        not_streamed::entry(event),
+        stored.from,
+        output(&event.id),
+        Vec::from_iter(ids.iter().map(|id| escape_literal(id))).join(", ")
+    );
+    not_streamed::record(client, slot, &events).await
 }
 
 /// Fails if a delayed row is outside the rows that the SQL condition `backlog` selects. The poller

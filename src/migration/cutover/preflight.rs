@@ -52,17 +52,17 @@ pub(super) fn note_effects_of_trigger(column: &str, flag: Option<&FlagColumn>) {
     note(&cautions::cleanup_jobs(column));
 }
 
-/// Prints how the worker's records differ from the pollers', and returns whether keys move to other
-/// partitions. Fails if the rows are routed to too many topics.
+/// Prints how the worker's records differ from the pollers', and returns that report.
+/// Fails if the rows are routed to too many topics.
 pub(super) async fn records(
     ctx: &Context<'_>,
     tables: Vec<PublishedTable>,
     publishes: bool,
-) -> Result<bool> {
+) -> Result<predecessor::TakeoverReport> {
     check_topic_count(ctx.config, &topics_of_rows(ctx.client(), ctx.config).await?)?;
     let report = predecessor::review(ctx, tables, publishes).await?;
     report.lines.iter().for_each(|line| closing_note(line));
-    Ok(report.keys_move)
+    Ok(report)
 }
 
 /// Fails if the role lacks a privilege that the cutover needs.

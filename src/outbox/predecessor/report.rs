@@ -25,6 +25,8 @@ pub(super) struct ReportOptions {
 pub(crate) struct TakeoverReport {
     pub lines: Vec<String>,
     pub keys_move: bool,
+    /// The ids of the delivered rows that have no record, in any table.
+    pub unrecorded_ids: Vec<String>,
     /// The suggested settings and comments, which are among the lines too.
     pub settings: Vec<String>,
 }
@@ -67,9 +69,11 @@ pub(super) fn findings(
         lines.push(BUILT_AT_INSERT.to_owned());
     }
     lines.extend(advice(suggestion));
+    let unrecorded = comparison.unrecorded.iter();
     TakeoverReport {
         lines,
         keys_move,
+        unrecorded_ids: unrecorded.flat_map(|rows| rows.ids.clone()).collect(),
         settings: suggestion.toml(),
     }
 }

@@ -20,6 +20,8 @@ use crate::outbox::records::Digest;
 pub(crate) struct UnrecordedRows {
     pub table: String,
     pub rows: usize,
+    #[serde(skip)]
+    pub ids: Vec<String>,
     /// The id of one of them.
     pub event: String,
     /// The columns in which they have other values than the rows with a record, the simplest first.
@@ -90,6 +92,7 @@ pub(super) fn find(sample: &Sample, ours: &[BuiltRecord], pairs: &Pairs) -> Vec<
         UnrecordedRows {
             table: table.config.name(),
             rows: rows.len(),
+            ids: rows.iter().map(|row| table.id(row)).collect(),
             event: quote::text(&table.id(rows[0])).into(),
             columns,
             values: values.into_iter().next().unwrap_or_default(),

@@ -108,7 +108,7 @@ impl AuditAction {
         }
     }
 
-    /// Returns whether an earlier `cutover --after-id` can no longer be resumed.
+    /// Returns whether an earlier `cutover --after-id` can no longer be resumed, and says nothing about the rows.
     pub(in crate::state) fn ends_cutover_after_id(self) -> bool {
         match self {
             Drop | Init => true,

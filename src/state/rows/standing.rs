@@ -5,6 +5,7 @@
 //! newer than it is, so a newer row that an entry names is in doubt. So are the older rows of a
 //! table whose ids or keys no longer are what the entries say: see [`strays`].
 
+mod polled;
 mod strays;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,6 +71,8 @@ pub(crate) struct Standings {
     /// `None` if the table has no pollers.
     pub owner_column: Option<OwnerColumn>,
     have_pollers_stopped: bool,
+    /// The condition for the rows that `cutover --after-id` has left to its poller.
+    is_up_to_last_id: Option<String>,
     /// `None` if no row of the table is recorded as not streamed.
     pub not_streamed: Option<Entries>,
     /// The skipped and quarantined events, by id.
@@ -146,6 +149,8 @@ impl Standings {
     ) -> Result<()> {
         self.read_withheld(client, slots, table).await?;
         self.not_streamed = Entries::read(client, slots, &self.event).await?;
+        self.is_up_to_last_id =
+            polled::condition(client, slots[0], table, self.event.table).await?;
         self.owner_column = OwnerColumn::of(client, self.event.table).await?;
         if self.owner_column.is_some() {
             let phase = Ownership::read(client, slots[0]).await?.map(|o| o.phase);
@@ -264,6 +269,11 @@ impl Standings {
         Ok(())
     }
 
+    /// Returns whether a row can have the standing [`Standing::Polled`].
+    pub(crate) fn had_pollers(&self) -> bool {
+        self.owner_column.is_some() || self.is_up_to_last_id.is_some()
+    }
+
     /// Returns the SQL expression for the standing of row `r`. `is_covered` is the condition that
     /// the slot has streamed past the row's commit.
     pub(crate) fn sql(&self, is_covered: &str) -> String {
@@ -294,6 +304,10 @@ impl Standings {
                 column.is_stream_owned(),
                 Standing::Polled.sql()
             ));
+        }
+        if let Some(is_polled) = &self.is_up_to_last_id {
+            let polled = Standing::Polled.sql();
+            parts.push(format!("CASE WHEN {is_polled} THEN {polled} END"));
         }
         if let Some(entries) = &self.not_streamed {
             let standing = covering(Standing::NotStreamed.sql().to_string(), entries.existed());

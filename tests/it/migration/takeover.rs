@@ -1,5 +1,7 @@
 //! The comparison with a poller's records, and a takeover that its consumers do not notice.
 
+mod after_id;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
