@@ -106,6 +106,9 @@ pub(crate) fn describe(kind: &PollerKind) -> String {
         PollerKind::RemembersId { column: None, .. } => {
             "remembers how far it has got in some column".to_owned()
         }
+        PollerKind::OtherMark { column } => {
+            format!("marks a delivered row in column {}", name(column))
+        }
         PollerKind::Deletes { .. } => "deletes a delivered row".to_owned(),
     }
 }
@@ -123,6 +126,11 @@ impl Takeover<'_> {
                 steps.extend(self.with_trigger(column, column, cutover));
             }
             PollerKind::Flag(flag) => steps.extend(self.with_flag(flag)),
+            PollerKind::OtherMark { .. } => {
+                return vec![Step::new(
+                    "cutover cannot use such a column; change the poller to select by a flag, or by a timestamp that is NULL in pending rows, and run this command again",
+                )];
+            }
             PollerKind::RemembersId {
                 column,
                 is_transaction_id,
@@ -162,16 +170,24 @@ impl Takeover<'_> {
                 Command::sql(&add),
             ));
         }
-        if !flag.others.is_empty() {
-            let others =
-                Vec::from_iter(flag.others.iter().map(|value| quote::value(value))).join(" or ");
+        let listed = |values: &[String]| {
+            Vec::from_iter(values.iter().map(|value| quote::value(value))).join(" or ")
+        };
+        if !flag.also_delivered.is_empty() {
             steps.push(Step::new(format!(
-                "resolve the rows that stay at {others} in column {column}, or cutover refuses: the pending value publishes them late, and the delivered value gives them up"
+                "cutover refuses while rows stay at {} in column {column}; the sampled ones have a record, so give those that are published the delivered value",
+                listed(&flag.also_delivered)
+            )));
+        }
+        if !flag.others.is_empty() {
+            steps.push(Step::new(format!(
+                "cutover refuses while rows stay at {} in column {column}; the pending value publishes them, late or a second time, and the delivered value gives them up",
+                listed(&flag.others)
             )).lossy());
         }
         if flag.pending.is_none() || flag.delivered.is_none() {
             steps.push(Step::new(format!(
-                "read the values of column {column} from the poller's code, and put them in place of PENDING_VALUE or DELIVERED_VALUE"
+                "read the values of column {column} from the poller's code, and put them in place of PENDING_VALUE or DELIVERED_VALUE; if a pending row has NULL, first change the application and the poller to use a value"
             )));
         }
         let cutover = (self.command("cutover").option("--column", &flag.timestamp))

@@ -9,7 +9,7 @@ use super::marking::{MarkSearch, PollerKind};
 use super::pairing::{Pairs, Predecessor, pair};
 use super::sample::{BuiltRecord, ComparedRecord, Pair, Sample};
 use super::timestamps::timestamp_columns;
-use super::unrecorded::{self, UnrecordedRows};
+use super::unrecorded::{self, Absence, UnrecordedRows};
 use crate::core::event::Time;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote;
@@ -27,6 +27,8 @@ pub(crate) struct Comparison {
     /// The number of records with a difference other than [`DifferenceKind::ExpandedOrder`].
     pub differing: usize,
     pub unrecorded: Vec<UnrecordedRows>,
+    /// The kinds of delivered rows of which none was paired, although their records might be there.
+    pub uncompared: Vec<UnrecordedRows>,
     /// The kinds that a poller might be of, according to any of the tables.
     pub kinds: Vec<PollerKind>,
 }
@@ -35,10 +37,12 @@ impl Comparison {
     pub(super) fn new(mut sample: Sample, predecessor: Predecessor) -> Self {
         let ours = sample.build_all();
         let pairs = pair(&sample, &ours, predecessor);
-        let (mut kinds, mut unrecorded) = (Vec::new(), Vec::new());
+        let (mut kinds, mut unrecorded, mut uncompared) = (Vec::new(), Vec::new(), Vec::new());
         if predecessor == Predecessor::Poller {
             kinds = learn_marks(&mut sample, &pairs);
-            unrecorded = unrecorded::find(&sample, &ours, &pairs);
+            unrecorded = unrecorded::find(&sample, &ours, &pairs, Absence::Certain);
+            uncompared = unrecorded::find(&sample, &ours, &pairs, Absence::UnlessChanged);
+            uncompared.retain(|rows| !rows.columns.is_empty());
         }
         let mut comparison = Comparison {
             sample,
@@ -47,6 +51,7 @@ impl Comparison {
             differences: BTreeMap::new(),
             differing: 0,
             unrecorded,
+            uncompared,
             kinds,
         };
         comparison.count_differences(predecessor);

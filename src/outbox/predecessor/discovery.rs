@@ -23,6 +23,8 @@ use crate::core::{Outbox, outbox::ColumnName};
 const PLACEHOLDER: &str = "CHOOSE ONE";
 /// The most columns with which the pairing is tried as the id.
 const IDS_MAX: usize = 4;
+/// The number of rows and of records from which some are expected to have a key in common.
+const OVERLAP_MIN: usize = 20;
 /// The longest text between the two columns of a key.
 const SEPARATOR_MAX: usize = 3;
 
@@ -64,7 +66,10 @@ impl Discovered {
     /// Describes what the user has to decide, if anything.
     pub(super) fn choice(&self) -> Option<String> {
         let reason = match self.options.len() {
-            0 => format!("found nothing that fits {}", self.key),
+            0 => format!(
+                "found no column that fits {}; docs/configuration.md also has members of JSON columns, maps and templates",
+                self.key
+            ),
             1 => return None,
             _ => format!("the sample cannot decide {}", self.key),
         };
@@ -284,7 +289,7 @@ fn key(sample: &Sample, pairs: &[Pair<'_>], likely: &[String]) -> Vec<Discovered
     }
     let mut settings = Vec::new();
     if pairs.is_empty() {
-        found.options = unpaired_keys(table, likely)
+        found.options = unpaired_keys(sample, likely)
             .iter()
             .map(|name| string(name))
             .collect();
@@ -363,7 +368,10 @@ fn key_templates(table: &PublishedTable, pairs: &[Pair<'_>]) -> Vec<String> {
 }
 
 /// Returns the columns that might be the key, if no record has a row.
-fn unpaired_keys(table: &PublishedTable, likely: &[String]) -> Vec<String> {
+fn unpaired_keys(sample: &Sample, likely: &[String]) -> Vec<String> {
+    let table = &sample.tables[0];
+    // Among so many rows and records, the key's column would probably share a value with the keys.
+    let needs_evidence = sample.rows.len().min(sample.records.len()) >= OVERLAP_MIN;
     let has_other_use = |name: &String| {
         let config = &table.config;
         config.id.0.contains(name) || config.payload.0.contains(name) || TOPIC.include(name)
@@ -377,7 +385,7 @@ fn unpaired_keys(table: &PublishedTable, likely: &[String]) -> Vec<String> {
             .map(|column| {
                 let evidence = usize::from(likely.contains(&column.name))
                     + usize::from(KEY.include(&column.name));
-                (column, 1 + evidence)
+                (column, evidence + usize::from(!needs_evidence))
             }),
     )
 }

@@ -32,6 +32,10 @@ pub(crate) enum PollerKind {
         column: String,
     },
     Flag(FlagMark),
+    /// It marks rows in a way that the cutover trigger cannot imitate.
+    OtherMark {
+        column: String,
+    },
     RemembersId {
         column: Option<String>,
         /// Whether the column holds transaction ids, which several rows share.
@@ -50,6 +54,8 @@ pub(crate) struct FlagMark {
     pub delivered: Option<String>,
     /// The other values that the rows have, such as FAILED.
     pub others: Vec<String>,
+    /// The other values that only rows with a record have, such as ARCHIVED.
+    pub also_delivered: Vec<String>,
     /// The timestamp column for the cutover trigger.
     pub timestamp: String,
     pub has_timestamp: bool,
@@ -60,6 +66,7 @@ impl PollerKind {
     pub(crate) fn is_complete(&self) -> bool {
         match self {
             PollerKind::Timestamp { .. } => true,
+            PollerKind::OtherMark { .. } => false,
             PollerKind::Flag(flag) => flag.pending.is_some() && flag.delivered.is_some(),
             PollerKind::RemembersId { column, .. } => column.is_some(),
             PollerKind::Deletes {
@@ -77,7 +84,9 @@ impl PollerKind {
         match self {
             PollerKind::Timestamp { column } => Some(value(column).is_some()),
             PollerKind::Flag(flag) => Some(value(&flag.column) == Some(flag.delivered.as_ref()?)),
-            PollerKind::RemembersId { .. } | PollerKind::Deletes { .. } => None,
+            PollerKind::OtherMark { .. }
+            | PollerKind::RemembersId { .. }
+            | PollerKind::Deletes { .. } => None,
         }
     }
 }
@@ -158,6 +167,9 @@ impl<'a> MarkSearch<'a> {
         if has_likely_stamp {
             return kinds;
         }
+        if kinds.is_empty() {
+            kinds.extend(self.other_mark());
+        }
         let has_records = self.records() > 0;
         if !(self.has_deletes || (has_records && self.has_only_pending_rows())) {
             kinds.extend(self.id_columns());
@@ -169,17 +181,37 @@ impl<'a> MarkSearch<'a> {
         kinds
     }
 
+    /// Returns a column that seems to mark the rows, although it is neither a flag nor a nullable time.
+    fn other_mark(&self) -> Option<PollerKind> {
+        let mut columns = self.table.columns.iter().enumerate();
+        let (_, column) = columns.find(|(at, column)| {
+            let initial = constant_default(column);
+            let is_set = |row: &&SampledRow| self.value(row, *at) != initial.as_deref();
+            // A default such as now() shows a time that the application sets.
+            let is_named =
+                DELIVERED.include(&column.name) && (initial.is_some() || column.default.is_none());
+            (is_named && self.recorded.iter().any(is_set)) || self.changes_at_delivery(*at)
+        })?;
+        Some(PollerKind::OtherMark {
+            column: column.name.clone(),
+        })
+    }
+
+    /// Returns whether all pending rows have a column's default, and no row with a record has it.
+    fn changes_at_delivery(&self, at: usize) -> bool {
+        let initial = constant_default(&self.table.columns[at]);
+        let is_initial = |row: &&SampledRow| self.value(row, at) == initial.as_deref();
+        self.unrecorded.len() >= PENDING_MIN
+            && !self.recorded.is_empty()
+            && self.unrecorded.iter().all(is_initial)
+            && !self.recorded.iter().any(is_initial)
+    }
+
     /// Returns the columns that the poller seems to update.
     pub(super) fn updated_columns(&self) -> Vec<String> {
         let stamps = self.timestamps();
         let is_updated = |(at, column): &(usize, &Column)| {
-            let initial = constant_default(column);
-            let is_initial = |row: &&SampledRow| self.value(row, *at) == initial.as_deref();
-            let changes = self.unrecorded.len() >= PENDING_MIN
-                && !self.recorded.is_empty()
-                && self.unrecorded.iter().all(is_initial)
-                && !self.recorded.iter().any(is_initial);
-            changes
+            self.changes_at_delivery(*at)
                 || UPDATED.include(&column.name)
                 || (DELIVERED.include(&column.name) && starts_null(column) && !is_text(column))
                 || (stamps.iter()).any(|stamp| stamp.mark == *at && stamp.is_likely)
@@ -247,6 +279,8 @@ impl<'a> MarkSearch<'a> {
         let mut others = self.values(&self.stored, at);
         others.retain(|value, _| Some(*value) != delivered);
         let pending = match default.as_deref() {
+            // `cutover` cannot take NULL for the pending value.
+            _ if self.unrecorded.iter().any(|row| row.values[at].is_none()) => Vec::new(),
             Some(default) if is_default_pending => vec![default],
             _ => self.pending_values(at, others.keys().copied(), delivered),
         };
@@ -255,15 +289,27 @@ impl<'a> MarkSearch<'a> {
             pending.push(None);
         }
         let (timestamp, has_timestamp) = self.trigger_timestamp(at, delivered, stamps);
+        let (recorded, unrecorded) = (
+            self.values(&self.recorded, at),
+            self.values(&self.unrecorded, at),
+        );
+        let listed = |pending: Option<&str>, has_records: bool| {
+            let values = others.keys().filter(|value| Some(**value) != pending);
+            let values = values.filter(|value| {
+                has_records == (recorded.contains_key(*value) && !unrecorded.contains_key(*value))
+            });
+            values
+                .take(VALUES_MAX)
+                .map(|value| value.to_string())
+                .collect()
+        };
         let candidate = |pending: Option<&str>| Candidate {
             mark: FlagMark {
                 column: column.name.clone(),
                 pending: pending.map(String::from),
                 delivered: delivered.map(String::from),
-                others: (others.keys().filter(|value| Some(**value) != pending))
-                    .take(VALUES_MAX)
-                    .map(|value| value.to_string())
-                    .collect(),
+                others: listed(pending, false),
+                also_delivered: listed(pending, true),
                 timestamp: timestamp.clone(),
                 has_timestamp,
             },

@@ -61,6 +61,18 @@ pub(super) fn findings(
     let keys_move = !lines.is_empty();
     lines.extend(comparison.notes());
     lines.extend(differences(comparison, options));
+    for found in &comparison.uncompared {
+        let rows = counted_as(found.rows, "delivered row was", "delivered rows were");
+        lines.push(format!(
+            "warning: {rows} not compared, because no record has their id or payload, {}",
+            example(found)
+        ));
+        lines.extend(distinction(found, options));
+        lines.push(
+            "      the poller changes their values, or does not send them to these topics"
+                .to_owned(),
+        );
+    }
     if comparison.compared() > 0 {
         lines.push(COVERAGE.to_owned());
     }
@@ -116,22 +128,33 @@ fn differences(comparison: &Comparison, options: ReportOptions) -> Vec<String> {
 
 fn unrecorded(found: &UnrecordedRows, options: ReportOptions) -> Vec<String> {
     let rows = counted_as(found.rows, "delivered row has", "delivered rows have");
-    let (event, table) = (quote::value(&found.event), quote::text(&found.table));
     let mut lines = vec![format!(
-        "  ! {rows} no record in the topic that the worker would choose, such as event {event} of {table}"
+        "  ! {rows} no record in the topic that the worker would choose, {}",
+        example(found)
     )];
-    if let Some(column) = found.columns.first() {
-        let column = quote::quoted_identifier(column);
-        let values = match options.is_dry_run {
-            true => format!(": {}", some_of(found.values.clone())),
-            false => String::new(),
-        };
-        lines.push(format!(
-            "      column {column} sets such rows apart{values}"
-        ));
-    }
-    lines.push("      if the poller sends them to another topic, set topic to a column or a map; if it has skipped them, no takeover publishes them".to_owned());
+    lines.extend(distinction(found, options));
+    lines.extend([
+        "      if the poller sends them to another topic, set topic to a column or a map".to_owned(),
+        "      if it has skipped them, they stay unpublished, but the worker publishes every new row like them; only a row filter prevents that (docs/frameworks.md#rows-that-are-not-the-workers)".to_owned(),
+    ]);
     lines
+}
+
+fn example(found: &UnrecordedRows) -> String {
+    let (event, table) = (quote::value(&found.event), quote::text(&found.table));
+    format!("such as event {event} of {table}")
+}
+
+/// Names the column that sets some rows apart, if there is one.
+fn distinction(found: &UnrecordedRows, options: ReportOptions) -> Option<String> {
+    let column = quote::quoted_identifier(found.columns.first()?);
+    let values = match options.is_dry_run {
+        true => format!(": {}", some_of(found.values.clone())),
+        false => String::new(),
+    };
+    Some(format!(
+        "      column {column} sets such rows apart{values}"
+    ))
 }
 
 fn advice(suggestion: &Suggestion) -> Vec<String> {

@@ -55,8 +55,21 @@ struct TopicEvidence<'a> {
     has_same_keys: bool,
 }
 
-/// Returns an entry for each table that has such rows.
-pub(super) fn find(sample: &Sample, ours: &[BuiltRecord], pairs: &Pairs) -> Vec<UnrecordedRows> {
+/// What is known about the record of a delivered row that has no pair.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Absence {
+    Certain,
+    /// No record has the row's id or payload, but an unpaired one might have that in another form.
+    UnlessChanged,
+}
+
+/// Returns an entry for each table that has rows with this `absence`.
+pub(super) fn find(
+    sample: &Sample,
+    ours: &[BuiltRecord],
+    pairs: &Pairs,
+    absence: Absence,
+) -> Vec<UnrecordedRows> {
     let mut groups = BTreeMap::<_, Vec<Triple<'_>>>::new();
     for (&record, &at) in pairs {
         let (record, row) = (&sample.records[record], &sample.rows[at]);
@@ -77,7 +90,7 @@ pub(super) fn find(sample: &Sample, ours: &[BuiltRecord], pairs: &Pairs) -> Vec<
     for (at, row) in sample.rows.iter().enumerate() {
         if let (false, Ok(ours)) = (recorded.contains(&at), &ours[at])
             && let Some(evidence) = evidence.get(&(row.table, &*ours.topic))
-            && evidence.lacks(&sample.tables[row.table], row, ours)
+            && evidence.absence(&sample.tables[row.table], row, ours) == Some(absence)
         {
             lacking.entry(row.table).or_default().push(row);
         }
@@ -148,11 +161,14 @@ impl<'a> TopicEvidence<'a> {
         Some(evidence)
     }
 
-    /// Returns whether the record of a row without a pair is certain to be absent.
-    fn lacks(&self, table: &PublishedTable, row: &SampledRow, ours: &ComparedRecord) -> bool {
-        let Some(Some(Window { edge, newest })) = self.windows.get(ours.partition as usize) else {
-            return false;
-        };
+    /// Judges a row without a pair. Returns `None` if its record need not be in the sample, or is there.
+    fn absence(
+        &self,
+        table: &PublishedTable,
+        row: &SampledRow,
+        ours: &ComparedRecord,
+    ) -> Option<Absence> {
+        let Window { edge, newest } = self.windows.get(ours.partition as usize)?.as_ref()?;
         let recency = Recency::of(table, row);
         let is_passed = || (newest.as_ref()).is_some_and(|newest| newest.is_after(&recency));
         let was_delivered = !row.is_new && row.is_delivered.unwrap_or_else(is_passed);
@@ -162,10 +178,12 @@ impl<'a> TopicEvidence<'a> {
             true => self.unpaired_keys.contains(&ours.key.as_deref()),
             false => !self.unpaired_keys.is_empty(),
         };
-        let may_be_unpaired = has_unpaired_key
-            || self.unpaired_ids.contains(&table.id(row))
+        let is_unpaired = self.unpaired_ids.contains(&table.id(row))
             || (self.unpaired_payloads).contains(&content(ours.value.as_deref()));
-        was_delivered && is_in_window && !may_be_unpaired
+        (was_delivered && is_in_window && !is_unpaired).then_some(match has_unpaired_key {
+            true => Absence::UnlessChanged,
+            false => Absence::Certain,
+        })
     }
 }
 
@@ -212,7 +230,11 @@ fn distinguishing_columns(
     rows: &[&SampledRow],
     others: &[&SampledRow],
 ) -> Vec<(String, BTreeSet<String>)> {
-    let columns = table.final_columns().filter(|(_, column)| !is_time(column));
+    let columns = table
+        .columns
+        .iter()
+        .enumerate()
+        .filter(|(_, column)| !is_time(column));
     let found = columns.filter_map(|(at, column)| {
         let [own, other] = [rows, others]
             .map(|rows| BTreeSet::from_iter(rows.iter().map(|row| row.values[at].as_deref())));

@@ -83,6 +83,12 @@ impl CompareReport {
                 "members": found.members,
             })
         });
+        let uncompared = (comparison.uncompared.iter()).map(|rows| {
+            format!(
+                "some kinds of rows of {} were not compared; check their records yourself",
+                rows.table
+            )
+        });
         CompareReport {
             verdict,
             topics: comparison.topics().cloned().collect(),
@@ -97,7 +103,7 @@ impl CompareReport {
             poller: None,
             steps: Vec::new(),
             alternatives: Vec::new(),
-            choices: survey.choices.clone(),
+            choices: survey.choices.iter().cloned().chain(uncompared).collect(),
             messages: report.lines.clone(),
             has_open_settings: !survey.choices.is_empty(),
         }

@@ -187,6 +187,7 @@ fn flag(column: &str, pending: Option<&str>, delivered: &str) -> FlagMark {
         pending: pending.map(String::from),
         delivered: Some(delivered.into()),
         others: Vec::new(),
+        also_delivered: Vec::new(),
         timestamp: "published_at".into(),
         has_timestamp: false,
     }
@@ -237,10 +238,7 @@ fn a_topic_comes_from_a_column_or_a_map() {
     routed(Shop::new().with("type", Type::TEXT, None, event_type)).assert_finds(&[
         r#"topic = { column = "type", map = { "InvoiceSent" = "billing", "OrderPaid" = "orders" } }"#,
     ]);
-    assert_eq!(
-        routed(Shop::new()).survey().choices,
-        ["found nothing that fits topic"]
-    );
+    assert!(routed(Shop::new()).survey().choices[0].starts_with("found no column that fits topic"));
     let constant = |column| {
         Shop::new()
             .with(column, Type::TEXT, None, |_| "orders".into())
@@ -500,4 +498,69 @@ fn an_absence_that_has_another_explanation_is_not_counted() {
         }
     });
     assert_eq!(unpaired.unrecorded(), 0);
+}
+
+#[test]
+fn a_kind_of_event_whose_records_cannot_be_paired_is_named() {
+    let shop = Shop::new()
+        .stamped()
+        .with("type", Type::TEXT, None, event_type);
+    let wrapped = shop.publish(|n, record| {
+        record.headers.clear();
+        if n % 5 == 4 {
+            record.value = Some(format!(r#"{{"data": {}}}"#, payload(n)).into());
+        }
+    });
+    let survey = wrapped.survey();
+    let report = survey.report.lines.join("\n");
+    assert!(survey.comparison.unrecorded.is_empty());
+    assert!(
+        report.contains("10 delivered rows were not compared")
+            && report.contains("apart: InvoiceSent"),
+        "{report}"
+    );
+}
+
+#[test]
+fn a_mark_that_cutover_cannot_use_is_no_certain_answer() {
+    let zero = "0001-01-01 00:00:00";
+    let default = format!("'{zero}'::timestamp");
+    for (column, kind, default, mark) in [
+        (
+            "sent_at",
+            Type::TIMESTAMP,
+            Some(&*default),
+            marked(zero, "2026-01-01 00:00:00"),
+        ),
+        ("kafka_offset", Type::INT8, None, marked("", "7")),
+    ] {
+        let kinds = Shop::new()
+            .with(column, kind, default, mark)
+            .published()
+            .kinds();
+        let column = column.to_owned();
+        assert_eq!(kinds, [PollerKind::OtherMark { column }, remembers_id()]);
+    }
+    let nullable = Shop::new().with("published", Type::BOOL, None, marked("", "t"));
+    assert!(!nullable.published().kinds()[0].is_complete());
+}
+
+#[test]
+fn a_later_status_is_not_taken_for_a_failure() {
+    let status = |n: usize| ["ARCHIVED", "SENT", "SENT", "SENT", "SENT", "NEW"][n / 10].to_owned();
+    let shop = Shop::new().with("status", Type::TEXT, None, status);
+    let expected = FlagMark {
+        also_delivered: vec!["ARCHIVED".to_owned()],
+        ..flag("status", Some("NEW"), "SENT")
+    };
+    assert_eq!(shop.published().kinds(), [PollerKind::Flag(expected)]);
+}
+
+#[test]
+fn a_column_that_has_none_of_many_keys_is_not_offered() {
+    let shop = Shop::new().publish(|n, record| {
+        (record.key, record.value) = (Some(format!("o{n}").into()), Some("{}".into()));
+        record.headers.clear();
+    });
+    assert!(shop.survey().choices[0].starts_with("found no column that fits key"));
 }
