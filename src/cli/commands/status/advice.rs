@@ -41,7 +41,8 @@ impl Advice {
     pub(super) fn draining() -> Self {
         Advice::new(
             [
-                "keep the pollers running until they have delivered their remaining rows, and have a worker running to take over",
+                "keep the pollers running until they have delivered their remaining rows",
+                "if cutover has warned of a row that changes before its commit, start no worker, and follow that warning; otherwise have a worker running to take over",
             ],
             "docs/migration.md",
         )
