@@ -35,8 +35,8 @@ use std::sync::Arc;
 
 use serde::Deserialize;
 
-use crate::core::event::{OnPoison, Time};
 use crate::core::logical::prefix_id;
+use crate::core::outbox_config::{OnPoison, Time};
 use crate::error::Result;
 
 pub(crate) use http_url::HttpUrl;

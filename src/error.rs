@@ -4,9 +4,9 @@ use std::fmt;
 
 use serde_json::{Value, json};
 
-use crate::core::outbox::BindError;
+use crate::core::outbox_event::BindError;
 use crate::core::quote::{self, Command};
-use crate::core::router::Unpublishable;
+use crate::core::record::Unpublishable;
 use crate::core::{Diagnostic, RelayError, Step, UnpublishableEvent};
 
 /// An error that ends a command or a session of the worker.

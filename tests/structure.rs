@@ -316,6 +316,20 @@ fn each_module_uses_only_those_before_it() {
 }
 
 #[test]
+fn imports_name_the_files_of_the_core() {
+    for (path, _) in files_outside("src/compat") {
+        let is_rust = path.extension().is_some_and(|extension| extension == "rs");
+        for name in ["event", "outbox", "router"].iter().filter(|_| is_rust) {
+            let old = format!("core::{name}::");
+            let found = used(&path)
+                .into_iter()
+                .find(|used| format!("{used}::").starts_with(&old));
+            assert_eq!(found, None, "{} uses a released name", path.display());
+        }
+    }
+}
+
+#[test]
 fn neither_kafka_engine_uses_the_other() {
     let engine_of = |path: &str| {
         let engines = ["kafka::librdkafka", "kafka::sender"];

@@ -14,7 +14,7 @@ use crate::core::driver::{Driver, Outcome};
 use crate::core::hazards::{Hazard, Hazards};
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::row::{Event, EventOrigin, RawRow};
-use crate::core::{Source, Sources, event::Time, quote};
+use crate::core::{Source, Sources, outbox_config::Time, quote};
 use crate::error::Result;
 use crate::kafka::existing_topics;
 use crate::outbox::{

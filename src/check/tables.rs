@@ -9,7 +9,7 @@ use tokio_postgres::{GenericClient, error::SqlState};
 use super::kinds::{Fault, Note, Warning};
 use super::{CheckArgs, finding::Finding, grants::Purpose, server::Server};
 use crate::config::qualified;
-use crate::core::event::{NullKey, OnPoison};
+use crate::core::outbox_config::{NullKey, OnPoison};
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command, quoted_identifier};
 use crate::core::{Diagnostic, Step, step::Role};

@@ -13,7 +13,7 @@ use super::finding::Finding;
 use super::finding::Findings;
 use super::kinds::{Fault, Note, Warning};
 use crate::config::{Config, TableConfig, qualified};
-use crate::core::event::{OnPoison, Time};
+use crate::core::outbox_config::{OnPoison, Time};
 use crate::core::{Diagnostic, plural::counted, quote};
 use crate::error::{ErrorKind, Result};
 use crate::kafka::admin::cluster::TopicConfigs;

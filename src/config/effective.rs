@@ -11,7 +11,7 @@ use super::masking::masked;
 use super::outbox::{OutboxKeys, sample_table};
 use super::postgres::CONNECT_TIMEOUT;
 use super::{Config, Merged, TableConfig};
-use crate::core::event::{Header, NullKey, OnPoison, Time};
+use crate::core::outbox_config::{Header, NullKey, OnPoison, Time};
 use crate::core::quote;
 use crate::error::{Error, Result};
 

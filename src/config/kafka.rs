@@ -13,7 +13,7 @@ use super::text::check_size;
 use super::validation::{
     is_host_name, is_listed, reject_if, reject_with_hint, usage_error, within,
 };
-use crate::core::{Diagnostic, router::Partitioner};
+use crate::core::{Diagnostic, record::Partitioner};
 use crate::error::{Error, Result};
 
 const PREFIX_MAX_BYTES: usize = 128;

@@ -15,12 +15,12 @@ use super::validation::{
     check_identifier, check_topic_name, reject_if, reject_with_hint, usage_error, within,
 };
 use crate::core::convert::{Decimals, EmptyArrays, Format, Nulls, Precision, Unit};
-use crate::core::event::{Header, NullKey, OnPoison, Outbox, Time};
 use crate::core::hazards::OWN_PREFIX;
 use crate::core::key_template::KeyTemplate;
 use crate::core::member::Member;
-use crate::core::outbox::ColumnName;
-use crate::core::router::ID_HEADER;
+use crate::core::outbox_config::{Header, NullKey, OnPoison, Outbox, Time};
+use crate::core::outbox_event::ColumnName;
+use crate::core::record::ID_HEADER;
 use crate::core::subject::{SchemaChoice, SubjectTemplate};
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};

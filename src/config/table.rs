@@ -7,8 +7,8 @@ use postgres_protocol::escape::escape_identifier;
 use super::lines::OutboxSection;
 use super::validation::{check_identifier, usage_error};
 use crate::core::convert::Decimals;
-use crate::core::event::Outbox;
-use crate::core::outbox::{BindError, ColumnName};
+use crate::core::outbox_config::Outbox;
+use crate::core::outbox_event::{BindError, ColumnName};
 use crate::core::{Diagnostic, RelayError};
 use crate::error::{Error, Result, from_relay_error};
 

@@ -1,6 +1,6 @@
 //! Maps a row to a Kafka record.
 //!
-//! - `router` decides whether a `row` is published, parked, dead-lettered or skipped.
+//! - `routing` decides whether a `row` is published, parked, dead-lettered or skipped.
 //! - `plan` binds an `outbox_config` to a table's columns, extracts each `outbox_event`, and drafts
 //!   its `record`. `compose` builds the parts that are not PostgreSQL's text, and `member` reads
 //!   values inside JSON columns. `key_template` joins columns into a key.
@@ -23,7 +23,7 @@ pub(super) mod plan;
 pub mod record;
 pub(super) mod regex_router;
 #[doc(hidden)]
-pub mod router;
+pub mod routing;
 #[doc(hidden)]
 pub mod row;
 pub(super) mod template;

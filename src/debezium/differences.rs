@@ -13,8 +13,8 @@ use super::settings::{ConnectSettings, SettingTracker};
 use super::tables::{CapturableTable, INCLUDE_LIST};
 use crate::config::{self, Config, FormatName, Overrides, PostgresConfig, TableConfig, reject_if};
 use crate::core::convert::{Decimals, Format};
-use crate::core::event::{Header, NullKey, Outbox};
-use crate::core::outbox::ColumnName;
+use crate::core::outbox_config::{Header, NullKey, Outbox};
+use crate::core::outbox_event::ColumnName;
 use crate::error::{Error, Result};
 use crate::postgres::{self, Query, SqlSession, apply, from_row};
 

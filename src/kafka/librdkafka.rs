@@ -29,7 +29,7 @@ use super::producer::stranding::watch_for_stranding;
 use super::workarounds::broker_loss::client_lost;
 use crate::core::batches::BatchLimits;
 use crate::core::progress::Seq;
-use crate::core::router::Record;
+use crate::core::record::Record;
 use crate::core::session_state::Report;
 use crate::error::Result;
 

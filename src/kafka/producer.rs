@@ -42,7 +42,7 @@ use self::observer::Observer;
 use self::polled::PolledProducer;
 use self::reports::ReportQueue;
 use crate::core::progress::Seq;
-use crate::core::router::Record;
+use crate::core::record::Record;
 use crate::core::session_state::Report;
 
 /// The producer properties that the delivery guarantee depends on, which cannot be overridden

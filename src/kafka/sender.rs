@@ -42,7 +42,7 @@ use super::producer::reports::ReportQueue;
 use crate::config::KafkaConfig;
 use crate::core::batches::BatchLimits;
 use crate::core::progress::Seq;
-use crate::core::router::Record;
+use crate::core::record::Record;
 use crate::core::sender::queues::{Entry, Turn};
 use crate::core::sender::transaction::Intake;
 use crate::error::{Error, Result, blocking};

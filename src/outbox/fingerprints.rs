@@ -12,7 +12,7 @@ use super::rows::StoredTable;
 use crate::core::avro::AvroSchema;
 use crate::core::canonical_json::canonical;
 use crate::core::pgoutput::Relation;
-use crate::core::router::Record;
+use crate::core::record::Record;
 use crate::core::routing::RoutingDecision;
 use crate::core::row::EventOrigin;
 use crate::core::schemas::InputKind;

@@ -1,6 +1,6 @@
 //! Compares the partitions of records with those that each partitioner would choose.
 
-use crate::core::router::Partitioner;
+use crate::core::record::Partitioner;
 
 pub(crate) struct KeySample {
     /// The partitioners whose choices are expected.

@@ -14,7 +14,7 @@ use tokio_postgres::Client;
 
 use super::reading::READ_TABLE;
 use crate::config::Config;
-use crate::core::outbox::ColumnName;
+use crate::core::outbox_event::ColumnName;
 use crate::core::pgoutput::{self, Message, Relation};
 use crate::core::quote::{self, Command};
 use crate::core::{Diagnostic, Outbox, Step};

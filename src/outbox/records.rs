@@ -7,9 +7,9 @@ use tokio_postgres::Row;
 
 use crate::core::convert::Column;
 use crate::core::driver::Driver;
-use crate::core::outbox::BindError;
+use crate::core::outbox_event::BindError;
 use crate::core::pgoutput::Relation;
-use crate::core::router::{Limits, Record, TopicMetadata};
+use crate::core::record::{Limits, Record, TopicMetadata};
 use crate::core::routing::{Router, RouterOptions, RoutingDecision};
 use crate::core::row::{Event, EventOrigin, RawRow, RowFormat};
 use crate::core::schemas::{InputKind, SchemaCache, SchemaName, SchemaVersion};

@@ -16,7 +16,7 @@ use super::records::{Digest, digest};
 use super::topic::{ReadStart, TopicReader, header, origin};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::fork::{Fork, RowOrigin, proves};
-use crate::core::{convert::Format, event::Time, member::MemberType, quote};
+use crate::core::{convert::Format, member::MemberType, outbox_config::Time, quote};
 use crate::error::{ErrorKind, Result};
 use crate::postgres::catalog::members::MemberSql;
 use crate::postgres::xid::full_xid;

@@ -10,7 +10,7 @@ use tokio_postgres::{Client, Transaction};
 use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
 use crate::core::fork::is_random_id;
-use crate::core::outbox::ColumnName;
+use crate::core::outbox_event::ColumnName;
 use crate::core::pgoutput::logical::LogicalMessage;
 use crate::core::pgoutput::{self, Column, Message, Value};
 use crate::error::{Error, Result};

@@ -9,7 +9,7 @@ use postgres_protocol::escape::escape_identifier;
 use super::reading::{READ_TABLE, select_list};
 use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
-use crate::core::outbox::ColumnName;
+use crate::core::outbox_event::ColumnName;
 use crate::core::plural::counted;
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Refusal, Result};

@@ -24,5 +24,5 @@ pub(crate) fn postgres_micros(at: SystemTime) -> i64 {
 
 /// Returns the current time in milliseconds since 1970.
 pub(crate) fn now_ms() -> i64 {
-    crate::core::router::unix_ms(postgres_micros(SystemTime::now()))
+    crate::core::record::unix_ms(postgres_micros(SystemTime::now()))
 }

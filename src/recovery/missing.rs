@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio_postgres::Transaction;
 
-use crate::core::event::Time;
 use crate::core::fork::{RowOrigin, is_random_id};
+use crate::core::outbox_config::Time;
 use crate::error::Result;
 use crate::outbox::records::{Digest, digest_of};
 use crate::outbox::{

@@ -7,7 +7,7 @@ use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Transaction;
 
 use crate::config::TableConfig;
-use crate::core::event::Time;
+use crate::core::outbox_config::Time;
 use crate::core::{Step, quote};
 use crate::error::{Error, Result};
 use crate::outbox::reading::{self, READ_TABLE};

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio_postgres::Transaction;
 
 use crate::core::Diagnostic;
-use crate::core::{event::OnPoison, pgoutput::texts::marked, quarantine::Disposition};
+use crate::core::{outbox_config::OnPoison, pgoutput::texts::marked, quarantine::Disposition};
 use crate::error::{Cause, Destructive, Error, Result};
 use crate::outbox::{reading::Scan, records::digest_of};
 use crate::output::{ProgressMeter, note};

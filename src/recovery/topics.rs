@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use rdkafka::{Message as _, message::BorrowedMessage};
 
-use crate::core::{Outbox, dead_letter, event::OnPoison};
+use crate::core::{Outbox, dead_letter, outbox_config::OnPoison};
 use crate::error::{Error, ErrorKind, Result};
 use crate::kafka;
 use crate::kafka::workarounds::headers::headers_of;

@@ -5,7 +5,9 @@ use tokio_postgres::Transaction;
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::plural::counted;
 use crate::core::quote::{self, Command};
-use crate::core::{Diagnostic, Step, convert::Column, event::NullKey, router::Unpublishable};
+use crate::core::{
+    Diagnostic, Step, convert::Column, outbox_config::NullKey, record::Unpublishable,
+};
 use crate::error::{Error, Result};
 use crate::outbox::reading::READ_TABLE;
 use crate::outbox::rows::{StoredTable, null_key_remedy};

@@ -3,7 +3,7 @@
 use tokio_postgres::types::Json;
 
 use crate::config::TableConfig;
-use crate::core::{Step, event::prefix_name, quote::Command, start_check::Slot};
+use crate::core::{Step, outbox_config::prefix_name, quote::Command, start_check::Slot};
 use crate::error::{Destructive, Error, Result};
 use crate::postgres::{Query, catalog::slot::database};
 use crate::setup::errors::{handback_unfinished, slot_in_use};

@@ -7,7 +7,7 @@
 use postgres_protocol::escape::escape_identifier;
 
 use crate::config::{self, DroppedTable, TableConfig, qualified};
-use crate::core::event::prefix_name;
+use crate::core::outbox_config::prefix_name;
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Step, quote::Command};
 use crate::error::{Destructive, Error, Result};

@@ -13,7 +13,7 @@ use self::dependents::{Dependency, Dependent, dependents};
 pub(crate) use self::function::TriggerMode;
 use self::function::{ATTEMPT_COMMENT, Equality, HANDLER};
 use crate::config::{TableConfig, qualified};
-use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
+use crate::core::outbox_event::{HELD_FOR_POLLERS, STREAM_OWNED};
 use crate::core::quote::{self, Command};
 use crate::core::{Diagnostic, Step, step::Role};
 use crate::error::{Error, Result, after_rename};

@@ -25,7 +25,7 @@ pub(super) use self::detail::with_keys;
 use self::writer::{WRITER_KEY_SQL, is_original_sql};
 pub(crate) use self::{events::*, migration::*, owed::OwedCounts, recovery::*, setup::*};
 use crate::config::{Config, TableConfig};
-use crate::core::{EventPosition, router::Partitioner};
+use crate::core::{EventPosition, record::Partitioner};
 use crate::error::{Error, Result};
 use crate::kafka::reading::offsets::checks::Destination;
 use crate::postgres::Query;

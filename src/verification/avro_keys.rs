@@ -15,7 +15,7 @@ use super::history::StreamHistory;
 use super::names::{EventNames, NameRef};
 use super::sorter::{SmallSorter, Sorter};
 use crate::config::Config;
-use crate::core::router::{Partitioner, Record};
+use crate::core::record::{Partitioner, Record};
 use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::error::Result;
 use crate::kafka::workarounds::headers::headers_of;

@@ -9,7 +9,7 @@ use tokio_postgres::{Client, Transaction};
 
 use crate::config::{Config, TableConfig};
 use crate::core::Lsn;
-use crate::core::router::Partitioner;
+use crate::core::record::Partitioner;
 use crate::error::{ErrorKind, Result};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::topic::TopicReader;

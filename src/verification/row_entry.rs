@@ -4,7 +4,7 @@ use bytemuck::{Pod, Zeroable};
 
 use super::fingerprint::Fingerprint;
 use super::names::NameRef;
-use crate::core::router::Partitioner;
+use crate::core::record::Partitioner;
 
 /// What the comparison needs to know about one row. Entries sort by their fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Pod, Zeroable)]

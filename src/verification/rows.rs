@@ -18,7 +18,7 @@ use super::row_entry::{RowEntry, RowFlag};
 use super::sorter::{SmallSorter, Sorter};
 use super::verdict::Verdict;
 use crate::config::{Config, TableConfig, qualified};
-use crate::core::event::Time;
+use crate::core::outbox_config::Time;
 use crate::core::routing::RoutingDecision;
 use crate::core::row::EventOrigin;
 use crate::error::{Cause, Error, Result};

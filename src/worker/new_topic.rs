@@ -15,7 +15,7 @@ use super::observe::status::{PartitionCounts, SharedStatus};
 use super::task::{AbortOnDrop, spawn};
 use crate::config::Config;
 use crate::core::Diagnostic;
-use crate::core::router::TopicMetadata;
+use crate::core::record::TopicMetadata;
 use crate::core::routing::Router;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::{self, Cluster, ClusterMetadata, Producer, TopicDescription, WatchedTopics};

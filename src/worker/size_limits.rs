@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::refused::HALTED_POLL_INTERVAL;
 use crate::config::KafkaConfig;
-use crate::core::router::Unpublishable;
+use crate::core::record::Unpublishable;
 use crate::core::{Step, UnpublishableEvent};
 use crate::error::{Error, poison_error};
 use crate::kafka::admin::cluster::current_settings;

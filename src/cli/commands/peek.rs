@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::cli::args::PeekArgs;
 use crate::config::Config;
 use crate::core::driver::{self, IgnoreReason, Outcome};
-use crate::core::router::{Record, Unpublishable};
+use crate::core::record::{Record, Unpublishable};
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::schemas::{InputKind, encode_column_key};
 use crate::core::start_check::consistent_point::ConsistencyCheck;

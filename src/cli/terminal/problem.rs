@@ -137,7 +137,7 @@ fn write_step(
 mod tests {
     use super::*;
     use crate::core::quote::Command;
-    use crate::core::{EventPosition, UnpublishableEvent, router::Unpublishable};
+    use crate::core::{EventPosition, UnpublishableEvent, record::Unpublishable};
     use crate::error::poison_error;
 
     #[test]

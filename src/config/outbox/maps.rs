@@ -57,7 +57,7 @@ pub(super) fn value_map(
 mod tests {
     use crate::config::TableConfig;
     use crate::config::tests::{BASE, error_of, with};
-    use crate::core::outbox::ColumnName;
+    use crate::core::outbox_event::ColumnName;
 
     fn file(lines: &str) -> String {
         format!("{BASE}[[outbox]]\ntable = 'o'\n{lines}")

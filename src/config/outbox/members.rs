@@ -7,9 +7,9 @@ use serde::Deserialize;
 
 use crate::config::validation::{check_identifier, reject_if, reject_with_hint, within};
 use crate::core::convert::Format;
-use crate::core::event::{OnPoison, Outbox, Time};
 use crate::core::member::{Delayed, Member, MemberType};
-use crate::core::outbox::ColumnName;
+use crate::core::outbox_config::{OnPoison, Outbox, Time};
+use crate::core::outbox_event::ColumnName;
 use crate::error::Result;
 
 /// The maximum number of names in a path.

@@ -13,7 +13,7 @@ use crate::core::delivery::progress::InFlight;
 use crate::core::delivery::quarantine::{Disposition, Quarantine, QuarantinedEvent};
 use crate::core::mapping::dead_letter;
 use crate::core::mapping::outbox_event::Mapping;
-use crate::core::mapping::router::Router;
+use crate::core::mapping::routing::Router;
 use crate::core::mapping::row::Event;
 use crate::core::wal::event_position::EventPosition;
 

@@ -24,7 +24,7 @@ use crate::core::formats::schemas::{SchemaRequest, UnfitSchema};
 use crate::core::mapping::hazards::{Hazard, Hazards};
 use crate::core::mapping::outbox_config::OnPoison;
 use crate::core::mapping::record::{Record, Unpublishable};
-use crate::core::mapping::router::{
+use crate::core::mapping::routing::{
     Partition, Router, RoutingDecision, Scratch, UnpublishableEvent,
 };
 use crate::core::mapping::row::Event;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::core::delivery::driver::{DeliveryFault, Driver};
 use crate::core::delivery::quarantine::{Disposition, Quarantine, QuarantinedEvent};
-use crate::core::mapping::router::UnpublishableEvent;
+use crate::core::mapping::routing::UnpublishableEvent;
 use crate::core::mapping::row::RowFormat;
 use crate::core::wal::event_position::EventPosition;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::core::delivery::progress::{InFlight, Progress, Seq};
-use crate::core::mapping::router::{Partition, Routed, Router};
+use crate::core::mapping::routing::{Partition, Routed, Router};
 use crate::core::mapping::row::Event;
 use crate::core::mapping::topics::TopicIndex;
 use crate::core::wal::event_position::EventPosition;

@@ -19,7 +19,7 @@ use crate::core::formats::convert::{Format, JsonObject};
 use crate::core::mapping::hazards::{Hazard, Hazards, OWN_PREFIX};
 use crate::core::mapping::outbox_config::{Outbox, Time};
 use crate::core::mapping::record::murmur2;
-use crate::core::mapping::router::Router;
+use crate::core::mapping::routing::Router;
 use crate::core::mapping::row::RowFormat;
 use crate::core::wal::pgoutput::{Column, Message, Relation, Tuple, Value, decode, encode, texts};
 

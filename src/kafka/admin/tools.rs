@@ -1,7 +1,7 @@
 //! Builds the commands for Kafka's own tools that messages suggest.
 
 use crate::config::KafkaConfig;
-use crate::core::{Diagnostic, Step, quote::Command, router::Unpublishable};
+use crate::core::{Diagnostic, Step, quote::Command, record::Unpublishable};
 
 const ACL_TOOL: &str = "kafka-acls.sh";
 

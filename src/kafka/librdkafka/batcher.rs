@@ -13,7 +13,7 @@ use super::pause::PausedPartitions;
 use super::pool::Pool;
 use crate::core::batches::{BatchLimits, Batches, PartitionBatch, Queued};
 use crate::core::progress::Seq;
-use crate::core::router::Record;
+use crate::core::record::Record;
 use crate::core::session_state::{DeliveryError, Report};
 use crate::kafka::producer::polled::PolledProducer;
 use crate::kafka::producer::rejections::{FailedRecord, TimestampAge};

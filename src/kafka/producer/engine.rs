@@ -10,7 +10,7 @@ use super::polled::PolledProducer;
 use super::reports::ReportQueue;
 use super::statistics::ProducerStatistics;
 use crate::core::progress::Seq;
-use crate::core::router::Record;
+use crate::core::record::Record;
 use crate::core::sender::transaction::Intake;
 use crate::core::session_state::Report;
 use crate::error::{Error, Result};

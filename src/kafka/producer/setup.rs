@@ -15,7 +15,7 @@ use super::{FIXED_PROPERTIES, Producer, fenced, statistics};
 use crate::config::{Config, KafkaConfig, SenderKind};
 use crate::core::Step;
 use crate::core::batches::BatchLimits;
-use crate::core::router::TopicMetadata;
+use crate::core::record::TopicMetadata;
 use crate::error::{Result, blocking};
 use crate::kafka::admin::cluster::Cluster;
 use crate::kafka::admin::metadata::{self, Leaders};

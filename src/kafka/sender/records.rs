@@ -8,7 +8,7 @@ use bytes::{BufMut as _, Bytes};
 use lz4_flex::frame::{BlockSize, FrameEncoder, FrameInfo};
 use parking_lot::Mutex;
 
-use crate::core::router::Record;
+use crate::core::record::Record;
 use crate::core::sender::transaction::Identity;
 use crate::kafka::producer::rejections::{FailedRecord, TimestampAge};
 

@@ -9,7 +9,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use super::{cautions, drain, preflight};
 use crate::config::{TableConfig, qualified};
 use crate::core::member::MemberType;
-use crate::core::outbox::ColumnName;
+use crate::core::outbox_event::ColumnName;
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::{Error, Result};

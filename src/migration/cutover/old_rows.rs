@@ -3,7 +3,7 @@
 
 use postgres_types::Type;
 
-use crate::core::{convert::Column, event::Time, plural::counted, quote};
+use crate::core::{convert::Column, outbox_config::Time, plural::counted, quote};
 use crate::error::Result;
 use crate::outbox::reading;
 use crate::output::note;
@@ -79,7 +79,7 @@ fn creation_time<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::{convert::Unit, outbox::ColumnName};
+    use crate::core::{convert::Unit, outbox_event::ColumnName};
 
     #[test]
     fn the_configured_timestamp_is_preferred_and_the_ownership_column_is_never_used() {

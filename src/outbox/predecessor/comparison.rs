@@ -10,7 +10,7 @@ use super::pairing::{Pairs, Predecessor, pair};
 use super::sample::{BuiltRecord, ComparedRecord, Pair, Sample};
 use super::timestamps::timestamp_columns;
 use super::unrecorded::{self, Absence, UnrecordedRows};
-use crate::core::event::Time;
+use crate::core::outbox_config::Time;
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote;
 

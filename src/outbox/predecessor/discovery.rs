@@ -17,7 +17,7 @@ use super::sample::{Pair, PublishedTable, Sample};
 use super::settings::{string, undecided};
 use super::suggestion::varies;
 use crate::core::convert::{Column, Format, Precision};
-use crate::core::{Outbox, outbox::ColumnName};
+use crate::core::{Outbox, outbox_event::ColumnName};
 
 /// The value of a setting that the user must choose. No command accepts it.
 const PLACEHOLDER: &str = "CHOOSE ONE";

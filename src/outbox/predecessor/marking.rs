@@ -16,7 +16,7 @@ use super::excerpts::EXCERPT_BYTES;
 use super::pairing::{Pairs, content, member_names};
 use super::recency::Recency;
 use super::sample::{PublishedTable, Sample, SampledRow};
-use crate::core::{convert::Column, outbox::ColumnName};
+use crate::core::{convert::Column, outbox_event::ColumnName};
 use crate::state::rows::ownership::POLLERS_COLUMN;
 
 /// The most values of a status column that are offered as the pending one, or listed as stuck.

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::comparison::Comparison;
 use super::sample::ComparedRecord;
 use crate::config::Config;
-use crate::core::{event::NullKey, router::Partitioner};
+use crate::core::{outbox_config::NullKey, record::Partitioner};
 use crate::outbox::key_sample::KeySample;
 
 const CATCH_UP: &str = "let consumers catch up before the worker takes over";

@@ -6,11 +6,11 @@ use futures_util::FutureExt as _;
 
 use crate::config::TableConfig;
 use crate::core::convert::Column;
-use crate::core::outbox::ColumnName;
+use crate::core::outbox_event::ColumnName;
 use crate::core::pgoutput::{self, Relation};
 use crate::core::row::EventOrigin;
 use crate::core::schemas::{SchemaName, SchemaVersion};
-use crate::core::{Outbox, event::Time, router::Record, topics::TopicPattern};
+use crate::core::{Outbox, outbox_config::Time, record::Record, topics::TopicPattern};
 use crate::error::Error;
 use crate::outbox::records::{RecordBuilder, RecordHeader, is_event_header_name, unlimited_topic};
 use crate::state::rows::ownership::POLLERS_COLUMN;

@@ -2,8 +2,8 @@
 
 use crate::config::{ORDER_HEADER, TableConfig};
 use crate::core::convert::Unit;
-use crate::core::event::{Header, NullKey, Time};
-use crate::core::{Outbox, member::Member, outbox::ColumnName, quote};
+use crate::core::outbox_config::{Header, NullKey, Time};
+use crate::core::{Outbox, member::Member, outbox_event::ColumnName, quote};
 
 /// The settings to change. `None` keeps the configured value.
 #[derive(Default)]

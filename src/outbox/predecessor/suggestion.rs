@@ -15,9 +15,9 @@ use super::sample::{BuiltRecord, ComparedRecord, Pair, PublishedTable, SampledRo
 use super::settings::{self, SettingChanges, string, undecided};
 use super::timestamps::timestamp_columns;
 use crate::config::{Config, ORDER_HEADER};
-use crate::core::event::{Header, Time};
 use crate::core::member::MemberType;
-use crate::core::{Outbox, outbox::ColumnName, router::Partitioner};
+use crate::core::outbox_config::{Header, Time};
+use crate::core::{Outbox, outbox_event::ColumnName, record::Partitioner};
 
 /// The number of header names for which a column is sought.
 const HEADERS_MAX: usize = 50;

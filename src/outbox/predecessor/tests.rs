@@ -8,7 +8,7 @@ use super::sample::{ComparedRecord, Sample, SampledRow};
 use super::suggestion::suggest;
 use super::{Comparison, Predecessor, PublishedTable};
 use crate::config::{self, Config, Overrides};
-use crate::core::{convert::Column, outbox::ColumnName, router::Partitioner};
+use crate::core::{convert::Column, outbox_event::ColumnName, record::Partitioner};
 
 const COLUMNS: [&str; 9] = [
     "event_id",

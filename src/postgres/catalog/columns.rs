@@ -8,8 +8,8 @@ use super::attributes::{self, Attribute};
 use super::members::MemberSql;
 use super::slot::database;
 use crate::config::TableConfig;
-use crate::core::event::{Header, Time};
-use crate::core::{Diagnostic, convert::Column, outbox::ColumnName, quote};
+use crate::core::outbox_config::{Header, Time};
+use crate::core::{Diagnostic, convert::Column, outbox_event::ColumnName, quote};
 use crate::error::{Error, Result};
 use crate::postgres::Query;
 

@@ -6,7 +6,7 @@ use postgres_protocol::escape::escape_literal;
 
 use super::members::MemberSql;
 use crate::config::TableConfig;
-use crate::core::{member::MemberType, outbox::ColumnName};
+use crate::core::{member::MemberType, outbox_event::ColumnName};
 use crate::error::{Error, Result};
 use crate::postgres::Query;
 

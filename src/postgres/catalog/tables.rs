@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{columns::read_all_columns, descriptor::Descriptor};
 use crate::config::Config;
-use crate::core::router::{Limits, TopicMetadata};
+use crate::core::record::{Limits, TopicMetadata};
 use crate::core::{Source, Sources, convert::Column, logical::prefix_id};
 use crate::error::{Error, Result};
 use crate::kafka::ClusterMetadata;

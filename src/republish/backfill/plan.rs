@@ -9,7 +9,7 @@ use super::args::BackfillArgs;
 use super::rollback::{self, Destination};
 use super::{BackfillCounts, omission_with};
 use crate::config::{Config, TableConfig};
-use crate::core::event::NullKey;
+use crate::core::outbox_config::NullKey;
 use crate::core::{Step, quote};
 use crate::error::{Error, Result};
 use crate::outbox::reading::{self, READ_TABLE};

@@ -16,7 +16,7 @@ use super::dead_letters::DeadLetterRelease;
 use super::plan::{BackfillPlan, TableSelection, count};
 use super::{BackfillCounts, Clearing, PLACE};
 use crate::config::Config;
-use crate::core::{Lsn, event::Header, outbox::ColumnName, plural::counted, quote};
+use crate::core::{Lsn, outbox_config::Header, outbox_event::ColumnName, plural::counted, quote};
 use crate::error::Result;
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::reading::{self, READ_TABLE, Restarts, Scan};

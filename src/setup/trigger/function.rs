@@ -6,7 +6,7 @@
 
 use postgres_protocol::escape::escape_literal;
 
-use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED};
+use crate::core::outbox_event::{HELD_FOR_POLLERS, STREAM_OWNED};
 use crate::error::Result;
 use crate::postgres::{Query, catalog::delayed::DELAYED_STATUS};
 use crate::state::rows::ownership::midnight;

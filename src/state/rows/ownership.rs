@@ -28,7 +28,7 @@ use postgres_protocol::escape::{escape_identifier, escape_literal};
 use crate::config::TableConfig;
 use crate::core::Diagnostic;
 use crate::core::Step;
-use crate::core::outbox::{HELD_FOR_POLLERS, STREAM_OWNED, SharedOwnership};
+use crate::core::outbox_event::{HELD_FOR_POLLERS, STREAM_OWNED, SharedOwnership};
 use crate::core::quote::Command;
 use crate::core::{Lsn, Source, plural::counted};
 use crate::error::{Error, ErrorKind, Result};

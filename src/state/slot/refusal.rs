@@ -5,8 +5,8 @@ use serde_json::Value;
 use tokio_postgres::Client;
 
 use crate::core::quote::{self, Command};
+use crate::core::record::Unpublishable;
 use crate::core::recovery::Decline;
-use crate::core::router::Unpublishable;
 use crate::core::{Diagnostic, EventPosition, Lsn, UnpublishableEvent};
 use crate::error::{
     DECLINE_REASON, DECLINED, Error, LAST_EVENT_NOT_REPLAYED, RENAMED_AT, Refusal, Result,

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::config::{Config, TableConfig};
 use crate::core::Step;
 use crate::core::quote::Command;
-use crate::core::{Diagnostic, event::OnPoison};
+use crate::core::{Diagnostic, outbox_config::OnPoison};
 use crate::error::{Destructive, Result};
 use crate::kafka::admin::topics::is_other_cluster;
 use crate::kafka::client::REQUEST_TIMEOUT;

@@ -7,7 +7,7 @@ use tokio_postgres::{Client, Row, types::Json};
 
 use super::quarantine;
 use crate::core::pgoutput::{Column, Message, Value, decode, encode, texts};
-use crate::core::{event::Outbox, outbox::ColumnName, quote};
+use crate::core::{outbox_config::Outbox, outbox_event::ColumnName, quote};
 use crate::error::{Error, Result};
 use crate::postgres::{Query, apply, encoding::storable, from_row, query::Params};
 use crate::state::audit::SkipDetail;

@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use uuid::Uuid;
 
 use crate::config::{TableConfig, qualified};
-use crate::core::outbox::ColumnName;
+use crate::core::outbox_event::ColumnName;
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::xid::Xid;

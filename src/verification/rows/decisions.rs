@@ -2,7 +2,7 @@
 
 use tokio_postgres::types::Type;
 
-use crate::core::router::Partitioner;
+use crate::core::record::Partitioner;
 use crate::outbox::order::EventOrder;
 use crate::outbox::reading::is_integer;
 use crate::state::rows::standing::Standing;

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use crate::core::progress::Seq;
-use crate::core::router::{Record, Unpublishable};
+use crate::core::record::{Record, Unpublishable};
 use crate::core::session_state::SessionState;
 use crate::state::notes::BlockedEvent;
 

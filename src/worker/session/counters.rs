@@ -14,7 +14,7 @@ use crate::core::hazards::Hazard;
 use crate::core::plural::{counted, counted_as};
 use crate::core::progress::{InFlight, Seq};
 use crate::core::quarantine::{Disposition, QuarantinedEvent};
-use crate::core::router::Record;
+use crate::core::record::Record;
 use crate::core::session_state::SessionState;
 use crate::core::{EventPosition, quote};
 use crate::output::Throttle;

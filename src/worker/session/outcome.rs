@@ -5,7 +5,7 @@ use crate::config::Config;
 use crate::core::Step;
 use crate::core::driver::DeliveryFault;
 use crate::core::quote::Command;
-use crate::core::router::Unpublishable;
+use crate::core::record::Unpublishable;
 use crate::core::session_state::SessionState;
 use crate::core::{RelayError, UnpublishableEvent};
 use crate::error::poison_error;

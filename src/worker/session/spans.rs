@@ -7,7 +7,7 @@ use std::time::SystemTime;
 use super::blocked::id_of;
 use crate::core::EventPosition;
 use crate::core::progress::InFlight;
-use crate::core::router::Record;
+use crate::core::record::Record;
 use crate::postgres::time::system_time;
 use crate::traces::otlp::{EndedSpan, TracedRecord};
 use crate::traces::parent::{sampled_parent, unquoted};

@@ -2,7 +2,7 @@
 
 use crate::core::delivery::published::LastPublished;
 use crate::core::mapping::outbox_event::BindError;
-use crate::core::mapping::router::UnpublishableEvent;
+use crate::core::mapping::routing::UnpublishableEvent;
 use crate::core::text::quote;
 use crate::core::wal::event_position::Lsn;
 use crate::core::wal::pgoutput::DecodeError;

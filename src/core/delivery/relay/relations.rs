@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::error::RelayError;
 use crate::core::mapping::outbox_event::BindError;
-use crate::core::mapping::router::Router;
+use crate::core::mapping::routing::Router;
 use crate::core::mapping::row::RowFormat;
 use crate::core::wal::event_position::Lsn;
 use crate::core::wal::pgoutput::Relation;

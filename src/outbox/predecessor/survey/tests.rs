@@ -4,7 +4,7 @@ use postgres_types::Type;
 
 use super::{Subject, Survey};
 use crate::config::draft::Draft;
-use crate::core::{convert::Column, router::Partitioner};
+use crate::core::{convert::Column, record::Partitioner};
 use crate::outbox::predecessor::marking::{FlagMark, PollerKind};
 use crate::outbox::predecessor::sample::{ComparedRecord, Extent, SampledRow};
 

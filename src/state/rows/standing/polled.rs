@@ -5,7 +5,7 @@ use postgres_protocol::escape::escape_literal;
 
 use crate::config::TableConfig;
 use crate::core::member::MemberType;
-use crate::core::outbox::ColumnName;
+use crate::core::outbox_event::ColumnName;
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::catalog::members::MemberSql;

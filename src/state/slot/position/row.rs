@@ -7,7 +7,7 @@ use tokio_postgres::Row;
 
 use crate::config::Config;
 use crate::core::Step;
-use crate::core::{Diagnostic, Lsn, quote::Command, router::Partitioner, start_check::Persisted};
+use crate::core::{Diagnostic, Lsn, quote::Command, record::Partitioner, start_check::Persisted};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka::admin::topics::{
     ClusterMetadata, check_cluster, check_partition_counts, kafka_changed,
