@@ -10,7 +10,7 @@ use crate::core::mapping::outbox_event::{Binding, Mapping, OutboxEvent};
 use crate::core::wal::event_position::{EventPosition, Lsn, RowPosition};
 use crate::core::wal::pgoutput::{Relation, Tuple, Value, texts};
 
-/// The columns of an outbox table's rows, bound to its configuration by [`super::router::Router::bind`].
+/// The columns of an outbox table's rows, bound to its configuration by [`super::routing::Router::bind`].
 pub struct RowFormat {
     /// The table's index in the router.
     pub(in crate::core) table: u16,
