@@ -54,13 +54,11 @@ fn suggestion(config: &Config, cluster: &ClusterMetadata) -> Option<Finding> {
         &found,
         "nothing, if the latency is low enough",
     );
-    Some(
-        note.advising(vec![
+    Some(note.advising(vec![
             Step::with(&switch, Command::tailer("check"))
                 .followed_by(" again before you restart the worker"),
             Step::new("or set kafka.sender to \"librdkafka\", which removes this note"),
-        ]),
-    )
+        ]))
 }
 
 fn finding(config: &Config, cause: ConnectionFailure) -> Finding {

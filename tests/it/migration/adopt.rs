@@ -8,7 +8,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rdkafka::config::ClientConfig;
 use rdkafka::message::{Header, OwnedHeaders};
@@ -1315,13 +1315,17 @@ impl Debezium {
         Debezium(child)
     }
 
+    /// Asks Kafka Connect to stop, and kills it after a minute. Its shutdown can hang in its REST server.
     fn stop(mut self) {
         let asked = Command::new("kill")
             .args(["-s", "TERM", &self.0.id().to_string()])
             .status()
             .unwrap();
         assert!(asked.success());
-        self.0.wait().unwrap();
+        let began = Instant::now();
+        while self.0.try_wait().unwrap().is_none() && began.elapsed() < Duration::from_secs(60) {
+            crate::support::poll(began);
+        }
     }
 }
 
