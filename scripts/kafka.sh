@@ -52,7 +52,7 @@ keep_classes() {
 }
 
 # Checks that process $1 is the broker of $dir, because the pid might have been reused.
-is_ours() { tr '\0' '\n' 2>/dev/null <"/proc/$1/cmdline" | grep -qxF "$dir/server.properties"; }
+is_ours() { grep -qszxF "$dir/server.properties" "/proc/$1/cmdline"; }
 
 # A killed process keeps its ports and locks until its last thread exits, and stays a zombie if it is not reaped.
 is_gone() {

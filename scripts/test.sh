@@ -2,7 +2,7 @@
 # make check: runs formatting, Clippy and the tests that need no server. It downloads nothing but crates.
 # make test: runs the tests that need no server, the essential ones on real servers, and a short torture.
 #   Without conda, the run is partial: see CONTRIBUTING.md.
-# make test-rest: runs the other default tests on real servers, and checks formatting, Clippy, docs and dependencies.
+# make test-rest: runs the other default tests on real servers, and checks formatting, Clippy, docs, dependencies and scripts.
 # make test ALL=1: runs both, and everything that is long: pre-release tests, mutants, more histories and more tortures.
 # make test ALL=1 SHARD=k/n: runs only the k-th of n shares of what is long.
 # Each suite has a time budget in minutes. Exceeding it only prints a warning, because the machine might be busy.
@@ -221,6 +221,11 @@ rest() {
         suite "dependencies" 1 scripts/dependencies.sh
     else
         skip "dependencies" "neither cargo-deny nor conda is installed"
+    fi
+    if $has_conda && git rev-parse --git-dir >/dev/null 2>&1; then
+        suite "scripts" 2 scripts/lint-scripts.sh
+    else
+        skip "scripts" "their linters need conda and a git checkout"
     fi
     if has git; then
         suite "mutation patches apply" 1 scripts/mutants.sh --check

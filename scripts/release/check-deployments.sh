@@ -38,8 +38,11 @@ END
 }
 
 start_kubernetes() {
-    local etcd=http://127.0.0.1:$(free_port) end=$((SECONDS + 120))
-    api=$(free_port) token=$(openssl rand -hex 16)
+    local etcd peer end=$((SECONDS + 120))
+    etcd=http://127.0.0.1:$(free_port)
+    peer=http://127.0.0.1:$(free_port)
+    api=$(free_port)
+    token=$(openssl rand -hex 16)
     echo "$token,administrator,1,system:masters" >tokens.csv
     export KUBECONFIG=$work/kubeconfig KUBECACHEDIR=$work/cache HELM_CACHE_HOME=$work/cache
     install -m 600 /dev/stdin "$KUBECONFIG" <<END
@@ -50,7 +53,7 @@ current-context: test
 END
     openssl genrsa -out accounts.key 2048 2>/dev/null
     etcd --data-dir etcd --listen-client-urls "$etcd" --advertise-client-urls "$etcd" \
-        --listen-peer-urls "http://127.0.0.1:$(free_port)" >etcd.log 2>&1 &
+        --listen-peer-urls "$peer" >etcd.log 2>&1 &
     servers+=($!)
     kube-apiserver --etcd-servers "$etcd" --bind-address 127.0.0.1 --advertise-address 127.0.0.1 --secure-port "$api" \
         --endpoint-reconciler-type none --cert-dir certificates --token-auth-file tokens.csv --service-account-issuer outbox-tailer \
