@@ -68,6 +68,9 @@ const SYSTEM_TOPICS: [&str; 5] = [
     worker::WITNESS_TOPIC,
 ];
 
+/// The maximum number of `[[outbox]]` sections, each of which takes kilobytes of memory.
+const SECTIONS_MAX: usize = 20_000;
+
 #[derive(Debug, Clone)]
 pub struct Config {
     pub postgres: PostgresConfig,
@@ -230,17 +233,16 @@ impl Config {
             "the format \"avro\" requires a schema registry",
             "set url in [schema_registry]",
         )?;
+        let event_topics = || self.entries().flat_map(|table| table.topic.named());
+        let used = BTreeSet::from_iter(self.system_topics().chain(event_topics()));
         for topic in self.dead_letter_topics() {
             reject_with_hint(
-                self.system_topics().any(|system| system == topic)
-                    || self
-                        .entries()
-                        .any(|table| table.topic.named().any(|named| named == topic)),
+                used.contains(topic),
                 format!("dead_letter_topic {topic} is already used for events or witness records"),
                 "choose a different topic",
             )?;
         }
-        for topic in self.entries().flat_map(|table| table.topic.named()) {
+        for topic in event_topics() {
             reject_with_hint(
                 self.system_topics().any(|system| system == topic),
                 format!("topic {topic} is reserved for witness records or for Kafka itself"),
@@ -379,15 +381,20 @@ impl Merged {
         flags: &Overrides,
     ) -> Result<Self> {
         let text = file.unwrap_or_default();
-        let sections = text
+        // The headings are counted first, because parsing takes many times the size of the file.
+        check_section_count(&source_name, text.lines().filter(is_outbox_heading).count())?;
+        let own: toml::Table = text
             .parse()
             .map_err(|e| validation::syntax_error(&source_name, text, &e))?;
-        let mut table = layers::with_defaults(sections);
+        let mut table = layers::with_defaults(own.clone());
         let mut origins = layers::Origins::new();
         let by_environment = layers::apply_environment(&mut table, &mut origins, env)?;
         layers::apply_flags(&mut table, &mut origins, flags.clone());
+        // An inline array has no headings.
+        let source = origins.get("outbox").map_or(&source_name, |it| &it.name);
+        check_section_count(source, outboxes(&table).len())?;
         Ok(Merged {
-            lines: lines::Lines::new(&source_name, text, &table, origins),
+            lines: lines::Lines::new(&source_name, text, &own, &table, origins),
             table,
             text: file.map(str::to_owned),
             source_name,
@@ -416,8 +423,7 @@ impl Merged {
     }
 
     fn outboxes(&self) -> &[toml::Value] {
-        let entries = self.table.get("outbox").and_then(toml::Value::as_array);
-        entries.map_or(&[], Vec::as_slice)
+        outboxes(&self.table)
     }
 
     fn validate(&self) -> Result<Config> {
@@ -425,8 +431,29 @@ impl Merged {
     }
 }
 
+fn outboxes(sections: &toml::Table) -> &[toml::Value] {
+    let entries = sections.get("outbox").and_then(toml::Value::as_array);
+    entries.map_or(&[], Vec::as_slice)
+}
+
+fn is_outbox_heading(line: &&str) -> bool {
+    let name = line.trim_start().strip_prefix("[[");
+    name.and_then(|name| name.split_once("]]"))
+        .is_some_and(|(name, _)| name.trim() == "outbox")
+}
+
+fn check_section_count(source: &str, count: usize) -> Result<()> {
+    reject_with_hint(
+        count > SECTIONS_MAX,
+        format!("{source} has {count} [[outbox]] sections, but the limit is {SECTIONS_MAX}"),
+        r#"replace the sections of similar tables with one pattern, such as table = "tenant_*.outbox""#,
+    )
+}
+
 #[cfg(test)]
 mod reference_tests;
+#[cfg(test)]
+pub(crate) mod wide_tests;
 
 #[cfg(test)]
 pub(crate) mod tests {
@@ -587,6 +614,8 @@ pub(crate) mod tests {
                 "[postgres]\nslot =\u{a0}'s'",
                 "replace the typographic quotes or spaces",
             ),
+            ("[prune]\nretention = 7", "such as \"7d\""),
+            ("[verify]\ninterval = 1.5", "such as \"7d\""),
             ("[Postgres]\nslot = 's'", "did you mean `postgres`?"),
         ] {
             let message = error_of(file, &[]);

@@ -8,6 +8,7 @@ pub(crate) mod differences;
 mod event_router;
 mod file;
 mod logical_messages;
+mod name_list;
 pub(crate) mod plan;
 mod rules;
 mod servers;

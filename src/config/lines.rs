@@ -28,9 +28,16 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    /// `text` is the content of `file`. `merged` has the other layers applied, whose values are not the file's fault.
-    pub(super) fn new(file: &str, text: &str, merged: &Table, origins: Origins) -> Self {
-        let (Ok(document), Ok(own)) = (DeTable::parse(text), text.parse::<Table>()) else {
+    /// `text` is the content of `file`, and `own` its values. `merged` has the other layers applied,
+    /// whose values are not the file's fault.
+    pub(super) fn new(
+        file: &str,
+        text: &str,
+        own: &Table,
+        merged: &Table,
+        origins: Origins,
+    ) -> Self {
+        let Ok(document) = DeTable::parse(text) else {
             return Lines::default();
         };
         let breaks = Vec::from_iter(text.match_indices('\n').map(|(at, _)| at));
@@ -53,11 +60,11 @@ impl Lines {
             }
             for (key, _) in content.as_table().into_iter().flatten() {
                 let name: &str = key.get_ref();
-                let value = |table: &Table| table.get(section)?.get(name).cloned();
-                if value(&own) == value(merged) {
+                let [written, effective] = [own, merged].map(|table| table.get(section)?.get(name));
+                if written == effective {
                     let line = line_at(key.span().start);
                     lines.keys.push((section.to_owned(), name.to_owned(), line));
-                    if value(&own).is_some_and(|value| has_variable(&value))
+                    if written.is_some_and(has_variable)
                         && variables().iter().any(|(key, _)| *key == (section, name))
                     {
                         lines.unexpanded.insert(line, env_name((section, name)));

@@ -4,7 +4,7 @@
 mod maps;
 mod members;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
@@ -358,13 +358,12 @@ impl OutboxKeys {
             }
         };
         outbox.id_header = self.id_header.as_deref().unwrap_or(id_header).to_owned();
-        let mut names = vec![&*outbox.id_header];
+        let mut names = BTreeSet::from([&*outbox.id_header]);
         for name in outbox.headers.iter().map(Header::name) {
             reject_if(
-                !name.is_empty() && names.contains(&name),
+                !name.is_empty() && !names.insert(name),
                 format!("header name {name:?} is already in use"),
             )?;
-            names.push(name);
         }
         if let Some(name) = &self.envelope_payload {
             reject_if(name.is_empty(), "envelope_payload is empty")?;
@@ -374,8 +373,13 @@ impl OutboxKeys {
             )?;
             outbox.envelope_payload.clone_from(name);
         }
+        let mut names = BTreeSet::from([outbox.envelope_payload.clone()]);
         for field in &self.envelope {
             field.add_to_envelope(&mut outbox)?;
+            reject_if(
+                !names.insert(field.name.clone()),
+                format!("envelope: field name {:?} is already in use", field.name),
+            )?;
         }
 
         let is_commit = self.timestamp == Some(Timestamp::Commit);
@@ -470,9 +474,10 @@ impl OutboxKeys {
         for topic in &only {
             check_topic_name(topic, "topics")?;
         }
+        let only = BTreeSet::from_iter(only);
         for topic in pattern.named() {
             reject_if(
-                !only.contains(&topic.into()),
+                !only.contains(topic),
                 format!("topics: the list does not include the configured topic {topic}"),
             )?;
         }
@@ -666,11 +671,6 @@ impl HeaderKeys {
                 "each envelope entry needs a name and a column",
                 r#"write envelope = [{ name = "eventType", column = "type" }]"#,
             ))?;
-        reject_if(
-            *name == outbox.envelope_payload
-                || outbox.envelope.iter().any(|(taken, _)| taken == name),
-            format!("envelope: field name {name:?} is already in use"),
-        )?;
         outbox.envelope.push((name.clone(), column));
         if self.json {
             outbox.embedded_json.push(name.clone());

@@ -48,9 +48,13 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
     let file = format!("{what} {}", path.display());
     let file = file.trim();
     let bytes = read_limited(path).map_err(|e| {
+        let hint = match e.kind() {
+            ErrorKind::FileTooLarge => "shorten the file, if it is the one that you meant",
+            _ => "correct the path, or make the file readable by this user",
+        };
         Error::usage(format!("could not read {file}"))
             .with_source(e)
-            .with_hint("correct the path, or make the file readable by this user")
+            .with_hint(hint)
     })?;
     decode(&bytes).map_err(|e| Error::usage(e.prefixed(file)))
 }
@@ -100,6 +104,13 @@ mod tests {
             read(MAX_BYTES + 1).unwrap_err().kind(),
             ErrorKind::FileTooLarge
         );
+    }
+
+    #[test]
+    fn an_oversized_file_and_a_missing_one_get_different_advice() {
+        let error = |path: &str| read(Path::new(path), "file").unwrap_err().line();
+        assert!(error("/dev/zero").contains("shorten the file"));
+        assert!(error("/no/such/file").contains("correct the path"));
     }
 
     #[test]

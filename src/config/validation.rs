@@ -149,6 +149,11 @@ pub(super) fn key_error(
             "expected an array of tables",
             "write [[outbox]] with double brackets, once for each table",
         )
+    } else if is_listed("prune.retention verify.interval", &key) {
+        report(
+            "expected a duration",
+            r#"write a number and a unit in quotes, such as "7d", "12h", "45min" or "90s""#,
+        )
     } else if line.contains("HeaderKeys") || key.ends_with("headers") {
         report(
             "expected a list of inline tables",

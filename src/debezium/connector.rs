@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::differences::ConnectorDatabase;
-use super::event_router::EventRouter;
+use super::event_router::{EventRouter, HeaderList};
 use super::file::{self, ConnectorFile};
 use super::plan::{AdoptionPlan, OutboxSection, RouterPlan};
 use super::settings::{ConnectSettings, SettingTracker};
@@ -130,8 +130,9 @@ fn plan(
         plan.ok_or("no outbox event router receives the events of the connector's tables")?;
 
     let mut tracker = SettingTracker::new(settings.clone());
+    let routers = transforms::Routers::new(settings);
     for table in auxiliary {
-        if existing.is_none() && transforms::router_of(settings, &table).is_some() {
+        if existing.is_none() && routers.first_for(&table).is_some() {
             tracker.differs("transforms", format!("table {table} is left out because heartbeats or signals use it, but the outbox event router receives its rows; if it also holds events, add it to [[outbox]]"));
         } else {
             tracker.lines.push(format!(
@@ -159,6 +160,7 @@ fn plan(
         tables,
         prefixes,
         outbox,
+        ..
     } in &plan.routers
     {
         plan.file
@@ -240,6 +242,7 @@ fn translate_router(
         outbox: &mut outbox,
         prefix,
         is_server: connector.is_server,
+        headers: HeaderList::default(),
     };
     router.read(value);
     if let Some(decoder) = decoder {
@@ -254,6 +257,7 @@ fn translate_router(
     transforms::read(&mut router, &chain, &sources);
     router.check_topic();
     trace_context::read(&mut router, connector, &tables.names, existing);
+    outbox.headers = router.headers.into_vec();
 
     rules::column_lists(tracker, &tables.names, &mut outbox);
     outbox.keep_routing_value_for_schema();
@@ -278,17 +282,14 @@ fn translate_router(
         publication: publication.unwrap_or("dbz_publication".into()),
         database: all.get("database.dbname").cloned(),
         file: report.file,
-        routers: vec![RouterPlan {
-            tables: tables.names,
-            prefixes,
-            outbox,
-        }],
+        routers: vec![RouterPlan::new(tables.names, prefixes, outbox)],
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::wide_tests::{WIDE, in_time, repeated};
 
     const SETTINGS: &str = "
         name=shop
@@ -310,6 +311,10 @@ mod tests {
         plan(&connector, tables, None).unwrap()
     }
 
+    fn planned_in_time(more: String) -> AdoptionPlan {
+        in_time(move || planned(&more))
+    }
+
     /// Asserts that a router setting translates to the given configuration keys.
     fn becomes(setting: &str, keys: &[(&str, &str)]) {
         let plan = planned(&format!("transforms.outbox.{setting}"));
@@ -322,6 +327,44 @@ mod tests {
             assert_eq!(is, Some(*value), "{setting}: {key}");
         }
         assert!(plan.differences.is_empty(), "{setting}: {:?}", plan.lines);
+    }
+
+    #[test]
+    fn a_long_list_of_headers_is_translated_in_time() {
+        let placements = repeated(WIDE, |n| format!("c{n}:header:h{},", n % (WIDE / 2)));
+        let dropped = repeated(WIDE / 2 - 2, |n| format!("h{n},"));
+        let plan = planned_in_time(format!(
+            "transforms.outbox.table.fields.additional.placement={placements}
+             transforms=outbox,drop
+             transforms.drop.type=DropHeaders
+             transforms.drop.headers={dropped}"
+        ));
+        let columns = plan.routers[0].outbox.headers.iter().map(|it| &*it.source);
+        assert_eq!(Vec::from_iter(columns), ["c74998", "c74999"]);
+    }
+
+    #[test]
+    fn a_long_list_of_transforms_is_translated_in_time() {
+        let names = repeated(WIDE, |n| format!(",t{n}"));
+        let types = repeated(WIDE, |n| format!("transforms.t{n}.type=Unknown\n"));
+        let plan = planned_in_time(format!("transforms=outbox{names}\n{types}"));
+        assert_eq!(plan.differences.len(), WIDE);
+    }
+
+    #[test]
+    fn long_lists_of_tables_and_columns_are_translated_in_time() {
+        let tables = repeated(WIDE, |n| format!("public.t{n},"));
+        let excluded = repeated(WIDE, |n| format!("PUBLIC.T{},", WIDE - 1 + n));
+        let columns = repeated(WIDE, |n| format!("public.t{n}.secret,"));
+        let plan = planned_in_time(format!(
+            "table.include.list={tables}\ntable.exclude.list={excluded}\ncolumn.exclude.list={columns}"
+        ));
+        assert_eq!(plan.routers[0].tables.len(), WIDE);
+        let marked = Vec::from_iter(plan.lines.iter().filter(|line| line.starts_with('!')));
+        assert!(
+            matches!(marked[..], [line] if line.contains("exclude public.t74999,")),
+            "{marked:?}"
+        );
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! or because Debezium encodes a column type differently. The connector's database supplies the
 //! facts that its file lacks: its tables, and their column types.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -71,8 +72,10 @@ pub(crate) fn in_configuration(config: &Config, plan: &AdoptionPlan) -> Vec<Reco
         .message_router()
         .map_or(&[][..], |router| &router.prefixes);
     // Debezium ignores case.
+    let our_set = BTreeSet::from_iter(ours.keys().map(|prefix| prefix.to_ascii_lowercase()));
+    let their_set = BTreeSet::from_iter(theirs.iter().map(|prefix| prefix.to_ascii_lowercase()));
     for prefix in theirs {
-        if !prefix.is_empty() && !ours.keys().any(|ours| ours.eq_ignore_ascii_case(prefix)) {
+        if !prefix.is_empty() && !our_set.contains(&prefix.to_ascii_lowercase()) {
             notice(
                 "message.prefix.include.list",
                 format!("messages with prefix {prefix} {NOT_CONFIGURED}"),
@@ -80,10 +83,7 @@ pub(crate) fn in_configuration(config: &Config, plan: &AdoptionPlan) -> Vec<Reco
         }
     }
     for prefix in ours.keys() {
-        if !theirs
-            .iter()
-            .any(|theirs| theirs.is_empty() || theirs.eq_ignore_ascii_case(prefix))
-        {
+        if !their_set.contains("") && !their_set.contains(&prefix.to_ascii_lowercase()) {
             notice(
                 "outbox.prefix",
                 format!("Debezium does not publish messages with prefix {prefix} as events"),
@@ -135,10 +135,12 @@ pub(crate) fn in_configuration(config: &Config, plan: &AdoptionPlan) -> Vec<Reco
         }
     }
 
-    let theirs = Vec::from_iter(plan.routers.iter().flat_map(|router| &router.tables));
+    let theirs = plan.routers.iter().flat_map(|router| &router.tables);
+    let our_set = BTreeSet::from_iter(config.tables.iter().map(|table| table.name()));
+    let their_set = BTreeSet::from_iter(theirs.clone());
     for table in &config.tables {
         let name = table.name();
-        if table.pattern.is_some() && !theirs.contains(&&name) {
+        if table.pattern.is_some() && !their_set.contains(&name) {
             notice(
                 "outbox.table",
                 format!(
@@ -148,7 +150,7 @@ pub(crate) fn in_configuration(config: &Config, plan: &AdoptionPlan) -> Vec<Reco
         }
     }
     for name in theirs {
-        if config.tables.iter().all(|table| table.name() != *name) {
+        if !our_set.contains(name) {
             notice(
                 INCLUDE_LIST,
                 format!("events of table {name} {NOT_CONFIGURED}"),

@@ -1,6 +1,8 @@
 //! Translates the settings of the outbox event router
 //! (`io.debezium.transforms.outbox.EventRouterConfigDefinition`).
 
+use std::collections::BTreeMap;
+
 use super::plan::{Field, OutboxSection};
 use super::settings::SettingTracker;
 use crate::config::FormatName;
@@ -14,6 +16,35 @@ pub(super) struct EventRouter<'a> {
     pub prefix: &'a str,
     /// Whether the connector runs in Debezium Server.
     pub is_server: bool,
+    /// The headers so far, which later transforms can replace or drop.
+    pub headers: HeaderList,
+}
+
+/// Keeps headers in the order in which they were added, and finds them by name.
+#[derive(Default)]
+pub(super) struct HeaderList {
+    /// A removed header leaves `None`, so that the positions stay valid.
+    headers: Vec<Option<Field>>,
+    positions: BTreeMap<String, usize>,
+}
+
+impl HeaderList {
+    /// Appends a header, and returns the one of the same name that it replaces.
+    fn push(&mut self, header: Field) -> Option<Field> {
+        let replaced = self.remove(&header.name);
+        self.positions
+            .insert(header.name.clone(), self.headers.len());
+        self.headers.push(Some(header));
+        replaced
+    }
+
+    pub(super) fn remove(&mut self, name: &str) -> Option<Field> {
+        self.headers[self.positions.remove(name)?].take()
+    }
+
+    pub(super) fn into_vec(self) -> Vec<Field> {
+        self.headers.into_iter().flatten().collect()
+    }
 }
 
 impl EventRouter<'_> {
@@ -168,21 +199,15 @@ impl EventRouter<'_> {
     /// Adds a header, replacing an earlier one of the same name. Connect would write both, but
     /// consumers read the last one.
     pub(super) fn add_header(&mut self, setting: &str, header: Field) {
-        let name = &header.name;
-        if name == "id" {
+        if header.name == "id" {
             return self.tracker.differs(setting, "a second header named id is omitted; outbox.id_header can rename the header with the event id");
         }
-        for _ in self
-            .outbox
-            .headers
-            .extract_if(.., |other| other.name == *name)
-        {
+        if let Some(Field { name, .. }) = self.headers.push(header) {
             self.tracker.differs(
                 setting,
                 format!("header {name} is defined twice; outbox-tailer writes only the last one"),
             );
         }
-        self.outbox.headers.push(header);
     }
 
     fn payload(&mut self, converter: FormatName) {

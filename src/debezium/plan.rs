@@ -1,5 +1,7 @@
 //! The result of translating a Debezium connector, including its `[[outbox]]` sections.
 
+use std::collections::BTreeSet;
+
 use super::settings::toml_string;
 use crate::config::FormatName;
 
@@ -40,16 +42,29 @@ pub(super) struct RouterPlan {
     /// The prefixes of logical decoding messages. An empty one stands for those that are unknown.
     pub prefixes: Vec<String>,
     pub outbox: OutboxSection,
+    /// An index of `tables`.
+    table_set: BTreeSet<String>,
+}
+
+impl RouterPlan {
+    pub(super) fn new(tables: Vec<String>, prefixes: Vec<String>, outbox: OutboxSection) -> Self {
+        RouterPlan {
+            table_set: tables.iter().cloned().collect(),
+            tables,
+            prefixes,
+            outbox,
+        }
+    }
 }
 
 impl AdoptionPlan {
     /// Returns the router that handles `table`, or the first router of tables if the connector does not name
     /// that table.
-    pub(super) fn router_for(&self, table: &String) -> Option<&RouterPlan> {
+    pub(super) fn router_for(&self, table: &str) -> Option<&RouterPlan> {
         let own = self
             .routers
             .iter()
-            .find(|router| router.tables.contains(table));
+            .find(|router| router.table_set.contains(table));
         own.or(self
             .routers
             .iter()
@@ -65,8 +80,9 @@ impl AdoptionPlan {
 
     /// Merges in the plan of another event router of the same connector, whose other fields are equal.
     pub(super) fn merge(mut self, other: AdoptionPlan) -> Self {
-        fn add<T: PartialEq>(all: &mut Vec<T>, mut more: Vec<T>) {
-            more.retain(|one| !all.contains(one));
+        fn add(all: &mut Vec<String>, mut more: Vec<String>) {
+            let known = BTreeSet::from_iter(&*all);
+            more.retain(|one| !known.contains(one));
             all.extend(more);
         }
         add(&mut self.lines, other.lines);
@@ -227,14 +243,14 @@ impl OutboxSection {
 
     /// Renders one `[[outbox]]` section for each table.
     pub(super) fn sections(&self, tables: &[String]) -> String {
-        let mut file = String::new();
+        let (mut file, lines) = (String::new(), self.lines());
         for table in tables {
             file += &format!("\n[[outbox]]\ntable = {}\n", toml_string(table));
             if self.has_envelope_schema() {
                 let schema = toml_string(&format!("{}.{table}", self.prefix));
                 file += &format!("envelope_schema = {schema}\n");
             }
-            file += &self.lines();
+            file += &lines;
             if self.headers.iter().all(|header| header.name != "revision") {
                 file += "# A column that increases with each event of a key. recover, backfill and handover sort stored rows by it.\n# order = \"\"\n";
             }

@@ -4,9 +4,10 @@
 //! The source is Debezium's manual: "Connector properties" of the PostgreSQL connector. Most of
 //! these settings matter only if they have a non-default value.
 
+use super::name_list::NameList;
 use super::plan::{OutboxSection, TypeSetting};
 use super::settings::Outcome::{self, Differs, Note};
-use super::settings::{ConnectSettings, SettingTracker, whole_name};
+use super::settings::{ConnectSettings, SettingTracker};
 use crate::config::{FormatName, is_listed};
 use crate::output::visible;
 
@@ -330,23 +331,26 @@ const COLUMN_LISTS: [(&str, bool); 2] = [
     ("column.exclude.list", false),
 ];
 
-/// Returns whether the setting `name` matches a column of one of the tables. Debezium matches whole
-/// names, ignoring case (`Strings.setOfRegex`).
-fn lists_column(settings: &ConnectSettings, name: &str, tables: &[String], column: &str) -> bool {
-    settings.list(name).iter().any(|pattern| {
-        // Assume that a pattern matches if the regex crate cannot parse it.
-        whole_name(&format!("(?i){pattern}")).is_none_or(|whole| {
-            tables
+/// Returns a test of whether the setting `name` matches a column of one of the tables.
+fn column_filter<'a>(
+    settings: &ConnectSettings,
+    name: &str,
+    tables: &'a [String],
+) -> impl Fn(&str) -> bool + use<'a> {
+    let list = NameList::new(&settings.list(name));
+    // Assume that a pattern matches if the regex crate cannot parse it.
+    move |column| {
+        list.has_unparsed
+            || tables
                 .iter()
-                .any(|table| whole.is_match(&format!("{table}.{column}")))
-        })
-    })
+                .any(|table| list.matches(&format!("{table}.{column}")))
+    }
 }
 
 /// Returns whether the lists of columns let a column of the tables reach the event router.
 pub(super) fn captures_column(settings: &ConnectSettings, tables: &[String], column: &str) -> bool {
     COLUMN_LISTS.iter().all(|&(name, shows)| {
-        !settings.contains_key(name) || lists_column(settings, name, tables, column) == shows
+        !settings.contains_key(name) || column_filter(settings, name, tables)(column) == shows
     })
 }
 
@@ -357,10 +361,12 @@ pub(super) fn column_lists(
     tables: &[String],
     outbox: &mut OutboxSection,
 ) {
-    let settings = tracker.clone();
-    let matches = |name: &str, column: &str| lists_column(&settings, name, tables, column);
     for (name, shows) in COLUMN_LISTS {
-        let hides = |column: &str| settings.contains_key(name) && matches(name, column) != shows;
+        let (is_set, matches) = (
+            tracker.contains_key(name),
+            column_filter(tracker, name, tables),
+        );
+        let hides = |column: &str| is_set && matches(column) != shows;
         if !outbox.published_columns().any(hides) {
             tracker.note_if_set(
                 name,
@@ -382,11 +388,8 @@ pub(super) fn column_lists(
         }
     }
     for name in tracker.names("column.mask.* column.truncate.*") {
-        if matches(&name, &outbox.key)
-            || outbox
-                .published_columns()
-                .any(|column| matches(&name, column))
-        {
+        let matches = column_filter(tracker, &name, tables);
+        if matches(&outbox.key) || outbox.published_columns().any(matches) {
             tracker.differs(
                 &name,
                 "not supported: outbox-tailer does not mask or truncate values",

@@ -2,7 +2,7 @@
 //!
 //! The report contains setting names, and only those values that cannot be secret.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::ops::{Deref, DerefMut};
 
@@ -51,15 +51,17 @@ impl ConnectSettings {
     /// Returns the settings whose names start with `prefix`, without that prefix.
     pub(super) fn under(&self, prefix: &str) -> Self {
         let own = self
-            .iter()
-            .filter_map(|(name, value)| Some((name.strip_prefix(prefix)?.into(), value.clone())));
+            .range(prefix.to_owned()..)
+            .map_while(|(name, value)| Some((name.strip_prefix(prefix)?.into(), value.clone())));
         Self(own.collect())
     }
 
     /// Works like [`Self::under`], and removes those settings.
     pub(super) fn take(&mut self, prefix: &str) -> Self {
         let taken = self.under(prefix);
-        self.retain(|name, _| !name.starts_with(prefix));
+        for name in taken.keys() {
+            self.remove(&format!("{prefix}{name}"));
+        }
         taken
     }
 }
@@ -85,6 +87,8 @@ pub(super) struct SettingTracker {
     pub lines: Vec<String>,
     /// The names of the settings that cause a difference that consumers would notice.
     pub differences: Vec<String>,
+    /// An index of `differences`.
+    differing: BTreeSet<String>,
     /// The text of the generated configuration file.
     pub file: String,
 }
@@ -130,7 +134,7 @@ impl SettingTracker {
     pub(super) fn differs(&mut self, name: &str, why: impl Display) {
         self.remove(name);
         self.lines.push(format!("! {}: {why}", visible(name)));
-        if !self.differences.contains(&name.into()) {
+        if self.differing.insert(name.into()) {
             self.differences.push(name.into());
         }
     }

@@ -4,12 +4,13 @@
 //! A table pattern has only `*`, so it can match more than the expression. It is used only if it
 //! selects the same tables of the database.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 
 use regex::Regex;
 
-use super::settings::{ConnectSettings, SettingTracker, unqualified, whole_name};
+use super::name_list::NameList;
+use super::settings::{ConnectSettings, SettingTracker, unqualified};
 use crate::config::TablePattern;
 use crate::postgres::{apply, from_row};
 
@@ -69,17 +70,29 @@ pub(super) fn with_actual_case(
     mut names: Vec<String>,
     existing: &[CapturableTable],
 ) -> ConnectorTables {
-    let known = Vec::from_iter(existing.iter().flat_map(|table| [&table.name, &table.root]));
+    let mut spellings = BTreeMap::<_, Vec<&String>>::new();
+    for name in existing.iter().flat_map(|table| [&table.name, &table.root]) {
+        spellings.entry(name.to_lowercase()).or_default().push(name);
+    }
     for name in &mut names {
-        if !known.contains(&&*name)
-            && let Some(actual) = known
-                .iter()
-                .find(|other| other.to_lowercase() == name.to_lowercase())
+        if let Some(actual) = spellings.get(&name.to_lowercase())
+            && !actual.contains(&&*name)
         {
-            name.clone_from(actual);
+            name.clone_from(actual[0]);
         }
     }
     ConnectorTables::new(names)
+}
+
+/// Returns the names of the tables that have a matching column, and those of their roots.
+pub(super) fn with_column(
+    existing: &[CapturableTable],
+    matches: impl Fn(&String) -> bool,
+) -> BTreeSet<&String> {
+    let found = existing
+        .iter()
+        .filter(|table| table.columns.iter().any(&matches));
+    found.flat_map(|table| [&table.name, &table.root]).collect()
 }
 
 /// Returns the columns that the event routers name for `field`, such as `payload`.
@@ -99,16 +112,13 @@ pub(super) fn take_auxiliary(
     let [statement, signals] = ["heartbeat.action.query", "signal.data.collection"]
         .map(|name| settings.text(name).replace('"', "").to_lowercase());
     let words = statement.split(|c: char| !c.is_alphanumeric() && !"._$".contains(c));
-    let written = Vec::from_iter(words.chain(signals.split(',').map(str::trim)));
+    let written = BTreeSet::from_iter(words.chain(signals.split(',').map(str::trim)));
     let payloads = event_columns(settings, "payload");
     let is_payload = |column: &String| column == "payload" || payloads.contains(&&**column);
+    let outboxes = with_column(existing, is_payload);
     let is_own = |table: &String| {
-        let has_events = |found: &CapturableTable| {
-            [&found.root, &found.name].contains(&table) && found.columns.iter().any(is_payload)
-        };
         let name = &*table.to_lowercase();
-        (written.contains(&name) || written.contains(&unqualified(name)))
-            && !existing.iter().any(has_events)
+        (written.contains(name) || written.contains(unqualified(name))) && !outboxes.contains(table)
     };
     // Keep the tables if no outbox would remain: some connectors write their heartbeats to the outbox.
     if !has_messages && tables.names.iter().all(is_own) {
@@ -206,18 +216,9 @@ fn names_schema(pattern: &str) -> bool {
 /// They match whole names, ignoring case (`io.debezium.relational.RelationalTableFilters`).
 fn table_filter(settings: &ConnectSettings) -> impl Fn(&str, &str) -> bool + use<> {
     let [schemas, tables] = ["schema", "table"].map(|kind| {
-        let [include, exclude] = ["include", "exclude"].map(|list| {
-            let patterns = settings.list(&format!("{kind}.{list}.list"));
-            Vec::from_iter(
-                patterns
-                    .iter()
-                    .filter_map(|pattern| whole_name(&format!("(?i){pattern}"))),
-            )
-        });
-        move |name: &str| {
-            let matches = |whole: &Regex| whole.is_match(name);
-            (include.is_empty() || include.iter().any(matches)) && !exclude.iter().any(matches)
-        }
+        let [include, exclude] = ["include", "exclude"]
+            .map(|list| NameList::new(&settings.list(&format!("{kind}.{list}.list"))));
+        move |name: &str| (include.is_empty() || include.matches(name)) && !exclude.matches(name)
     });
     move |schema, table| schemas(schema) && tables(table)
 }
@@ -235,19 +236,20 @@ pub(super) fn patterns(
     captured: &[String],
     existing: &[CapturableTable],
 ) -> Option<Vec<String>> {
+    let captured = BTreeSet::from_iter(captured);
     let select = |values: Vec<String>| {
         let (patterns, mut names): (Vec<_>, _) =
             values.into_iter().partition(|value| value.contains('*'));
         names.retain(|name| captured.contains(name)); // such as a heartbeat table
+        let named = BTreeSet::from_iter(&names);
         let parsed: Vec<_> = patterns
             .iter()
             .map(|text| TablePattern::of(text))
             .collect::<Option<_>>()?;
         let selected = existing.iter().map(|table| &table.root).filter(|name| {
-            names.contains(name) || parsed.iter().any(|pattern| pattern.split(name).is_some())
+            named.contains(name) || parsed.iter().any(|pattern| pattern.split(name).is_some())
         });
-        (BTreeSet::from_iter(selected) == BTreeSet::from_iter(captured))
-            .then(|| [names, patterns].concat())
+        (BTreeSet::from_iter(selected) == captured).then(|| [names, patterns].concat())
     };
     // Debezium ignores case.
     let written = values(settings)?;
@@ -286,12 +288,10 @@ fn values(settings: &ConnectSettings) -> Option<Vec<String>> {
                 .collect(),
             _ => vec![text],
         };
-        for value in alternatives {
-            if !values.contains(&value) {
-                values.push(value);
-            }
-        }
+        values.extend(alternatives);
     }
+    let mut seen = BTreeSet::new();
+    values.retain(|value| seen.insert(value.clone()));
     let are_valid = values.iter().all(|value| value.matches('.').count() == 1);
     (are_valid && named(settings).is_none() && values.concat().contains('*')).then_some(values)
 }

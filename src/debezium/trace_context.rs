@@ -7,7 +7,7 @@ use super::event_router::EventRouter;
 use super::file::ConnectorFile;
 use super::plan::span_context_header;
 use super::rules::captures_column;
-use super::tables::CapturableTable;
+use super::tables::{CapturableTable, with_column};
 use crate::output::visible;
 
 const DEFAULT_COLUMN: &str = "tracingspancontext";
@@ -34,11 +34,8 @@ pub(super) fn read(
             .starts_with("tracing.")
     });
     let is_traced = !settings.is_empty() || has_interceptor(connector);
-    let has_column = |name: &String| {
-        existing.iter().any(|table| {
-            [&table.name, &table.root].contains(&name) && table.columns.contains(&column)
-        })
-    };
+    let with_context = with_column(existing, |name| *name == column);
+    let has_column = |name: &String| with_context.contains(name);
     let is_captured =
         tables.iter().any(has_column) && captures_column(&connector.settings, tables, &column);
 

@@ -2,6 +2,10 @@
 //! select their records. Predicates also assign tables to routers: a connector can have several routers,
 //! and can capture tables that are not outboxes.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use regex::Regex;
+
 use super::event_router::EventRouter;
 use super::plan::Field;
 use super::settings::Outcome::{Differs, Note};
@@ -103,10 +107,9 @@ fn transform(router: &mut EventRouter<'_>, name: &str, topics: Option<&[String]>
         ),
         ("DropHeaders", Some(true)) => {
             let dropped = options.list("headers");
-            router
-                .outbox
-                .headers
-                .retain(|header| !dropped.contains(&&*header.name));
+            for name in &dropped {
+                router.headers.remove(name);
+            }
             if dropped.contains(&"id") {
                 (
                     Differs,
@@ -238,23 +241,49 @@ pub(super) fn applies(
     transform: &str,
     topics: Option<&[String]>,
 ) -> Option<bool> {
-    let transform = settings.under(&format!("transforms.{transform}."));
-    let Some(predicate) = transform.value("predicate") else {
-        return Some(true);
-    };
-    let predicate = settings.under(&format!("predicates.{predicate}."));
-    let topics = topics?;
-    let selects = match unqualified(predicate.text("type")) {
-        // The router drops deletes and the tombstones that follow them.
-        "RecordIsTombstone" => false,
-        "TopicNameMatches" => {
-            let whole = whole_name(predicate.value("pattern")?)?;
-            let matching = topics.iter().filter(|topic| whole.is_match(topic)).count();
-            (matching == 0 || matching == topics.len()).then_some(matching > 0)?
+    Predicate::of(settings, transform).selects(topics)
+}
+
+/// The condition under which a transform applies.
+enum Predicate {
+    Absent,
+    Unknown,
+    Constant(bool),
+    Topic { whole: Regex, is_negated: bool },
+}
+
+impl Predicate {
+    fn of(settings: &ConnectSettings, transform: &str) -> Self {
+        let Some(name) = settings.value(&format!("transforms.{transform}.predicate")) else {
+            return Predicate::Absent;
+        };
+        let is_negated = settings.text(&format!("transforms.{transform}.negate")) == "true";
+        match unqualified(settings.text(&format!("predicates.{name}.type"))) {
+            // The router drops deletes and the tombstones that follow them.
+            "RecordIsTombstone" => Predicate::Constant(is_negated),
+            "TopicNameMatches" => settings
+                .value(&format!("predicates.{name}.pattern"))
+                .and_then(whole_name)
+                .map_or(Predicate::Unknown, |whole| Predicate::Topic {
+                    whole,
+                    is_negated,
+                }),
+            _ => Predicate::Unknown,
         }
-        _ => return None,
-    };
-    Some(selects != (transform.text("negate") == "true"))
+    }
+
+    /// Returns the result of [`applies`].
+    fn selects(&self, topics: Option<&[String]>) -> Option<bool> {
+        match (self, topics) {
+            (Predicate::Absent, _) => Some(true),
+            (Predicate::Unknown, _) | (_, None) => None,
+            (Predicate::Constant(selects), _) => Some(*selects),
+            (Predicate::Topic { whole, is_negated }, Some(topics)) => {
+                let matching = topics.iter().filter(|topic| whole.is_match(topic)).count();
+                (matching == 0 || matching == topics.len()).then_some((matching > 0) != *is_negated)
+            }
+        }
+    }
 }
 
 /// Returns what the names of Debezium's own topics begin with.
@@ -274,20 +303,36 @@ pub(super) fn source_topic(settings: &ConnectSettings, table: &str) -> String {
     )
 }
 
-/// Works like [`applies`], for the change events of a table.
-fn receives(settings: &ConnectSettings, router: &str, table: &str) -> Option<bool> {
-    applies(settings, router, Some(&[source_topic(settings, table)]))
+/// The connector's event routers, in order, each with its predicate.
+pub(super) struct Routers<'a> {
+    settings: &'a ConnectSettings,
+    predicates: Vec<(&'a str, Predicate)>,
 }
 
-/// Returns the first router that might receive the change events of a table. Later routers ignore a
-/// record that is already an event.
-pub(super) fn router_of<'a>(settings: &'a ConnectSettings, table: &str) -> Option<&'a str> {
-    routers(settings)
-        .into_iter()
-        .find(|router| receives(settings, router, table) != Some(false))
+impl<'a> Routers<'a> {
+    pub(super) fn new(settings: &'a ConnectSettings) -> Self {
+        let names = router_names(settings).into_iter();
+        let predicates = names
+            .map(|name| (name, Predicate::of(settings, name)))
+            .collect();
+        Routers {
+            settings,
+            predicates,
+        }
+    }
+
+    /// Returns the first router that might receive the change events of a table, and whether it
+    /// certainly does. Later routers ignore a record that is already an event.
+    pub(super) fn first_for(&self, table: &str) -> Option<(&'a str, bool)> {
+        let topics = [source_topic(self.settings, table)];
+        self.predicates.iter().find_map(|(name, predicate)| {
+            let selects = predicate.selects(Some(&topics));
+            (selects != Some(false)).then_some((*name, selects.is_some()))
+        })
+    }
 }
 
-fn routers(settings: &ConnectSettings) -> Vec<&str> {
+fn router_names(settings: &ConnectSettings) -> Vec<&str> {
     let mut names = settings.list("transforms");
     names.retain(|name| settings.text(&format!("transforms.{name}.type")) == ROUTER);
     names
@@ -302,19 +347,23 @@ pub(super) fn assign_tables(
     tables: ConnectorTables,
     has_messages: bool,
 ) -> Result<(RouterAssignments, Vec<String>), String> {
-    let routers = routers(settings);
-    let tables_of = |router| {
-        Vec::from_iter(
-            tables
-                .names
-                .iter()
-                .filter(|table| router_of(settings, table) == router)
-                .cloned(),
-        )
-    };
-    let left = tables_of(None);
-    if let [router] = routers[..] {
-        let kept = tables_of(Some(router));
+    let (routers, names) = (Routers::new(settings), router_names(settings));
+    let are_named = tables::named(settings).is_some();
+    let mut by_router = BTreeMap::<_, Vec<String>>::new();
+    for table in &tables.names {
+        let found = routers.first_for(table);
+        if names.len() > 1 && found.is_some_and(|(_, is_certain)| !are_named || !is_certain) {
+            return Err(format!(
+                "transforms {} are outbox event routers, and it is unclear which one receives the events of table {table}; in a copy of the file, name each table in table.include.list and give each router a TopicNameMatches predicate",
+                names.join(" and ")
+            ));
+        }
+        let router = found.map(|(name, _)| name);
+        by_router.entry(router).or_default().push(table.clone());
+    }
+    let left = by_router.remove(&None).unwrap_or_default();
+    if let [router] = names[..] {
+        let kept = by_router.remove(&Some(router)).unwrap_or_default();
         return Ok(if kept.is_empty() && has_messages {
             (Vec::new(), left)
         } else if kept.is_empty() || tables.captured != tables.names {
@@ -325,41 +374,23 @@ pub(super) fn assign_tables(
             (vec![(settings.clone(), ConnectorTables::new(kept))], left)
         });
     }
-    let are_named = tables::named(settings).is_some();
-    for table in &tables.names {
-        if router_of(settings, table)
-            .is_some_and(|router| !are_named || receives(settings, router, table).is_none())
-        {
-            return Err(format!(
-                "transforms {} are outbox event routers, and it is unclear which one receives the events of table {table}; in a copy of the file, name each table in table.include.list and give each router a TopicNameMatches predicate",
-                routers.join(" and ")
-            ));
-        }
-    }
-    let assign = |router| {
-        (
-            settings_for_router(settings, router),
-            ConnectorTables::new(tables_of(Some(router))),
-        )
-    };
-    let assignments = routers
-        .into_iter()
-        .map(assign)
-        .filter(|(_, tables)| !tables.names.is_empty());
+    let assignments = names.into_iter().filter_map(|router| {
+        let tables = ConnectorTables::new(by_router.remove(&Some(router))?);
+        Some((settings_for_router(settings, router), tables))
+    });
     Ok((assignments.collect(), left))
 }
 
 /// Returns the connector's settings without the other routers.
 pub(super) fn settings_for_router(settings: &ConnectSettings, router: &str) -> ConnectSettings {
     let mut own = settings.clone();
-    let mut transforms = settings.list("transforms");
-    for other in routers(settings)
-        .into_iter()
-        .filter(|other| *other != router)
-    {
+    let mut others = BTreeSet::from_iter(router_names(settings));
+    others.remove(router);
+    for other in &others {
         own.take(&format!("transforms.{other}."));
-        transforms.retain(|name| *name != other);
     }
+    let mut transforms = settings.list("transforms");
+    transforms.retain(|name| !others.contains(name));
     own.set("transforms", transforms.join(","));
     // The router receives all events of its assigned tables, so its predicate is redundant.
     own.remove(&format!("transforms.{router}.predicate"));

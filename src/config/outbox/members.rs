@@ -134,16 +134,13 @@ impl DelayedKeys {
 /// Checks that each member has a type that suits its use, and that the payload's format can embed
 /// the envelope's `json` fields.
 pub(super) fn check_uses(outbox: &Outbox, order: Option<&ColumnName>) -> Result<()> {
-    let member_type = |column| Some(outbox.member(column)?.kind);
+    let types = BTreeMap::from_iter(outbox.members.iter().map(|it| (&it.name, it.kind)));
+    let member_type = |column: &ColumnName| types.get(column.0.first()?).copied();
     let delayed = outbox.delayed.as_ref().map(|delayed| &delayed.column);
     let used = outbox.named_columns().map(|(column, _)| column);
     for column in used.chain(delayed.cloned()).chain(order.cloned()) {
         reject_with_hint(
-            column.0.len() > 1
-                && outbox
-                    .members
-                    .iter()
-                    .any(|member| column.0.contains(&member.name)),
+            column.0.len() > 1 && column.0.iter().any(|name| types.contains_key(name)),
             format!("a member cannot be one of several names ({column})"),
             "list the alternative column names in the member's own column",
         )?;

@@ -77,7 +77,11 @@ impl Diagnostic {
     }
 
     fn with_step_after(mut self, separator: &str, step: Step) -> Self {
-        self.steps = self.steps();
+        // Copying the steps for each new one would take quadratic time.
+        if self.steps.is_empty() {
+            self.steps = self.steps();
+        }
+        put_harmless_first(&mut self.steps);
         self.reason += &format!("{separator}{}", step.text());
         self.hint = Some(self.hint.map_or(String::new(), |first| first + "; ") + step.text());
         self.commands.extend(step.command().cloned());
@@ -158,9 +162,7 @@ impl Diagnostic {
             Some(hint) => vec![Step::new(hint)],
             None => Vec::from_iter(self.commands.iter().cloned().map(Step::run)),
         };
-        if let Some(harmless) = steps.iter().position(|step| !step.gives_up()) {
-            steps[..=harmless].rotate_right(1);
-        }
+        put_harmless_first(&mut steps);
         steps
     }
 
@@ -211,6 +213,13 @@ impl Diagnostic {
                 .into_owned();
         }
         self
+    }
+}
+
+/// Moves the first step that gives nothing up to the front.
+fn put_harmless_first(steps: &mut [Step]) {
+    if let Some(harmless) = steps.iter().position(|step| !step.gives_up()) {
+        steps[..=harmless].rotate_right(1);
     }
 }
 
