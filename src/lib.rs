@@ -31,6 +31,7 @@
 //! - [`core`]: the decisions of streaming, without I/O, clock or tasks. It builds without the `worker`
 //!   feature. Decisions about stored rows are in `state`, `prune`, `republish` and `recovery`, partly as SQL.
 //! - `compat`: old paths and deprecated entry points of the library, which this crate does not use.
+//! - `version`: the version and the commit of this build.
 //! - `error`: the error type. `output`: results, notes and progress. `signals`: Ctrl-C and SIGTERM.
 //! - `config`: settings from the file, the environment and flags.
 //! - `http`: the HTTP client. `traces`: exports trace spans over OTLP.
@@ -103,6 +104,8 @@ mod state;
 mod traces;
 #[cfg(feature = "worker")]
 mod verification;
+#[cfg(feature = "worker")]
+mod version;
 #[cfg(feature = "worker")]
 mod worker;
 #[cfg(feature = "worker")]

@@ -120,9 +120,10 @@ fn only_the_state_module_uses_audit_action_names() {
 }
 
 /// The top-level modules in dependency order: each may only use those listed before it.
-const LAYERS: [&str; 24] = [
+const LAYERS: [&str; 25] = [
     "core",
     "compat",
+    "version",
     "error",
     "output",
     "signals",

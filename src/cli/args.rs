@@ -16,10 +16,11 @@ use crate::republish::backfill::args::BackfillArgs;
 use crate::setup::options::InitOptions;
 use crate::verification::locate::LocateArgs;
 use crate::verification::verdict::Verdict;
+use crate::version;
 
 /// Publishes the rows of a PostgreSQL outbox table to Apache Kafka, from the WAL.
 #[derive(Debug, Parser)]
-#[command(version, after_help = EXIT_CODES, help_template = overview())]
+#[command(version, long_version = version::long(), after_help = EXIT_CODES, help_template = overview())]
 pub struct Cli {
     #[command(flatten)]
     pub common: GlobalArgs,

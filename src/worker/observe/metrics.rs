@@ -18,6 +18,7 @@ use crate::core::fallback::FallbackReason;
 use crate::core::hazards::Hazard;
 use crate::error::Refusal;
 use crate::state::rows::pruning::KeepReason;
+use crate::version;
 use Value::{Counter, Gauge};
 
 /// Returns the response body for `/metrics`.
@@ -51,6 +52,8 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
     Table(vec![
         ("build_info", gauges("version", [(env!("CARGO_PKG_VERSION"), Gauge(1.0))]),
             "Always 1; the label is the version of outbox-tailer."),
+        ("build_commit_info", gauges("commit", [(version::COMMIT.unwrap_or("unknown"), Gauge(1.0))]),
+            "Always 1; the label is the git commit of this build, or unknown."),
         ("ready", flag(status.state.is_ready()),
             "1 if the worker is publishing events (streaming or catching up)."),
         ("state", gauges("state", WorkerState::VARIANTS.iter().map(|&state| (state.into(), flag(state == status.state)))),
