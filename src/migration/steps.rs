@@ -66,7 +66,7 @@ pub(crate) async fn prepare_server(server: &Server, operator: &Operator) -> Resu
     Ok(steps)
 }
 
-/// What the steps for any kind of poller depend on.
+/// The facts on which the steps for any kind of poller depend.
 pub(crate) struct Takeover<'a> {
     pub tables: &'a [TableConfig],
     /// The configuration file that the commands must name, if any.

@@ -25,7 +25,7 @@ use crate::state::tables::{self, Scope};
 /// The file to which the steps tell the user to save a new configuration.
 const DEFAULT_FILE: &str = "outbox-tailer.toml";
 
-/// What the configured replication slot is used for.
+/// The present use of the configured replication slot.
 #[derive(PartialEq)]
 enum SlotUse {
     None,

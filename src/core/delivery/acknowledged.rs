@@ -40,7 +40,7 @@ enum Unstored {
     },
 }
 
-/// What a session does with an event that it reads again.
+/// The way in which a session treats an event that it reads again.
 pub(super) enum Repeat {
     /// The event is not in the prefix, and neither is any later one.
     Outside,

@@ -34,7 +34,7 @@ pub(super) struct Discovered {
     options: Vec<String>,
     /// The value to compare with if there is no option.
     fallback: String,
-    /// What the user should check if there is one.
+    /// The check that the user should make if there is exactly one option.
     caution: Option<&'static str>,
 }
 

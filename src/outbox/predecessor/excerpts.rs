@@ -8,7 +8,7 @@ use crate::core::quote;
 /// The most bytes of a key, a value or a header that are shown. SECURITY.md states this limit.
 pub(super) const EXCERPT_BYTES: usize = 60;
 
-/// What the predecessor wrote, and what the worker would write. Both are escaped for a terminal.
+/// The value that the predecessor wrote, and the one that the worker would write. Both are escaped for a terminal.
 pub(super) type BeforeAndAfter = [String; 2];
 
 /// Formats both values. Long ones start shortly before the first byte that differs.

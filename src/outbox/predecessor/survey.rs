@@ -31,7 +31,7 @@ const OPTIONS: ReportOptions = ReportOptions {
     is_too_late: false,
 };
 
-/// What the poller is compared with.
+/// The settings with which the poller is compared.
 #[derive(Clone, Copy)]
 pub(crate) enum Subject<'a> {
     /// The settings of a configuration. `has_begun` says that the worker's stream exists, so that no
@@ -53,7 +53,7 @@ pub(crate) struct Survey {
     /// The lines that a new configuration needs in `[kafka]`, and those of its `[[outbox]]`.
     pub kafka: Vec<String>,
     pub outbox: Vec<String>,
-    /// What those lines leave to the user.
+    /// The decisions that those lines leave to the user.
     pub choices: Vec<String>,
 }
 

@@ -42,7 +42,7 @@ struct Window {
     newest: Option<Recency>,
 }
 
-/// What the sample of one topic shows about one table's rows.
+/// The evidence that the sample of one topic gives about one table's rows.
 struct TopicEvidence<'a> {
     /// The topic might not have existed before this row.
     oldest: Recency,
@@ -55,7 +55,7 @@ struct TopicEvidence<'a> {
     has_same_keys: bool,
 }
 
-/// What is known about the record of a delivered row that has no pair.
+/// The certainty with which the record of a delivered row is absent, if the row has no pair.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Absence {
     Certain,

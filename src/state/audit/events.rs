@@ -26,7 +26,7 @@ pub(crate) struct SkipDetail {
     /// When `backfill --include-skipped` published the event. Queries test whether the key exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undone: Option<String>,
-    /// What else the worker has stored about the event, such as its size.
+    /// The other facts that the worker has stored about the event, such as its size.
     #[serde(flatten)]
     pub other: Map<String, Value>,
 }

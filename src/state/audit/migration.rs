@@ -36,7 +36,7 @@ pub(crate) struct AdoptSlotDetail {
     /// The slot that this one was split off. Queries test whether the key exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub split_from: Option<String>,
-    /// What it has taken over from that slot.
+    /// The undelivered events and lost topics that it has taken over from that slot.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owed: Option<OwedCounts>,
     pub rows_not_streamed: u64,

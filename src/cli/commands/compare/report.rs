@@ -49,7 +49,7 @@ pub(super) struct CompareReport {
     pub steps: Vec<Step>,
     /// The steps that follow `steps` if `poller` is not known.
     pub alternatives: Vec<Alternative>,
-    /// What the user must decide.
+    /// The decisions that the user must make.
     pub choices: Vec<String>,
     /// The lines of the comparison.
     pub messages: Vec<String>,

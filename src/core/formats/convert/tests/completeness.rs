@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::super::write_key;
 use super::{form, payload_column, written};
 
-/// What a format keeps besides ordinary values.
+/// The special values that a format keeps.
 #[derive(Clone, Copy)]
 struct Keeps {
     nulls: bool,
