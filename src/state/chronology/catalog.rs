@@ -3,7 +3,7 @@
 //!
 //! A note is `<32 bits>/<64 bits>/<its own writer>`, and lasts while one of those rows has that `xmin`.
 //! In a logical copy, the note has another `xmin` than it says, and does not count.
-//! Partitions are left out, because there can be thousands.
+//! There can be thousands of partitions, so only their [`rewriters_sql`] are noted.
 
 use crate::error::Result;
 use crate::postgres::Query;
@@ -13,17 +13,39 @@ use crate::state::notes::NoteKind;
 /// The condition that a note is not a copy.
 const IS_OWN: &str = "split_part(slot, '/', 5) = xmin::text";
 
-/// A query for the `xmin` of the catalog rows that concern slot `$2`.
+/// Returns a query for the transactions `xid` that can have rewritten some relations. `relations` is a
+/// query for their OIDs.
+pub(crate) fn rewriters_sql(relations: &str) -> String {
+    // The row of a system column keeps the id of the transaction that created the relation. A rewrite
+    // creates a new TOAST table, whose columns outlast later changes to the other rows.
+    format!(
+        "SELECT writer.xid FROM pg_class c
+         JOIN pg_attribute created ON created.attrelid = c.oid AND created.attnum = -1
+         LEFT JOIN pg_attribute toast ON toast.attrelid = c.reltoastrelid AND toast.attnum = -1,
+         LATERAL (VALUES (c.xmin), (toast.xmin)) AS writer (xid)
+         WHERE c.oid IN ({relations}) AND NOT writer.xid = created.xmin"
+    )
+}
+
+/// A query for the OIDs of the `tables` and their partitions. `pg_partition_tree` would wait for their locks.
+const TREE_SQL: &str = "
+WITH RECURSIVE tree (oid) AS (SELECT oid FROM tables UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = tree.oid)
+SELECT oid FROM tree";
+
+/// A query for the OIDs of the tables of slot `$2`.
+const TABLES_SQL: &str = "
+SELECT (t.value->>'oid')::oid FROM outbox_tailer.position p, jsonb_each(p.descriptor->'tables') t WHERE p.slot = $2";
+
+/// A query for the `xmin` of the catalog rows of the `tables` themselves, and of the primary keys.
 const WRITERS_SQL: &str = "
 SELECT writer.xmin::text
-FROM outbox_tailer.position p, jsonb_each(p.descriptor->'tables') t, LATERAL (
-  SELECT oid, xmin, reltype, reltoastrelid FROM pg_class WHERE oid = (t.value->>'oid')::oid) c, LATERAL (
+FROM tables t, LATERAL (
+  SELECT oid, xmin, reltype, reltoastrelid FROM pg_class WHERE oid = t.oid) c, LATERAL (
   SELECT c.xmin
   UNION ALL SELECT xmin FROM pg_attribute WHERE attrelid IN (c.oid, c.reltoastrelid)
   UNION ALL SELECT xmin FROM pg_type WHERE oid = c.reltype
   UNION ALL SELECT xmin FROM pg_index WHERE indrelid = c.oid
   UNION ALL SELECT xmin FROM pg_publication_rel WHERE prrelid = c.oid) writer
-WHERE p.slot = $2
 UNION
 SELECT xmin::text FROM pg_constraint
 WHERE contype = 'p' AND conrelid IN ('outbox_tailer.position'::regclass, 'outbox_tailer.watermark'::regclass)";
@@ -32,7 +54,8 @@ WHERE contype = 'p' AND conrelid IN ('outbox_tailer.position'::regclass, 'outbox
 /// run at least once in 2^32 transactions.
 pub(crate) async fn note(client: &impl Query, slot: &str) -> Result<()> {
     let sql = format!(
-        "WITH writers (xid) AS ({WRITERS_SQL}),
+        "WITH tables (oid) AS ({TABLES_SQL}),
+         writers (xid) AS ({WRITERS_SQL} UNION SELECT xid::text FROM ({rewriters}) rewriters),
          kept AS (
            SELECT slot, split_part(slot, '/', 3) AS xid FROM outbox_tailer.watermark
            WHERE starts_with(slot, $1) AND {IS_OWN} AND split_part(slot, '/', 3) IN (SELECT xid FROM writers)),
@@ -41,7 +64,8 @@ pub(crate) async fn note(client: &impl Query, slot: &str) -> Result<()> {
          INSERT INTO outbox_tailer.watermark (slot, lsn, snapshot, taken_at)
          SELECT $1 || concat_ws('/', xid, {}, pg_current_xact_id()::xid), '0/0', '1:1:', 'epoch'
          FROM writers WHERE xid NOT IN (SELECT xid FROM kept) ON CONFLICT DO NOTHING",
-        full_xid("xid")
+        full_xid("xid"),
+        rewriters = rewriters_sql(TREE_SQL)
     );
     let kind = NoteKind::Catalog;
     client

@@ -13,7 +13,7 @@ use crate::core::outbox_event::ColumnName;
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::xid::Xid;
-use crate::state::chronology::Chronology;
+use crate::state::chronology::{Chronology, catalog::rewriters_sql};
 
 const READ: &str = "read the changes to the outbox table's columns";
 
@@ -56,14 +56,10 @@ impl Alterations {
                    FROM pg_attribute a JOIN pg_attribute created ON created.attrelid = a.attrelid AND created.attnum = -1
                    WHERE a.attrelid = to_regclass($1) AND a.attnum > 0 AND NOT a.xmin = created.xmin";
         let altered: Vec<(String, Xid, bool)> = client.rows(READ, sql, &[&name]).await?;
-        // A rewrite creates a new TOAST table, whose columns outlast later changes to the other rows.
-        let sql = "SELECT writer.xid FROM pg_class c
-                   JOIN pg_attribute created ON created.attrelid = c.oid AND created.attnum = -1
-                   LEFT JOIN pg_attribute toast ON toast.attrelid = c.reltoastrelid AND toast.attnum = -1,
-                   LATERAL (VALUES (c.xmin), (toast.xmin)) AS writer (xid)
-                   WHERE c.oid IN (SELECT to_regclass($1)::oid UNION SELECT relid::oid FROM pg_partition_tree(to_regclass($1)))
-                     AND NOT writer.xid = created.xmin";
-        let mut rewrites: Vec<Xid> = client.rows(READ, sql, &[&name]).await?;
+        let sql = rewriters_sql(
+            "SELECT to_regclass($1)::oid UNION SELECT relid::oid FROM pg_partition_tree(to_regclass($1))",
+        );
+        let mut rewrites: Vec<Xid> = client.rows(READ, &sql, &[&name]).await?;
         rewrites.extend(altered.iter().map(|(_, xmin, _)| xmin));
         // A replacement is filled before it is renamed, and before it joins a publication. With
         // `FOR ALL TABLES` it joins none, but its row type is renamed too, and no GRANT changes that.
