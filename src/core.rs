@@ -36,7 +36,7 @@ pub use text::{diagnostic, plural, quote};
 pub use text::{explanation, step};
 pub use wal::{event_position, pgoutput};
 #[doc(hidden)]
-pub use wal::{fallback, logical, streaming};
+pub use wal::{fallback, full_xid, logical, streaming};
 
 pub use delivery::relay::{
     Checks, Ignored, Input, Output, Relay, RelayError, Table, UnpublishableEvent, Wait,

@@ -3,11 +3,13 @@
 //! - `pgoutput` decodes its messages, and `logical` turns a logical decoding message into a row.
 //! - `streaming` holds the rows of streamed transactions until they commit, and `fallback` decides
 //!   how long to do without streaming.
-//! - `event_position` identifies an event by its place in the WAL.
+//! - `event_position` identifies an event by its place in the WAL, and `full_xid` a transaction.
 
 pub mod event_position;
 #[doc(hidden)]
 pub mod fallback;
+#[doc(hidden)]
+pub mod full_xid;
 #[doc(hidden)]
 pub mod logical;
 pub mod pgoutput;

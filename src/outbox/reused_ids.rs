@@ -19,7 +19,7 @@ use crate::core::fork::{Fork, RowOrigin, proves};
 use crate::core::{convert::Format, member::MemberType, outbox_config::Time, quote};
 use crate::error::{ErrorKind, Result};
 use crate::postgres::catalog::members::MemberSql;
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{self, Query, apply, from_row};
 
 /// At most this many rows of all tables together are compared with the topics, which bounds memory.
@@ -173,7 +173,7 @@ pub(crate) struct ReusedIds {
 
 /// The rows that might have been written after a fork, by id and table index. Each has its transaction
 /// id, and a hash of its key and payload if those can be compared with a record.
-type NewRows = BTreeMap<(i64, usize), (i64, Option<Digest>)>;
+type NewRows = BTreeMap<(i64, usize), (FullXid, Option<Digest>)>;
 
 fn content(key: Option<&[u8]>, payload: Option<&[u8]>) -> Digest {
     digest([key.or(Some(b"")), payload.or(Some(b""))])
@@ -266,10 +266,10 @@ impl NumberedTable {
     ) -> Result<()> {
         let firsts = forks.iter().map(|fork| {
             fork.last_update
-                .map_or(0, |last| last.xid)
+                .map_or(FullXid::ZERO, |last| last.xid)
                 .max(fork.shared_below_xid)
         });
-        let first = firsts.min().unwrap_or(i64::MAX);
+        let first = firsts.min().unwrap_or(FullXid::MAX);
         let columns = [&self.id_column]
             .into_iter()
             .chain(self.content_columns.iter().flatten());

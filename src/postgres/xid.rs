@@ -14,11 +14,11 @@
 //! The first three suit outbox rows and recent transactions. `state::chronology` dates older records.
 
 use std::error::Error;
-use std::fmt::{self, Display};
-use std::ops::{Add, Sub};
+use std::fmt::Display;
 
-use serde::{Deserialize, Serialize};
 use tokio_postgres::types::{FromSql, Type};
+
+pub(crate) use crate::core::full_xid::FullXid;
 
 /// The number of transactions after which the 32 bits repeat.
 pub(crate) const CYCLE: i64 = 1 << 32;
@@ -37,10 +37,6 @@ const SNAPSHOT_XMAX_SQL: &str = "(SELECT pg_snapshot_xmax(pg_current_snapshot())
 /// The low 32 bits of a transaction id, as in SQL's type `xid`. They have no order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Xid(pub u32);
-
-/// A transaction id with its epoch, which never repeats on one server. In SQL it is a `bigint`.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct FullXid(pub i64);
 
 impl Xid {
     /// Returns the newest transaction before `end` that has these bits.
@@ -61,7 +57,7 @@ impl FullXid {
 pub(crate) struct Landmarks {
     /// The 32-bit values, in ascending order, from which on the next landmark is the nearest.
     bounds: Vec<i64>,
-    /// What to add to an id before the first bound, between two bounds, and after the last one.
+    /// The amounts that widen an id before the first bound, between two bounds, and after the last one.
     epochs: Vec<i64>,
 }
 
@@ -130,28 +126,6 @@ pub(crate) fn is_older(row: &str, xid: impl Display) -> String {
 pub(crate) fn long_age(xid: &str) -> String {
     let mask = CYCLE - 1;
     format!("(((age({xid})::bigint + {AHEAD_MAX}) & {mask}) - {AHEAD_MAX})")
-}
-
-impl Add<i64> for FullXid {
-    type Output = Self;
-
-    fn add(self, transactions: i64) -> Self {
-        FullXid(self.0.saturating_add(transactions))
-    }
-}
-
-impl Sub for FullXid {
-    type Output = i64;
-
-    fn sub(self, earlier: Self) -> i64 {
-        self.0 - earlier.0
-    }
-}
-
-impl Display for FullXid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
 }
 
 impl FromSql<'_> for Xid {

@@ -13,6 +13,7 @@ use crate::config::Config;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::Throttle;
 use crate::postgres;
+use crate::postgres::xid::FullXid;
 use crate::state::rows::pruning::{PruningStatus, record_deletes};
 use crate::state::tables::{self, Scope};
 
@@ -43,7 +44,7 @@ pub(crate) async fn keep_pruning(
     let mut floors = Floors::default();
     let mut log = PruneLog::default();
     // For each slot whose passes are behind: how far they have come, and since when.
-    let mut stalled = BTreeMap::<String, (i64, Instant)>::new();
+    let mut stalled = BTreeMap::<String, (FullXid, Instant)>::new();
     loop {
         sleep(std::mem::replace(&mut pause, interval)).await;
         let Some(session) = latest_session() else {
@@ -84,7 +85,7 @@ async fn attempt(
     config: &Config,
     retention: Duration,
     check: KafkaCheck<'_>,
-    done: Option<i64>,
+    done: Option<FullXid>,
     floors: &mut Floors,
 ) -> Result<PruneReport> {
     let limits = PruneLimits {
@@ -112,7 +113,7 @@ pub fn prune_as_worker(
     waits: bool,
 ) -> LocalBoxFuture<'_, Result<()>> {
     Box::pin(async move {
-        let mut waits_for = |_: &str, _: i64, _: bool| waits;
+        let mut waits_for = |_: &str, _: FullXid, _: bool| waits;
         let check = KafkaCheck::Wait(&mut waits_for);
         let report = attempt(config, retention, check, None, &mut Floors::default()).await?;
         report.failure.map_or(Ok(()), Err)

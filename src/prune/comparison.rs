@@ -45,6 +45,9 @@ pub(super) async fn compare(
     let has_listed = may_store && Recheck::Repairable.oldest(client, &name).await?.is_some();
     let mut config = config.clone();
     config.tables = tables.iter().map(|rules| rules.table.clone()).collect();
+    if has_listed {
+        unverified::polled::clear(&config, &name).await?;
+    }
     let rows = |stored: &StoredTable| {
         let rules = tables.iter().find(|rules| rules.oid == stored.oid);
         let rules = rules.filter(|rules| rules.blocks.is_empty());

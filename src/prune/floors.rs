@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::postgres::xid::FullXid;
+
 /// The floors of all tables and partitions, by OID.
 #[derive(Default)]
 pub(crate) struct Floors {
@@ -46,17 +48,17 @@ impl Floors {
 #[derive(Default)]
 pub(super) struct HeapFloors {
     filenode: Option<u32>,
-    by_first_page: BTreeMap<u32, i64>,
+    by_first_page: BTreeMap<u32, FullXid>,
 }
 
 impl HeapFloors {
     /// Returns whether a range can have a row with a transaction id below `xid`.
-    pub(super) fn can_have_older(&self, first_page: u32, xid: i64) -> bool {
+    pub(super) fn can_have_older(&self, first_page: u32, xid: FullXid) -> bool {
         let floor = self.by_first_page.get(&first_page);
         floor.is_none_or(|&floor| floor < xid)
     }
 
-    pub(super) fn set(&mut self, first_page: u32, floor: i64) {
+    pub(super) fn set(&mut self, first_page: u32, floor: FullXid) {
         self.by_first_page.insert(first_page, floor);
     }
 }
@@ -71,10 +73,10 @@ mod tests {
     #[test]
     fn only_a_known_range_without_older_rows_is_skipped() {
         let mut floors = HeapFloors::default();
-        floors.set(0, 100);
-        assert!(!floors.can_have_older(0, 100));
-        assert!(floors.can_have_older(0, 101));
-        assert!(floors.can_have_older(1024, 100));
+        floors.set(0, FullXid(100));
+        assert!(!floors.can_have_older(0, FullXid(100)));
+        assert!(floors.can_have_older(0, FullXid(101)));
+        assert!(floors.can_have_older(1024, FullXid(100)));
     }
 
     #[test]
@@ -82,13 +84,13 @@ mod tests {
         let survives = |change: fn(&mut Floors)| {
             let mut floors = Floors::default();
             floors.enter_session(1);
-            floors.of(OID, FILE).set(0, 100);
+            floors.of(OID, FILE).set(0, FullXid(100));
             change(&mut floors);
-            !floors.of(OID, FILE).can_have_older(0, 100)
+            !floors.of(OID, FILE).can_have_older(0, FullXid(100))
         };
         assert!(survives(|floors| floors.enter_session(1)));
         assert!(survives(|floors| floors.retain(&[OID].into())));
-        assert!(survives(|floors| floors.of(2, Some(8)).set(0, 1)));
+        assert!(survives(|floors| floors.of(2, Some(8)).set(0, FullXid(1))));
         assert!(!survives(|floors| floors.enter_session(2)));
         assert!(!survives(|floors| floors.retain(&[2].into())));
         assert!(!survives(|floors| _ = floors.of(OID, Some(8))));

@@ -19,7 +19,7 @@ use crate::core::plural::counted;
 use crate::error::Result;
 use crate::postgres::page_ranges::{IN_PAGES, bounds};
 use crate::postgres::repeated::RepeatedStatement;
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{CouldNot, Query, SqlResult, apply, from_row};
 use crate::state::rows::acknowledged::Heap;
 use crate::state::rows::condition::Condition;
@@ -256,7 +256,7 @@ struct RangeScan {
     /// The ctids of the rows to delete.
     rows: Vec<String>,
     /// The range's [floor](super::floors) once they are all deleted.
-    floor: i64,
+    floor: FullXid,
 }
 
 /// How statements reach the rows of a heap.
@@ -353,7 +353,7 @@ impl RowPruner<'_> {
         // whole heap.
         let prepare = "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint,
                               set_config('max_parallel_workers_per_gather', '0', true)";
-        let mut floor: i64 = transaction.one(what, prepare, &[]).await?;
+        let mut floor: FullXid = transaction.one(what, prepare, &[]).await?;
         let [start, end] = bounds(pages);
         let groups = scan.query(&transaction, &[&start, &end]).await;
         let groups = groups.could_not(what)?;

@@ -12,6 +12,7 @@ use crate::core::plural::{counted, counted_as};
 use crate::error::Error;
 use crate::output::{ProgressMeter, Report, note, seconds};
 use crate::postgres::page_ranges::PAGES;
+use crate::postgres::xid::FullXid;
 use crate::state::rows::acknowledged::Heap;
 use crate::state::rows::pruning::{KeepReason, KeptRows};
 use crate::state::undelivered::expired;
@@ -34,7 +35,7 @@ pub(crate) struct PruneReport {
     /// enough yet.
     pub before: Option<String>,
     #[serde(skip)]
-    pub xid: i64,
+    pub xid: FullXid,
     #[serde(skip)]
     pub retention: Duration,
     pub rows: u64,

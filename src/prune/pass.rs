@@ -19,6 +19,7 @@ use crate::outbox::reading::READ_TABLE;
 use crate::output::{Waiter, note};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
+use crate::postgres::xid::FullXid;
 use crate::postgres::{self, Query};
 use crate::state::rows::acknowledged::{DeliveryProof, SlotState};
 use crate::state::rows::pruning::KeepReason;
@@ -44,7 +45,7 @@ pub(crate) enum KafkaCheck<'a> {
 
 /// Returns whether rows still wait for a slot whose passes are behind, given the transaction id up to
 /// which they have come, and whether the last one has failed.
-type Patience<'a> = &'a mut (dyn FnMut(&str, i64, bool) -> bool + Send);
+type Patience<'a> = &'a mut (dyn FnMut(&str, FullXid, bool) -> bool + Send);
 
 /// Opens a connection with no statement timeout, for scans of large tables, and a short lock
 /// timeout.
@@ -64,7 +65,7 @@ pub(crate) async fn pass(
     client: &mut Client,
     limits: &PruneLimits,
     mut check: KafkaCheck<'_>,
-    done: Option<i64>,
+    done: Option<FullXid>,
     floors: &mut Floors,
 ) -> Result<PruneReport> {
     let mut report = PruneReport {
@@ -255,7 +256,7 @@ impl Slots {
         for (index, stream) in self.streams.iter_mut().enumerate() {
             let (slot, verified_before) = (&stream.state.slot, stream.verified_before());
             // Another slot's worker might not verify at all.
-            if index > 0 && verified_before == 0 {
+            if index > 0 && verified_before == FullXid::ZERO {
                 continue;
             }
             let failure = stream.verification.as_ref();

@@ -18,7 +18,7 @@ use crate::error::Result;
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::event::output;
 use crate::postgres::catalog::row_filters::{RowFilters, was_updated};
-use crate::postgres::xid::is_older;
+use crate::postgres::xid::{FullXid, is_older};
 use crate::state::rows::acknowledged::{DeliveryProof, Heap, SlotState};
 use crate::state::rows::condition::Condition;
 use crate::state::rows::pruning::KeepReason;
@@ -42,18 +42,18 @@ impl Stream {
     }
 
     /// Returns the transaction id up to which passes have come on this server, or 0.
-    pub(super) fn verified_before(&self) -> i64 {
+    pub(super) fn verified_before(&self) -> FullXid {
         let cursor = self.verification.as_ref().map(|row| &row.cursor);
         cursor
             .filter(|cursor| cursor.system_identifier == self.state.row.system_identifier)
-            .map_or(0, |cursor| cursor.verified_before)
+            .map_or(FullXid::ZERO, |cursor| cursor.verified_before)
     }
 
     fn verified(&self, table: &VerifiedTable) -> Option<&VerifiedTable> {
         let row = self.verification.as_ref()?;
         row.cursor
             .table(table)
-            .filter(|_| self.verified_before() > 0)
+            .filter(|_| self.verified_before() > FullXid::ZERO)
     }
 }
 
@@ -172,7 +172,7 @@ impl<'a> TableRules<'a> {
                 |heap: &&Heap| is_carried && heap.is_traced(&stream.state.row, context.now);
             let traced = Vec::from_iter(heaps.iter().filter(is_traced).map(|heap| heap.oid));
             let mut covered = present.clone();
-            covered.inherit(verified, i64::MAX);
+            covered.inherit(verified, FullXid::MAX);
             let is_passed = precedes(stream.verified_before());
             slots.push(SlotRules {
                 name: stream.state.slot.clone(),
@@ -360,7 +360,7 @@ pub(super) fn keep_reason(row: &Row, column: &str) -> Option<KeepReason> {
 }
 
 /// Returns the condition that the row's transaction id is below `xid`.
-fn precedes(xid: i64) -> Condition {
+fn precedes(xid: FullXid) -> Condition {
     Condition::new(is_older("r", xid))
 }
 
@@ -377,8 +377,8 @@ fn is_in_heaps(some: &[u32], all: &[Heap]) -> Condition {
 /// Returns the condition that the row is neither older than the first pass that saw its heap, nor in
 /// a backlog that was skipped.
 fn is_since(table: &VerifiedTable, all: &[Heap]) -> Condition {
-    let mut by_range = BTreeMap::<(i64, Option<i64>), Vec<u32>>::new();
-    for heap in table.heaps.iter().filter(|heap| heap.since != i64::MAX) {
+    let mut by_range = BTreeMap::<(FullXid, Option<FullXid>), Vec<u32>>::new();
+    for heap in table.heaps.iter().filter(|heap| heap.since != FullXid::MAX) {
         let earlier = heap.earlier.iter().map(|ids| (ids.start, Some(ids.end)));
         for range in earlier.chain([(heap.since, None)]) {
             by_range.entry(range).or_default().push(heap.oid);

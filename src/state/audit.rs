@@ -89,8 +89,8 @@ pub(crate) async fn skips(
     slot: &str,
 ) -> Result<BTreeSet<(EventPosition, String)>> {
     let sql = with_keys!(SkipDetail { commit_lsn, ordinal, event_id } =>
-        "SELECT (detail->>'{commit_lsn}')::pg_lsn, (detail->>'{ordinal}')::bigint, detail->>'{event_id}'
-         FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip'"
+        "SELECT coalesce(detail->>'{commit_lsn}', '0/0')::pg_lsn, coalesce((detail->>'{ordinal}')::bigint, 0), detail->>'{event_id}'
+         FROM outbox_tailer.audit WHERE slot = $1 AND action = 'skip' AND detail->>'{event_id}' IS NOT NULL"
     );
     let rows = client
         .rows("read the skipped events", &sql, &[&slot])

@@ -30,7 +30,7 @@ struct Moment {
     at_ms: i64,
 }
 
-/// What this server knows about its past transaction ids.
+/// The evidence by which this server's past transaction ids get their epochs.
 #[derive(Default)]
 pub(crate) struct Chronology {
     present: Moment,
@@ -62,7 +62,6 @@ impl Chronology {
         let sql = "SELECT DISTINCT split_part(slot, '/', 1) FROM outbox_tailer.watermark";
         for slot in client.rows::<String>(what, sql, &[]).await? {
             for (next, at_ms) in watermark::times(client, &slot).await? {
-                let next = FullXid(next);
                 chronology.watermarks.push(Moment { next, at_ms });
             }
             for noted in catalog::read(client, &slot).await? {
@@ -90,7 +89,7 @@ impl Chronology {
         noted.unwrap_or_else(|| self.recent(xmin))
     }
 
-    /// Returns the transaction that wrote a record, or `None` if its epoch is unknown.
+    /// Returns the transaction that wrote a record, or `None` if its epoch is unknown or it is a copy.
     pub(crate) fn known(&self, writer: &Writer) -> Option<FullXid> {
         let (xid, is_known) = self.date(writer);
         is_known.then_some(xid)
@@ -101,20 +100,20 @@ impl Chronology {
         self.date(writer).0
     }
 
-    /// Returns [`Self::latest`], and whether no earlier epoch is possible.
+    /// Returns [`Self::latest`], and whether no earlier transaction is possible.
     fn date(&self, writer: &Writer) -> (FullXid, bool) {
         if let Some(xid) = writer.xid {
             return (xid, true);
         }
         let is_earlier = |moment: &Moment| moment.at_ms < writer.at_ms;
         let last_earlier = self.watermarks.iter().rposition(is_earlier);
-        let earlier = last_earlier.map_or(FullXid(0), |at| self.watermarks[at].next);
+        let earlier = last_earlier.map_or(FullXid::ZERO, |at| self.watermarks[at].next);
         let later = self.watermarks.get(last_earlier.map_or(0, |at| at + 1));
         let later = later.unwrap_or(&self.present);
         // The time is that at which the record's first transaction began. An UPDATE can have followed.
         let end = self.end().min(later.next + CYCLE / 2);
         let is_known = end - earlier <= CYCLE || later.at_ms - writer.at_ms <= DAY_MS;
-        (writer.xmin.before(end), is_known)
+        (writer.xmin.before(end), is_known && !writer.is_copy)
     }
 
     /// Returns an id above those of all rows that the caller can see.
@@ -148,6 +147,7 @@ mod tests {
             xmin: FullXid(xid).xid(),
             at_ms: moment(xid).at_ms,
             xid: None,
+            is_copy: false,
         }
     }
 
@@ -208,6 +208,17 @@ mod tests {
     fn a_server_in_its_first_epoch_needs_no_evidence() {
         let found = chronology(&[], CYCLE * 3 / 4).known(&written_by(700));
         assert_eq!(found, Some(FullXid(700)));
+    }
+
+    #[test]
+    fn a_copy_has_no_known_age() {
+        let copy = Writer {
+            is_copy: true,
+            ..written_by(700)
+        };
+        let chronology = chronology(&[800], 900);
+        assert_eq!(chronology.known(&copy), None);
+        assert_eq!(chronology.latest(&copy), FullXid(700));
     }
 
     #[test]

@@ -8,8 +8,8 @@ use serde_json::Value;
 
 use super::audit::writer::Writer;
 use super::audit::{
-    AcceptLostTopicDetail, AddTableDetail, AuditAction, AuditDetail as _, CutoverDetail, READ,
-    actions_sql, last_sql, with_keys,
+    AcceptLostTopicDetail, AddTableDetail, AuditAction, AuditDetail as _, CutoverDetail,
+    Destinations, READ, actions_sql, last_sql, with_keys,
 };
 use super::chronology::Chronology;
 use crate::config::{TableConfig, qualified};
@@ -19,7 +19,7 @@ use crate::postgres::xid::{FullXid, is_older};
 
 /// Returns the writer of the slot's newest record that meets an SQL condition.
 async fn last_writer(client: &impl Query, slot: &str, condition: &str) -> Result<Option<Writer>> {
-    let sql = last_sql(&Writer::of_audit_sql(), condition);
+    let sql = last_sql(&Writer::of_milestone_sql(), condition);
     client.optional(READ, &sql, &[&slot]).await
 }
 
@@ -45,22 +45,25 @@ pub(crate) async fn predates_takeover(client: &impl Query, slot: &str) -> Result
 }
 
 /// Returns the `cutover --after-id` that has taken this table over, with its transaction. It had only
-/// one table, so that is any table that was not added later.
+/// one table, so that is any table that was not added later. Once a table was added, a renamed one can
+/// be either, so the table must also have the name in the stream's first `destinations` record.
 pub(super) async fn cutover_after_id(
     client: &impl Query,
     slot: &str,
     table: &TableConfig,
 ) -> Result<Option<(CutoverDetail, FullXid)>> {
-    let is_in_effect = with_keys!(CutoverDetail { after_id }, AddTableDetail { tables } =>
+    let is_in_effect = with_keys!(CutoverDetail { after_id }, AddTableDetail { tables }, Destinations { routes } =>
         "action = 'cutover' AND detail ? '{after_id}' AND NOT EXISTS (
            SELECT FROM outbox_tailer.audit WHERE slot = $1 AND id > a.id
-             AND (action IN ({ends}) OR action = 'add-table' AND detail->'{tables}' ? $2))",
+             AND (action IN ({ends}) OR action = 'add-table' AND (detail->'{tables}' ? $2 OR (
+               SELECT NOT d.detail->'{routes}' ? $3 FROM outbox_tailer.audit d
+               WHERE d.slot = $1 AND d.id > a.id AND d.action = 'destinations' ORDER BY d.id LIMIT 1))))",
         ends = actions_sql(AuditAction::ends_cutover_after_id)
     );
-    let columns = format!("detail, {}", Writer::of_audit_sql());
+    let columns = format!("detail, {}", Writer::of_milestone_sql());
     let sql = last_sql(&columns, &is_in_effect);
     let found: Option<(Value, Writer)> = client
-        .optional(READ, &sql, &[&slot, &qualified(table)])
+        .optional(READ, &sql, &[&slot, &qualified(table), &table.entry()])
         .await?;
     let Some((detail, writer)) = found else {
         return Ok(None);
@@ -75,9 +78,9 @@ pub(crate) async fn accepted_losses(
     slot: &str,
 ) -> Result<BTreeMap<String, Writer>> {
     let sql = with_keys!(AcceptLostTopicDetail { topic } =>
-        "SELECT DISTINCT ON (1) detail->>'{topic}', {writer} FROM outbox_tailer.audit
-         WHERE slot = $1 AND action = $2 ORDER BY 1, id DESC",
-        writer = Writer::of_audit_sql()
+        "SELECT DISTINCT ON (1) detail->>'{topic}', {writer} FROM outbox_tailer.audit a
+         WHERE slot = $1 AND action = $2 AND detail ? '{topic}' ORDER BY 1, id DESC",
+        writer = Writer::of_milestone_sql()
     );
     let action = AuditAction::AcceptLostTopic.name();
     let losses: Vec<(String, Writer)> = client.rows(READ, &sql, &[&slot, &action]).await?;

@@ -13,7 +13,7 @@ use crate::state::slot::position;
 use crate::state::undelivered::unverified::{self, Recheck};
 
 /// Searches the whole topics for the unverified events of one table or of all, and unlists those that
-/// it finds. Returns their number.
+/// it finds. Returns their number, which excludes the rows that it unlists as a poller's.
 pub(crate) async fn unlist_present(config: &Config, table: Option<String>) -> Result<u64> {
     let sql = postgres::connect(&config.postgres).await?;
     let (client, slot) = (&sql.client, &config.postgres.slot);
@@ -42,6 +42,7 @@ pub(crate) async fn unlist_present(config: &Config, table: Option<String>) -> Re
     };
     // The first session would be idle for as long as the search takes.
     drop(sql);
+    unverified::polled::clear(&scope.selection.restrict(config)?, list).await?;
     let summary = compare(config, scope).await?;
     let client = &postgres::connect(&config.postgres).await?.client;
     let row = position::require(client, slot).await?;

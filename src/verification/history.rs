@@ -53,7 +53,7 @@ pub(super) struct StreamHistory {
     pub chronology: Chronology,
     /// The `xmax` of each watermark with its time, in ascending order. A transaction with that id or
     /// a greater one committed after that time.
-    watermarks: Vec<(i64, i64)>,
+    watermarks: Vec<(FullXid, i64)>,
 }
 
 impl StreamHistory {
@@ -95,7 +95,7 @@ impl StreamHistory {
             } else {
                 let watermark =
                     Watermark::find(client, slot, row.confirmed, Duration::ZERO).await?;
-                watermark.map_or(0, |watermark| watermark.xid)
+                watermark.map_or(0, |watermark| watermark.xid.0)
             };
             let (set_up_ms, were_keys_moved) = audit::overview(client, slot).await?;
             history.set_up_ms = set_up_ms;
@@ -164,7 +164,7 @@ impl StreamHistory {
     pub(super) fn earliest_commit_ms(&self, xid: Option<i64>) -> i64 {
         let earlier = self
             .watermarks
-            .partition_point(|&(xmax, _)| Some(xmax) <= xid);
+            .partition_point(|&(xmax, _)| Some(xmax.0) <= xid);
         let taken_ms = self.watermarks[..earlier]
             .last()
             .map(|&(_, taken_ms)| taken_ms);

@@ -31,6 +31,7 @@ use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
 use crate::outbox::topic::{Offsets, TopicReader};
 use crate::postgres::catalog::row_filters::{RowFilters, STATISTICS_DELAY};
+use crate::postgres::xid::FullXid;
 use crate::postgres::{self, Query};
 use crate::state::rows::acknowledged::Heap;
 use crate::state::rows::standing::Standing;
@@ -113,7 +114,7 @@ pub(crate) async fn within_implicit_limit<T>(
 struct PassStart {
     offsets: Offsets,
     /// No transaction with this id or a greater one had ended yet.
-    xmax: i64,
+    xmax: FullXid,
     at: SystemTime,
 }
 
@@ -259,7 +260,7 @@ async fn run_locked(
     let tables = read_tables(config, client, &row, &previous, mode).await?;
     // `age()` counts back from one transaction id, which is fixed for the whole transaction.
     let [newest, oldest] = [start.xmax, previous.verified_before]
-        .map(|xid| format!("(SELECT age('{}'::xid))", xid as u32));
+        .map(|xid| format!("(SELECT age('{}'::xid))", xid.xid().0));
     let new_rows = format!("age(r.xmin) > {newest} AND age(r.xmin) <= {oldest}");
 
     if let (VerificationMode::Implicit, Some(at)) = (mode, stored.status.verified_until) {
@@ -295,6 +296,9 @@ async fn run_locked(
         recreated_topics,
         report: PassReport::default(),
     };
+    if stored.status.unverified_total() > 0 {
+        unverified::polled::clear(config, name).await?;
+    }
     pass.recheck(is_first).await?;
     let rows = |stored: &StoredTable| {
         let is_this = |table: &&PassTable| table.verified.oid == stored.oid;
@@ -369,7 +373,7 @@ async fn read_tables(
         let recorded = previous.table(&verified);
         let compares_all_rows = mode == VerificationMode::Explicit && recorded.is_none();
         let since = match compares_all_rows {
-            true => 0,
+            true => FullXid::ZERO,
             false => previous.verified_before,
         };
         verified.inherit(recorded, since);
@@ -396,7 +400,7 @@ async fn read_tables(
 /// or is idle just before their end. Returns an LSN before which they committed.
 ///
 /// There is no timeout, because a new attempt would only have later transactions to wait for.
-async fn wait_for_stream(client: &Client, slot: &str, name: &str, xmax: i64) -> Result<Lsn> {
+async fn wait_for_stream(client: &Client, slot: &str, name: &str, xmax: FullXid) -> Result<Lsn> {
     let began = Instant::now();
     let pause = async |waiting_for: String| {
         if began.elapsed() >= REPORT_WAIT_AFTER {

@@ -9,6 +9,7 @@ use std::collections::{HashMap, HashSet};
 use outbox_tailer::core::fork::{
     Fork, HistoryLoss, LossEvidence, PositionUpdate, RecordOrigin, RowOrigin, proves,
 };
+use outbox_tailer::core::full_xid::FullXid;
 use outbox_tailer::core::start_check;
 
 use crate::server::{Event, Server};
@@ -56,7 +57,7 @@ pub fn forks_as_of(env: &Env, topic: &[Event], is_torn: bool) -> (Vec<Fork>, His
         .filter(|(left, _)| *left < server.row.timeline);
     let mut forks: Vec<Fork> = followed
         .map(|(_, switch)| Fork {
-            shared_below_xid: u64::from(*switch).cast_signed(),
+            shared_below_xid: FullXid(u64::from(*switch).cast_signed()),
             ..unbounded.clone()
         })
         .collect();
@@ -80,7 +81,7 @@ pub fn forks_as_of(env: &Env, topic: &[Event], is_torn: bool) -> (Vec<Fork>, His
     };
     if loss != HistoryLoss::RuledOut {
         let last_update = Some(PositionUpdate {
-            xid: xid.cast_signed(),
+            xid: FullXid(xid.cast_signed()),
             at_ms: 0,
         });
         forks.push(Fork {
@@ -105,7 +106,7 @@ pub fn unproven(env: &Env, forks: &[Fork], topic: &[Event]) -> Vec<Event> {
             continue;
         };
         let row = RowOrigin {
-            xid: first_lsn.cast_signed(),
+            xid: FullXid(first_lsn.cast_signed()),
             has_random_id: false,
         };
         let is_proof = |offset: &i64| {

@@ -11,6 +11,7 @@ use uuid::{Uuid, Variant};
 
 use crate::core::start::start_check::{Checkpoint, Persisted, Server};
 use crate::core::wal::event_position::Lsn;
+use crate::core::wal::full_xid::FullXid;
 
 /// A point in the database's history, such as a failover or a restore, after which events might
 /// have been published that the database no longer has. Its JSON is stored in the audit
@@ -21,8 +22,8 @@ pub struct Fork {
     /// Whether published events are known to be lost from the database. If `false`, a loss merely
     /// cannot be ruled out.
     pub is_certain: bool,
-    /// Transactions with a lower (64-bit) id began before the fork, so the lost history did not issue the ids of their rows.
-    pub shared_below_xid: i64,
+    /// Transactions with a lower id began before the fork, so the lost history did not issue the ids of their rows.
+    pub shared_below_xid: FullXid,
     /// The last update of the position row that survived the fork, if the worker has not advanced
     /// the position since.
     pub last_update: Option<PositionUpdate>,
@@ -38,15 +39,15 @@ pub struct Fork {
 #[cfg_attr(
     feature = "worker",
     derive(serde::Serialize, serde::Deserialize),
-    serde(into = "(i64, i64)")
+    serde(into = "(FullXid, i64)")
 )]
 pub struct PositionUpdate {
-    pub xid: i64,
+    pub xid: FullXid,
     /// The time of the update, in milliseconds since 1970.
     pub at_ms: i64,
 }
 
-impl From<PositionUpdate> for (i64, i64) {
+impl From<PositionUpdate> for (FullXid, i64) {
     fn from(update: PositionUpdate) -> Self {
         (update.xid, update.at_ms)
     }
@@ -56,8 +57,8 @@ impl From<PositionUpdate> for (i64, i64) {
 /// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RowOrigin {
-    /// The 64-bit id of the transaction that wrote the row, or any higher number.
-    pub xid: i64,
+    /// The id of the transaction that wrote the row, or any higher number.
+    pub xid: FullXid,
     /// Whether the event id is a random UUID, as [`is_random_id`] defines it.
     pub has_random_id: bool,
 }
@@ -197,9 +198,9 @@ mod tests {
     fn fork() -> Fork {
         Fork {
             is_certain: true,
-            shared_below_xid: 100,
+            shared_below_xid: FullXid(100),
             last_update: Some(PositionUpdate {
-                xid: 200,
+                xid: FullXid(200),
                 at_ms: 1000,
             }),
             end_offsets: [("t".to_owned(), vec![50])].into(),
@@ -209,7 +210,7 @@ mod tests {
 
     fn row(xid: i64) -> RowOrigin {
         RowOrigin {
-            xid,
+            xid: FullXid(xid),
             has_random_id: false,
         }
     }
@@ -270,7 +271,7 @@ mod tests {
     #[test]
     fn a_random_id_is_doubted_only_after_a_known_loss() {
         let random = RowOrigin {
-            xid: 300,
+            xid: FullXid(300),
             has_random_id: true,
         };
         assert!(!proves(&[fork()], random, record(0, None)));

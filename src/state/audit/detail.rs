@@ -86,11 +86,7 @@ mod tests {
         let name = D::ACTION.name();
         let details = recorded(|action| action == name);
         assert!(!details.is_empty(), "the fixture lacks {name}");
-        for mut stored in details {
-            if D::ACTION == AuditAction::Destinations {
-                // Only SQL writes and reads this key.
-                stored.as_object_mut().unwrap().remove("xid").unwrap();
-            }
+        for stored in details {
             let mut later = stored.clone();
             later["added_later"] = json!([1]);
             assert_keeps(&json!(D::deserialize(&later).unwrap()), &stored, name);

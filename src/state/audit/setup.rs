@@ -109,12 +109,13 @@ pub(crate) struct PartitionerDetail {
 #[apply(detail_of)]
 /// Written by `init` when it accepts topics, formats or another cluster, and with a new position
 /// row: see [`crate::state::slot::position::destinations`].
-///
-/// The record also has the key `xid`, its own transaction, which shows whether it was copied from
-/// another server.
 #[action(Destinations)]
 #[derive(Clone, PartialEq)]
 pub(crate) struct Destinations {
+    /// The record's own transaction, which shows whether it was copied from another server. The
+    /// statement that inserts the record sets it, and [`Self::read`] clears it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub xid: Option<String>,
     /// The accepted route, by entry.
     pub routes: BTreeMap<String, String>,
     /// The last change, by entry.

@@ -274,6 +274,14 @@ impl Standings {
         self.owner_column.is_some() || self.is_up_to_last_id.is_some()
     }
 
+    /// Returns the SQL condition, never NULL, that row `r` is [`Standing::Polled`] because of
+    /// `cutover --after-id`, or `None` if no row can be. Unlike an ownership column, no UPDATE can make it true.
+    pub(crate) fn is_polled_up_to_last_id(&self) -> Option<String> {
+        let is_up_to_last_id = self.is_up_to_last_id.as_ref()?;
+        let is_polled = self.any("true", |standing| standing == Standing::Polled);
+        Some(format!("(({is_up_to_last_id}) IS TRUE AND {is_polled})"))
+    }
+
     /// Returns the SQL expression for the standing of row `r`. `is_covered` is the condition that
     /// the slot has streamed past the row's commit.
     pub(crate) fn sql(&self, is_covered: &str) -> String {

@@ -16,7 +16,7 @@ use tokio_postgres::types::Json;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
 use crate::error::{Error, Result};
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{Query, catalog::columns::read_columns};
 use crate::state::schema;
 
@@ -78,10 +78,10 @@ pub(crate) struct VerifiedHeap {
     /// The `relfilenode`, which changes when the relation is rewritten.
     file: u32,
     /// Passes have compared the rows from this transaction id on.
-    pub since: i64,
+    pub since: FullXid,
     /// The transaction ids that passes had compared before they skipped a backlog.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub earlier: Vec<Range<i64>>,
+    pub earlier: Vec<Range<FullXid>>,
 }
 
 impl VerifiedTable {
@@ -97,7 +97,7 @@ impl VerifiedTable {
             oid,
             attached_by,
             file,
-            since: i64::MAX,
+            since: FullXid::MAX,
             earlier: Vec::new(),
         };
         let heaps = Vec::from_iter(heaps.into_iter().map(heap));
@@ -133,7 +133,7 @@ impl VerifiedTable {
 
     /// Takes over what passes have recorded of this table. The heaps that they have not seen count
     /// as compared from transaction `since` on.
-    pub(crate) fn inherit(&mut self, recorded: Option<&Self>, since: i64) {
+    pub(crate) fn inherit(&mut self, recorded: Option<&Self>, since: FullXid) {
         self.has_updates |= recorded.is_some_and(|table| table.has_updates);
         for heap in &mut self.heaps {
             let known = recorded.and_then(|table| table.heap(heap.oid));
@@ -144,7 +144,7 @@ impl VerifiedTable {
     }
 
     /// Records that the rows of these transactions are not compared, although earlier ones were.
-    pub(crate) fn skip(&mut self, skipped: Range<i64>) {
+    pub(crate) fn skip(&mut self, skipped: Range<FullXid>) {
         for heap in &mut self.heaps {
             if heap.since < skipped.start {
                 heap.earlier.push(heap.since..skipped.start);
@@ -181,7 +181,7 @@ pub(crate) struct VerificationCursor {
     pub timeline: u32,
     pub tables: Vec<VerifiedTable>,
     /// The rows of `tables` with a smaller transaction id have been compared.
-    pub verified_before: i64,
+    pub verified_before: FullXid,
     /// The records of all other rows are at or after these offsets.
     pub offsets: BTreeMap<String, Vec<i64>>,
 }
@@ -458,7 +458,7 @@ pub(crate) async fn finish_pass(
                 &cursor.system_identifier,
                 &timeline,
                 &Json(&cursor.tables),
-                &cursor.verified_before,
+                &cursor.verified_before.0,
                 &Json(&cursor.offsets),
                 &pass.started_at,
                 &compared,
@@ -504,11 +504,13 @@ mod tests {
         let stored = json!({ "oid": 1, "heaps": [{ "oid": 1, "file": 1, "since": 10 }] });
         let mut table: VerifiedTable = serde_json::from_value(stored).unwrap();
         let mut next = table.clone();
-        table.skip(20..30);
-        table.skip(30..40);
-        table.skip(50..60);
-        next.inherit(Some(&table), 70);
-        assert_eq!(next.heaps[0].earlier, [10..20, 40..50]);
-        assert_eq!(next.heaps[0].since, 60);
+        for (start, end) in [(20, 30), (30, 40), (50, 60)] {
+            table.skip(FullXid(start)..FullXid(end));
+        }
+        next.inherit(Some(&table), FullXid(70));
+        let stored = json!(next.heaps[0]);
+        let earlier = json!([{ "start": 10, "end": 20 }, { "start": 40, "end": 50 }]);
+        assert_eq!(stored["earlier"], earlier);
+        assert_eq!(stored["since"], 60);
     }
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::Result;
-use crate::postgres::xid::{full_xid, is_older};
+use crate::postgres::xid::{FullXid, full_xid, is_older};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::notes::NoteKind;
 
@@ -126,7 +126,7 @@ pub(crate) async fn ages(client: &impl Query, slot: &str) -> Result<Vec<Watermar
 /// Returns a transaction id before which the server's statistics are incomplete, if they were reset
 /// or the server was promoted while the slot had watermarks. A crash resets them all, and a standby
 /// server does not count the changes that it replays.
-pub(crate) async fn statistics_since(client: &impl Query, slot: &str) -> Result<Option<i64>> {
+pub(crate) async fn statistics_since(client: &impl Query, slot: &str) -> Result<Option<FullXid>> {
     // After a restart, SQL shows only that a promotion has happened at some time before it.
     let precedes_promotion = "coalesce(lsn <= $3::pg_lsn,
         taken_at <= pg_postmaster_start_time() AND (SELECT timeline_id > 1 FROM pg_control_checkpoint()))";
@@ -160,7 +160,7 @@ async fn end_of_replay(client: &impl Query) -> Result<Option<Lsn>> {
 }
 
 /// Returns the `xmin` and the LSN of a watermark without recording it.
-pub(crate) async fn observe(client: &impl Query) -> Result<(i64, Lsn)> {
+pub(crate) async fn observe(client: &impl Query) -> Result<(FullXid, Lsn)> {
     let sql =
         "SELECT pg_snapshot_xmin(pg_current_snapshot())::text::bigint, pg_current_wal_insert_lsn()";
     client.one("take a snapshot", sql, &[]).await
@@ -171,7 +171,7 @@ pub(crate) async fn observe(client: &impl Query) -> Result<(i64, Lsn)> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Watermark {
     pub lsn: Lsn,
-    pub xid: i64,
+    pub xid: FullXid,
     /// When the watermark was taken, formatted for display.
     pub taken_at: String,
 }
@@ -224,12 +224,12 @@ impl Watermark {
             is_own()
         );
         let notes = NoteKind::Origin.prefix(slot);
-        client.one(READ, &sql, &[&slot, &notes, &self.xid]).await
+        client.one(READ, &sql, &[&slot, &notes, &self.xid.0]).await
     }
 }
 
 /// Returns the `xmax` of each watermark with its time in milliseconds since 1970, in ascending order.
-pub(crate) async fn times(client: &impl Query, slot: &str) -> Result<Vec<(i64, i64)>> {
+pub(crate) async fn times(client: &impl Query, slot: &str) -> Result<Vec<(FullXid, i64)>> {
     let sql = format!(
         "SELECT pg_snapshot_xmax(snapshot)::text::bigint, floor(extract(epoch FROM taken_at) * 1000)::bigint
          FROM outbox_tailer.watermark w WHERE {} ORDER BY 1, 2",

@@ -15,7 +15,7 @@ use crate::core::fork::{Fork, HistoryLoss, LossEvidence, PositionUpdate};
 use crate::core::start_check::{Checkpoint, Server};
 use crate::error::{Refusal, Result};
 use crate::kafka::witness::WitnessRecord;
-use crate::postgres::xid::{Xid, full_xid};
+use crate::postgres::xid::{FullXid, Xid, full_xid};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{
     self, AdoptSlotDetail, AuditAction, ForkDetail, ForkDiscovery, InitDetail, RecoverDetail,
@@ -62,7 +62,7 @@ struct DatabaseEvidence {
     /// The transaction that created the primary key of the position table.
     schema_xmin: Xid,
     /// The last write to the position row, other than a refusal.
-    update_xid: i64,
+    update_xid: FullXid,
     updated_ms: Option<i64>,
     /// Whether a command has run since the position moved, and might have written the row instead
     /// of the worker.
@@ -99,8 +99,8 @@ impl DatabaseEvidence {
     ///
     /// `pg_dump` restores all data before it adds constraints (its manual, `--section`), and
     /// `pg_upgrade` recreates the catalogs.
-    fn is_restored_dump(&self, schema_xid: i64) -> bool {
-        (1..=schema_xid).contains(&self.update_xid)
+    fn is_restored_dump(&self, schema_xid: FullXid) -> bool {
+        (FullXid(1)..=schema_xid).contains(&self.update_xid)
     }
 }
 
@@ -141,7 +141,7 @@ impl Forks {
     ) -> Result<Self> {
         let traces = DatabaseEvidence::read(client, slot).await?;
         let chronology = Chronology::read(client).await?;
-        let schema_xid = chronology.of_catalog_row(traces.schema_xmin).0;
+        let schema_xid = chronology.of_catalog_row(traces.schema_xmin);
         let system = &server.system;
         let sql = "SELECT detail FROM outbox_tailer.audit WHERE slot = $1 AND action = 'fork' ORDER BY id";
         let stored: Vec<Json<ForkDetail>> = client.rows(DETERMINE, sql, &[&slot]).await?;
@@ -164,7 +164,7 @@ impl Forks {
             for mut fork in forks {
                 // Transaction ids are meaningless in a logical copy.
                 if !same_xids {
-                    (fork.shared_below_xid, fork.last_update) = (0, None);
+                    (fork.shared_below_xid, fork.last_update) = (FullXid::ZERO, None);
                 }
                 all.push(fork);
             }
@@ -302,7 +302,13 @@ mod tests {
             "is_certain": true, "shared_below_xid": 7, "last_update": [8, 9], "end_offsets": { "t": [1] }, "settled_ms": 10
         });
         let fork = Fork::deserialize(&stored).unwrap();
-        assert_eq!(fork.last_update, Some(PositionUpdate { xid: 8, at_ms: 9 }));
+        assert_eq!(
+            fork.last_update,
+            Some(PositionUpdate {
+                xid: FullXid(8),
+                at_ms: 9
+            })
+        );
         assert_eq!(serde_json::json!(fork), stored);
     }
 }

@@ -188,7 +188,7 @@ pub(crate) async fn with_outdated_offsets(
     client: &impl Query,
     slot: &str,
     mut topics: BTreeSet<String>,
-    xid: i64,
+    xid: FullXid,
 ) -> Result<BTreeSet<String>> {
     // A loss that is accepted between the two queries is in both results.
     let lost = TopicNotes::read_all(client, slot).await?.lost;
@@ -201,7 +201,7 @@ pub(crate) async fn with_outdated_offsets(
     let mut accepted: Vec<(Option<String>, Writer)> = client.rows(what, &sql, &[&slot]).await?;
     if !accepted.is_empty() {
         let chronology = Chronology::read(client).await?;
-        accepted.retain(|(_, writer)| chronology.latest(writer) >= FullXid(xid));
+        accepted.retain(|(_, writer)| chronology.latest(writer) >= xid);
     }
     let accepted = Vec::from_iter(accepted.into_iter().map(|(topic, _)| topic));
     if !accepted.contains(&None) {

@@ -307,7 +307,7 @@ impl Entries {
         let writers = milestones::of_commands(client, slots).await?;
         let chronology = Chronology::read(client).await?;
         let known = writers.iter().map(|writer| {
-            let before_all = writer.xmin.before(FullXid(0));
+            let before_all = writer.xmin.before(FullXid::ZERO);
             chronology.known(writer).unwrap_or(before_all)
         });
         let latest = writers.iter().map(|writer| chronology.latest(writer));

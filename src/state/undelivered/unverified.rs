@@ -6,6 +6,8 @@
 //!
 //! The argument `slot` is a [`VerificationMode::name`](crate::state::rows::verification::VerificationMode::name).
 
+pub(crate) mod polled;
+
 use std::collections::HashSet;
 use std::time::SystemTime;
 
@@ -17,7 +19,7 @@ use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::catalog::event::EventSql;
 use crate::postgres::page_ranges::PageRanges;
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{CouldNot, FromRow, Query, SqlResult, apply, from_row};
 use crate::state::rows::verification;
 
@@ -53,7 +55,7 @@ pub(crate) enum Recheck {
     Repairable,
     Missing,
     /// Events that this transaction or a later one has listed as missing.
-    MissingSince(i64),
+    MissingSince(FullXid),
 }
 
 impl Recheck {

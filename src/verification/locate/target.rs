@@ -21,7 +21,7 @@ use crate::outbox::rows::StoredTable;
 use crate::outbox::selection::{Selection, selection_error};
 use crate::outbox::topic::header;
 use crate::postgres::catalog::columns::{check_columns, read_columns};
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::slot::position;
 use crate::state::{audit, schema};
@@ -43,7 +43,7 @@ pub(super) struct LocatedEvent {
     /// The value of the order column.
     pub revision: Option<String>,
     pub has_row: bool,
-    pub xid: i64,
+    pub xid: FullXid,
     pub committed_ms: Option<i64>,
     /// `None` if there was no row to compare.
     pub verdict: Option<Verdict>,
@@ -72,7 +72,7 @@ struct FoundRow {
     found_id: Option<Vec<u8>>,
     found_key: Option<Vec<u8>>,
     found_revision: Option<String>,
-    found_xid: i64,
+    found_xid: FullXid,
     committed_ms: Option<i64>,
 }
 

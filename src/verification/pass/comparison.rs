@@ -18,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
+use crate::postgres::xid::FullXid;
 use crate::state::audit::Destinations;
 use crate::state::rows::verification::VerificationMode::{self, Explicit, Implicit};
 use crate::state::rows::verification::VerifiedTable;
@@ -212,7 +213,7 @@ impl Pass<'_> {
 
     /// Unlists those of the events that transactions from `xid` on have listed as missing whose records
     /// are anywhere in their topics. If the search fails or takes too long, they all stay missing.
-    async fn search_whole_topics(&mut self, xid: i64) -> Result<()> {
+    async fn search_whole_topics(&mut self, xid: FullXid) -> Result<()> {
         let Pass { client, name, .. } = *self;
         let listed = Recheck::MissingSince(xid);
         let rows = |table: &StoredTable| listed.rows(name, table.oid, &table.id, &table.key);

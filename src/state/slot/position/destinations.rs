@@ -24,10 +24,10 @@ use crate::core::quote::Command;
 use crate::core::{Diagnostic, Lsn, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::postgres::xid::full_xid;
+use crate::postgres::xid::{CYCLE, FullXid, full_xid};
 use crate::state::audit::{
     AcceptedChange, AuditAction, Destinations, READ, WRITE, actions_sql, insert_selected_sql,
-    last_sql,
+    last_sql, with_keys,
 };
 use crate::state::notes::NoteKind;
 
@@ -81,7 +81,7 @@ pub(crate) struct EarlierDestinations {
     by_entry: BTreeMap<(Setting, String), i64>,
     pub cluster_before: Option<i64>,
     /// The next transaction id when a worker first used the accepted route and format, by entry.
-    switched_at: BTreeMap<String, i64>,
+    switched_at: BTreeMap<String, FullXid>,
 }
 
 impl EarlierDestinations {
@@ -96,7 +96,7 @@ impl EarlierDestinations {
     }
 
     /// Returns the transaction id from which the worker's passes have used the table's new topic or format.
-    pub(crate) fn switched_at(&self, table: &TableConfig) -> Option<i64> {
+    pub(crate) fn switched_at(&self, table: &TableConfig) -> Option<FullXid> {
         self.switched_at.get(&table.entry()).copied()
     }
 }
@@ -105,12 +105,17 @@ impl Destinations {
     /// Reads the newest record of a slot. It is empty if only earlier releases have run `init`.
     pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Self> {
         let sql = last_sql(
-            "detail, xmin::text::bigint = (detail->>'xid')::bigint % 4294967296",
+            &with_keys!(Destinations { xid } =>
+                "detail, (xmin::text::bigint = (detail->>'{xid}')::bigint % {CYCLE}) IS TRUE"
+            ),
             "action = 'destinations'",
         );
         let found: Option<(Json<Self>, bool)> = client.optional(READ, &sql, &[&slot]).await?;
         Ok(match found {
-            Some((Json(recorded), true)) => recorded,
+            Some((Json(recorded), true)) => Self {
+                xid: None,
+                ..recorded
+            },
             // The record was copied from another server, whose transaction ids mean nothing here.
             Some((
                 Json(Self {
@@ -246,8 +251,10 @@ impl Destinations {
 
     /// Writes the audit record, and deletes the notes of other routes and formats.
     pub(crate) async fn record(&self, client: &impl Query, slot: &str) -> Result<()> {
-        let detail = "$2::jsonb || jsonb_build_object('xid', pg_current_xact_id()::text)";
-        let sql = insert_selected_sql::<Self>("$1::text", detail);
+        let detail = with_keys!(Destinations { xid } =>
+            "$2::jsonb || jsonb_build_object('{xid}', pg_current_xact_id()::text)"
+        );
+        let sql = insert_selected_sql::<Self>("$1::text", &detail);
         client.write(WRITE, &sql, &[&slot, &Json(self)]).await?;
         let notes = NoteKind::Route.read(client, slot).await?;
         delete_notes_except(client, slot, &notes, &self.note_names()).await
@@ -284,7 +291,7 @@ impl Destinations {
                 let before = match noted.and_then(|note| parse_note(note)) {
                     Some((before, switched_at)) => {
                         let latest = earlier.switched_at.entry(entry.clone()).or_default();
-                        *latest = switched_at.max(*latest);
+                        *latest = FullXid(switched_at).max(*latest);
                         before
                     }
                     None if row.instance.is_some() && row.instance == change.instance => i64::MAX,

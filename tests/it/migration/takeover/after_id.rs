@@ -6,7 +6,7 @@ use super::{WITH_MESSAGE_ID, insert, librdkafka, poll, shop};
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{POSITIONS, TestEnv};
-use crate::support::verification::{named, verify};
+use crate::support::verification::{named, next_pass, unverified_ids, verify};
 
 /// Returns an outbox after a cutover at id 50. The records of the first ten rows have expired, the
 /// poller has skipped row 45, and five more rows were pending.
@@ -33,13 +33,33 @@ fn accounted_for(env: &TestEnv) -> Value {
     env.run_retrying_timeouts(&["verify", "--json"]).json()["reasons"]["accounted_for"].take()
 }
 
+/// Writes rows that the stream misses. Each has an id and a key.
+fn miss_rows(env: &mut TestEnv, rows: &str) {
+    env.sql(&format!(
+        "INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
+         SELECT id, key, 1, 'Late', '1' FROM (VALUES {rows}) late (id, key)"
+    ));
+    env.sql("UPDATE outbox_tailer.position SET confirmed_lsn = (pg_replication_slot_advance(slot, pg_current_wal_flush_lsn())).end_lsn");
+}
+
+/// Lists the rows up to id 11 as an earlier release did, under the slot's name with `suffix`.
+fn list_as_earlier_release(env: &mut TestEnv, suffix: &str) {
+    let list = format!("{}{suffix}", env.slot);
+    env.sql(&format!(
+        r#"INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict)
+           SELECT '{list}', tableoid, event_id, order_id, CASE event_id WHEN 11 THEN 'different' ELSE 'missing' END
+           FROM outbox_event WHERE event_id <= 11 ON CONFLICT DO NOTHING;
+           INSERT INTO outbox_tailer.verification (slot) VALUES ('{list}') ON CONFLICT DO NOTHING;
+           UPDATE outbox_tailer.verification SET unverified_events = '{{"missing": 11, "different": 1}}' WHERE slot = '{list}'"#
+    ));
+}
+
 #[apply(test)]
 fn rows_up_to_the_last_id_are_the_pollers_unless_they_lack_a_record_or_are_later() {
     let mut env = after_cutover();
     env.run_ok(&["init"]);
     // The stream misses a later row with a low id.
-    env.sql("INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload) VALUES (0, 99, 1, 'Late', '1')");
-    env.sql("UPDATE outbox_tailer.position SET confirmed_lsn = (pg_replication_slot_advance(slot, pg_current_wal_flush_lsn())).end_lsn");
+    miss_rows(&mut env, "(0, 99)");
     let mut worker = env.start_streaming();
     watermark_passed(&mut env);
 
@@ -51,10 +71,49 @@ fn rows_up_to_the_last_id_are_the_pollers_unless_they_lack_a_record_or_are_later
     let status = env.run(&["status"]).stdout;
     assert!(status.contains("backfill --not-streamed"), "{status}");
 
-    prune(&env, &[]);
+    list_as_earlier_release(&mut env, "/implicit");
+    let pruned = prune(&env, &[]).stderr;
+    assert!(pruned.contains("cleared 11 unverified events"), "{pruned}");
     let left: Vec<String> = env.texts("SELECT event_id::text FROM outbox_event ORDER BY 1");
     assert_eq!(left, ["0", "45"]);
     worker.stop();
+}
+
+#[apply(test)]
+fn the_pollers_rows_that_an_earlier_release_has_listed_are_cleared_and_no_others() {
+    let mut env = after_cutover();
+    env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '1s'")));
+    env.run_ok(&["init"]);
+    // One of the worker's rows shares its entry with a poller's, and another one is deleted.
+    env.sql("ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_pkey");
+    miss_rows(&mut env, "(-1, 98), (0, 99), (2, 1001 % 20)");
+    list_as_earlier_release(&mut env, "");
+    env.sql("DELETE FROM outbox_event WHERE event_id = -1");
+    let (cleared, workers) = ("cleared 10 unverified events", ["-1", "0", "2"]);
+
+    let mut worker = env.start_streaming();
+    assert_eq!(
+        next_pass(&mut env)["unverified_events"],
+        json!({ "missing": 3 })
+    );
+    worker.stop();
+    assert_eq!(worker.logged(cleared).len(), 1);
+    assert_eq!(unverified_ids(&env), workers);
+    assert_eq!(env.status()["pruning"]["without_record"], 10);
+
+    // This event is in Kafka, so nothing is republished.
+    let repair = ["repair", "--id", "55"];
+    list_as_earlier_release(&mut env, "");
+    let repaired = env.run_ok(&repair).stderr;
+    assert!(repaired.contains(cleared), "{repaired}");
+    assert_eq!(unverified_ids(&env), workers);
+
+    // A restore can write the outbox before the audit records, so that every row seems to precede the cutover.
+    env.sql("UPDATE outbox_event SET revision = revision");
+    env.sql("UPDATE outbox_tailer.audit SET detail = detail - 'writer'");
+    list_as_earlier_release(&mut env, "");
+    env.run_ok(&repair);
+    assert_eq!(unverified_ids(&env).len(), 13);
 }
 
 #[apply(test)]
@@ -75,7 +134,7 @@ fn the_last_id_says_nothing_about_another_table_or_a_column_of_another_type() {
         "--wait",
         "100",
     ]);
-    let topic = &env.topic.name;
+    let topic = env.topic.name.clone();
     let section = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{topic}'\n");
     env.configure(set().outbox(section("outbox_event") + &section("other")));
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
@@ -83,6 +142,9 @@ fn the_last_id_says_nothing_about_another_table_or_a_column_of_another_type() {
     assert_eq!(accounted_for(&env), both);
 
     env.sql("DELETE FROM outbox_tailer.not_streamed");
+    assert_eq!(accounted_for(&env), json!({ "pollers": 5 }));
+    env.sql("ALTER TABLE other RENAME TO renamed");
+    env.configure(set().outbox(section("outbox_event") + &section("renamed")));
     assert_eq!(accounted_for(&env), json!({ "pollers": 5 }));
 
     env.sql(
