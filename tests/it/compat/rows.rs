@@ -4,9 +4,13 @@
 
 use serde_json::{Value, json};
 
-use crate::support::pruning::{calm, prune};
+use crate::support::findings::{findings, names};
+use crate::support::oracle::Topic;
+use crate::support::pruning::{calm, prune, watermark_passed};
 use crate::support::servers::ROOT;
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::verification::{named, verify};
 
 fn installation() -> TestEnv {
     let mut env = calm();
@@ -155,4 +159,148 @@ fn a_recovery_a_partitioner_and_a_seal_are_read_back() {
     let check = env.run(&["check"]).stdout;
     let problem = format!("kafka.partitioner is murmur2, but the stream uses {current}");
     assert!(check.contains(&problem), "{check}");
+}
+
+/// Moves the position far ahead, so that `verify` expects the record of every row.
+fn confirm_everything(env: &mut TestEnv) {
+    env.sql("UPDATE outbox_tailer.position SET confirmed_lsn = confirmed_lsn + 1e10");
+}
+
+#[apply(test)]
+fn a_prune_and_an_adoption_are_read_back() {
+    let mut env = installation();
+    env.insert(1, 1);
+    let is_pruned = |env: &TestEnv| {
+        let plan = env.run_ok(&["backfill", "--dry-run"]).stderr;
+        plan.contains("have been pruned")
+    };
+    assert!(!is_pruned(&env));
+    replay(&mut env, "prune", has_some("rows"));
+    assert!(is_pruned(&env));
+
+    let adoption = replay(&mut env, "adopt", any);
+    replay(&mut env, "adopt-slot", any);
+    let publication = adoption["publication"]["name"].as_str().unwrap();
+    let refused = env.run(&["drop", "--keep-slot"]).stderr;
+    let problem = format!("is not in its publication {publication}");
+    assert!(refused.contains(&problem), "{refused}");
+}
+
+#[apply(test)]
+fn a_cutover_explains_the_rows_up_to_its_id_and_the_deletes_before_it() {
+    let mut env = installation();
+    env.sql(
+        "ALTER TABLE outbox_event ALTER event_id DROP DEFAULT, ALTER event_id TYPE bigint USING 0",
+    );
+    env.sql(
+        "INSERT INTO outbox_event SELECT id, id, 1, 'Test', '1' FROM generate_series(99, 101) id",
+    );
+    env.sql_counted("DELETE FROM outbox_event WHERE event_id = 99");
+    env.configure(set().worker("[recover]\nautomatic = true"));
+    let warns = |env: &TestEnv| names(&findings(env, &[])).contains("recovery_deletes");
+    let mut cutover = record(&env, "cutover", |detail| {
+        detail["counted_deletes"].is_object()
+    });
+    let table: String = env.value("SELECT 'outbox_event'::regclass::oid::text");
+    *cutover.pointer_mut("/detail/counted_deletes/rows").unwrap() = json!({ table: 1 });
+    insert(&mut env, &cutover);
+    assert!(warns(&env), "the counts are those of another period");
+    let period: String = env.value(
+        "SELECT concat(extract(epoch FROM a.stats_reset), '/', extract(epoch FROM d.stats_reset))
+         FROM pg_stat_archiver a, pg_stat_database d WHERE d.datname = current_database()",
+    );
+    *cutover
+        .pointer_mut("/detail/counted_deletes/period")
+        .unwrap() = period.into();
+    insert(&mut env, &cutover);
+    assert!(!warns(&env));
+
+    replay(&mut env, "cutover", |detail| detail["after_id"] == "100");
+    let rerun = env.run_ok(&["cutover", "--after-id", "100"]).stdout;
+    assert!(rerun.contains("the cutover is complete"), "{rerun}");
+    confirm_everything(&mut env);
+    let verdicts = named(&verify(&env, &[], 3));
+    assert_eq!(verdicts, ["accounted_for pollers 100", "missing - 101"]);
+}
+
+#[apply(test)]
+fn a_change_of_topic_explains_older_rows_unless_its_record_is_a_copy() {
+    let mut env = installation();
+    env.insert(1, 1);
+    confirm_everything(&mut env);
+    let detail = replay(&mut env, "destinations", |detail| {
+        detail["changes"] != json!({})
+    });
+    let topic = detail["routes"]["public.outbox_event"].as_str().unwrap();
+    Topic::create(&env.brokers, topic, 1, &[]);
+    let outbox = format!("[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\n");
+    env.configure(set().outbox(outbox));
+    let update = |env: &mut TestEnv, detail: &str| {
+        env.sql(&format!(
+            "UPDATE outbox_tailer.audit SET detail = {detail} WHERE detail ? 'later'"
+        ));
+    };
+    let xid = "pg_current_xact_id()::text";
+    let change = "'{changes,public.outbox_event,xid}'";
+    update(
+        &mut env,
+        &format!("jsonb_set(detail, {change}, {xid}::jsonb, false)"),
+    );
+    assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 1);
+    update(
+        &mut env,
+        &format!("jsonb_set(detail, '{{xid}}', to_jsonb({xid}), false)"),
+    );
+    assert_eq!(
+        verify(&env, &[], 6)["reasons"]["cannot_tell"]["earlier_topic"],
+        1
+    );
+    update(&mut env, "detail - 'xid'");
+    assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 1);
+}
+
+#[apply(test)]
+fn a_record_before_a_stored_fork_proves_no_row() {
+    let mut env = installation();
+    for key in 0..30 {
+        env.insert(key, 1);
+    }
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    worker.stop();
+    env.drop_slot();
+    env.sql("DELETE FROM outbox_tailer.watermark");
+    let mut fork = record(&env, "fork", |detail| detail["forks"] != json!([]));
+    // The lost history has written only to this partition.
+    let ends = &fork["detail"]["forks"][0]["end_offsets"][&env.topic.name];
+    assert_eq!(*ends, json!([0, 0, 0, 70, 0, 0]));
+    let in_doubt = env.topic.end_offsets()[3];
+    assert!((1..30).contains(&in_doubt));
+    let tomorrow: i64 =
+        env.value("SELECT extract(epoch FROM now() + interval '1 day')::bigint * 1000");
+    *fork.pointer_mut("/detail/forks/0/settled_ms").unwrap() = tomorrow.into();
+    insert(&mut env, &fork);
+    let output = env.run_ok(&["recover", "--json", "--wait", "100"]).stdout;
+    let report: Value = output.lines().last().unwrap().parse().unwrap();
+    assert_eq!(report["published"], in_doubt, "{report}");
+}
+
+#[apply(test)]
+fn an_interrupted_init_starts_over_if_its_records_went_to_another_cluster() {
+    let mut env = installation();
+    env.sql("CREATE TABLE more (LIKE outbox_event INCLUDING ALL)");
+    env.sql("INSERT INTO more VALUES (DEFAULT, 1, 1, 'Test', '1')");
+    env.sql(&format!(
+        "INSERT INTO outbox_tailer.not_streamed (slot, table_oid, event_id) VALUES ('{}/published', 'more'::regclass, 'digest')",
+        env.slot
+    ));
+    replay(&mut env, "publish-existing", any);
+    let topic = env.topic.name.clone();
+    let section = |table| format!("[[outbox]]\ntable = '{table}'\ntopic = '{topic}'\n");
+    env.configure(set().outbox(section("outbox_event") + &section("more")));
+    let notes = env
+        .run_ok(&["init", "--publish-existing", "--wait", "100"])
+        .stderr;
+    let note = "starting from the beginning, because the Kafka cluster has changed";
+    assert!(notes.contains(note), "{notes}");
 }

@@ -9,27 +9,31 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use postgres::types::PgLsn;
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use crate::support::eventually;
 use crate::support::failovers::restore_into;
+use crate::support::findings::report_with_kafka;
+use crate::support::oracle::Topic;
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::servers::{self, Postgres, is_at_least};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::topics::{delete_records, recreate};
-use crate::support::verification::{named, sorted, verify};
+use crate::support::verification::{named, next_pass, sorted, unverified_ids, verify};
 
 const CYCLE: i64 = 1 << 32;
 /// The transaction ids in a page of `pg_xact`. That is more than an installation uses in either part of its life.
 const PAGE: i64 = 32_768;
 
 /// Its ids are not random, so only a row's age tells it from an earlier one with the same id.
-const TABLE: &str = "CREATE TABLE events (id bigint PRIMARY KEY, aggregateid text NOT NULL, type text, payload text)";
+const TABLE: &str = "CREATE TABLE events (id bigint PRIMARY KEY, aggregateid text NOT NULL, type text, payload text, at timestamptz)";
 
 // These ids are used again after their rows were deleted.
 const SKIPPED: i64 = 1;
 const NOT_STREAMED: i64 = 2;
 const PRUNED: i64 = 3;
+const DEAD_LETTER: i64 = 7;
 // These are used once.
 const SKIPPED_AND_FORGOTTEN: i64 = 4;
 const MISSED: i64 = 5;
@@ -38,16 +42,19 @@ const DELIVERED: i64 = 6;
 const EXPIRED: Range<i64> = 100..160;
 const FIRST_UNSTREAMED: i64 = 1000;
 
-/// The command whose audit record serves as a date.
+/// The step whose audit record, entry or catalog row serves as a date.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Setup {
     InitWithRow,
     Cutover,
     AdoptSlot,
     AcceptedLoss,
+    DeadLetter,
+    Backfill,
+    AlteredPartition,
 }
 
-/// What shows the age of the audit records.
+/// The evidence for the age of the audit records.
 #[derive(Debug, Clone, Copy)]
 enum Evidence {
     StoredIds,
@@ -75,6 +82,12 @@ fn repeat_until(env: &mut TestEnv, last: i64, statement: &str) {
     env.sql("RESET synchronous_commit");
 }
 
+fn configure_outbox(env: &mut TestEnv, more: &str) {
+    let topic = &env.topic.name;
+    let outbox = format!("[[outbox]]\ntable = 'events'\npreset = 'debezium'\ntopic = '{topic}'\n");
+    env.configure(set().outbox(outbox + more));
+}
+
 fn create_slot(env: &mut TestEnv) -> PgLsn {
     let failover = if is_at_least(17) {
         ", failover => true"
@@ -93,12 +106,16 @@ impl Installation {
         let mut env = TestEnv::with(Arc::clone(server), servers::shared_kafka(), "", &limit);
         env.exempt(EVENTS, "the stream misses events");
         env.exempt(POSITIONS, "the test advances the position");
-        let topic = &env.topic.name;
-        let outbox =
-            format!("[[outbox]]\ntable = 'events'\npreset = 'debezium'\ntopic = '{topic}'\n");
-        env.configure(set().worker(EAGER).outbox(outbox));
+        env.configure(set().worker(EAGER));
+        configure_outbox(&mut env, "");
         let began = next_xid(&mut env);
-        env.sql(TABLE);
+        if setup == Setup::AlteredPartition {
+            env.sql(&format!("{TABLE} PARTITION BY RANGE (id)"));
+            env.sql("CREATE TABLE part PARTITION OF events DEFAULT");
+            env.sql("ALTER TABLE part SET (fillfactor = 90)");
+        } else {
+            env.sql(TABLE);
+        }
         let youth = began..began;
         let mut new = Installation { env, setup, youth };
         new.set_up();
@@ -110,8 +127,14 @@ impl Installation {
             let topic = &new.env.topic.name;
             new.env.run_ok(&["init", "--accept-lost-topic", topic]);
         }
+        if setup == Setup::DeadLetter {
+            new.send_dead_letter();
+        }
         new.env.sql("DELETE FROM events");
         new.let_records_expire();
+        if setup == Setup::Backfill {
+            new.backfill();
+        }
         new.youth.end = next_xid(&mut new.env);
         new
     }
@@ -132,7 +155,7 @@ impl Installation {
                 create_slot(&mut self.env);
                 &["init", "--adopt-slot", &slot]
             }
-            Setup::AcceptedLoss => &["init"],
+            _ => &["init"],
         };
         self.env.run_ok(&[command, &["--wait", "100"]].concat());
     }
@@ -148,6 +171,28 @@ impl Installation {
             self.env.run_ok(&["skip", &id, "--reason", "too large"]);
             self.stream();
         }
+    }
+
+    /// Leaves a complete dead letter, whose row `prune` may delete.
+    fn send_dead_letter(&mut self) {
+        let topic = format!("{}.dead", self.env.topic.name);
+        Topic::create(&self.env.brokers, &topic, 1, &[]);
+        let settings = format!("on_poison = 'dead_letter'\ndead_letter_topic = '{topic}'\n");
+        configure_outbox(&mut self.env, &settings);
+        self.env.run_ok(&["init"]);
+        self.insert(DEAD_LETTER, &"x".repeat(20_000));
+        self.stream();
+        let is_complete = "SELECT message IS NULL FROM outbox_tailer.set_aside";
+        assert!(self.env.value::<bool>(is_complete));
+    }
+
+    /// Runs a backfill, which waits for a worker, and records a watermark after it.
+    fn backfill(&mut self) {
+        let mut worker = self.env.start_streaming();
+        self.env.run_ok(&["backfill", "--wait", "100"]);
+        watermark_passed(&mut self.env);
+        worker.stop();
+        self.env.wait_slot_released();
     }
 
     /// Lets retention explain the absence of a record, unless its row is known to be new.
@@ -168,7 +213,12 @@ impl Installation {
     fn keep_only(&mut self, evidence: Evidence) {
         self.env.sql(match evidence {
             Evidence::StoredIds => "DELETE FROM outbox_tailer.watermark WHERE slot NOT LIKE '%/%'",
-            Evidence::Watermarks => "UPDATE outbox_tailer.audit SET detail = detail - 'writer'",
+            // Records that share a transaction would look like the copies in a restored dump.
+            Evidence::Watermarks => {
+                "DO $$ DECLARE one bigint; BEGIN FOR one IN SELECT id FROM outbox_tailer.audit ORDER BY id LOOP
+                   UPDATE outbox_tailer.audit SET detail = detail - 'writer' WHERE id = one; COMMIT;
+                 END LOOP; END $$"
+            }
         });
         self.youth.end = next_xid(&mut self.env);
     }
@@ -193,35 +243,46 @@ impl Installation {
         ));
     }
 
-    /// Delivers and misses events, and loses the slot with an event that resembles a pruned one.
-    fn miss_events(&mut self) {
-        self.insert(PRUNED, "first");
-        self.stream();
-        prune(&self.env, &[]);
-        for id in [SKIPPED, NOT_STREAMED, MISSED] {
-            self.insert(id, "missed");
-        }
+    /// Makes the stream miss the events that it has not delivered yet.
+    fn skip_backlog(&mut self) {
         let advanced = self.env.value(&format!(
             "SELECT end_lsn FROM pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())",
             self.env.slot
         ));
         self.set_position(advanced);
+    }
+
+    /// Delivers and misses events, and loses the slot with an event that resembles a pruned one.
+    fn miss_events(&mut self) {
+        self.insert(PRUNED, "first");
+        self.stream();
+        prune(&self.env, &[]);
+        for id in [SKIPPED, NOT_STREAMED, DEAD_LETTER, MISSED] {
+            self.insert(id, "missed");
+        }
+        self.skip_backlog();
         self.insert(DELIVERED, "delivered");
         self.stream();
         self.env.drop_slot();
         self.insert(PRUNED, "second");
     }
 
-    /// Writes an event in each transaction that is `age` after one of the installation's youth.
-    fn write_through_youth(&mut self, age: i64) {
+    /// Runs `statement` in each transaction that is `age` after one of the installation's youth.
+    fn pass_youth(&mut self, age: i64, statement: &str) {
         let (first, end) = (self.youth.start + age, self.youth.end + age);
         let next = next_xid(&mut self.env);
         assert!(next < first, "{next} has passed {first} too early");
         repeat_until(&mut self.env, first - 2, "NULL");
+        repeat_until(&mut self.env, end, statement);
+    }
+
+    /// Writes an event in each of the transactions of [`Self::pass_youth`].
+    fn write_through_youth(&mut self, age: i64) {
+        let first = self.youth.start + age;
         let id = format!("pg_current_xact_id()::text::bigint - {first} + 10 + {FIRST_UNSTREAMED}");
         let insert =
             format!("INSERT INTO events SELECT id, id, 'Test', 'new' FROM (SELECT {id}) s (id)");
-        repeat_until(&mut self.env, end, &insert);
+        self.pass_youth(age, &insert);
     }
 
     fn recover(&self, arguments: &[&str]) -> Value {
@@ -249,19 +310,23 @@ impl Installation {
                 Setup::InitWithRow => in_doubt(NOT_STREAMED),
                 _ => missing(NOT_STREAMED),
             },
+            match setup {
+                Setup::DeadLetter => in_doubt(DEAD_LETTER),
+                _ => missing(DEAD_LETTER),
+            },
             missing(MISSED),
         ]);
         assert_eq!(named(&verify(&self.env, &[], 3)), expected, "{setup:?}");
 
         prune(&self.env, &[]);
         let kept: BTreeSet<String> = self.env.texts("SELECT id::text FROM events");
-        let expected = [SKIPPED, NOT_STREAMED, MISSED].map(|id| id.to_string());
+        let expected = [SKIPPED, NOT_STREAMED, DEAD_LETTER, MISSED].map(|id| id.to_string());
         assert_eq!(kept, BTreeSet::from(expected), "{setup:?}");
     }
 }
 
-/// Tests the installations on one server, each at `age` transactions after its youth.
-fn assert_decisions_at(age: i64, kinds: &[(Setup, Evidence)]) {
+/// Tests the installations on one server, each shortly before it is `age` transactions past its youth.
+fn test_at(age: i64, kinds: &[(Setup, Evidence)], test: impl Fn(&mut Installation)) {
     let server = Arc::new(Postgres::start(&["autovacuum=off"]));
     let mut installations = Vec::new();
     // Each youth begins a page, so the page before it has room for the events that precede its ids.
@@ -286,10 +351,20 @@ fn assert_decisions_at(age: i64, kinds: &[(Setup, Evidence)]) {
         env.client = server.connect(&env.database);
         let start = create_slot(env);
         installation.set_position(start);
+        test(&mut installation);
+    }
+}
+
+fn assert_decisions_at(age: i64, kinds: &[(Setup, Evidence)]) {
+    test_at(age, kinds, |installation| {
         installation.miss_events();
         installation.write_through_youth(age);
         installation.assert_decisions();
-    }
+    });
+}
+
+fn with_each_evidence(setup: Setup) -> [(Setup, Evidence); 2] {
+    [(setup, Evidence::StoredIds), (setup, Evidence::Watermarks)]
 }
 
 fn all_kinds() -> Vec<(Setup, Evidence)> {
@@ -299,14 +374,12 @@ fn all_kinds() -> Vec<(Setup, Evidence)> {
         Setup::AdoptSlot,
         Setup::AcceptedLoss,
     ];
-    let both = |setup| [(setup, Evidence::StoredIds), (setup, Evidence::Watermarks)];
-    setups.into_iter().flat_map(both).collect()
+    setups.into_iter().flat_map(with_each_evidence).collect()
 }
 
 #[apply(test)]
 fn a_takeover_keeps_its_age_after_a_whole_cycle() {
-    let kinds = [Evidence::StoredIds, Evidence::Watermarks].map(|it| (Setup::Cutover, it));
-    assert_decisions_at(CYCLE, &kinds);
+    assert_decisions_at(CYCLE, &with_each_evidence(Setup::Cutover));
 }
 
 #[apply(test)]
@@ -319,6 +392,126 @@ fn every_record_keeps_its_age_after_half_a_cycle() {
 #[before_release]
 fn every_record_keeps_its_age_after_a_whole_cycle() {
     assert_decisions_at(CYCLE, &all_kinds());
+}
+
+/// Only watermarks date a dead letter.
+#[apply(test)]
+#[before_release]
+fn an_old_dead_letter_does_not_stand_for_a_new_row() {
+    for age in [CYCLE / 2, CYCLE] {
+        assert_decisions_at(age, &[(Setup::DeadLetter, Evidence::Watermarks)]);
+    }
+}
+
+#[apply(test)]
+#[before_release]
+fn an_old_change_to_a_partition_excuses_no_missing_event() {
+    let kinds = [(Setup::AlteredPartition, Evidence::Watermarks)];
+    test_at(CYCLE, &kinds, |installation| {
+        installation.stream();
+        installation.write_through_youth(CYCLE);
+        // The slot can only be advanced to WAL that is flushed.
+        installation.insert(MISSED, "missed");
+        installation.skip_backlog();
+        installation.stream();
+        let (env, count) = (&mut installation.env, "SELECT count(*) FROM events");
+        let missed: i64 = env.value(count);
+        assert_eq!(verify(env, &[], 3)["verdicts"]["missing"], missed);
+        prune(env, &[]);
+        assert_eq!(env.value::<i64>(count), missed);
+    });
+}
+
+#[apply(test)]
+#[before_release]
+fn an_old_backfill_does_not_make_up_for_a_new_loss() {
+    test_at(
+        CYCLE,
+        &with_each_evidence(Setup::Backfill),
+        |installation| {
+            installation.insert(DELIVERED, "lost");
+            installation.stream();
+            let env = &mut installation.env;
+            recreate(env, 6);
+            let mut worker = env.start();
+            let is_recorded =
+                "SELECT EXISTS (SELECT FROM outbox_tailer.watermark WHERE slot LIKE '%/lost/%')";
+            eventually("the loss is recorded", || {
+                env.value::<bool>(is_recorded).then_some(())
+            });
+            worker.stop();
+            installation.pass_youth(CYCLE, "NULL");
+
+            let warns = |env: &TestEnv| {
+                let accept = ["init", "--accept-lost-topic", &env.topic.name, "--dry-run"];
+                env.run_ok(&accept)
+                    .stderr
+                    .contains("no backfill of all rows")
+            };
+            assert!(warns(&installation.env));
+            installation.backfill();
+            assert!(!warns(&installation.env));
+        },
+    );
+}
+
+/// Only a search of the whole topic finds the record of the listed event, which precedes the last pass.
+#[apply(test)]
+#[before_release]
+fn only_a_newly_accepted_loss_makes_a_pass_search_the_whole_topic() {
+    test_at(
+        CYCLE,
+        &with_each_evidence(Setup::AcceptedLoss),
+        |installation| {
+            installation.insert(DELIVERED, "delivered");
+            installation.stream();
+            let env = &mut installation.env;
+            env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '1s'")));
+            env.run_ok(&["init"]);
+            let mut worker = env.start_streaming();
+            next_pass(env);
+            worker.stop();
+            installation.pass_youth(CYCLE, "NULL");
+
+            let env = &mut installation.env;
+            // A worker's first pass also reads the records since shortly before `found_at`.
+            env.sql(&format!(
+            "INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict, found_at)
+             VALUES ('{}', 'events', '{DELIVERED}', '{DELIVERED}', 'missing', now() + interval '1 day')",
+            env.slot
+        ));
+            let mut worker = env.start_streaming();
+            next_pass(env);
+            assert_eq!(unverified_ids(env), [DELIVERED.to_string()]);
+            env.sql(
+            "INSERT INTO outbox_tailer.audit (slot, action, detail)
+             SELECT slot, action, detail - 'writer' FROM outbox_tailer.audit WHERE action = 'accept-lost-topic'",
+        );
+            assert_eq!(next_pass(env)["unverified_events"], json!({}));
+            worker.stop();
+        },
+    );
+}
+
+/// Without a watermark, the backlog consists of the rows that are newer than the last command.
+#[apply(test)]
+#[before_release]
+fn check_samples_the_backlog_after_an_old_command() {
+    for age in [CYCLE / 2, CYCLE] {
+        test_at(
+            age,
+            &[(Setup::Backfill, Evidence::StoredIds)],
+            |installation| {
+                installation.env.sql(&format!(
+                "INSERT INTO events VALUES ({MISSED}, 'key', 'Test', 'late', now() - interval '1 day')"
+            ));
+                installation.pass_youth(age, "NULL");
+                configure_outbox(&mut installation.env, "timestamp_column = 'at'\n");
+                let report = report_with_kafka(&installation.env);
+                assert!(report.contains("\"expired_timestamp\""), "{age}: {report}");
+            },
+        );
+    }
 }
 
 #[apply(test)]
