@@ -134,7 +134,7 @@ follow_setup() {
     columns="outbox (order_id, id, type, payload)"
     sql --dbname shop --command "CREATE TABLE outbox (id bigint PRIMARY KEY, order_id bigint, type text, payload jsonb);
         ALTER TABLE outbox OWNER TO shop_owner"
-    block "CREATE ROLE tailer" | sql --dbname shop
+    block "CREATE ROLE tailer" docs/tutorial.md | sql --dbname shop
     serves the_package
     serves cargo_install
 }

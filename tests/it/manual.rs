@@ -28,7 +28,11 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("README.md", "cargo", 1), // run by scripts/release/check-install.sh
     ("README.md", "make", 2),  // a `delivery` test runs the demo
     ("docs/cluster-managers.md", "kubectl", 1), // not tested: it needs CloudNativePG
+    ("docs/commit-markers.md", "kafka-console-consumer.sh", 2), // `faults::commit_markers` takes that page's steps
+    ("docs/commit-markers.md", "kafka-get-offsets.sh", 1),
+    ("docs/commit-markers.md", "kafka-transactions.sh", 2),
     ("docs/helm.md", "helm", 1), // run by scripts/release/check-deployments.sh
+    ("docs/recovery.md", "kafka-console-consumer.sh", 1), // not tested
     ("docs/setup.md", "alias", 1),
     ("docs/setup.md", "docker", 2),
     ("docs/setup.md", "kubectl", 2), // `kubectl`, `mkdir` and `stack` are run by scripts/release/check-deployments.sh
@@ -36,6 +40,8 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
     ("docs/setup.md", "stack", 4),
     ("docs/setup.md", "sudo", 8), // `sudo` and `sudoedit` are run by scripts/release/check-service.sh
     ("docs/setup.md", "sudoedit", 1),
+    (TUTORIAL, "kafka-configs.sh", 2), // not tested: these need three brokers
+    (TUTORIAL, "kafka-reassign-partitions.sh", 2),
     (TUTORIAL, "cargo", 1), // these repeat the commands of the README and of docs/setup.md
     (TUTORIAL, "sudo", 8),
     (TUTORIAL, "sudoedit", 1),
@@ -45,6 +51,8 @@ const NOT_RUN: &[(&str, &str, usize)] = &[
 const POLLED: &str = "CREATE ROLE tailer LOGIN; ALTER TABLE outbox ADD published_at timestamptz; INSERT INTO outbox (order_id, type, payload)
     SELECT n % 5, 'OrderPaid', '{}' FROM generate_series(1, 30) n";
 const MARK: &str = "UPDATE outbox SET published_at = now() WHERE published_at IS NULL";
+/// Moves the slot and the position past the pending events.
+const MISS_EVENTS: &str = "UPDATE outbox_tailer.position SET confirmed_lsn = (pg_replication_slot_advance(slot, pg_current_wal_flush_lsn())).end_lsn";
 const TUTORIAL: &str = "docs/tutorial.md";
 /// The headings of the tutorial's two paths, of which a reader follows one.
 const NEW_SERVICE: &str = "For a new service";
@@ -133,7 +141,11 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                     }
                 }
                 PagePart::NotRun(lines) => {
-                    for line in lines.iter().filter(|line| !line.starts_with(' ')) {
+                    // `tests/manual/examples.rs` checks the program's own commands.
+                    let is_counted = |line: &&String| {
+                        !line.starts_with(' ') && !line.starts_with("outbox-tailer ")
+                    };
+                    for line in lines.iter().filter(is_counted) {
                         let program = line.split(' ').next().unwrap().to_owned();
                         *elsewhere.entry((page.clone(), program)).or_default() += 1;
                     }
@@ -170,6 +182,16 @@ fn pages() -> Vec<String> {
     pages
 }
 
+/// Returns the tutorial's first `sql` block that contains `text`.
+fn tutorial_sql(text: &str) -> String {
+    let mut parts = production::tutorial_without(&[]).into_iter();
+    let found = parts.find_map(|part| match part {
+        PagePart::Sql(sql) if sql.contains(text) => Some(sql),
+        _ => None,
+    });
+    found.unwrap_or_else(|| panic!("the tutorial has no {text}"))
+}
+
 /// Creates the state that the section under this heading assumes.
 fn prepare_section(
     stage: &mut ManualEnv,
@@ -184,12 +206,7 @@ fn prepare_section(
         ("README.md", "outbox-tailer") => stage.reset("DROP ROLE shop_owner"), // the example creates it
         (TUTORIAL, "Tutorial") => stage.reset(""),
         ("README.md", README_POLLER) => {
-            let tutorial = production::tutorial_without(&[]).into_iter();
-            let mut statements = tutorial.filter_map(|part| match part {
-                PagePart::Sql(sql) => Some(sql),
-                _ => None,
-            });
-            stage.reset(&statements.next().unwrap());
+            stage.reset(&tutorial_sql("CREATE TABLE"));
             prepare_section(stage, TUTORIAL, BEFORE_POLLER, debezium);
         }
         (TUTORIAL, BEFORE_POLLER) => {
@@ -203,6 +220,7 @@ fn prepare_section(
         (TUTORIAL, "4. Start the worker") => stage.sql(WRITE),
         ("docs/setup.md", "Setup") => {
             stage.reset(TABLE);
+            stage.sql(&tutorial_sql("CREATE ROLE"));
             stage.sql("ALTER SYSTEM RESET max_slot_wal_keep_size"); // the runbook's example changed it
             stage.sql("SELECT pg_reload_conf()");
         }
@@ -311,8 +329,16 @@ fn prepare_section(
         ("docs/operations.md", "A missing event") => {
             stage.set_up(TABLE);
             stage.insert(1);
-            stage.sql("UPDATE outbox_tailer.position SET confirmed_lsn = (pg_replication_slot_advance(slot, pg_current_wal_flush_lsn())).end_lsn");
+            stage.sql(MISS_EVENTS);
             stage.start_worker();
+        }
+        ("docs/verification.md", "An event is missing") => {
+            stage.set_up(TABLE);
+            stage
+                .sql("INSERT INTO outbox (order_id, type, payload) VALUES (42, 'OrderPaid', '{}')");
+            stage.sql(MISS_EVENTS);
+            stage.start_worker();
+            stage.insert(3);
         }
         ("docs/operations.md", "Operations") => stage.reset(""),
         ("docs/changes.md", "Changes to the database") => stage.reset(PARTITIONED),

@@ -2,6 +2,7 @@
 //! configuration, without a container engine. The files are read at run time.
 
 mod deployments;
+mod examples;
 mod files;
 mod monitoring;
 mod pages;

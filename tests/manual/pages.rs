@@ -149,7 +149,7 @@ fn commands_page_lists_every_command_and_option() {
     );
 }
 
-fn pages() -> Vec<String> {
+pub fn pages() -> Vec<String> {
     let files = std::fs::read_dir(root("docs")).unwrap();
     let names = files.map(|file| format!("docs/{}", file.unwrap().file_name().to_str().unwrap()));
     names
@@ -166,7 +166,7 @@ fn pages() -> Vec<String> {
         .collect()
 }
 
-fn without_code_blocks(page: &str) -> String {
+pub fn without_code_blocks(page: &str) -> String {
     page.split("```").step_by(2).collect()
 }
 
@@ -229,7 +229,7 @@ fn the_cloudnative_pg_example_is_valid_yaml() {
 }
 
 /// Splits a command line into words, honouring quotes as a shell does.
-fn words(line: &str) -> Vec<String> {
+pub fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     for (at, part) in line.split(['\'', '"']).enumerate() {
         if at % 2 == 1 {

@@ -344,7 +344,9 @@ impl ManualEnv {
                     step.prints
                 ));
             }
-            if !tells {
+            let shows_discrepancy = step.prints.iter().any(|it| it.starts_with("DISCREPANCIES"));
+            let reports_finding = tells || (shows_discrepancy && status.code() == Some(3));
+            if !reports_finding {
                 self.assert_succeeded(line, status);
             }
             return;
