@@ -2,6 +2,7 @@
 //! worker supplies none, so there they go to the log.
 
 mod throttle;
+mod ticker;
 mod waiting;
 
 use std::fmt::Display;
@@ -17,6 +18,7 @@ use crate::error::{Error, Result};
 
 pub(crate) use crate::core::quote::visible;
 pub(crate) use throttle::Throttle;
+pub(crate) use ticker::Ticker;
 pub(crate) use waiting::Waiter;
 
 /// Receives text in which hidden characters are already escaped.
@@ -166,6 +168,18 @@ const ESTIMATE_AFTER: Duration = Duration::from_secs(5);
 
 const BAR_WIDTH: usize = 20;
 
+/// Estimates and formats the remaining time. An estimate from the first few seconds, or from the first
+/// few items, would be noise.
+pub(crate) fn time_left(done: u64, total: u64, took: Duration) -> Option<String> {
+    (took >= ESTIMATE_AFTER && done.saturating_mul(100) >= total.max(1))
+        .then(|| seconds(took.as_secs_f64() * total.saturating_sub(done) as f64 / done as f64))
+}
+
+fn with_bar(share: f64, line: &str) -> String {
+    let filled = "#".repeat((share.min(1.0) * BAR_WIDTH as f64) as usize);
+    format!("[{filled:-<BAR_WIDTH$}] {line}")
+}
+
 /// Prints a remark about the work in progress to standard error.
 pub(crate) fn note(text: &str) {
     match POSTPONED.lock().as_mut() {
@@ -239,7 +253,8 @@ impl ProgressMeter {
     }
 
     pub(crate) fn update(&mut self, done: u64) {
-        if self.last_printed.elapsed() < PROGRESS_INTERVALS[usize::from(!self.on_terminal)] {
+        let interval = PROGRESS_INTERVALS[usize::from(!self.on_terminal)];
+        if self.last_printed.elapsed() < interval || Ticker::exists() {
             return;
         }
         self.last_printed = Instant::now();
@@ -257,15 +272,11 @@ impl ProgressMeter {
         };
         let about = if self.is_estimate { "about " } else { "" };
         let mut line = format!("{what}: {done} of {about}{total}");
-        // An estimate from the first few seconds, or from the first few items, would be noise.
-        if took >= ESTIMATE_AFTER && done.saturating_mul(100) >= total.max(1) {
-            let left = seconds(total.saturating_sub(done) as f64 / per_second);
+        if let Some(left) = time_left(done, total, took) {
             line = format!("{line}, {per_second:.0}/s, {left} left");
         }
         if self.on_terminal {
-            let share = (done as f64 / total.max(1) as f64).min(1.0);
-            let filled = "#".repeat((share * BAR_WIDTH as f64) as usize);
-            line = format!("[{filled:-<BAR_WIDTH$}] {line}");
+            line = with_bar(done as f64 / total.max(1) as f64, &line);
         }
         line
     }

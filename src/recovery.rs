@@ -57,8 +57,10 @@ mod old_slot;
 mod omissions;
 mod partitions;
 mod plan;
+mod progress;
 mod publish;
 mod report;
+mod reporter;
 mod rows;
 mod sightings;
 mod skips;
@@ -68,6 +70,7 @@ mod withheld;
 
 use assessment::{Assessment, Doubt, declined};
 use evidence::Examination;
+use progress::ProgressTracker;
 use report::{AUDITED_GAPS, LostMessages};
 use {publish::Republisher, rows::OutboxRows};
 
@@ -75,7 +78,9 @@ pub(crate) use automatic::AdmittedRecovery;
 pub(crate) use omissions::UnprovenOptions;
 pub(crate) use partitions::find_departed;
 pub(crate) use plan::{PollerBacklog, RecoverOptions, RecoveryPlan};
+pub(crate) use progress::{RecoveryPhase, RecoveryProgress};
 pub(crate) use report::RecoveryReport;
+pub(crate) use reporter::{ProgressReporter, running_recovery};
 
 /// Publishes the backlog of a stopped poller, then creates the first slot and position row.
 pub(crate) async fn start_after_poller(
@@ -91,7 +96,7 @@ pub(crate) async fn start_after_poller(
         ..RecoveryPlan::default()
     };
     plan.args.wait = ctx.wait.as_secs();
-    run_recovery(ctx, &plan).await
+    run_recovery(ctx, &plan, ProgressReporter::local("backlog")).await
 }
 
 /// Publishes the missing events, then replaces the slot and the position row so that the worker can
@@ -99,21 +104,30 @@ pub(crate) async fn start_after_poller(
 ///
 /// It is safe to call again after any error. A usage error means that the operator must decide
 /// something first. If the gap can have logical decoding messages, the result is never `Ok`.
-pub(crate) async fn run_recovery(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<()> {
+pub(crate) async fn run_recovery(
+    ctx: &mut Context<'_>,
+    plan: &RecoveryPlan,
+    reporter: ProgressReporter,
+) -> Result<()> {
     let mut restarts = Restarts::default();
     let report = loop {
-        match replace_slot(ctx, plan).await {
+        match replace_slot(ctx, plan, &reporter.tracker).await {
             Ok(report) => break report,
             Err(error) => restarts.allow(error)?,
         }
     };
+    drop(reporter);
     report.emit(plan.args.json)?;
     report
         .lost_messages
         .map_or(Ok(()), |lost| Err(lost.incomplete(plan.args.dry_run)))
 }
 
-async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<RecoveryReport> {
+async fn replace_slot(
+    ctx: &mut Context<'_>,
+    plan: &RecoveryPlan,
+    progress: &ProgressTracker,
+) -> Result<RecoveryReport> {
     let (config, client, args) = (ctx.config, ctx.client(), &plan.args);
     // A rewrite can change the columns and every row's `xmin`, so all steps must see the same files.
     let files = DataFiles::read(client, &config.tables).await?;
@@ -137,7 +151,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
         return Err(lost.refusal(plan));
     }
     let mut sender = Republisher::open(ctx, plan, &now).await?;
-    let rows = &mut OutboxRows::read(ctx, plan, &now, &sender.publisher.sources).await?;
+    let rows = &mut OutboxRows::read(ctx, plan, &now, &sender.publisher.sources, progress).await?;
     for (settings, table) in config.tables.iter().zip(&rows.tables) {
         // This only fails early.
         (args.unproven.precedes_bound(client, settings, table)).await?;
@@ -151,6 +165,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
             "an outbox table was dropped; any of its events that were not published yet cannot be recovered"
         );
     }
+    progress.enter(RecoveryPhase::Read);
     let mut reader = ctx.connect().await?;
     // This only fails early. The check that allows dropping the slot comes last.
     let transaction = reader.client.transaction().await.could_not(READ_TABLE)?;
@@ -199,6 +214,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
             report.reused_ids.push(found);
         }
     }
+    progress.enter(RecoveryPhase::Order);
     let mut examination = Examination {
         rows,
         report: &report,
@@ -237,6 +253,7 @@ async fn replace_slot(ctx: &mut Context<'_>, plan: &RecoveryPlan) -> Result<Reco
     interruptible(record).await?;
     transaction.commit().await.could_not(READ_TABLE)?;
 
+    progress.enter(RecoveryPhase::Slot);
     if now.publication.is_none() {
         publication::create(ctx).await?;
     }

@@ -11,7 +11,7 @@ use tokio::{net::TcpStream, time::timeout};
 
 use super::{finding::Finding, kinds::Fault};
 use crate::config::Config;
-use crate::core::Diagnostic;
+use crate::core::{Diagnostic, Step};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::admin::tools;
 use crate::state::rows::verification::VerificationStatus;
@@ -145,6 +145,10 @@ pub(crate) struct WorkerStatus {
     pub refusal: Option<String>,
     /// The section of the runbook that explains the state.
     pub runbook: Option<String>,
+    /// The address of that section, if `observe.runbook_url` is set.
+    pub runbook_url: Option<String>,
+    /// Where the worker's host has the manual.
+    pub manual_location: Option<String>,
     pub since_seconds: f64,
     pub uptime_seconds: f64,
     pub positions: StagePositions,
@@ -183,9 +187,47 @@ pub(crate) struct WorkerStatus {
     pub slot_sample: Option<SlotMetrics>,
     pub slot_sample_failure: String,
     pub history: VecDeque<HistoryPoint>,
-    /// Only the status page reads `last_events` and `findings`.
+    /// Only the status page reads `last_events`.
     pub last_events: Vec<serde_json::Value>,
     pub findings: Vec<serde_json::Value>,
+}
+
+impl WorkerStatus {
+    /// Describes the faults despite which the worker streams. If it does not, its state says why.
+    pub(crate) fn faults(&self) -> Vec<Diagnostic> {
+        let findings = self.findings.iter().filter(|_| self.ready);
+        let findings = findings.filter_map(|finding| ReportedFinding::deserialize(finding).ok());
+        findings
+            .filter(|it| it.severity == "fault" && is_setup_fault(&it.name))
+            .map(|it| describe_fault(&it.name, &it.found).with_steps(it.steps))
+            .collect()
+    }
+}
+
+/// The parts of a [`Finding`] that `status` shows.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ReportedFinding {
+    severity: String,
+    name: String,
+    found: String,
+    steps: Vec<Step>,
+}
+
+/// Returns `false` for a check that has not finished, and for the passing conditions that `status`
+/// examines itself.
+pub(crate) fn is_setup_fault(name: &str) -> bool {
+    let passing = [
+        Fault::HandbackUnfinished,
+        Fault::NotChecked,
+        Fault::PostgresUnreachable,
+        Fault::SlotUnreserved,
+    ];
+    !passing.map(<&str>::from).contains(&name)
+}
+
+pub(crate) fn describe_fault(name: &str, found: &str) -> Diagnostic {
+    Diagnostic::new(format!("the worker's setup has the fault {name}")).with_detail(found)
 }
 
 /// The results of a process's attempts to recover automatically.

@@ -15,7 +15,7 @@ use crate::cli::commands::{
 };
 use crate::cli::terminal::logs::{EscapedFields, EscapedJson};
 use crate::cli::terminal::problem::{self, Problem};
-use crate::cli::terminal::{Terminal, suggestions};
+use crate::cli::terminal::{Terminal, clean_stderr, suggestions};
 use crate::cli::tips::with_tip;
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
@@ -110,6 +110,7 @@ async fn command(cli: Cli) -> Result<u8> {
         return Box::pin(compare::compare(file.as_deref(), &overrides, args)).await;
     }
     let config: Config = config::load(file.as_deref(), config::environment(), &overrides)?;
+    problem::link_to_runbook(&config);
     match configured_command(cli.command, &config).await {
         Err(error) => Err(with_real_owner(&config, error).await),
         code => code,
@@ -262,7 +263,7 @@ fn set_up_logs(cli: &Cli) -> Result<()> {
     let filter = config::log_filter(given.unwrap_or(default))?;
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(clean_stderr)
         .with_target(false)
         // Otherwise a failed write to stderr is reported on stderr, which panics.
         .log_internal_errors(false);

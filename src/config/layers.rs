@@ -89,7 +89,11 @@ const VARIABLES: &[(&str, &str, &str)] = &[
         "instance",
         "window_events window_bytes streaming streaming_buffer_bytes position_interval_ms idle_interval_ms shutdown_timeout_ms reconnect_max_ms exit_on_refusal watermark_interval_ms row_bytes_max set_aside_max_events set_aside_max_bytes",
     ),
-    ("observe", "listen", "status_page traces wal_budget_bytes"),
+    (
+        "observe",
+        "listen runbook_url",
+        "status_page traces wal_budget_bytes",
+    ),
     ("prune", "retention", "verify"),
     ("recover", "", "automatic max_per_day"),
     ("verify", "interval", "rate"),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
 
+use super::runbook::RunbookUrl;
 use super::validation::{
     check_topic_name, from_text, millis, reject_if, reject_with_hint, reject_zero,
 };
@@ -153,6 +154,8 @@ pub struct ObserveConfig {
     /// HTTP server.
     #[serde(deserialize_with = "listen")]
     pub listen: Option<String>,
+    /// The address of `docs/operations.md`, to which the status page and the commands link.
+    pub runbook_url: Option<RunbookUrl>,
     /// Whether to serve more than metrics and probes, which can show the ids and keys of events.
     pub status_page: bool,
     /// Whether to export a span for each event that has a sampled `traceparent` header.
@@ -160,6 +163,13 @@ pub struct ObserveConfig {
     /// The amount of WAL that the slot is allowed to retain, for monitoring when the server sets no
     /// limit.
     pub wal_budget_bytes: Option<u64>,
+}
+
+impl ObserveConfig {
+    /// Returns the address of a section of the manual, if it is known.
+    pub(crate) fn runbook_link(&self, section: Option<&str>) -> Option<String> {
+        self.runbook_url.as_ref()?.link(section?)
+    }
 }
 
 fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {

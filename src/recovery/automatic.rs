@@ -11,8 +11,9 @@ use crate::core::fork::HistoryLoss;
 use crate::core::recovery::{Admission, Decline, Situation, admit};
 use crate::core::{Diagnostic, plural::counted_as, start_check::Checkpoint, startup::Startup};
 use crate::error::{Error, ErrorKind, Refusal, Result};
-use crate::postgres::{self, Query, SqlSession};
+use crate::postgres::SqlSession;
 use crate::recovery::plan::{AutomaticRun, RecoverOptions, RecoveryPlan};
+use crate::recovery::reporter::{ProgressReporter, connect};
 use crate::recovery::{assessment::declined, replace_slot, report::RecoveryReport};
 use crate::state::audit::{self, DropDetail, InitDetail};
 use crate::state::context::Context;
@@ -26,17 +27,13 @@ use crate::state::tables::{self, Scope};
 /// How long one attempt waits for older transactions, in PostgreSQL or in Kafka.
 const WAIT_SECONDS: u64 = 600;
 
-/// Makes the server release the locks within a minute if the worker's host dies. The operating
-/// system's default is usually two hours.
-const KEEPALIVES: &str =
-    "SET tcp_keepalives_idle = 30; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3";
-
 /// An automatic recovery that holds the locks and has been admitted. Dropping it releases them.
 pub(crate) struct AdmittedRecovery {
     config: Config,
     sql: SqlSession,
     guard: SqlSession,
     plan: RecoveryPlan,
+    reporter: ProgressReporter,
     /// The server's timeline, if it lacks WAL that a worker has published.
     pub timeline_after_loss: Option<u32>,
 }
@@ -52,8 +49,8 @@ impl AdmittedRecovery {
         gap: &Error,
     ) -> Result<Option<Self>> {
         let slot = &config.postgres.slot;
-        let ctx = context(config, connect(config).await?);
-        let guard = connect(config).await?;
+        let ctx = context(config, connect(&config.postgres).await?);
+        let guard = connect(&config.postgres).await?;
         if !ctx.try_lock_setup().await? || !recovery::try_lock(&guard.client, slot).await? {
             return Err(Error::new(
                 ErrorKind::Standby,
@@ -61,6 +58,7 @@ impl AdmittedRecovery {
             )
             .because(gap.cause()));
         }
+        let reporter = ProgressReporter::announced(&config.postgres);
         let client = ctx.client();
         let config = &tables::expand(client, config, Scope::Streamed).await?;
         let (decision, _) = audit::last_decision(client, slot, i64::MAX).await?;
@@ -147,6 +145,7 @@ impl AdmittedRecovery {
             sql: ctx.sql,
             guard,
             plan,
+            reporter,
             timeline_after_loss: (loss == HistoryLoss::Certain).then_some(timeline),
         }))
     }
@@ -157,7 +156,7 @@ impl AdmittedRecovery {
         let mut ctx = context(&self.config, self.sql);
         let report = tokio::select! {
             lost = self.guard.closed() => return Err(lost),
-            report = Box::pin(replace_slot(&mut ctx, &self.plan)) => report?,
+            report = Box::pin(replace_slot(&mut ctx, &self.plan, &self.reporter.tracker)) => report?,
         };
         unlock([&ctx.sql, &self.guard]).await;
         Ok(report)
@@ -171,14 +170,6 @@ fn context(config: &Config, sql: SqlSession) -> Context<'_> {
         dry_run: false,
         wait: Duration::from_secs(WAIT_SECONDS),
     }
-}
-
-async fn connect(config: &Config) -> Result<SqlSession> {
-    let sql = postgres::connect(&config.postgres).await?;
-    sql.client
-        .script("set the server's TCP keepalives", KEEPALIVES)
-        .await?;
-    Ok(sql)
 }
 
 /// Releases the locks now, because the worker's next start can precede the end of these sessions.

@@ -17,13 +17,13 @@ use crate::outbox::{
     topics::check_topic_count,
     unproven::PassedWatermark,
 };
-use crate::output::ProgressMeter;
 use crate::postgres::xid::{full_xid, long_age};
 use crate::postgres::{
     Query,
     catalog::descriptor::Descriptor,
     catalog::event::{has_updates, output},
 };
+use crate::recovery::progress::RecoveryPhase;
 use crate::recovery::sightings::{Candidate, Sightings};
 use crate::recovery::{assessment::Assessment, omissions::SafeBound, uncertain::Decision};
 use crate::recovery::{memory, report::RecoveryReport, rows::OutboxRows, topics::Findings};
@@ -69,13 +69,10 @@ pub(super) async fn find_missing(
         rows,
         transaction,
     };
-    let count = search.rows.tables.len();
-    let mut progress = ProgressMeter::new("tables read", Some(count as u64));
-    for table in 0..count {
+    for table in 0..search.rows.tables.len() {
         search.collect_unproven(table).await?;
-        progress.update(table as u64 + 1);
     }
-    drop(progress);
+    search.rows.progress.enter(RecoveryPhase::Search);
     report.left_out = search.rows.skips.check()?;
     if search.rows.events.missing() > 0 {
         search.run().await?;
@@ -187,6 +184,7 @@ impl Search<'_, '_> {
         let mut rows = Scan::start(transaction, &sql).await?;
         let (mut nameless, mut has_values) = (Vec::new(), false);
         while let Some(row) = rows.next().await? {
+            self.rows.progress.count_one();
             let event = digest_of(&row, 0);
             let [is_sealed, any_value, is_passed, is_rewritten, is_updated]: [bool; 5] =
                 [2, 3, 4, 5, 6].map(|at| row.get(at));

@@ -8,7 +8,7 @@ use crate::core::Diagnostic;
 use crate::core::{outbox_config::OnPoison, pgoutput::texts::marked, quarantine::Disposition};
 use crate::error::{Cause, Destructive, Error, Result};
 use crate::outbox::{reading::Scan, records::digest_of};
-use crate::output::{ProgressMeter, note};
+use crate::output::note;
 use crate::postgres::{catalog::descriptor::Descriptor, encoding::Utf8Converter};
 use crate::recovery::{plan::RecoveryPlan, report::RecoveryReport, rows::OutboxRows, skips::Skips};
 use crate::republish::publisher::Publisher;
@@ -102,9 +102,7 @@ impl Republisher {
         if !self.unpublishable.is_empty() {
             self.publisher.stop_sending().await?;
         }
-        let before = self.publisher.rows();
-        let mut progress =
-            ProgressMeter::new("published", Some(rows.events.missing()).filter(|n| *n > 0));
+        let (before, missing) = (self.publisher.rows(), rows.events.missing());
         // The numbers of the rows that precede a delivered event of their key, with that key.
         let mut overtaken = Vec::new();
         rows.events.rewind();
@@ -149,7 +147,8 @@ impl Republisher {
                 let published = self.publisher.publish_values(table, values).await;
                 self.note_failure(&rows.skips, published).await?;
                 if self.unpublishable.is_empty() {
-                    progress.update(self.publisher.rows().saturating_sub(before));
+                    let done = self.publisher.rows().saturating_sub(before);
+                    rows.progress.set_published(done, missing);
                 }
             }
         }

@@ -22,7 +22,7 @@ use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, row_filters::RowFilters};
 use crate::recovery::deliveries::{Deliveries, Delivery};
 use crate::recovery::withheld::{EntryMatcher, WithheldRows};
-use crate::recovery::{plan::RecoveryPlan, skips::Skips};
+use crate::recovery::{plan::RecoveryPlan, progress::ProgressTracker, skips::Skips};
 use crate::state::context::Context;
 use crate::state::rows::standing::Standing;
 use crate::state::slot::forks::Forks;
@@ -33,6 +33,7 @@ use crate::state::undelivered::{quarantine, withheld};
 pub(super) struct OutboxRows<'a> {
     pub config: &'a Config,
     pub plan: &'a RecoveryPlan,
+    pub progress: ProgressTracker,
     pub tables: Vec<StoredTable>,
     /// For each table, how to recognize its events in a topic.
     pub labels: Vec<Fingerprinter>,
@@ -62,6 +63,7 @@ impl<'a> OutboxRows<'a> {
         plan: &'a RecoveryPlan,
         now: &Descriptor,
         sources: &Sources,
+        progress: &ProgressTracker,
     ) -> Result<Self> {
         let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
         let filters = RowFilters::of(client, ctx.config).await?;
@@ -85,6 +87,7 @@ impl<'a> OutboxRows<'a> {
         Ok(OutboxRows {
             config,
             plan,
+            progress: progress.clone(),
             tables,
             labels,
             passed,

@@ -147,9 +147,11 @@ impl Findings {
             .zip(&self.gaps)
             .map(|(labels, gaps)| Some(KeyTexts::new(labels.avro_keys?, gaps.keys())));
         let (mut keys, mut schemas) = (Vec::from_iter(keys), RecordSchemas::new(rows.config));
+        let progress = rows.progress.clone();
         TopicReader::run(kafka, move |reader| {
             let mut added = Ok(());
             let take = |message: &BorrowedMessage<'_>| {
+                progress.count_one();
                 if added.is_ok() {
                     added = self.add(message, &scans[message.topic()], &mut keys, &mut schemas);
                 }

@@ -1,6 +1,7 @@
 //! What `status`, the metrics, the page, the traces and the alerts report.
 
 pub mod alerts;
+mod first_part;
 mod incidents;
 pub mod metrics;
 pub mod page;

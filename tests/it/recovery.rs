@@ -32,6 +32,7 @@ mod gaps;
 mod maintenance;
 mod memory;
 mod order;
+mod progress;
 mod revisions;
 mod rewrites;
 mod scale;

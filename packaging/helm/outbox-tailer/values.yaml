@@ -64,5 +64,7 @@ alerts:
   enabled: false
   labels: {}
   slot: false # also the slot alerts, which need docker/prometheus/slot-queries.yaml in an exporter
-  runbookUrl: "" # the address of docs/operations.md; each alert gets a link to its section, as runbook_url
+  # The address of docs/operations.md. Each alert gets a link to its section, as runbook_url. Even without alerts, it is
+  # the default of config.observe.runbook_url, for the links on the status page.
+  runbookUrl: ""
   ruleLabels: {} # added to every alert

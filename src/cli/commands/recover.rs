@@ -10,7 +10,9 @@ use crate::core::{
 use crate::error::Result;
 use crate::output::{Report, note, print};
 use crate::postgres::catalog::{columns::check_columns, descriptor::Descriptor};
-use crate::recovery::{RecoverOptions, RecoveryPlan, RecoveryReport, run_recovery};
+use crate::recovery::{
+    ProgressReporter, RecoverOptions, RecoveryPlan, RecoveryReport, run_recovery,
+};
 use crate::setup::preconditions::refuse_after_handback;
 use crate::state::context::{Context, Lock};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
@@ -25,6 +27,10 @@ const DELETED_RECORDS: &str = "--whole-topic does not find records that were del
 pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()> {
     let locks = [Lock::Setup, Lock::Recovery];
     let mut ctx = Context::open(config, &locks, args.dry_run, args.wait).await?;
+    let reporter = match args.dry_run {
+        true => ProgressReporter::local("dry run"),
+        false => ProgressReporter::announced(&config.postgres),
+    };
     let slot = ctx.slot_name();
     require_replication(config).await?;
     refuse_after_handback(&ctx).await?;
@@ -67,7 +73,7 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     {
         warn_of_new_tables(&row.descriptor, &ctx.describe().await?);
     }
-    run_recovery(&mut ctx, &plan).await
+    run_recovery(&mut ctx, &plan, reporter).await
 }
 
 /// A table that has replaced another does not inherit its grants.

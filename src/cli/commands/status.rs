@@ -8,6 +8,7 @@ mod alarms;
 mod json;
 mod query;
 mod screen;
+mod unrepairable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{io::IsTerminal as _, time::Duration};
@@ -17,6 +18,7 @@ use futures_util::future::LocalBoxFuture;
 use StatusLevel::{ConfigError, Fine, Incomplete, Lagging, Refused, Unreachable, Waiting};
 use advice::Advice;
 use query::{PostgresStatus, SlotProgress, duration};
+use unrepairable::Unrepairable;
 
 use crate::check::pass_cost;
 use crate::check::slot::{FailoverRisk, failover_risks};
@@ -28,6 +30,7 @@ use crate::core::{Diagnostic, Step, quote};
 use crate::error::{Error, ErrorKind, OUTAGE_RUNBOOK, Refusal, Result};
 use crate::kafka::ClusterMetadata;
 use crate::output::{Report, bytes, print_verbatim, seconds, visible};
+use crate::recovery::RecoveryProgress;
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning};
 use crate::state::rows::ownership::held_back;
 use crate::state::undelivered::{lost_topics, owed::Owed};
@@ -89,19 +92,22 @@ pub(crate) fn for_page(config: &Config, worker: WorkerStatus) -> LocalBoxFuture<
             Ok(_) => Diagnostic::new(line),
             Err(failure) => failure.problem.diagnostic,
         };
+        let runbook = advice.as_ref().map(|advice| advice.runbook);
         let mut summary = Summary {
             word: level.to_string().to_uppercase(),
             message: cause.message().to_owned(),
             detail: cause.detail().map(str::to_owned),
-            runbook: advice.as_ref().map(|advice| advice.runbook),
+            runbook,
+            runbook_url: config.observe.runbook_link(runbook),
+            recovery: report.recovery(),
             steps: advice.map(|advice| advice.steps).unwrap_or_default(),
             other_problems: Vec::new(),
         };
         if let Err(e) = &report.kafka {
-            summary.add(&e.diagnostic(), None);
+            summary.add(config, &e.diagnostic(), None);
         }
         for alarm in report.alarms() {
-            summary.add(&alarm.diagnostic, alarm.runbook);
+            summary.add(config, &alarm.diagnostic, alarm.runbook);
         }
         summary
     })
@@ -163,14 +169,14 @@ struct Failure {
 }
 
 impl Failure {
-    /// `lost` is the formatted time to invalidation.
-    fn delay(diagnostic: Diagnostic, lost: &str) -> Box<Self> {
+    /// `outlook` continues the effect, for example with the time to invalidation.
+    fn delay(diagnostic: Diagnostic, outlook: &str) -> Box<Self> {
         Box::new(Failure {
             level: Unreachable,
             lead: "",
             problem: Problem {
                 diagnostic,
-                effect: format!("events are delayed{lost}"),
+                effect: format!("events are delayed{outlook}"),
                 runbook: Some(OUTAGE_RUNBOOK),
             },
         })
@@ -232,6 +238,7 @@ struct StatusReport<'a> {
     losses: Vec<Diagnostic>,
     /// A topic that the slot has used, and that no longer exists.
     deleted_topic: Option<String>,
+    unrepairable: Option<Unrepairable>,
     /// What verification passes read, if that is much.
     pass_cost: Option<Diagnostic>,
 }
@@ -263,7 +270,11 @@ fn own_worker(
             "the worker at observe.listen belongs to another database",
         ));
     }
-    worker.diagnostic = worker.diagnostic.without_advice_to_run("status");
+    worker.diagnostic = match server {
+        // A halted worker still advises the recovery that is running.
+        Ok(server) if server.recovery.is_some() => Diagnostic::new(worker.diagnostic.cause()),
+        _ => worker.diagnostic.without_advice_to_run("status"),
+    };
     Ok(worker)
 }
 
@@ -294,6 +305,7 @@ impl<'a> StatusReport<'a> {
             lost_topics,
             losses: Vec::new(),
             deleted_topic: None,
+            unrepairable: None,
             pass_cost,
         };
         report.investigate().await
@@ -328,6 +340,7 @@ impl<'a> StatusReport<'a> {
             lost_topics,
             losses: Vec::new(),
             deleted_topic: None,
+            unrepairable: None,
             pass_cost: None,
         };
         report.investigate().await
@@ -337,9 +350,10 @@ impl<'a> StatusReport<'a> {
     async fn investigate(mut self) -> Self {
         let config = self.config;
         if let Ok(server) = &self.server {
-            (self.deleted_topic, self.losses) = tokio::join!(
+            (self.deleted_topic, self.losses, self.unrepairable) = tokio::join!(
                 query::deleted_topic(config, server, &self.kafka, &self.lost_topics),
-                lost_topics::describe_remaining(config, &self.lost_topics, query::TIME_LIMIT)
+                lost_topics::describe_remaining(config, &self.lost_topics, query::TIME_LIMIT),
+                Unrepairable::find(config, server)
             );
         }
         // The usual advice for a missing topic is for one that never existed.
@@ -355,7 +369,7 @@ impl<'a> StatusReport<'a> {
         if let Ok(server) = &self.server
             && server.slot().is_some()
             && !keeps_up
-            && !server.is_recovering
+            && server.recovery.is_none()
             && !self.is_stopped(server)
             && server.phase != Some(Draining)
         {
@@ -370,6 +384,10 @@ impl<'a> StatusReport<'a> {
 
     fn worker(&self) -> Option<&WorkerStatus> {
         self.worker.as_ref().ok()
+    }
+
+    fn recovery(&self) -> Option<RecoveryProgress> {
+        self.server()?.recovery
     }
 
     /// Returns the step that creates the deleted topic again, if there is one.
@@ -480,7 +498,7 @@ impl<'a> StatusReport<'a> {
     /// Returns why the worker has halted or is about to.
     fn refusal(&self) -> Option<(ErrorKind, Diagnostic)> {
         let error = match &self.server {
-            Ok(server) if server.is_recovering => return None,
+            Ok(server) if server.recovery.is_some() => return None,
             Ok(PostgresStatus {
                 refusal: Some(refusal),
                 ..
@@ -546,9 +564,10 @@ impl<'a> StatusReport<'a> {
     fn publishing(&self) -> Result<Headline, Box<Failure>> {
         if let Ok(server) = &self.server {
             let refusal = server.refusal.as_ref();
-            if server.is_recovering {
+            if let Some(progress) = server.recovery {
                 if let Err(e) = &self.kafka {
-                    return Err(Failure::delay(e.diagnostic(), ""));
+                    let waiting = format!(", and a recovery is in {progress}");
+                    return Err(Failure::delay(e.diagnostic(), &waiting));
                 }
                 let cause = refusal
                     .map(|refusal| format!("; the cause was: {}", refusal.diagnostic().message()))
@@ -564,8 +583,10 @@ impl<'a> StatusReport<'a> {
                     .unwrap_or_default();
                 return Ok(Headline::new(
                     Waiting,
-                    format!("the replication slot is being recovered{obstacle}{cause}"),
-                    Advice::recovering().after_ending(blocking),
+                    format!(
+                        "the replication slot is being recovered ({progress}){obstacle}{cause}"
+                    ),
+                    Advice::recovering(self.config).after_ending(blocking),
                 ));
             }
             // The worker waits to try another recovery.
@@ -856,6 +877,7 @@ mod tests {
             lost_topics: BTreeSet::new(),
             losses: Vec::new(),
             deleted_topic: None,
+            unrepairable: None,
             pass_cost: None,
         })
     }
@@ -1052,6 +1074,61 @@ mod tests {
             summarize(query::tests::server(KEEPS_UP, Some(1)), before).0,
             StatusLevel::Fine
         );
+    }
+
+    #[test]
+    fn a_running_recovery_is_shown_and_no_second_one_is_advised() {
+        let mut server = query::tests::server(KEEPS_UP, None);
+        server.recovery = Some(RecoveryProgress::default());
+        let halt = Diagnostic::new("the slot is gone").run(quote::Command::tailer("recover"));
+        let mut worker = json!(halt);
+        (worker["state"], worker["refusal"]) = (json!("refused"), json!("gap"));
+        inspect(server, worker, Ok(SlotProgress::Idle), |report| {
+            let screen = report.to_string();
+            assert!(
+                screen.contains("being recovered (phase 1 of 6, "),
+                "{screen}"
+            );
+            assert!(!screen.contains("outbox-tailer recover"), "{screen}");
+            assert_eq!(report.summary().level, Waiting);
+        });
+    }
+
+    #[test]
+    fn only_the_faults_of_a_streaming_worker_are_shown_and_they_leave_the_level() {
+        let faults = |ready: bool, severity: &str, name: &str| {
+            let mut server = query::tests::server(KEEPS_UP, Some(1));
+            server.sample.row.as_mut().unwrap().instance = Some("/1".to_owned());
+            let mut worker = sampled("streaming", 3, 0);
+            worker["ready"] = json!(ready);
+            worker["findings"] = json!([{ "severity": severity, "name": name, "found": "x" }]);
+            inspect(server, worker, Ok(SlotProgress::Advancing), |report| {
+                assert_eq!(report.summary().level, Fine);
+                report.alarms().len()
+            })
+        };
+        assert_eq!(faults(true, "fault", "privileges"), 1);
+        assert_eq!(faults(false, "fault", "privileges"), 0);
+        assert_eq!(faults(true, "warning", "privileges"), 0);
+        assert_eq!(faults(true, "fault", "postgres_unreachable"), 0);
+    }
+
+    #[test]
+    fn an_unfinished_cutover_gets_no_unconditional_advice_to_start_a_worker() {
+        let advice = |phase| {
+            let mut server = query::tests::server(KEEPS_UP, None);
+            server.phase = phase;
+            inspect(server, Value::Null, Ok(SlotProgress::Idle), |report| {
+                let steps = report.summary().advice.unwrap().steps;
+                let about_workers = steps.iter().find(|step| step.text().contains("worker"));
+                about_workers.unwrap().text().to_owned()
+            })
+        };
+        assert!(advice(None).starts_with("start a worker"));
+        let step = advice(Some(Draining));
+        let (warned, otherwise) = step.split_once("; otherwise ").expect(&step);
+        assert!(warned.starts_with("if cutover has warned") && warned.contains("start no worker"));
+        assert!(otherwise.contains("a worker running"), "{step}");
     }
 
     #[test]

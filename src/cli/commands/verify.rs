@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use crate::cli::args::VerifyArgs;
 use crate::config::Config;
-use crate::error::Result;
-use crate::output::{Report, outln};
+use crate::core::{Diagnostic, Step, quote::Command};
+use crate::error::{ErrorKind, Result};
+use crate::output::{Report, note, outln};
+use crate::postgres;
 use crate::state::rows::verification::repair_step;
+use crate::state::slot::{diagnosis::StartProblem, snapshot::StateSnapshot};
 use crate::verification::{self, verdict::Verdict};
 
 /// Returns the exit code.
@@ -17,5 +20,24 @@ pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {
     if !args.json && summary.has(Verdict::Missing) {
         outln!("{}", repair_step().text());
     }
+    if summary.has(Verdict::Pending)
+        && let Some(cause) = halt_cause(config).await
+    {
+        let status = Step::run(Command::tailer("status")).followed_by(" for the remedy");
+        let halt = Diagnostic::new("the events are pending because publishing is halted");
+        note(&halt.with_detail(cause).with_step(status).to_string());
+    }
     Ok(exit_code)
+}
+
+/// Returns why a worker has halted, or would. Returns `None` if the role may not read that.
+async fn halt_cause(config: &Config) -> Option<String> {
+    let sql = postgres::connect(&config.postgres).await.ok()?;
+    let snapshot = StateSnapshot::of(&sql.client, config, None).await.ok()?;
+    let error = match snapshot.problems().into_iter().next()? {
+        // The worker checks this by itself, and halts only if a row was excluded.
+        StartProblem::PublicationAltered(_) => return None,
+        problem => problem.error(),
+    };
+    matches!(error.kind, ErrorKind::Refusal(_)).then(|| error.diagnostic().message().to_owned())
 }

@@ -1,9 +1,11 @@
 //! Lays out a halt or a failure for a reader: the cause, the effect, and numbered steps.
 
 use std::fmt;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::suggestions::with_options;
+use crate::config::{Config, RunbookUrl};
 use crate::core::{Diagnostic, Step, quote::visible};
 use crate::error::{Error, ErrorKind, Refusal};
 
@@ -16,6 +18,21 @@ pub(crate) fn keep_on_one_line() {
 
 pub(crate) fn is_one_line() -> bool {
     IS_ONE_LINE.load(Ordering::Relaxed)
+}
+
+static RUNBOOK_URL: OnceLock<Option<RunbookUrl>> = OnceLock::new();
+
+/// Prints the sections of the runbook as links from now on, if `observe.runbook_url` is set.
+pub(crate) fn link_to_runbook(config: &Config) {
+    RUNBOOK_URL.get_or_init(|| config.observe.runbook_url.clone());
+}
+
+/// Returns the printable address of a section of the manual, or else its path.
+pub(crate) fn runbook(section: &str) -> String {
+    let link = RUNBOOK_URL
+        .get()
+        .and_then(|url| url.as_ref()?.link(section));
+    visible(link.as_deref().unwrap_or(section)).into_owned()
 }
 
 /// A problem whose `Display` has several lines, with its data escaped.
@@ -68,7 +85,7 @@ impl fmt::Display for Problem {
         write_line(f, "effect", &self.effect)?;
         write!(f, "{}", Fix(&self.diagnostic))?;
         if let Some(section) = self.runbook {
-            write_line(f, "runbook", section)?;
+            writeln!(f, "{}{}", indent("runbook"), runbook(section))?;
         }
         Ok(())
     }
@@ -119,8 +136,14 @@ fn write_step(
         return writeln!(f, "{first}{number}. {}{role}", visible(step.text()));
     };
     let (before, after) = step.around_command();
-    let before = visible(before.trim_end_matches([':', ' ']));
-    writeln!(f, "{first}{number}. {before}{role}:")?;
+    let before = before.trim_end_matches([':', ' ']);
+    let before = match before.strip_suffix(" with") {
+        _ if step.text() == command.to_string() => "run",
+        // The role would separate that word from the command.
+        Some(lead) if step.role().is_some() => lead.trim_end_matches(','),
+        _ => before,
+    };
+    writeln!(f, "{first}{number}. {}{role}:", visible(before))?;
     let command = format!("`{command}`");
     writeln!(
         f,
@@ -169,6 +192,23 @@ mod tests {
             Problem::of_halt(error.kind, error.diagnostic()).to_string(),
             expected
         );
+    }
+
+    #[test]
+    fn a_role_fits_into_the_sentence_of_its_step() {
+        let steps = [
+            Step::with("raise the limit with", Command::new("kafka-configs.sh")),
+            Step::with("list them with", Command::tailer("parked")),
+            Step::sql("GRANT DELETE ON outbox TO tailer;"),
+        ];
+        let expected = "  1. raise the limit (as a Kafka administrator):
+       kafka-configs.sh
+  2. list them with:
+       outbox-tailer parked
+  3. run (as the object's owner):
+       GRANT DELETE ON outbox TO tailer;
+";
+        assert_eq!(Steps(&steps, 1).to_string(), expected);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The lock that a recovery holds, the watermarks that it keeps, and the audit records of automatic
+//! The locks that a recovery holds, the watermarks that it keeps, and the audit records of automatic
 //! recoveries.
 
 use std::time::Duration;
@@ -63,6 +63,25 @@ pub(in crate::state) fn holders_sql(key: &str) -> String {
 /// Returns whether any session holds the slot's recovery lock.
 pub(crate) async fn is_locked(client: &impl Query, slot: &str) -> Result<bool> {
     let sql = format!("SELECT EXISTS (SELECT {})", holders_sql(LOCK_KEY));
+    client.one("read pg_locks", &sql, &[&slot]).await
+}
+
+/// The key of the lock that marks the session which shows the progress of slot `$1`'s recovery. It
+/// excludes nothing, and unlike [`LOCK_KEY`], no other command takes it.
+const ANNOUNCER_KEY: &str = "hashtextextended('outbox-tailer recovering ' || $1::text, 0)";
+
+/// Marks this session, until it ends, as the one that shows the progress of the slot's recovery.
+pub(crate) async fn announce(client: &impl Query, slot: &str) -> Result<()> {
+    let sql = format!("SELECT pg_advisory_lock_shared({ANNOUNCER_KEY})");
+    client.write("announce the recovery", &sql, &[&slot]).await
+}
+
+/// Returns the `application_name` of the session that has called [`announce`], if there is one.
+pub(crate) async fn announcer_name(client: &impl Query, slot: &str) -> Result<Option<String>> {
+    let sql = format!(
+        "SELECT max(application_name) FROM pg_stat_activity WHERE pid IN (SELECT pid {})",
+        holders_sql(ANNOUNCER_KEY)
+    );
     client.one("read pg_locks", &sql, &[&slot]).await
 }
 

@@ -1,6 +1,7 @@
-//! Reads and deletes the entries of dead letters, for a backfill that publishes their events.
+//! Counts the entries of dead letters, and reads and deletes them for a backfill that publishes their
+//! events.
 
-use super::quarantine;
+use super::{owed::is_readable, quarantine};
 use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
 use crate::postgres::{Query, apply, from_row};
@@ -14,6 +15,17 @@ pub(crate) struct DeadLetterEntry {
     pub key: Vec<u8>,
     /// Whether the entry has a copy of the row, because the dead letter lacks the value.
     pub is_kept: bool,
+}
+
+/// Counts the slot's dead letters that were not released. Returns 0 if the role may not read them.
+pub(crate) async fn count(client: &impl Query, slot: &str) -> Result<u64> {
+    if !is_readable(client, "set_aside").await? {
+        return Ok(0);
+    }
+    let sql =
+        "SELECT count(*) FROM outbox_tailer.set_aside WHERE slot = $1 AND way = 'dead_letter'";
+    let count = client.one("count the dead letters", sql, &[&slot]).await?;
+    Ok(i64::unsigned_abs(count))
 }
 
 /// Returns the entries of one table that have one of these event ids.

@@ -23,7 +23,7 @@ use super::status::{SharedStatus, WorkerState};
 use super::summary::{self, Summarize};
 use crate::check::lost_topic;
 use crate::check::worker::{Quantiles, StagePositions, WorkerStatus};
-use crate::config::Config;
+use crate::config::{Config, manual_location};
 use crate::core::hazards::Hazard;
 use crate::core::{Lsn, quote};
 use crate::error::ErrorKind;
@@ -223,6 +223,8 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         ready: status.state.is_ready(),
         refusal: status.refusal.map(|refusal| refusal.name().into()),
         runbook: runbook.map(str::to_owned),
+        runbook_url: sampler.config.observe.runbook_link(runbook),
+        manual_location: Some(manual_location().to_owned()),
         since_seconds: status.since.elapsed().as_secs_f64(),
         uptime_seconds: status.started.elapsed().as_secs_f64(),
         positions: StagePositions {
@@ -263,7 +265,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
             .iter()
             .map(|event| json!(event))
             .collect(),
-        findings: (lost_topics.iter().chain(&sampled.findings))
+        findings: (lost_topics.iter().chain(sampled.findings(&status)))
             .chain(status.schema_findings.values().flatten().take(100))
             .map(|finding| json!(finding))
             .collect(),

@@ -13,7 +13,7 @@ use super::status::{EventCounts, SharedStatus, Status, WorkerState, unix_seconds
 use super::trend::steady_rate;
 use crate::check::{
     self, Finding,
-    worker::{HistoryPoint, SlotMetrics},
+    worker::{HistoryPoint, SlotMetrics, describe_fault, is_setup_fault},
 };
 use crate::config::Config;
 use crate::error::{Error, Result};
@@ -64,7 +64,9 @@ pub(super) struct SamplerState {
     pub history: VecDeque<HistoryPoint>,
     /// The worker's counters at the recent samples, oldest first.
     counts: VecDeque<(SystemTime, EventCounts)>,
-    pub findings: Vec<Finding>,
+    findings: Vec<Finding>,
+    /// The number of streaming sessions that had started when the check for `findings` began.
+    sessions_at_check: u64,
     pub not_streamed_events: Option<u64>,
     /// The number of tables that match a pattern and that `init` has not added.
     pub unstreamed_tables: Option<u64>,
@@ -76,6 +78,13 @@ pub(super) struct SamplerState {
 }
 
 impl SamplerState {
+    /// Returns the findings, without the faults from before the current session. Its start suggests
+    /// that they are resolved, and their advice could do harm by now.
+    pub(super) fn findings(&self, status: &Status) -> impl Iterator<Item = &Finding> {
+        let is_current = self.sessions_at_check == status.sessions;
+        (self.findings.iter()).filter(move |finding| is_current || !finding.is_fault())
+    }
+
     /// Returns a reason if the worker reports being ready although PostgreSQL responds to neither
     /// the stream nor the sampler. This detects an outage sooner than the stream's own timeout.
     fn unresponsive_reason(&self, status: &Status) -> Option<String> {
@@ -371,20 +380,48 @@ impl Sampler {
         timeout(limit, sampled).await.map_err(silent)?
     }
 
-    /// Periodically runs the PostgreSQL checks of `check`, for the status page.
+    /// Periodically runs the PostgreSQL checks of `check`, for the status page and for `status`.
     pub(super) async fn refresh_findings(&self) {
+        let mut logged = Vec::new();
         sleep(INTERVAL).await; // do not compete with the startup queries
         loop {
+            let sessions = self.status.lock().sessions;
+            let is_same_session = || self.status.lock().sessions == sessions;
             let findings = check::for_worker(&self.config).await;
+            let faults = Vec::from_iter(findings.iter().filter(|it| it.is_fault()).cloned());
+            // A worker that is not ready logs the reason itself.
+            if is_same_session() && self.status.lock().state.is_ready() {
+                faults
+                    .iter()
+                    .filter(|it| !logged.contains(*it))
+                    .for_each(log_fault);
+                logged.clone_from(&faults);
+            }
             // Recheck sooner while there are findings, because an operator may be fixing them.
             let pause = if findings.is_empty() {
                 FINDINGS_INTERVAL
             } else {
                 RECHECK_MAX
             };
-            self.state.lock().findings = findings;
-            sleep(pause).await;
+            {
+                let mut state = self.state.lock();
+                (state.findings, state.sessions_at_check) = (findings, sessions);
+            }
+            let new_session_hides_faults = async {
+                sleep(INTERVAL).await;
+                while faults.is_empty() || is_same_session() {
+                    sleep(INTERVAL).await;
+                }
+            };
+            let _ = timeout(pause, new_session_hides_faults).await;
         }
+    }
+}
+
+fn log_fault(fault: &Finding) {
+    if is_setup_fault(fault.name) {
+        let described = describe_fault(fault.name, &fault.found).with_steps(fault.steps.clone());
+        tracing::warn!("{described}");
     }
 }
 
@@ -396,6 +433,23 @@ async fn answer<T, E>(query: impl Future<Output = Result<T, E>>) -> Option<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_fault_is_hidden_once_another_session_has_started() {
+        use crate::check::kinds::{Fault, Warning};
+        let seen = SamplerState {
+            findings: vec![
+                Finding::new(Fault::SlotMissing, "", "", ""),
+                Finding::new(Warning::SecondSlot, "", "", ""),
+            ],
+            ..SamplerState::default()
+        };
+        let mut status = Status::default();
+        assert_eq!(seen.findings(&status).count(), 2);
+        status.sessions += 1;
+        let names = Vec::from_iter(seen.findings(&status).map(|finding| finding.name));
+        assert_eq!(names, ["second_slot"]);
+    }
 
     #[test]
     fn recent_latency_excludes_older_events() {

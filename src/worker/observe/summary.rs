@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::check::worker::{WorkerState, WorkerStatus};
 use crate::config::Config;
 use crate::core::{Diagnostic, Step};
+use crate::recovery::RecoveryProgress;
 
 /// How long a result is reused, unless the worker's readiness changes.
 const LIFETIME: Duration = Duration::from_secs(5);
@@ -27,6 +28,8 @@ pub(crate) struct Summary {
     pub detail: Option<String>,
     pub steps: Vec<Step>,
     pub runbook: Option<&'static str>,
+    pub runbook_url: Option<String>,
+    pub recovery: Option<RecoveryProgress>,
     pub other_problems: Vec<OtherProblem>,
 }
 
@@ -36,20 +39,28 @@ pub(crate) struct OtherProblem {
     cause: String,
     steps: Vec<Step>,
     runbook: Option<&'static str>,
+    runbook_url: Option<String>,
 }
 
 impl Summary {
     /// Adds the parts of a problem that the headline does not have.
-    pub(crate) fn add(&mut self, problem: &Diagnostic, runbook: Option<&'static str>) {
+    pub(crate) fn add(
+        &mut self,
+        config: &Config,
+        problem: &Diagnostic,
+        runbook: Option<&'static str>,
+    ) {
         let mut steps = problem.steps();
         if steps == self.steps {
             steps.clear();
         }
         if !steps.is_empty() || !self.message.contains(problem.message()) {
+            let runbook = runbook.filter(|_| runbook != self.runbook);
             self.other_problems.push(OtherProblem {
                 cause: problem.cause(),
                 steps,
-                runbook: runbook.filter(|_| runbook != self.runbook),
+                runbook,
+                runbook_url: config.observe.runbook_link(runbook),
             });
         }
     }
@@ -105,7 +116,11 @@ pub(super) async fn serve(
     while let Some(request) = requests.recv().await {
         let worker = worker();
         let readiness = Readiness::of(worker.state);
-        last.take_if(|(at, then, _)| at.elapsed() >= then.lifetime(readiness));
+        last.take_if(|(at, then, summary)| {
+            // During a recovery, a standby worker needs no temporary slot either.
+            let has_old_count = summary.recovery.is_some() && at.elapsed() >= LIFETIME;
+            has_old_count || at.elapsed() >= then.lifetime(readiness)
+        });
         let (.., summary) = match &last {
             Some(recent) => recent,
             None => {

@@ -74,6 +74,26 @@ fn every_alert_links_to_its_section_at_the_runbook_url() {
 }
 
 #[apply(test)]
+fn the_runbook_url_is_the_default_of_the_workers() {
+    let configured = |values: &Value| {
+        let objects = render(values).unwrap();
+        let config = config_text(object(&objects, "Deployment", "outbox-orders"));
+        let mut lines = config.lines();
+        lines.find_map(|line| Some(line.strip_prefix("runbook_url = ")?.to_owned()))
+    };
+    let mut values = example();
+    values["alerts"] = json!({ "runbookUrl": "" });
+    assert_eq!(configured(&values), None);
+    values["alerts"]["runbookUrl"] = json!("https://git.example.com/operations.md");
+    assert_eq!(
+        configured(&values).unwrap(),
+        r#""https://git.example.com/operations.md""#
+    );
+    values["defaults"]["config"]["observe"]["runbook_url"] = json!("https://wiki");
+    assert_eq!(configured(&values).unwrap(), r#""https://wiki""#);
+}
+
+#[apply(test)]
 #[before_release]
 fn two_databases_on_one_server_are_installed_and_upgraded_from_the_values_alone() {
     let server = Postgres::stopped("18", &[]);

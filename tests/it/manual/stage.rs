@@ -331,7 +331,9 @@ impl ManualEnv {
         loop {
             let status = self.run_with_cues(line, cues);
             let printed = self.printed("output");
-            let lines: Vec<&str> = printed.trim_end().lines().collect();
+            let mut lines: Vec<&str> = printed.trim_end().lines().collect();
+            // Only a slow recovery prints its progress.
+            lines.retain(|line| !(line.contains(": phase ") && line.contains(" of 6, ")));
             if !output_matches(&step.prints, &lines, false) {
                 // Both give a server only seconds to answer, and the worker's status lags behind its log.
                 let may_settle = is_status || (tells && printed.contains("no answer from Kafka"));

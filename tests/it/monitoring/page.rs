@@ -163,6 +163,31 @@ fn the_page_escapes_data_and_tolerates_unknown_values() {
 }
 
 #[apply(test)]
+#[unless(missing)]
+fn the_runbook_is_a_link_only_with_a_web_address() {
+    let runbook = |url: &str| {
+        let mut refused = status("refused", "halted");
+        refused["runbook"] = json!("docs/operations.md#a-lost-slot");
+        refused["runbook_url"] = json!(url);
+        refused["manual_location"] = json!("/usr/share/doc/outbox-tailer");
+        refused["slot_sample"] = json!({ "retained_bytes": 80_u64 << 30 });
+        let page = dom(&serve(&refused, usize::MAX));
+        assert!(page.contains("<strong>80 GiB</strong>"), "{page}");
+        let (_, rest) = page.split_once("<p id=\"runbook\" class=\"dim\">").unwrap();
+        rest.split_once("</p>").unwrap().0.to_owned()
+    };
+    let link = runbook("https://wiki.example/\"x#a-lost-slot");
+    assert!(
+        link.contains("href=\"https://wiki.example/&quot;x#a-lost-slot\""),
+        "{link}"
+    );
+    assert_eq!(
+        runbook("javascript:alert(1)"),
+        "Runbook: docs/operations.md#a-lost-slot, in /usr/share/doc/outbox-tailer. For a link, set observe.runbook_url."
+    );
+}
+
+#[apply(test)]
 #[before_release]
 #[unless(missing)]
 fn backticks_in_a_fix_and_in_a_hint_are_rendered_as_code() {
@@ -297,6 +322,8 @@ fn the_page_shows_that_the_worker_has_stopped_responding() {
 #[unless(missing)]
 fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
     let mut env = TestEnv::with_small_wal_limit();
+    let observe = "listen = '127.0.0.1:0'\nrunbook_url = 'https://wiki.example/outbox'";
+    env.configure(set().observe(observe));
     env.init();
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
     let mut worker = env.start();
@@ -329,6 +356,10 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
     }
     let (state, rest) = page.split_once("</section>").unwrap();
     assert_eq!(state.matches("outbox-tailer recover").count(), 1, "{state}");
+    assert!(
+        state.contains("href=\"https://wiki.example/outbox#a-lost-slot\""),
+        "{state}"
+    );
     assert!(
         rest.contains("<section id=\"checks\" hidden") || rest.contains("Fault: "),
         "{rest}"

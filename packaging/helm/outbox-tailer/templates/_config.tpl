@@ -36,6 +36,9 @@
 {{- $_ = set $postgres "publication" $s.publication -}}
 {{- $_ = set $config "postgres" $postgres -}}
 {{- $_ = set $config "observe" (set ($config.observe | default dict) "listen" "0.0.0.0:9464") -}}
+{{- if and .root.Values.alerts.runbookUrl (not (hasKey $config.observe "runbook_url")) -}}
+  {{- $_ = set $config.observe "runbook_url" .root.Values.alerts.runbookUrl -}}
+{{- end -}}
 {{- range $section, $content := $config -}}
   {{- $isList := kindIs "slice" $content -}}
   {{- range ternary $content (list $content) $isList -}}

@@ -7,6 +7,7 @@ use crate::setup::open_transactions::OpenTransaction;
 
 pub(super) const CHANGED_BEFORE_COMMIT: &str = "docs/operations.md#outboxtailerchangedbeforecommit";
 pub(super) const CONFIGURATION: &str = "docs/configuration.md";
+pub(super) const FAULTS: &str = "docs/reference.md#faults";
 pub(super) const HANDBACK: &str = "docs/commands.md#handback";
 pub(super) const LOST_COMMITS: &str = "docs/operations.md#outboxtailerlostcommits";
 pub(super) const LOST_TOPIC: &str = "docs/operations.md#a-lost-topic";
@@ -48,10 +49,15 @@ impl Advice {
         )
     }
 
-    pub(super) fn recovering() -> Self {
+    pub(super) fn recovering(config: &Config) -> Self {
         Advice::new(
-            ["wait; if the recovery takes long, the worker's log says what it is waiting for"],
-            "docs/operations.md#automatic-recovery",
+            [
+                "wait; if the count stands still, the output of recover or the worker's log says what the recovery is waiting for",
+            ],
+            match config.recover.automatic {
+                true => "docs/operations.md#automatic-recovery",
+                false => "docs/operations.md#a-lost-slot",
+            },
         )
     }
 

@@ -2,7 +2,8 @@
 
 use super::StatusLevel::{self, Fine, Incomplete, Waiting};
 use super::{StatusReport, advice};
-use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
+use crate::core::plural::{counted, counted_as};
+use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Destructive;
 use crate::state::rows::ownership;
 use crate::state::rows::ownership::OwnershipPhase::{Returned, Returning};
@@ -91,9 +92,18 @@ impl StatusReport<'_> {
                 "unverified",
                 Incomplete,
                 Some(problem.message().to_owned()),
-                problem,
+                match &self.unrepairable {
+                    Some(reason) => reason.explain(&problem),
+                    None => problem,
+                },
                 Some(advice::UNVERIFIED),
             );
+        }
+        let faults = self.worker().map(|it| it.faults()).unwrap_or_default();
+        let count = counted(faults.len(), "fault");
+        let mut remark = Some(format!("the worker has found {count} in its setup"));
+        for fault in faults {
+            add("setup", Fine, remark.take(), fault, Some(advice::FAULTS));
         }
         if let Some(found) = self.worker().and_then(|it| it.lost_commits.as_ref()) {
             let remark = found.message().to_owned();

@@ -52,21 +52,25 @@ impl Serialize for StatusReport<'_> {
         if let Value::Object(worker) = &mut worker {
             worker.retain(|name, _| name != "history" && name != "last_events"); // only the status page needs these
         }
+        let runbook = advice.as_ref().map(|advice| advice.runbook);
         let owed = self.owed();
         let not_streamed = owed.as_ref().map(|owed| owed.not_streamed);
         json!({
             "status": (if level == Incomplete { Fine } else { level }).to_string(),
             "summary": line,
             "steps": advice.as_ref().map(|advice| &advice.steps),
-            "runbook": advice.as_ref().map(|advice| advice.runbook),
+            "runbook": runbook,
+            "runbook_url": self.config.observe.runbook_link(runbook),
             "slot": slot,
             "position": position,
             "refusal": refusal,
             "problems": self.problems(),
-            "recovering": server.map(|server| server.is_recovering),
+            "recovering": server.map(|server| server.recovery.is_some()),
+            "recovery": self.recovery(),
             "last_automatic_recovery": server.map(|server| &server.last_recovery),
             "owed": owed,
             "parked_events": server.map(PostgresStatus::parked_events),
+            "dead_letters": server.and_then(|server| server.dead_letters),
             "not_streamed_events": not_streamed.map(|count| count.events),
             "not_streamed_is_exact": not_streamed.map(|count| count.is_exact),
             "unstreamed_tables": server.map(|server| &server.unstreamed_tables),

@@ -18,6 +18,7 @@ use crate::postgres::{
     self, Query, query::Params, replication::ReplicationSession, time::system_time,
 };
 use crate::prune::wraparound;
+use crate::recovery::{RecoveryPhase, RecoveryProgress, running_recovery};
 use crate::setup::open_transactions::{self, OpenTransaction};
 use crate::state::rows::ownership::OwnershipPhase;
 use crate::state::rows::pruning::PruningStatus;
@@ -29,8 +30,8 @@ use crate::state::slot::recovery::{self, PastRecovery};
 use crate::state::slot::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
 use crate::state::undelivered::lost_topics::TopicNotes;
-use crate::state::undelivered::not_streamed;
 use crate::state::undelivered::owed::Owed;
+use crate::state::undelivered::{dead_letters, not_streamed};
 use crate::worker::observe::slot::{self, IDLE_BYTES, SampledSlot, SlotSample};
 use crate::worker::observe::trend::OBSERVATION_MIN;
 
@@ -49,6 +50,8 @@ pub(super) struct PostgresStatus {
     pub checkpoint: Option<(SystemTime, Lsn)>,
     /// `None` if reading it failed.
     pub owed: Option<Owed>,
+    /// The number of dead letters that were not released. `None` if reading it failed.
+    pub dead_letters: Option<u64>,
     pub not_streamed: Option<Diagnostic>,
     /// The tables that match a pattern and that `init` has not added.
     pub unstreamed_tables: Vec<String>,
@@ -71,8 +74,8 @@ pub(super) struct PostgresStatus {
     pub refusal: Option<Error>,
     /// Whether only a worker's record shows the refusal, whose cause might be gone.
     pub is_refusal_recorded: bool,
-    /// Whether a worker or a command is recovering the slot. Only read with `recover.automatic`.
-    pub is_recovering: bool,
+    /// The progress of the worker or the command that is recovering the slot.
+    pub recovery: Option<RecoveryProgress>,
     /// The oldest transaction that the recovery or the walsender is waiting for.
     pub blocking: Option<OpenTransaction>,
     /// The oldest transaction for which the slot retains WAL, if most of that WAL is confirmed.
@@ -278,10 +281,14 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
         .as_ref()
         .map(|owed| owed.not_streamed)
         .unwrap_or_default();
-    let is_recovering = config.recover.automatic && recovery::is_locked(client, name).await?;
+    // In its first phase, `recover` has yet to find out that a worker is streaming.
+    let is_streaming = sample.is_active() && refusal.is_none();
+    let recovery = running_recovery(client, name)
+        .await?
+        .filter(|progress| !is_streaming || progress.phase != RecoveryPhase::Check);
     let oldest = |found: Result<Vec<OpenTransaction>>| found.ok()?.into_iter().next();
     let blocking = match sample.slot.as_ref().and_then(|slot| slot.active_pid) {
-        _ if is_recovering => oldest(open_transactions::blocking(client, None).await),
+        _ if recovery.is_some() => oldest(open_transactions::blocking(client, None).await),
         None => None,
         walsender => oldest(open_transactions::blocking(client, walsender).await),
     };
@@ -296,11 +303,12 @@ async fn postgres(config: &Config) -> Result<PostgresStatus> {
             .one("read the last checkpoint", checkpoint, &[])
             .await
             .ok(),
-        is_recovering,
+        recovery,
         blocking,
         retaining,
         last_recovery: recovery::last_automatic(client, name).await.unwrap_or(None),
         owed,
+        dead_letters: dead_letters::count(client, name).await.ok(),
         not_streamed: not_streamed::describe(client, &config.postgres, left_out).await,
         unstreamed_tables: config.matches.unstreamed_names(),
         dropped_tables: config.matches.dropped_names(),
@@ -510,6 +518,7 @@ pub(super) mod tests {
             sample,
             checkpoint,
             owed: None,
+            dead_letters: None,
             not_streamed: None,
             unstreamed_tables: Vec::new(),
             topic_change: None,
@@ -523,7 +532,7 @@ pub(super) mod tests {
             never_pruned: None,
             refusal: None,
             is_refusal_recorded: false,
-            is_recovering: false,
+            recovery: None,
             blocking: None,
             retaining: None,
             last_recovery: None,

@@ -12,6 +12,7 @@ use super::query::{PostgresStatus, duration};
 use super::{Headline, Partitions, StatusReport, advice::Advice, alarms::Alarm};
 use crate::check::worker::{Quantiles, WorkerStatus};
 use crate::cli::terminal::problem::{self, Fix};
+use crate::config::manual_location;
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Diagnostic, Step};
 use crate::output::{bytes, seconds, visible};
@@ -57,7 +58,8 @@ impl Display for StatusReport<'_> {
                     && !problem::is_one_line()
                 {
                     let fix = Diagnostic::default().with_steps(advice.steps.clone());
-                    writeln!(f, "{}  runbook {}", Fix(&fix), advice.runbook)?;
+                    let runbook = problem::runbook(advice.runbook);
+                    writeln!(f, "{}  runbook {runbook}", Fix(&fix))?;
                     screen.headline_steps.clone_from(&advice.steps);
                 }
                 writeln!(f)?;
@@ -74,6 +76,11 @@ impl Display for StatusReport<'_> {
         }
         screen.text += "Details\n";
         self.show_details(screen);
+        let sections = self.alarms().into_iter().filter_map(|alarm| alarm.runbook);
+        let mut sections = sections.chain(advice.map(|advice| advice.runbook));
+        if sections.any(|section| self.config.observe.runbook_link(Some(section)).is_none()) {
+            screen.line("manual", format!("docs/ is in {}", manual_location()));
+        }
         f.write_str(&screen.text)
     }
 }
@@ -102,6 +109,18 @@ impl StatusReport<'_> {
         }
         if let Some(owed) = self.owed().filter(|owed| !owed.is_empty()) {
             show_owed(&owed, screen);
+        }
+        if let Some(count @ 1..) = server.dead_letters {
+            let replaced = counted_as(
+                count,
+                "event was replaced by a dead letter",
+                "events were replaced by dead letters",
+            );
+            let them = if count == 1 { "it" } else { "them" };
+            screen.line(
+                "rejected",
+                format!("{replaced}; `outbox-tailer parked` shows why, and how to publish {them}"),
+            );
         }
         for alarm in self.alarms() {
             screen.alarm(&alarm);
@@ -134,7 +153,7 @@ impl StatusReport<'_> {
         }
     }
 
-    /// Adds the LSNs, process ids, past recoveries and counts that need no action.
+    /// Adds the LSNs, process ids, past recoveries and counts, none of which is urgent.
     fn show_details(&self, screen: &mut Screen) {
         if let Some(server) = self.server() {
             self.show_server(server, screen);
@@ -473,7 +492,7 @@ impl Screen {
         if let Some(runbook) = alarm.runbook
             && !problem::is_one_line()
         {
-            self.text += &format!("  runbook {runbook}\n");
+            self.text += &format!("  runbook {}\n", problem::runbook(runbook));
         }
     }
 
@@ -484,7 +503,7 @@ impl Screen {
                 self.line("fix", step.text());
             }
         }
-        self.line("runbook", advice.runbook);
+        self.text += &format!("runbook   {}\n", problem::runbook(advice.runbook));
     }
 
     /// Adds a line under the previous label.

@@ -99,7 +99,15 @@ impl History<'_> {
                 }
                 _ => continue,
             };
+            let repair = Advice {
+                text: "publish the missing events, behind newer ones".into(),
+                command: Some("outbox-tailer repair".into()),
+                gives_up: true,
+            };
             for advice in &problem.steps {
+                // This operator repairs instead of a dry run, so that the refusals of `repair` are judged too.
+                let is_dry_run = advice.arguments() == Some("repair --dry-run");
+                let advice = if is_dry_run { &repair } else { advice };
                 // `repair` gives up only the order.
                 if !advice.gives_up || may_give_up || advice.arguments() == Some("repair") {
                     self.carry_out(&problem, advice)?;
