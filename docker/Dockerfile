@@ -6,7 +6,7 @@ RUN apt-get update \
     && apt-get install -y --no-install-recommends cmake g++ make perl \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
-COPY Cargo.toml Cargo.lock ./
+COPY Cargo.toml Cargo.lock build.rs ./
 # The migrations are compiled into the binary.
 COPY migrations migrations
 COPY src src
@@ -14,6 +14,8 @@ COPY src src
 COPY tests tests
 COPY benches benches
 COPY examples examples
+# The builder gets no git history. For `--version` to name the commit, add: --build-arg OUTBOX_COMMIT="$(git rev-parse HEAD)"
+ARG OUTBOX_COMMIT
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     cargo build --release --locked --features vendored-tls,oidc --bin outbox-tailer \

@@ -233,6 +233,11 @@ rest() {
         skip "mutation patches apply" "git is not installed"
     fi
     prepare --test it
+    if has git; then
+        suite "build script" 1 cargo test --quiet --test build_script --features "$features"
+    else
+        skip "build script" "git is not installed"
+    fi
     # The output of the other checks is printed in one piece.
     { output=$(in_spare_time 2>&1) && echo "$output"; } &
     local checking=$!

@@ -82,6 +82,7 @@ debian() {
 
 scripts/dependencies.sh release
 build
+"$program" --version
 rm -rf "$out"
 umask 022
 mkdir -p "$out/parts"

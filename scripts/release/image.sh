@@ -69,7 +69,9 @@ unpack() { # image, destination; prints the entry point and the user
 choose_engine
 base_images
 echo "== $engine builds the image"
-"$engine" build --pull=false --file docker/Dockerfile --tag outbox-tailer .
+# With --git-dir, git does not fall back on a repository that merely contains this directory.
+commit=$(git --git-dir .git describe --always --dirty --abbrev=12 --exclude '*') || echo "== the image will name no commit"
+"$engine" build --pull=false --build-arg OUTBOX_COMMIT="$commit" --file docker/Dockerfile --tag outbox-tailer .
 unpack outbox-tailer "$work/image" >"$work/starts"
 read -r user program <<<"$(<"$work/starts")"
 echo "== $program as $user"

@@ -212,6 +212,7 @@ impl Dockerfile {
                     .unwrap_or_else(|| panic!("Dockerfile: {line}"));
                 let known = [
                     "FROM",
+                    "ARG",
                     "RUN",
                     "WORKDIR",
                     "COPY",
