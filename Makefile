@@ -19,7 +19,7 @@ help:
 	@echo 'make torture SOAK=minutes            check that one worker does not grow while its servers keep failing'
 	@echo 'make torture ROWS=n | BACKLOG=n [AS_MB=n]'
 	@echo '                                     measure memory use for one large transaction, or for a Kafka outage'
-	@echo 'make bench [QUICK=1] [ONLY=path]     benchmark against pg_recvlogical and Debezium (about two hours)'
+	@echo 'make bench [QUICK=1] [ONLY=path]     benchmark against pg_recvlogical and Debezium (under two hours)'
 	@echo 'make bench-instructions              compare instruction counts in the core with the recorded ones'
 	@echo 'make dist                            build a tarball and a Debian package in target/dist, and test them on Debian 11'
 	@echo 'make image                           build the container image, and test it against real servers'
@@ -62,7 +62,7 @@ torture:
 		COPIED_SLOTS='$(COPIED_SLOTS)' SOAK='$(SOAK)' ROWS='$(ROWS)' BACKLOG='$(BACKLOG)' AS_MB='$(AS_MB)' scripts/torture.sh
 
 bench:
-	@QUICK='$(QUICK)' ALL='$(ALL)' BASELINE='$(BASELINE)' ONLY='$(ONLY)' EVENTS='$(EVENTS)' ROUNDS='$(ROUNDS)' SPARE_RATE='$(SPARE_RATE)' scripts/bench.sh
+	@QUICK='$(QUICK)' ALL='$(ALL)' BASELINE='$(BASELINE)' ONLY='$(ONLY)' EVENTS='$(EVENTS)' ROUNDS='$(ROUNDS)' SPARE_RATE='$(SPARE_RATE)' SATURATING_RATE='$(SATURATING_RATE)' scripts/bench.sh
 
 bench-instructions:
 	@RECORD='$(RECORD)' cargo bench --quiet --no-default-features --bench instructions

@@ -23,6 +23,7 @@ mod plan;
 mod poll;
 mod processes;
 mod profile;
+mod ratio;
 mod readme;
 mod report;
 mod requests;
@@ -52,6 +53,8 @@ use contenders::Running;
 use contenders::Transport::{self, Tls};
 use figures::Figure;
 use plan::{Entry, Plan, once, repeated};
+use ratio::Ratio;
+use report::Results;
 use site::BenchEnv;
 use stored::Stored;
 use support::servers;
@@ -76,13 +79,15 @@ fn bench(plan: &Plan) -> ExitCode {
     let wants_connect = ["*/tls/*/debezium", "*/tls/*/debezium-exactly-once", "model"]
         .iter()
         .any(|path| plan.wants(path));
-    let wants_veth = plan.all && plan.wants("drain/veth");
+    let wants_veth = plan.wants("drain/veth");
     let site = BenchEnv::new(wants_veth, wants_connect);
     let about = format!(
-        "Measured with `{}` at {}, on {}.",
+        "Measured with `{}` at {}, on {}. Latency and `single` had {} rounds, and the other repeated runs {}.",
         plan.command,
         contenders::versions(&site),
-        processes::machine()
+        processes::machine(),
+        plan.short_rounds,
+        plan.rounds
     );
     println!("{about}");
     if let (true, Err(why)) = (wants_connect, &site.connect) {
@@ -114,9 +119,8 @@ fn bench(plan: &Plan) -> ExitCode {
         println!("{line}");
     }
     println!("wrote the results to {}", plan.output.display());
-    let unmatched = readme::unmatched(&run.figures);
-    if plan.only.is_empty() && !unmatched.is_empty() {
-        eprintln!("these rows of the README have no figure: {unmatched:?}");
+    if plan.only.is_empty() && readme::rows(&Results(&run.figures)).is_empty() {
+        eprintln!("a figure of the README's comparison is missing");
         return ExitCode::FAILURE;
     }
     exit_code(&run.figures)
@@ -126,6 +130,7 @@ fn bench(plan: &Plan) -> ExitCode {
 struct Run<'a> {
     plan: &'a Plan,
     site: &'a BenchEnv,
+    /// The versions, the machine, and any warm-up that has reached its time limit.
     about: String,
     began: Instant,
     figures: Vec<Figure>,
@@ -174,7 +179,7 @@ impl Run<'_> {
             self.warm_up_broker("drain", backlog);
         }
         let rounds = match workload {
-            "batched" => self.plan.short_rounds,
+            "single" => self.plan.short_rounds,
             _ => self.plan.rounds,
         };
         self.measure_rounds(rounds, "drain", workload, entries, |entry| {
@@ -239,8 +244,7 @@ impl Run<'_> {
             latency::start_up(entry.contender, if plan.quick { 1 } else { 3 }, site)
         });
         for next in kills::NEXT {
-            let mut entries = vec![once(Tls, Tailer)];
-            entries.extend(plan.all.then_some(once(Tls, TailerOnce)));
+            let entries = [once(Tls, Tailer), once(Tls, TailerOnce)];
             self.rounds("kill", next.1, &entries, |entry| {
                 kills::kills(entry.contender, next, if plan.quick { 1 } else { 3 }, site)
             });
@@ -351,7 +355,9 @@ impl Run<'_> {
     /// keeps them.
     fn add(&mut self, rounds: &[Figure]) {
         self.figures.push(Figure::of_rounds(rounds));
-        report::write(&self.plan.output, &self.figures, &self.about);
+        let minutes = self.began.elapsed().as_secs().div_ceil(60);
+        let about = format!("{} It took {minutes} min.", self.about);
+        report::write(&self.plan.output, &self.figures, &about);
     }
 
     /// Runs one experiment, and turns a panic into a failed result so that the other runs continue.
@@ -400,11 +406,12 @@ fn exit_code(figures: &[Figure]) -> ExitCode {
 fn check() -> ExitCode {
     let plan = Plan {
         quick: true,
-        all: true,
+        all: false,
         rounds: 1,
         short_rounds: 1,
         events: 20_000,
         spare_rate_per_s: 300,
+        saturating_rate_per_s: 1_000,
         warm_up_limit: Duration::ZERO,
         only: [
             "drain/tls/single/outbox-tailer",
@@ -416,6 +423,8 @@ fn check() -> ExitCode {
         output: Path::new(servers::ROOT).join("target/bench/check"),
         command: "cargo test --bench bench".to_owned(),
     };
+    check_ratios();
+    check_extras();
     if let Some(reason) = servers::missing() {
         support::skips::skip("the benchmark's check", &reason);
         return ExitCode::SUCCESS;
@@ -445,4 +454,30 @@ fn check() -> ExitCode {
     });
     assert_eq!(failures(&[lossy]).len(), 1);
     ExitCode::SUCCESS
+}
+
+fn check_ratios() {
+    let ratio = |pairs: &[f64]| Ratio::of_pairs(pairs).unwrap();
+    let clear = ratio(&[0.4, 0.5, 0.6, 0.5, 0.4, 0.6, 0.5]);
+    assert_eq!(clear.to_string(), "0.49 (0.42 to 0.58)");
+    assert!(!clear.is_tie());
+    for tie in [&[0.9, 0.9, 0.9][..], &[0.1, 0.5, 2.0], &[0.1]] {
+        assert!(ratio(tie).is_tie(), "{tie:?}");
+    }
+}
+
+/// Checks that an extra runs only if `ONLY` names it.
+fn check_extras() {
+    let wants = |only: &[&str], path| {
+        let plan = Plan {
+            all: false,
+            only: only.iter().map(|path| (*path).to_owned()).collect(),
+            ..Plan::from_environment()
+        };
+        plan.wants(path)
+    };
+    let extra = "drain/tls/oltp/debezium";
+    assert!(wants(&[], "drain/tls/single/debezium") && wants(&[], "drain"));
+    assert!(!wants(&[], extra) && !wants(&["drain"], extra) && !wants(&["model"], extra));
+    assert!(wants(&["drain/tls/oltp"], extra));
 }

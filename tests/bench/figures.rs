@@ -4,6 +4,9 @@ use serde::Serialize;
 
 use crate::support::tally::Counts;
 
+/// Selects one number of a result.
+pub type Measure = fn(&Figure) -> Option<f64>;
+
 /// One entry of `results.json`. A measurement that does not apply to the contender is null.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Figure {
@@ -12,12 +15,13 @@ pub struct Figure {
     pub transport: String,
     pub workload: String,
     pub events: u64,
-    pub rounds: usize,
+    /// The results that [`Figure::of_rounds`] has combined into this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub each_round: Vec<Figure>,
     /// The rate from acquiring the slot to the last event.
     pub events_per_s: Option<f64>,
     /// The rate of the last nine tenths of the events, which excludes the contender's start.
     pub sustained_events_per_s: Option<f64>,
-    pub events_per_s_of_each_round: Vec<f64>,
     /// The time from starting the process to acquiring the slot.
     pub slot_after_ms: Option<f64>,
     /// The user and system time of the contender's process. It includes the startup, except for Debezium.
@@ -45,6 +49,9 @@ pub struct Figure {
     pub p50_ms: Option<f64>,
     pub p99_ms: Option<f64>,
     pub max_ms: Option<f64>,
+    /// The median time from the COMMIT until the leader appends the record. Replication and the consumer
+    /// take the rest of the latency.
+    pub p50_append_ms: Option<f64>,
     /// The duration of the writer's INSERT and COMMIT, which is part of the latency.
     pub p99_commit_ms: Option<f64>,
     /// The `poll.interval.ms` with which Debezium's latency was measured.
@@ -107,9 +114,8 @@ impl Figure {
         }
     }
 
-    /// Returns the throughput relative to `other`, which has taken part in the same rounds.
-    pub fn ratio_to(&self, other: &Figure) -> Option<f64> {
-        Some(self.events_per_s? / other.events_per_s?)
+    pub fn megabytes(&self) -> Option<f64> {
+        self.rss_peak_bytes.map(|bytes| bytes as f64 / 1e6)
     }
 
     /// Formats the result as one line of progress output.
@@ -128,7 +134,7 @@ impl Figure {
         add("cpu ", self.cpu_us_per_event, " µs");
         add("walsender ", self.walsender_cpu_us_per_event, " µs");
         add("broker ", self.broker_cpu_us_per_event, " µs");
-        add("", self.rss_peak_bytes.map(|b| b as f64 / 1e6), " MB");
+        add("", self.megabytes(), " MB");
         add("stolen ", self.stolen_share.map(|s| s * 100.0), " %");
         add("compilers ", self.compiler_share.map(|s| s * 100.0), " %");
         add("", self.spans_per_event, " spans/event");
@@ -136,6 +142,7 @@ impl Figure {
         add("p50 ", self.p50_ms, " ms");
         add("p99 ", self.p99_ms, " ms");
         add("max ", self.max_ms, " ms");
+        add("p50 append ", self.p50_append_ms, " ms");
         add("restarts ", self.restarts.map(|n| n as f64), "");
         add("p99 commit ", self.p99_commit_ms, " ms");
         add("machine idle ", self.idle_share.map(|s| s * 100.0), " %");
@@ -174,12 +181,11 @@ impl Figure {
     /// Combines rounds into one result: the maximum for error counts, sizes and maxima, the mean for
     /// a share of the events, and the median for everything else.
     pub fn of_rounds(rounds: &[Figure]) -> Figure {
-        let numbers = |get: fn(&Figure) -> Option<f64>| -> Option<f64> {
+        let numbers = |get: Measure| -> Option<f64> {
             median(&rounds.iter().filter_map(get).collect::<Vec<_>>())
         };
         let worst = |get: fn(&Figure) -> Option<u64>| rounds.iter().filter_map(get).max();
-        let largest =
-            |get: fn(&Figure) -> Option<f64>| rounds.iter().filter_map(get).reduce(f64::max);
+        let largest = |get: Measure| rounds.iter().filter_map(get).reduce(f64::max);
         let shares = rounds.iter().map(|f| f.within_two_transactions_share);
         let phase = |at: usize| {
             let times = rounds.iter().filter_map(|f| f.phases_ms.get(at).copied());
@@ -187,9 +193,8 @@ impl Figure {
         };
         Figure {
             phases_ms: (0..).map_while(phase).collect(),
-            rounds: rounds.len(),
+            each_round: rounds.to_vec(),
             events_per_s: numbers(|f| f.events_per_s),
-            events_per_s_of_each_round: rounds.iter().filter_map(|f| f.events_per_s).collect(),
             sustained_events_per_s: numbers(|f| f.sustained_events_per_s),
             slot_after_ms: numbers(|f| f.slot_after_ms),
             cpu_us_per_event: numbers(|f| f.cpu_us_per_event),
@@ -215,6 +220,7 @@ impl Figure {
                 .sum::<Option<f64>>()
                 .map(|sum| sum / rounds.len() as f64),
             compared_events: worst(|f| f.compared_events),
+            p50_append_ms: numbers(|f| f.p50_append_ms),
             p99_commit_ms: numbers(|f| f.p99_commit_ms),
             idle_share: numbers(|f| f.idle_share),
             requests_per_event: numbers(|f| f.requests_per_event),

@@ -262,6 +262,7 @@ impl Lane {
             p50_ms: round.quantile_ms(latency, 0.5),
             p99_ms: round.quantile_ms(latency, 0.99),
             max_ms: round.quantile_ms(latency, 1.0),
+            p50_append_ms: round.quantile_ms(|event| event.appended - event.committed, 0.5),
             p99_commit_ms: round.quantile_ms(|event| event.committed - event.sent, 0.99),
             poll_interval_ms: self.poll_interval_ms,
             phases_ms: profile::phases_ms(&round, &self.process.log()),

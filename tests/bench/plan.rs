@@ -1,4 +1,4 @@
-//! Selects the runs and their sizes. The defaults give every figure in `docs/benchmarks.md`.
+//! Selects the runs and their sizes. The defaults give every figure in `docs/benchmarks.md` within two hours.
 //!
 //! | variable | effect |
 //! |---|---|
@@ -6,10 +6,11 @@
 //! | `QUICK=1` | uses a tenth of the events, shorter runs, and one step of each warm-up |
 //! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional, but `batched` has at least a million events |
 //! | `ROUNDS=n` | sets the rounds of the runs whose results are close to each other |
-//! | `SPARE_RATE=n` | sets the events per second at which the cluster should leave the processors time to spare |
+//! | `SPARE_RATE=n` | sets the events per second at which the cluster is busy, but leaves the processors time to spare |
+//! | `SATURATING_RATE=n` | sets those at which the default sender has two events in a request. Far beyond that, the writers fall behind |
 //! | `WARM_UP=n` | sets the seconds after which a warm-up starts no further step, and the longest step of a steady load |
 //! | `BASELINE=path` | also measures another build of the program, or a script that sets variables and `exec`s it |
-//! | `ALL=1` | adds Unix sockets, a veth pair, a distant broker, 100 topics, scraped metrics and heavier loads |
+//! | `ALL=1` | adds the [`EXTRAS`]; `ONLY` adds those that it names |
 //!
 //! The progress output shows the CPU time that the host gave to other guests as `stolen`. Repeat a
 //! part in which it exceeds 3 %. It shows the JIT compilers' share as `compilers`, and prints `NOT WARM`
@@ -22,17 +23,61 @@ use crate::backlog::{OLTP_ROWS, Workload};
 use crate::contenders::{Contender, Transport};
 use crate::support::servers;
 
+/// The runs that Benchmarks does not report, most of them because their contenders differ by less than
+/// the noise. Each segment matches those that begin with it.
+const EXTRAS: &[&str] = &[
+    "model",
+    "formats",
+    "pool/tls",
+    "cluster/tls/18_partitions",
+    "latency/tls/oltp",
+    "latency/tls/5000_per_s",
+    "latency/tls/*/outbox-tailer-one-producer",
+    "drain/unix",
+    "drain/veth",
+    "drain/remote",
+    "drain/tls/large",
+    "drain/tls/one",
+    "drain/tls/oltp",
+    "drain/tls/traced",
+    "drain/tls/types",
+    "drain/tls/long",
+    "drain/tls/*/outbox-tailer-exactly-once",
+    "drain/tls/*/outbox-tailer-builtin-exactly-once",
+    "drain/tls/*/outbox-tailer-scraped",
+    "drain/tls/*/discarding-reader",
+    "drain/tls/*/pg_recvlogical",
+    "batch/tls/no_events",
+    "kill/tls/*/outbox-tailer-exactly-once",
+    "stored/tls/small",
+    "stored/tls/stream",
+];
+
+/// Returns whether a run is one of the [`EXTRAS`] that are longer than the `named` segments of `ONLY`.
+pub fn is_extra(path: &str, named: usize) -> bool {
+    EXTRAS.iter().any(|extra| {
+        (named + 1..=length(path)).contains(&length(extra))
+            && std::iter::zip(extra.split('/'), path.split('/'))
+                .all(|(start, part)| start == "*" || part.starts_with(start))
+    })
+}
+
+fn length(path: &str) -> usize {
+    path.split('/').count()
+}
+
 pub struct Plan {
     /// Whether the experiments that last a fixed time are shortened.
     pub quick: bool,
-    /// Whether to add the runs that the manual does not report.
+    /// Whether to add the [`EXTRAS`].
     pub all: bool,
     pub rounds: u64,
-    /// The number of rounds in [`crate::side_by_side`], and of the `batched` drain.
+    /// The number of rounds in [`crate::side_by_side`], and of the `single` drain.
     pub short_rounds: u64,
     /// The number of events in a backlog of small events. The other sizes are proportional to it.
     pub events: u64,
     pub spare_rate_per_s: u64,
+    pub saturating_rate_per_s: u64,
     /// The time after which a warm-up starts no further step.
     pub warm_up_limit: Duration,
     /// Path prefixes that select runs, such as `drain/tls/single/outbox-tailer`. `*` matches any
@@ -86,6 +131,7 @@ impl Plan {
             "EVENTS",
             "ROUNDS",
             "SPARE_RATE",
+            "SATURATING_RATE",
             "WARM_UP",
             "ONLY",
         ]
@@ -96,9 +142,10 @@ impl Plan {
             quick,
             all: number("ALL").is_some_and(|n| n != 0),
             rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 3 }),
-            short_rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 5 }),
-            events: number("EVENTS").unwrap_or(if quick { 100_000 } else { 1_000_000 }),
+            short_rounds: number("ROUNDS").unwrap_or(if quick { 1 } else { 7 }),
+            events: number("EVENTS").unwrap_or(if quick { 25_000 } else { 250_000 }),
             spare_rate_per_s: number("SPARE_RATE").unwrap_or(300),
+            saturating_rate_per_s: number("SATURATING_RATE").unwrap_or(1_000),
             warm_up_limit: Duration::from_secs(warm_up_s),
             only: text("ONLY")
                 .unwrap_or_default()
@@ -121,12 +168,15 @@ impl Plan {
         self.warm_up_limit.as_secs().clamp(1, seconds)
     }
 
+    /// Returns whether a run is selected. With a shorter path, or `*`, it returns whether any might be.
     pub fn wants(&self, path: &str) -> bool {
-        let matches = |only: &String| {
+        let matches = |only: &&String| {
             std::iter::zip(only.split('/'), path.split('/'))
                 .all(|(wanted, part)| wanted == "*" || part == "*" || wanted == part)
         };
-        self.only.is_empty() || self.only.iter().any(matches)
+        let named = self.only.iter().filter(matches).map(|only| length(only));
+        let named = named.chain(self.only.is_empty().then_some(0)).max();
+        named.is_some_and(|named| self.all || !is_extra(path, named))
     }
 
     /// Returns the size of the `batched` backlog. A smaller one drains within seconds, and its
@@ -156,16 +206,14 @@ impl Plan {
             repeated(Tls, Builtin),
             repeated(Tls, Tailer),
             repeated(Tls, Debezium),
+            repeated(Tls, Discard),
         ];
         let mut batched =
             Vec::from([Baseline, Builtin, Tailer, Debezium].map(|one| repeated(Tls, one)));
-        if self.all {
-            single.push(repeated(Tls, Discard));
-            for entries in [&mut single, &mut batched] {
-                entries.extend([repeated(Tls, TailerScraped), repeated(Tls, Floor)]);
-                for transport in [Unix, Veth] {
-                    entries.extend([repeated(transport, Floor), repeated(transport, Tailer)]);
-                }
+        for entries in [&mut single, &mut batched] {
+            entries.extend([repeated(Tls, TailerScraped), repeated(Tls, Floor)]);
+            for transport in [Unix, Veth] {
+                entries.extend([repeated(transport, Floor), repeated(transport, Tailer)]);
             }
         }
         let large = Workload {
@@ -220,26 +268,24 @@ impl Plan {
             let entries = vec![repeated(Tls, Tailer), repeated(Tls, TailerTracing)];
             drains.push((traced, entries));
         }
-        if self.all {
-            let typed = |name, types| Workload {
-                types,
-                ..Workload::batched(name, events)
-            };
-            drains.extend([
-                (
-                    typed("types", 100),
-                    vec![repeated(Tls, Tailer), repeated(Tls, TailerTopics)],
-                ),
-                (
-                    typed("wide", 200),
-                    vec![repeated(Remote, Tailer), repeated(Remote, TailerOnce)],
-                ),
-                (
-                    Workload::batched("long", events * 5),
-                    vec![repeated(Tls, Tailer)],
-                ),
-            ]);
-        }
+        let typed = |name, types| Workload {
+            types,
+            ..Workload::batched(name, events)
+        };
+        drains.extend([
+            (
+                typed("types", 100),
+                vec![repeated(Tls, Tailer), repeated(Tls, TailerTopics)],
+            ),
+            (
+                typed("wide", 200),
+                vec![repeated(Remote, Tailer), repeated(Remote, TailerOnce)],
+            ),
+            (
+                Workload::batched("long", events * 5),
+                vec![repeated(Tls, Tailer)],
+            ),
+        ]);
         drains
     }
 }

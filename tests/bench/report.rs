@@ -1,4 +1,4 @@
-//! Writes `results.json`, `targets.txt`, and copies of `docs/benchmarks.md` and `README.md` with the new figures.
+//! Writes `results.json`, `targets.txt`, and copies of the manual's pages with the new figures.
 //!
 //! In those pages, each table stands between `<!-- NAME -->` and `<!-- end -->`. A table is
 //! replaced only if the run has a result for it. `<!-- about -->` holds the commit and the machine.
@@ -6,101 +6,79 @@
 use std::path::Path;
 
 use crate::figures::Figure;
+use crate::plan::is_extra;
 use crate::support::servers::ROOT;
 use crate::{profile, readme, targets};
 
 type Table = fn(&Results<'_>) -> Vec<String>;
 
-/// The tables, as (name in the page, column headings, function that returns the rows).
-const TABLES: [(&str, &str, Table); 16] = [
-    (
-        "cluster",
-        "partitions | events/s | contender | p50 ms | p99 ms | idle CPU, % | Produce requests/event",
-        cluster,
-    ),
-    (
-        "model",
-        "partitions per broker | round trip, ms | outbox-tailer | outbox-tailer-builtin | Java producer",
-        model,
-    ),
-    (
-        "transactions",
-        "contender | serial round trips per transaction, median/most | events committed within two transactions, %",
-        transactions,
-    ),
-    ("profile", profile::HEADINGS, phases),
-    ("pool", "workload | partitions | producers | peak MB", pool),
+/// Tables, as (name in the page, column headings, function that returns the rows).
+type Tables = &'static [(&'static str, &'static str, Table)];
+
+const BENCHMARKS: Tables = &[
     (
         "drain",
-        "workload | contender | events/s | × outbox-tailer over TLS | CPU µs/event | walsender µs/event | peak MB",
+        "backlog | contender | events/s | CPU µs/event | peak MB",
         drain,
     ),
+    ("latency", "contender | p50 ms | p99 ms", latency),
     (
-        "formats",
-        "workload | source and format | × rows as text",
-        formats,
-    ),
-    (
-        "latency",
-        "load | contender | p50 ms | p99 ms | p99 of the INSERT and COMMIT alone, ms",
-        latency,
+        "cluster",
+        "brokers | events/s | contender | p50 ms | p99 ms | Produce requests/event",
+        cluster,
     ),
     (
         "costs",
         "contender | WAL bytes/event | dead rows/event | idle server CPU, % | keys reordered, %",
         costs,
     ),
-    (
-        "batch",
-        "events in the job | contender | longest delay, s | spilled MB",
-        batch,
-    ),
+    ("batch", "contender | longest delay, s | spilled MB", batch),
     (
         "interruptions",
-        "after | contender | median ms | slowest ms",
+        "after | contender | median ms",
         interruptions,
     ),
     (
         "failures",
-        "failure | contender | median stall, s | longest stall, s | duplicates | restarts",
+        "failure | contender | median stall, s | longest stall, s | duplicates",
         failures,
     ),
-    ("outage", "backlog | peak MB | duplicates", outage),
-    (
-        "verify",
-        "rows | reader | seconds | rows/s | peak MB",
-        verify,
-    ),
-    ("locate", "records in the topic | seconds | peak MB", locate),
-    ("continuous", "measurement | result", continuous),
+    ("memory", "situation | peak MB", memory),
+    ("verify", "reader | seconds | peak MB", verify),
 ];
+
+const ARCHITECTURE: Tables = &[
+    ("profile", profile::HEADINGS, phases),
+    (
+        "model",
+        "partitions per broker | round trip, ms | librdkafka | built-in sender | Java producer",
+        model,
+    ),
+];
+
+const README: Tables = &[("comparison", readme::HEADINGS, readme::rows)];
 
 pub fn write(folder: &Path, figures: &[Figure], about: &str) {
     std::fs::create_dir_all(folder).unwrap();
     let put = |name: &str, text: String| std::fs::write(folder.join(name), text).unwrap();
-    let read = |name: &str| std::fs::read_to_string(Path::new(ROOT).join(name)).unwrap();
     let json = serde_json::to_string_pretty(figures).unwrap();
     put("results.json", json + "\n");
     put("targets.txt", targets::lines(figures).join("\n") + "\n");
-    let results = Results(figures);
-    let mut page = read("docs/benchmarks.md");
-    replace(&mut page, "about", &format!("{about}\n"));
-    for (name, headings, rows) in TABLES {
-        replace_table(&mut page, name, headings, &rows(&results));
-    }
-    put("benchmarks.md", page);
-    let mut page = read("README.md");
-    for (name, rival, rows) in readme::tables(figures) {
-        let rows = rows.iter().map(|row| row.cells(&results));
-        let rows = rows.collect::<Option<Vec<_>>>().unwrap_or_default();
-        replace_table(
-            &mut page,
-            name,
-            &format!("measurement | outbox-tailer | {rival}"),
-            &rows,
-        );
-    }
-    put("README.md", page);
+    let page = |path: &str, tables: Tables| {
+        let mut page = std::fs::read_to_string(Path::new(ROOT).join(path)).unwrap();
+        for (name, headings, rows) in tables {
+            replace_table(&mut page, name, headings, &rows(&Results(figures)));
+        }
+        page
+    };
+    let mut benchmarks = page("docs/benchmarks.md", BENCHMARKS);
+    replace(&mut benchmarks, "about", &format!("{about}\n"));
+    put("benchmarks.md", benchmarks);
+    put(
+        "architecture.md",
+        page("docs/architecture.md", ARCHITECTURE),
+    );
+    put("README.md", page("README.md", README));
 }
 
 fn replace(page: &mut String, name: &str, content: &str) {
@@ -142,60 +120,61 @@ impl Results<'_> {
             .filter_map(row)
             .collect()
     }
+
+    /// Returns the rows like [`Results::rows`], but omits the extras.
+    fn reported_rows(
+        &self,
+        experiment: &str,
+        cells: impl Fn(&Figure) -> Option<Vec<String>>,
+    ) -> Vec<String> {
+        self.rows(experiment, |f| cells(f).filter(|_| !is_extra(&f.key(), 0)))
+    }
 }
 
-/// Returns the partitions and the rate of a result on the cluster.
-pub fn cluster_load(figure: &Figure) -> Option<(u32, u64)> {
-    let (partitions, rate) = figure
-        .workload
-        .strip_suffix("_per_s")?
-        .split_once("_partitions_")?;
-    Some((partitions.parse().ok()?, rate.parse().ok()?))
+/// Returns the name of a contender in the manual.
+fn name(figure: &Figure) -> String {
+    let name = figure.contender.replace("-exactly-once", ", exactly once");
+    let name = name
+        .replace("outbox-tailer-builtin", "built-in sender")
+        .replace("outbox-tailer", "default sender")
+        .replace("bare-producer", "bare producer")
+        .replace("debezium", "Debezium");
+    match figure.poll_interval_ms {
+        Some(ms) => format!("{name} ({ms} ms)"),
+        None => name,
+    }
+}
+
+/// Returns "busy" or "saturated" for a result on the cluster.
+fn cluster_load(figure: &Figure) -> Option<&str> {
+    Some(figure.workload.split_once("_partitions_")?.1)
 }
 
 fn cluster(results: &Results<'_>) -> Vec<String> {
-    let mut sorted = results.0.to_vec();
-    sorted.sort_by_key(|f| cluster_load(f).map(|(partitions, rate)| (rate, partitions)));
-    Results(&sorted).rows("cluster", |f| {
-        let (partitions, rate) = cluster_load(f)?;
+    results.reported_rows("cluster", |f| {
         Some(vec![
-            partitions.to_string(),
-            cell(Some(rate as f64), 0),
-            tuned_name(f),
+            cluster_load(f)?.to_owned(),
+            cell(f.rate_per_s, 0),
+            name(f),
             cell(f.p50_ms, 1),
             cell(f.p99_ms, 1),
-            cell(f.idle_share.map(|share| share * 100.0), 0),
             cell(f.requests_per_event, 2),
         ])
     })
 }
 
-fn tuned_name(figure: &Figure) -> String {
-    match figure.poll_interval_ms {
-        Some(ms) => format!("{}, polls after {ms} ms", figure.contender),
-        None => figure.contender.clone(),
-    }
-}
-
 fn phases(results: &Results<'_>) -> Vec<String> {
     let cells = |f: &Figure| {
         let load = match cluster_load(f) {
-            Some((partitions, rate)) => {
-                format!(
-                    "{partitions} partitions, {} events/s",
-                    cell(Some(rate as f64), 0)
-                )
-            }
+            Some(load) => format!("three {load} brokers"),
             None => "one broker".to_owned(),
         };
         let times = f.phases_ms.iter().map(|ms| cell(Some(*ms), 1));
         (!f.phases_ms.is_empty()).then(|| [load].into_iter().chain(times).collect())
     };
-    [
-        results.rows("latency", cells),
-        results.rows("cluster", cells),
-    ]
-    .concat()
+    ["latency", "cluster"]
+        .map(|experiment| results.reported_rows(experiment, cells))
+        .concat()
 }
 
 fn model(results: &Results<'_>) -> Vec<String> {
@@ -218,84 +197,31 @@ fn model(results: &Results<'_>) -> Vec<String> {
     })
 }
 
-fn pool(results: &Results<'_>) -> Vec<String> {
-    results.rows("pool", |f| {
-        let (partitions, producers) = match f.contender.as_str() {
-            "outbox-tailer-pool" => ("300, 5 ms away", "8"),
-            "outbox-tailer-one-producer" => ("6", "1"),
-            _ => return None, // the table of throughput has the default
-        };
-        let names = [&f.workload, partitions, producers].map(str::to_owned);
-        Some([&names[..], &[megabytes(f.rss_peak_bytes)]].concat())
-    })
-}
-
-fn transactions(results: &Results<'_>) -> Vec<String> {
-    results.rows("model", |f| {
-        let serial = [f.serial_round_trips, f.serial_round_trips_max].map(|n| cell(n, 0));
-        Some(vec![
-            f.contender.clone(),
-            serial.join("/"),
-            format!("{:.1}", f.within_two_transactions_share? * 100.0),
-        ])
-    })
-}
-
 fn drain(results: &Results<'_>) -> Vec<String> {
-    results.rows("drain", |f| {
-        let worker = results.get(&format!("drain/tls/{}/outbox-tailer", f.workload));
+    results.reported_rows("drain", |f| {
         Some(vec![
             match f.transport.as_str() {
                 "tls" => f.workload.clone(),
-                other => format!("{}, {other}", f.workload),
+                _ => format!("{}, without TLS", f.workload),
             },
-            f.contender.clone(),
+            name(f),
             cell(f.events_per_s, 0),
-            cell(worker.and_then(|worker| f.ratio_to(worker)), 2),
             cell(f.cpu_us_per_event, 1),
-            cell(f.walsender_cpu_us_per_event, 1),
-            megabytes(f.rss_peak_bytes),
+            cell(f.megabytes(), 1),
         ])
     })
-}
-
-fn formats(results: &Results<'_>) -> Vec<String> {
-    results.rows("formats", |f| {
-        let name = match f.contender.as_str() {
-            "outbox-tailer-messages" => "logical messages as text",
-            "outbox-tailer-avro" => "rows as Avro",
-            _ => return None,
-        };
-        Some(vec![
-            f.workload.clone(),
-            name.to_owned(),
-            cell(format_ratio(results.0, f), 2),
-        ])
-    })
-}
-
-/// Returns the rate of `figure` relative to that of the same workload as rows in plain text.
-pub fn format_ratio(figures: &[Figure], figure: &Figure) -> Option<f64> {
-    let key = format!("formats/tls/{}/outbox-tailer", figure.workload);
-    figure.ratio_to(Results(figures).get(&key)?)
 }
 
 fn latency(results: &Results<'_>) -> Vec<String> {
-    results.rows("latency", |f| {
-        Some(vec![
-            f.workload.replace("000_per_s", ",000 events/s"),
-            tuned_name(f),
-            cell(f.p50_ms, 1),
-            cell(f.p99_ms, 1),
-            cell(f.p99_commit_ms, 1),
-        ])
+    results.reported_rows("latency", |f| {
+        Some(vec![name(f), cell(f.p50_ms, 1), cell(f.p99_ms, 1)])
     })
 }
 
 fn costs(results: &Results<'_>) -> Vec<String> {
     results.rows("costs", |f| {
         Some(vec![
-            f.contender.clone(),
+            name(f),
             cell(f.wal_bytes_per_event, 0),
             cell(f.dead_rows_per_event, 2),
             cell(f.idle_server_cpu_share.map(|share| share * 100.0), 1),
@@ -305,12 +231,11 @@ fn costs(results: &Results<'_>) -> Vec<String> {
 }
 
 fn batch(results: &Results<'_>) -> Vec<String> {
-    results.rows("batch", |f| {
+    results.reported_rows("batch", |f| {
         Some(vec![
-            f.workload.replace("no_", "0_").replace("_events", ""),
-            f.contender.clone(),
+            name(f),
             cell(f.max_ms.map(|ms| ms / 1e3), 2),
-            megabytes(f.spilled_bytes),
+            cell(f.spilled_bytes.map(|bytes| bytes as f64 / 1e6), 0),
         ])
     })
 }
@@ -322,91 +247,57 @@ fn interruptions(results: &Results<'_>) -> Vec<String> {
             "standby" => "a kill, with a worker that has stood by for 15 s",
             _ => "a start",
         };
-        let times = [f.p50_ms, f.max_ms].map(|ms| cell(ms, 0));
-        Some([[after.to_owned(), f.contender.clone()], times].concat())
+        Some(vec![after.to_owned(), name(f), cell(f.p50_ms, 0)])
     };
-    [results.rows("startup", cells), results.rows("kill", cells)].concat()
+    ["startup", "kill"]
+        .map(|experiment| results.reported_rows(experiment, cells))
+        .concat()
 }
 
 fn failures(results: &Results<'_>) -> Vec<String> {
     results.rows("failures", |f| {
-        let names = [f.workload.replace('_', " "), f.contender.clone()];
-        let stalls = [f.p50_ms, f.max_ms].map(|ms| cell(ms.map(|ms| ms / 1e3), 1));
-        let counts = [f.repeats, f.restarts].map(|n| cell(n.map(|n| n as f64), 0));
-        Some([names, stalls, counts].concat())
-    })
-}
-
-fn outage(results: &Results<'_>) -> Vec<String> {
-    results.rows("outage", |f| {
-        let duplicates = cell(f.repeats.map(|n| n as f64), 0);
-        Some(vec![events(f), megabytes(f.rss_peak_bytes), duplicates])
-    })
-}
-
-fn verify(results: &Results<'_>) -> Vec<String> {
-    results.rows("stored", |f| {
-        let reader = match f.contender.as_str() {
-            "copy" => "`COPY` to /dev/null",
-            "consumer" => "a plain consumer",
-            "verify" => "`verify`",
-            _ => return None,
-        };
         Some(vec![
-            events(f),
-            reader.to_owned(),
-            cell(f.seconds, 1),
-            cell(f.events_per_s, 0),
-            megabytes(f.rss_peak_bytes),
+            f.workload.replace('_', " "),
+            name(f),
+            cell(f.p50_ms.map(|ms| ms / 1e3), 1),
+            cell(f.max_ms.map(|ms| ms / 1e3), 1),
+            cell(f.repeats.map(|n| n as f64), 0),
         ])
     })
 }
 
-fn locate(results: &Results<'_>) -> Vec<String> {
-    results.rows("stored", |f| {
-        let cells = || vec![events(f), cell(f.seconds, 2), megabytes(f.rss_peak_bytes)];
-        (f.contender == "locate").then(cells)
-    })
+fn memory(results: &Results<'_>) -> Vec<String> {
+    let rows = |experiment, situation: &str| {
+        results.reported_rows(experiment, |f| {
+            Some(vec![situation.to_owned(), cell(f.megabytes(), 1)])
+        })
+    };
+    [
+        rows(
+            "outage",
+            "Kafka is down in the middle of the `batched` backlog",
+        ),
+        rows("pool", "eight producers drain to 300 partitions, 5 ms away"),
+    ]
+    .concat()
 }
 
-fn continuous(results: &Results<'_>) -> Vec<String> {
-    results.rows("stored", |f| {
-        let (what, result) = match f.contender.as_str() {
-            "pass" => (
-                "a pass that finds 1,000 new rows",
-                format!(
-                    "{} s, and {} s of the server's CPU time",
-                    cell(f.seconds, 1),
-                    cell(f.server_cpu_s, 1)
-                ),
-            ),
-            "outbox-tailer" => (
-                "writing and publishing, without `[verify]`",
-                cell(f.events_per_s, 0) + " events/s",
-            ),
-            "outbox-tailer-verifying" => {
-                let without = results.get("stored/tls/stream/outbox-tailer");
-                let ratio = cell(without.and_then(|without| f.ratio_to(without)), 2);
-                (
-                    "writing and publishing, with `interval = \"1s\"`",
-                    format!(
-                        "{} events/s, {ratio} times as many",
-                        cell(f.events_per_s, 0)
-                    ),
-                )
-            }
+fn verify(results: &Results<'_>) -> Vec<String> {
+    results.reported_rows("stored", |f| {
+        let reader = match f.contender.as_str() {
+            "copy" => "`COPY` to /dev/null",
+            "consumer" => "a plain consumer",
+            "verify" => "`verify`",
+            "locate" => "`locate --id`",
+            "pass" => "a pass that finds 1,000 new rows",
             _ => return None,
         };
-        Some(vec![what.to_owned(), result])
+        Some(vec![
+            reader.to_owned(),
+            cell(f.seconds, 1),
+            cell(f.megabytes(), 1),
+        ])
     })
-}
-
-fn events(figure: &Figure) -> String {
-    cell(Some(figure.events as f64), 0)
-}
-
-pub fn megabytes(bytes: Option<u64>) -> String {
-    cell(bytes.map(|bytes| bytes as f64 / 1e6), 1)
 }
 
 /// Formats a number with thousands separators, or a dash if it is missing. It keeps two significant

@@ -44,8 +44,11 @@ impl Run<'_> {
                 partitions,
                 proxy: None,
             };
-            let workloads = [LIGHT.rate_per_s, self.plan.spare_rate_per_s]
-                .map(|rate| (rate, format!("{partitions}_partitions_{rate}_per_s")));
+            let workloads = [
+                (self.plan.saturating_rate_per_s, "saturated"),
+                (self.plan.spare_rate_per_s, "busy"),
+            ]
+            .map(|(rate, load)| (rate, format!("{partitions}_partitions_{load}")));
             let entries = over_tls(&[
                 Tailer,
                 Builtin,
@@ -99,9 +102,7 @@ impl Run<'_> {
             DebeziumOnce,
         ];
         let streams = [Bare, Tailer, Builtin, Debezium];
-        let mut loads = vec![(LIGHT, &everyone[..]), (OLTP, &streams)];
-        loads.extend(plan.all.then_some((HEAVY, &streams[..])));
-        for (load, contenders) in loads {
+        for (load, contenders) in [(LIGHT, &everyone[..]), (OLTP, &streams), (HEAVY, &streams)] {
             let entries = self.select("latency", load.name, &over_tls(contenders));
             let mut lanes = self.start_lanes("latency", &entries, load, Route::direct(&brokers));
             let pids = pids_of(&[self.site.kafka.pid()], &lanes);

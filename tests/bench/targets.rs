@@ -1,17 +1,25 @@
 //! Compares the results with the project's targets for speed and memory. A missed target is
-//! reported, but does not fail the benchmark.
+//! reported, but does not fail the benchmark. A ratio is printed with its interval; see [`Ratio`].
+
+use std::fmt::Display;
 
 use self::Limit::{AtLeast, AtMost, Below};
 use crate::contenders::Contender::{
-    self, Builtin, BuiltinOnce, Debezium, DebeziumOnce, JavaProducer, Tailer, TailerOnce,
+    self, Baseline, Builtin, BuiltinOnce, Debezium, DebeziumOnce, JavaProducer, Tailer, TailerAvro,
+    TailerMessages, TailerOnce, TailerPool, TailerTracing, TailerUnpooled, TailerVerifying,
 };
-use crate::figures::Figure;
-use crate::latency::LIGHT;
-use crate::model;
-use crate::report::{Results, cluster_load, format_ratio};
+use crate::figures::{Figure, Measure};
+use crate::ratio::{NOISE, Ratio};
+use crate::report::Results;
 
-/// Ratios in this range show no difference.
-const NOISE: (f64, f64) = (0.8, 1.2);
+/// A measure, with its name in `targets.txt`.
+type Named = (&'static str, Measure);
+
+const P50: Named = ("p50", |f| f.p50_ms);
+const P99: Named = ("p99", |f| f.p99_ms);
+const RATE: Named = ("rate", |f| f.events_per_s);
+const MEMORY: Named = ("MB", Figure::megabytes);
+const ROUND_TRIPS: Named = ("round trips", |f| f.round_trips);
 
 #[derive(Debug, Clone, Copy)]
 enum Limit {
@@ -26,21 +34,24 @@ pub fn lines(figures: &[Figure]) -> Vec<String> {
         results: Results(figures),
         lines: Vec::new(),
     };
-    targets.cluster();
-    targets.model();
-    targets.one_broker();
-    targets.formats();
-    targets.traces();
-    targets.verify();
     for figure in figures.iter().filter(|f| f.failed.is_none()) {
-        if figure.contender == Builtin.name() {
+        let is = |contender: Contender| figure.contender == contender.name();
+        if is(Tailer) {
+            targets.default_sender(figure);
+        } else if is(Builtin) {
             targets.builtin(figure);
-        } else if figure.contender == BuiltinOnce.name() {
-            targets.compare(figure, "p50", |f| f.p50_ms, DebeziumOnce, AtMost(0.5));
-            targets.compare(figure, "rate", |f| f.events_per_s, TailerOnce, AtLeast(0.9));
-            if matches!(cluster_load(figure), Some((72, _))) {
-                targets.compare(figure, "p50", |f| f.p50_ms, TailerOnce, AtMost(1.0 / 3.0));
-            }
+        } else if is(TailerOnce) {
+            targets.exactly_once(figure);
+        } else if is(BuiltinOnce) {
+            targets.builtin_exactly_once(figure);
+        } else if is(TailerPool) {
+            targets.limit(figure, MEMORY, Below(128.0));
+        } else if is(TailerMessages) {
+            targets.compare(figure, RATE, Tailer, AtLeast(1.0));
+        } else if is(TailerAvro) {
+            targets.compare(figure, RATE, Tailer, AtLeast(0.7));
+        } else if is(TailerTracing) || is(TailerVerifying) {
+            targets.compare(figure, RATE, Tailer, AtLeast(NOISE.0));
         }
     }
     targets.lines
@@ -52,172 +63,121 @@ struct Targets<'a> {
 }
 
 impl Targets<'_> {
-    fn cluster(&mut self) {
-        let figures = self.results.0.iter();
-        for figure in figures.filter(|f| f.contender == "debezium") {
-            if cluster_load(figure).is_some_and(|(_, rate)| rate < LIGHT.rate_per_s) {
-                let path = format!("cluster/tls/{}", figure.workload);
-                let p50 = self.ratio(&path, "debezium", |f| f.p50_ms);
-                self.add(&path, "p50, × Debezium's", p50, AtMost(0.7));
-            }
-        }
-    }
-
-    fn model(&mut self) {
-        for partitions in model::PARTITIONS {
-            for round_trip_ms in model::ROUND_TRIPS_MS {
-                let path = format!("model/tls/{}", model::workload(partitions, round_trip_ms));
-                let own = self.number(&path, "outbox-tailer", |f| f.round_trips);
-                if let Some(java) = self.number(&path, "java-producer", |f| f.round_trips) {
-                    self.add(&path, "round trips", own, AtMost(2.0 * java + 1.0));
-                }
-            }
-        }
-        let (partitions, round_trip_ms) = model::EXACTLY_ONCE;
-        let path = format!("model/tls/{}", model::workload(partitions, round_trip_ms));
-        let once = "outbox-tailer-exactly-once";
-        let share = self.number(&path, once, |f| f.within_two_transactions_share);
-        let what = "exactly_once, % of the events within two Kafka transactions";
-        self.add(&path, what, share.map(|s| s * 100.0), AtLeast(99.0));
-        let serial = self.number(&path, once, |f| f.serial_round_trips_max);
-        let what = "exactly_once, most serial round trips in a Kafka transaction";
-        self.add(&path, what, serial, AtMost(8.0));
-    }
-
-    fn one_broker(&mut self) {
+    fn default_sender(&mut self, own: &Figure) {
         let (lower, upper) = NOISE;
-        let (path, one) = ("latency/tls/1000_per_s", "outbox-tailer-one-producer");
-        let p50 = self.ratio(path, one, |f| f.p50_ms);
-        self.add(path, "p50, × one producer's", p50, AtMost(upper));
-        let p99 = self.ratio(path, one, |f| f.p99_ms);
-        self.add(path, "p99, × one producer's", p99, AtMost(upper));
-        for path in ["pool/tls/batched", "pool/tls/single"] {
-            let rate = self.ratio(path, one, |f| f.events_per_s);
-            self.add(path, "rate, × one producer's", rate, AtLeast(lower));
+        for other in [Baseline, TailerUnpooled] {
+            self.compare(own, RATE, other, AtLeast(lower));
+            for measure in [P50, P99, ROUND_TRIPS] {
+                self.compare(own, measure, other, AtMost(upper));
+            }
         }
-        for path in ["drain/tls/batched", "drain/tls/single"] {
-            let rate = self.ratio(path, "baseline", |f| f.events_per_s);
-            self.add(path, "rate, × the baseline's", rate, AtLeast(lower));
-            let memory = self.ratio(path, "baseline", megabytes);
-            self.add(path, "memory, × the baseline's", memory, AtMost(upper));
+        self.compare(own, MEMORY, Baseline, AtMost(upper));
+        if own.workload.ends_with("busy") {
+            self.compare(own, P50, Debezium, AtMost(0.7));
         }
-        let path = "pool/remote/batched";
-        let memory = self.number(path, "outbox-tailer-pool", megabytes);
-        self.add(path, "MB with the largest pool", memory, Below(128.0));
-    }
-
-    fn formats(&mut self) {
-        let figures = self.results.0;
-        for figure in figures.iter().filter(|f| f.experiment == "formats") {
-            let limit = match figure.contender.as_str() {
-                "outbox-tailer-messages" => 1.0,
-                "outbox-tailer-avro" => 0.7,
-                _ => continue,
-            };
-            let ratio = format_ratio(figures, figure);
-            let what = "rate, × that of rows as text";
-            self.add(&figure.key(), what, ratio, AtLeast(limit));
+        let java = self.results.get(&key_beside(own, JavaProducer));
+        if let Some(java) = java.and_then(|java| java.round_trips) {
+            self.limit(own, ROUND_TRIPS, AtMost(2.0 * java + 1.0));
         }
     }
 
-    fn traces(&mut self) {
-        let figures = self.results.0.iter();
-        for figure in figures.filter(|f| f.failed.is_none()) {
-            let Some(spans) = figure.spans_per_event else {
-                continue;
-            };
-            let path = format!("drain/tls/{}", figure.workload);
-            let without = self.results.get(&format!("{path}/outbox-tailer"));
-            let ratio = without.and_then(|without| figure.ratio_to(without));
-            let what = format!("rate with {spans:.2} exported spans/event, × that without traces");
-            self.add(&path, &what, ratio, AtLeast(0.8));
-        }
+    fn exactly_once(&mut self, own: &Figure) {
+        let prompt: Named = ("share of the events within two Kafka transactions", |f| {
+            f.within_two_transactions_share
+        });
+        self.limit(own, prompt, AtLeast(0.99));
+        let serial: Named = ("most serial round trips in a Kafka transaction", |f| {
+            f.serial_round_trips_max
+        });
+        self.limit(own, serial, AtMost(8.0));
     }
 
-    fn verify(&mut self) {
-        for path in ["verify/tls/small", "verify/tls/large"] {
-            let rate = self.ratio(path, "baseline", |f| f.events_per_s);
-            self.add(path, "rate, × the baseline's", rate, AtLeast(NOISE.0));
-        }
-    }
-
-    /// Adds the targets for one at-least-once result of the builtin sender.
     fn builtin(&mut self, own: &Figure) {
         let (lower, upper) = NOISE;
-        match (own.experiment.as_str(), cluster_load(own)) {
-            ("cluster", Some((_, rate))) if rate == LIGHT.rate_per_s => {
-                self.compare(own, "p50", |f| f.p50_ms, Debezium, AtMost(1.0));
-                let what = "requests/event";
-                self.compare(own, what, |f| f.requests_per_event, Debezium, AtMost(1.5));
+        match (own.experiment.as_str(), own.workload.as_str()) {
+            ("cluster", load) if load.ends_with("saturated") => {
+                self.compare(own, P50, Debezium, AtMost(1.0));
+                let requests: Named = ("requests/event", |f| f.requests_per_event);
+                self.compare(own, requests, Debezium, AtMost(1.5));
             }
-            ("latency", _) | ("cluster", Some((18, _))) => {
-                self.compare(own, "p50", |f| f.p50_ms, Debezium, AtMost(0.7));
-                self.compare(own, "p50", |f| f.p50_ms, Tailer, AtMost(upper));
+            ("latency", _) | ("cluster", "18_partitions_busy") => {
+                self.compare(own, P50, Debezium, AtMost(0.7));
+                self.compare(own, P50, Tailer, AtMost(upper));
             }
             ("failures", _) => {
                 for other in [Tailer, Debezium] {
-                    self.compare(own, "median stall", |f| f.p50_ms, other, AtMost(upper));
+                    self.compare(own, ("stall", |f| f.p50_ms), other, AtMost(upper));
                 }
-                for (what, count) in [("duplicates", own.repeats), ("restarts", own.restarts)] {
-                    self.add(&own.key(), what, count.map(|n| n as f64), AtMost(0.0));
-                }
+                self.limit(
+                    own,
+                    ("duplicates", |f| Some(f.repeats? as f64)),
+                    AtMost(0.0),
+                );
+                self.limit(own, ("restarts", |f| Some(f.restarts? as f64)), AtMost(0.0));
             }
             ("model", _) => {
                 for other in [Tailer, JavaProducer] {
-                    self.compare(own, "round trips", |f| f.round_trips, other, AtMost(1.3));
+                    self.compare(own, ROUND_TRIPS, other, AtMost(1.3));
                 }
             }
             ("drain", _) => {
-                self.compare(own, "rate", |f| f.events_per_s, Tailer, AtLeast(lower));
-                self.compare(own, "memory", megabytes, Tailer, AtMost(upper));
+                self.compare(own, RATE, Tailer, AtLeast(lower));
+                self.compare(own, MEMORY, Tailer, AtMost(upper));
                 if own.workload == "batched" {
-                    self.compare(own, "CPU time", |f| f.cpu_us_per_event, Tailer, AtMost(0.8));
+                    self.compare(
+                        own,
+                        ("CPU time", |f| f.cpu_us_per_event),
+                        Tailer,
+                        AtMost(0.8),
+                    );
                 }
             }
             _ => {}
         }
-        self.compare(own, "p99", |f| f.p99_ms, Debezium, AtMost(upper));
+        self.compare(own, P99, Debezium, AtMost(upper));
     }
 
-    /// Adds a target for a figure of `own`, divided by that of `other` in the same rounds.
-    fn compare(
-        &mut self,
-        own: &Figure,
-        what: &str,
-        get: fn(&Figure) -> Option<f64>,
-        other: Contender,
-        limit: Limit,
-    ) {
-        let path = format!("{}/{}/{}", own.experiment, own.transport, own.workload);
-        let theirs = self.number(&path, other.name(), get);
-        let ratio = get(own).zip(theirs).map(|(ours, theirs)| ours / theirs);
-        let what = format!("{what}, × that of {}", other.name());
-        self.add(&own.key(), &what, ratio, limit);
+    fn builtin_exactly_once(&mut self, own: &Figure) {
+        self.compare(own, P50, DebeziumOnce, AtMost(0.5));
+        self.compare(own, RATE, TailerOnce, AtLeast(0.9));
+        if own.workload.starts_with("72_partitions") {
+            self.compare(own, P50, TailerOnce, AtMost(1.0 / 3.0));
+        }
     }
 
-    fn number(&self, path: &str, contender: &str, get: fn(&Figure) -> Option<f64>) -> Option<f64> {
-        get(self.results.get(&format!("{path}/{contender}"))?)
+    /// Adds a target for the ratio of `own` to `other`, if both have the measure.
+    fn compare(&mut self, own: &Figure, (what, measure): Named, other: Contender, limit: Limit) {
+        let theirs = self.results.get(&key_beside(own, other));
+        if let Some(ratio) = theirs.and_then(|theirs| Ratio::of(own, theirs, measure)) {
+            let what = format!("{what}, × that of {}", other.name());
+            self.add(own, &what, ratio.mean, ratio, limit);
+        }
     }
 
-    /// Returns a figure of the worker, divided by that of `other`.
-    fn ratio(&self, path: &str, other: &str, get: fn(&Figure) -> Option<f64>) -> Option<f64> {
-        Some(self.number(path, "outbox-tailer", get)? / self.number(path, other, get)?)
+    /// Adds a target for a measure of `own`, if it has that.
+    fn limit(&mut self, own: &Figure, (what, measure): Named, limit: Limit) {
+        if let Some(number) = measure(own) {
+            self.add(own, what, number, format!("{number:.2}"), limit);
+        }
     }
 
-    fn add(&mut self, path: &str, what: &str, figure: Option<f64>, limit: Limit) {
-        let Some(figure) = figure else { return };
+    fn add(&mut self, own: &Figure, what: &str, number: f64, shown: impl Display, limit: Limit) {
         let (is_met, relation, limit) = match limit {
-            Below(limit) => (figure < limit, "below", limit),
-            AtMost(limit) => (figure <= limit, "at most", limit),
-            AtLeast(limit) => (figure >= limit, "at least", limit),
+            Below(limit) => (number < limit, "below", limit),
+            AtMost(limit) => (number <= limit, "at most", limit),
+            AtLeast(limit) => (number >= limit, "at least", limit),
         };
-        let verdict = if is_met { "met" } else { "MISSED" };
-        let line =
-            format!("{verdict:<6}  {path}: {what}: {figure:.2} (target: {relation} {limit:.2})");
+        let (verdict, key) = (if is_met { "met" } else { "MISSED" }, own.key());
+        let line = format!("{verdict:<6}  {key}: {what}: {shown} (target: {relation} {limit:.2})");
         self.lines.push(line);
     }
 }
 
-fn megabytes(figure: &Figure) -> Option<f64> {
-    figure.rss_peak_bytes.map(|bytes| bytes as f64 / 1e6)
+/// Returns the key of another contender's result in the same rounds.
+fn key_beside(own: &Figure, other: Contender) -> String {
+    let name = other.name();
+    format!(
+        "{}/{}/{}/{name}",
+        own.experiment, own.transport, own.workload
+    )
 }

@@ -38,6 +38,10 @@ impl Run<'_> {
                     began.elapsed().as_secs(),
                     share * 100.0
                 );
+                if !is_warm {
+                    self.about +=
+                        &format!(" The JVMs were not warm for `{experiment}/{workload}`.");
+                }
                 return;
             }
         }

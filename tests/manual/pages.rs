@@ -292,37 +292,23 @@ fn numbers(text: &str) -> Vec<&str> {
 }
 
 #[test]
-fn every_row_of_the_readmes_comparisons_matches_a_row_of_the_benchmarks() {
+fn every_figure_of_the_readmes_comparison_is_in_the_benchmarks() {
     let (readme, benchmarks) = (read("README.md"), read("docs/benchmarks.md"));
-    for rival in ["poller", "debezium"] {
-        let (_, rest) = readme.split_once(&format!("<!-- {rival} -->\n")).unwrap();
-        let rows = rest.lines().take_while(|line| line.starts_with('|'));
-        let rows = Vec::from_iter(rows.skip(2));
-        assert!(rows.len() >= 3, "{rows:#?}");
-        for row in rows {
-            let cells = row.split(" | ").skip(1);
-            let own = match row.contains("built-in sender") {
-                true => "outbox-tailer-builtin",
-                false => "outbox-tailer",
+    let (_, table) = readme.split_once("<!-- comparison -->\n").unwrap();
+    let rows = Vec::from_iter(table.lines().take_while(|line| line.starts_with('|')));
+    assert_eq!(rows.len(), 8, "{rows:#?}");
+    for row in &rows[2..] {
+        let is_exactly_once = row.contains("exactly once");
+        for (cell, contender) in row.split(" | ").zip(rows[0].split(" | ")).skip(1) {
+            let has_figure = |line: &str| {
+                line.contains(contender.trim_end_matches(" |"))
+                    && line.contains("exactly once") == is_exactly_once
+                    && numbers(line).contains(&numbers(cell)[0])
             };
-            let mode = if row.contains("exactly once") {
-                "-exactly-once"
-            } else {
-                ""
-            };
-            for (cell, contender) in cells.zip([own, rival]) {
-                let has_figures = |line: &str| {
-                    line.split(['|', ','])
-                        .any(|name| name.trim() == format!("{contender}{mode}"))
-                        && numbers(line)
-                            .windows(numbers(cell).len())
-                            .any(|found| found == numbers(cell))
-                };
-                assert!(
-                    benchmarks.lines().any(has_figures),
-                    "{contender} has no such figures: {row}"
-                );
-            }
+            assert!(
+                benchmarks.lines().any(has_figure),
+                "{contender} has no such figure: {row}"
+            );
         }
     }
 }
