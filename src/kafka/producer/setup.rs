@@ -38,7 +38,7 @@ const IN_FLIGHT: &str = "max.in.flight.requests.per.connection";
 /// The most that an idempotent producer allows.
 const IN_FLIGHT_REQUESTS: usize = 5;
 /// Batches queued per connection beyond `max.in.flight`, so that a connection never waits for the next
-/// one.
+/// one. On saturated brokers, a lower limit saves requests but no time: the events wait here instead.
 const SPARE_BATCHES: usize = 4;
 
 /// The client's size limit if a topic's limit is unknown, so that the broker decides. A broker
