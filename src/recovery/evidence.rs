@@ -14,7 +14,7 @@ use crate::outbox::schemas::SchemaFetcher;
 use crate::output::note;
 use crate::postgres::Query;
 use crate::postgres::catalog::{descriptor::Descriptor, slot::database};
-use crate::postgres::xid::long_age;
+use crate::postgres::xid::is_older;
 use crate::recovery::assessment::{Assessment, Doubt};
 use crate::recovery::filters::updated_out_of_filter;
 use crate::recovery::old_slot::doubt_deleted;
@@ -23,7 +23,7 @@ use crate::state::audit::{self, RecoverStartDetail};
 use crate::state::rows::deletes::unexplained_deletes;
 use crate::state::rows::ownership::Ownership;
 use crate::state::rows::watermark;
-use crate::state::slot::recovery::{RecoveryFacts, rewritten_since_position};
+use crate::state::slot::recovery::{RecoveryFacts, rewritten_tables};
 
 /// Examines the rows that one transaction sees.
 pub(super) struct Examination<'a, 'r> {
@@ -340,17 +340,16 @@ impl Examination<'_, '_> {
         // A truncated table has got a new data file since the position last moved, and has no older
         // row. `VACUUM FULL` and other rewrites keep the rows, but an empty table has none to show that.
         let slot = &self.rows.config.postgres.slot;
-        for (root, oid, xmin) in
-            rewritten_since_position(self.transaction, slot, &self.rows.oids()).await?
-        {
-            let Some(table) = self.rows.tables.iter().find(|table| table.oid == root) else {
+        let rewritten = rewritten_tables(self.transaction, slot, &self.rows.oids()).await?;
+        for heap in rewritten.iter().filter(|heap| heap.is_after_position) {
+            let Some(table) = self.rows.tables.iter().find(|table| table.oid == heap.root) else {
                 continue;
             };
             let kept = format!(
-                "SELECT EXISTS (SELECT FROM {} WHERE r.tableoid = {oid} AND {} >= {})",
+                "SELECT EXISTS (SELECT FROM {} WHERE r.tableoid = {} AND {})",
                 table.from,
-                long_age("r.xmin"),
-                long_age(&format!("'{xmin}'::xid"))
+                heap.oid,
+                is_older("r", heap.changed_by + 1)
             );
             if !self.transaction.one::<bool>(READ_TABLE, &kept, &[]).await? {
                 return Ok(Some(

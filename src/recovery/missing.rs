@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use serde_json::json;
 use tokio_postgres::Transaction;
 
 use crate::core::fork::{RowOrigin, is_random_id};
@@ -17,7 +18,7 @@ use crate::outbox::{
     topics::check_topic_count,
     unproven::PassedWatermark,
 };
-use crate::postgres::xid::{full_xid, long_age};
+use crate::postgres::xid::{full_xid, is_older};
 use crate::postgres::{
     Query,
     catalog::descriptor::Descriptor,
@@ -30,6 +31,7 @@ use crate::recovery::{memory, report::RecoveryReport, rows::OutboxRows, topics::
 use crate::state::milestones::{accepted_losses, predates_takeover};
 use crate::state::slot::forks::CLOCK_SKEW;
 use crate::state::slot::position;
+use crate::state::slot::recovery::{RewrittenTable, rewritten_tables};
 
 /// Searches the topics for the rows that no watermark proves delivered, counts the results in the
 /// report, and adds the doubts about their delivery.
@@ -52,6 +54,10 @@ pub(super) async fn find_missing(
     let sealed = plan.row.as_ref().and_then(|row| {
         Some(UNIX_EPOCH + Duration::from_secs_f64(row.seal.as_ref()?.at) - CLOCK_SKEW)
     });
+    let rewritten = match plan.backlog {
+        Some(_) => Vec::new(),
+        None => rewritten_tables(transaction, &rows.config.postgres.slot, &rows.oids()).await?,
+    };
     let mut search = Search {
         since: plan
             .backlog
@@ -63,6 +69,7 @@ pub(super) async fn find_missing(
             ..Findings::default()
         },
         predates_takeover: predates_takeover(transaction, &rows.config.postgres.slot).await?,
+        rewritten,
         tables: Vec::new(),
         without_values: Vec::new(),
         unidentifiable: Vec::new(),
@@ -127,6 +134,7 @@ struct Search<'a, 'r> {
     transaction: &'a Transaction<'a>,
     /// The SQL condition that row `r` is older than a takeover from another publisher.
     predates_takeover: String,
+    rewritten: Vec<RewrittenTable>,
     tables: Vec<TableSearch>,
     found: Findings,
     /// The rows that any record with their fingerprint matches.
@@ -168,7 +176,7 @@ impl Search<'_, '_> {
                 .one(READ_TABLE, &is_counted, &[&stored.oid])
                 .await?;
         let [is_passed, is_rewritten, is_updated] = match is_checked {
-            true => may_be_published(self.rows, stored, is_counted),
+            true => may_be_published(self.rows, stored, &self.rewritten, is_counted),
             false => ["false"; 3].map(String::from),
         };
         let (labels, found) = (&mut self.rows.labels[table], &mut self.found);
@@ -452,12 +460,24 @@ fn any_value(rows: &OutboxRows<'_>, table: &StoredTable, predates_takeover: &str
 
 /// Returns the SQL conditions for the fields `passed`, `rewritten` and `updated` of a `TopicSearch`.
 /// `is_counted`: PostgreSQL has counted updates of the table.
-fn may_be_published(rows: &OutboxRows<'_>, table: &StoredTable, is_counted: bool) -> [String; 3] {
+fn may_be_published(
+    rows: &OutboxRows<'_>,
+    table: &StoredTable,
+    rewritten: &[RewrittenTable],
+    is_counted: bool,
+) -> [String; 3] {
     let is_passed = position::is_older_than_position(&rows.config.postgres.slot);
-    let [heap_age, row_age] = ["c.xmin", "r.xmin"].map(long_age);
+    let own = rewritten.iter().filter(|heap| heap.root == table.oid);
+    let changes = json!(BTreeMap::from_iter(
+        own.map(|heap| (heap.oid, heap.changed_by))
+    ));
+    let precedes_change = is_older(
+        "r",
+        format!("('{changes}'::jsonb->>r.tableoid::text)::bigint + 1"),
+    );
     // Rows that a watermark still covers show that a rewrite has kept `xmin`, as VACUUM FULL does.
     let is_rewritten = format!(
-        "CASE WHEN EXISTS (SELECT FROM pg_class c WHERE c.oid = r.tableoid AND c.relfilenode <> c.oid AND {heap_age} <= {row_age})
+        "CASE WHEN {precedes_change}
               THEN r.tableoid NOT IN (SELECT DISTINCT r.tableoid FROM {} WHERE {}) ELSE false END",
         table.from,
         rows.is_covered()

@@ -9,7 +9,7 @@ use super::position::WRITTEN_BY_SQL;
 use crate::config::Config;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::{Error, Result};
-use crate::postgres::xid::{full_xid, long_age};
+use crate::postgres::xid::{FullXid, Xid, full_xid};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{self, RecoverDetail, with_keys};
 use crate::state::chronology::Chronology;
@@ -125,26 +125,46 @@ impl RecoveryFacts {
     }
 }
 
-/// Returns the root, OID and `pg_class.xmin` of each of these tables and their partitions that has
-/// a new data file, and whose catalog row was written after the position last moved.
-pub(crate) async fn rewritten_since_position(
+/// A table or partition that has got a new data file since it was created.
+pub(crate) struct RewrittenTable {
+    /// The outbox table that it is or belongs to.
+    pub root: u32,
+    pub oid: u32,
+    /// The last writer of its catalog row. That is the rewrite, or a later transaction.
+    pub changed_by: FullXid,
+    /// Whether that transaction began after the position last moved.
+    pub is_after_position: bool,
+}
+
+/// Returns those of these tables and their partitions that were truncated or rewritten.
+pub(crate) async fn rewritten_tables(
     client: &impl Query,
     slot: &str,
     tables: &[u32],
-) -> Result<Vec<(u32, u32, i64)>> {
+) -> Result<Vec<RewrittenTable>> {
     let sql = format!(
-        "SELECT tree.root, c.oid, c.xmin::text::bigint
+        "SELECT tree.root, c.oid, c.xmin, (SELECT ({WRITTEN_BY_SQL})::xid FROM outbox_tailer.position WHERE slot = $1)
          FROM (SELECT t, t FROM unnest($2::oid[]) t
                UNION SELECT t, relid::oid FROM unnest($2::oid[]) t, pg_partition_tree(t::regclass)) tree(root, member)
-         JOIN pg_class c ON c.oid = tree.member AND c.relkind = 'r' AND c.relfilenode <> c.oid
-         JOIN outbox_tailer.position ON position.slot = $1
-         WHERE {} <= {}",
-        long_age("c.xmin"),
-        long_age(&format!("({WRITTEN_BY_SQL})::xid"))
+         JOIN pg_class c ON c.oid = tree.member AND c.relkind = 'r' AND c.relfilenode <> c.oid"
     );
-    client
+    let found: Vec<(u32, u32, Xid, Option<Xid>)> = client
         .rows("read the system catalogs", &sql, &[&slot, &tables])
-        .await
+        .await?;
+    if found.is_empty() {
+        return Ok(Vec::new());
+    }
+    let chronology = Chronology::read(client).await?;
+    let date = |(root, oid, xmin, position): (_, _, _, Option<Xid>)| {
+        let changed_by = chronology.of_catalog_row(xmin);
+        RewrittenTable {
+            root,
+            oid,
+            changed_by,
+            is_after_position: position.is_some_and(|xid| changed_by >= chronology.recent(xid)),
+        }
+    };
+    Ok(found.into_iter().map(date).collect())
 }
 
 /// Deletes the slot's watermarks, except those that this server, or one whose WAL it has replayed,

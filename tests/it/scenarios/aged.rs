@@ -112,6 +112,7 @@ impl Installation {
         if setup == Setup::AlteredPartition {
             env.sql(&format!("{TABLE} PARTITION BY RANGE (id)"));
             env.sql("CREATE TABLE part PARTITION OF events DEFAULT");
+            env.sql("TRUNCATE part");
             env.sql("ALTER TABLE part SET (fillfactor = 90)");
         } else {
             env.sql(TABLE);
@@ -420,6 +421,31 @@ fn an_old_change_to_a_partition_excuses_no_missing_event() {
         prune(env, &[]);
         assert_eq!(env.value::<i64>(count), missed);
     });
+}
+
+/// The events of the gap seem to precede the truncation in the first case, and to follow it in the second.
+#[apply(test)]
+#[before_release]
+fn an_old_truncation_gives_a_recovery_no_doubt() {
+    let cases: [fn(&mut Installation); 2] = [
+        |installation| installation.write_through_youth(CYCLE),
+        |installation| installation.pass_youth(CYCLE, "NULL"),
+    ];
+    for pass_youth in cases {
+        let kinds = [(Setup::AlteredPartition, Evidence::Watermarks)];
+        test_at(CYCLE, &kinds, |installation| {
+            installation.stream();
+            installation.env.drop_slot();
+            pass_youth(installation);
+            installation.insert(MISSED, "missed");
+            let env = &mut installation.env;
+            let dry_run = env.run_ok(&["recover", "--dry-run"]);
+            let printed = dry_run.stdout + &dry_run.stderr;
+            assert!(!printed.contains("truncated"), "{printed}");
+            let missed: i64 = env.value("SELECT count(*) FROM events");
+            assert_eq!(installation.recover(&[])["published"], missed);
+        });
+    }
 }
 
 #[apply(test)]
