@@ -465,11 +465,21 @@ impl<'a> RolePrivileges<'a> {
             } else {
                 "/* log in as the table's owner, or */ "
             };
+            let begins_to_prune = *purpose == Purpose::Run
+                && server.config.verifies_implicitly()
+                && lacks
+                    .iter()
+                    .any(|it| it.contains("DELETE") && !is_on_own_schema(it));
+            let first = if begins_to_prune {
+                "/* first run outbox-tailer init --worker-role ROLE, so that the worker verifies rows before it prunes them */ "
+            } else {
+                ""
+            };
             server.report(
                 Fault::Privileges,
                 format!("role {role} lacks these privileges: {}{real_owner}", lacks.join(" and ")),
                 &format!("the privileges that `outbox-tailer {purpose}` uses, or another role in OUTBOX_TAILER_DATABASE_URL"),
-                fix(rather.to_owned() + &self.grants(&lacks)),
+                fix(format!("{rather}{first}{}", self.grants(&lacks))),
             );
         }
         for (object, owner, is_superuser) in of_others {
