@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rdkafka::consumer::Consumer as _;
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{BorrowedMessage, Message as _};
 use rdkafka::{Offset, TopicPartitionList};
 
@@ -29,6 +29,8 @@ const LIST_ALL_ABOVE: usize = 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(70);
 /// Reading a sample fails sooner, because a command can continue without one.
 const SAMPLE_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The pause before a new leader is asked for an offset again.
+const NEW_LEADER_PAUSE: Duration = Duration::from_millis(200);
 
 /// Where the read of a topic starts.
 #[derive(Debug, Clone, Copy)]
@@ -155,12 +157,7 @@ impl TopicReader {
             if list.count() == 0 {
                 continue;
             }
-            for found in self
-                .0
-                .call(|consumer| consumer.offsets_for_times(list, REQUEST_TIMEOUT))
-                .map_err(failed)?
-                .elements()
-            {
+            for found in self.list_offsets(&list).map_err(failed)?.elements() {
                 found.error().map_err(failed)?;
                 let topic = found.topic();
                 match (found.offset(), time(topic), offsets.get_mut(topic)) {
@@ -173,6 +170,23 @@ impl TopicReader {
             }
         }
         Ok(offsets)
+    }
+
+    /// Sends ListOffsets requests. It waits briefly for a new leader whose high watermark has not caught
+    /// up, because librdkafka does not retry that error (`rd_kafka_handle_ListOffsets`).
+    fn list_offsets(&self, list: &TopicPartitionList) -> KafkaResult<TopicPartitionList> {
+        let ask =
+            || (self.0).call(|consumer| consumer.offsets_for_times(list.clone(), REQUEST_TIMEOUT));
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let mut answer = ask();
+        while let Err(e) = &answer
+            && e.rdkafka_error_code() == Some(RDKafkaErrorCode::OffsetNotAvailable)
+            && Instant::now() < deadline
+        {
+            std::thread::sleep(NEW_LEADER_PAUSE);
+            answer = ask_twice(ask);
+        }
+        answer
     }
 
     /// Passes each record in these offset ranges, one for each partition, to `take` exactly once.

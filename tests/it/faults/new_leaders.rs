@@ -1,4 +1,5 @@
-//! A new leader can answer once with an end offset that is behind the acknowledged records.
+//! A new leader briefly has no end offset. It can then answer once with one that is behind the
+//! acknowledged records.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -6,6 +7,17 @@ use crate::support::eventually;
 use crate::support::proxied::behind_proxy;
 use crate::support::pruning::{calm, watermark_passed};
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+
+#[apply(test)]
+fn verify_waits_for_the_offsets_of_a_new_leader() {
+    let (mut env, proxy) = behind_proxy(calm(), false);
+    let mut worker = env.start_and_deliver(5);
+    watermark_passed(&mut env);
+    worker.stop();
+    let left = proxy.withhold_offsets(&env.topic.name, 6);
+    env.run_ok(&["verify"]);
+    assert_eq!(left.load(SeqCst), 0);
+}
 
 #[apply(test)]
 #[before_release]

@@ -286,6 +286,35 @@ impl KafkaProxy {
         });
         answers
     }
+
+    /// Fails the next `times` ListOffsets responses for `topic`, as a new leader does until its high
+    /// watermark has caught up. Returns the number of those that are left.
+    pub fn withhold_offsets(&self, topic: &str, times: u64) -> Arc<AtomicU64> {
+        const OFFSET_NOT_AVAILABLE: i16 = 78;
+        let left = Arc::new(AtomicU64::new(times));
+        let (counted, topic) = (left.clone(), topic.to_owned());
+        self.set_rule(move |request| {
+            if request.api_key != LIST_OFFSETS {
+                return Action::Forward;
+            }
+            let (left, topic) = (counted.clone(), topic.clone());
+            Action::Rewrite(Box::new(move |response, _| {
+                let (mut changed, mut fields) = (response.to_vec(), Fields(response));
+                fields.bytes(4 + 4 + 1 + 4); // length, correlation id, no tagged fields, throttle time
+                fields.varint(); // topics
+                let is_topic = fields.compact() == topic.as_bytes();
+                fields.varint(); // partitions
+                fields.bytes(4); // the first one's index
+                if is_topic && left.load(Ordering::SeqCst) > 0 {
+                    left.fetch_sub(1, Ordering::SeqCst);
+                    let at = response.len() - fields.0.len();
+                    changed[at..at + 2].copy_from_slice(&OFFSET_NOT_AVAILABLE.to_be_bytes());
+                }
+                changed
+            }))
+        });
+        left
+    }
 }
 
 fn serve(shared: &Arc<Shared>, mut client: &TcpStream, broker: u16) -> io::Result<()> {
