@@ -2,10 +2,9 @@
 
 use serde_json::Value;
 
-use crate::support::eventually;
 use crate::support::oracle::Topic;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
-use crate::support::unpublishable::configure_on_poison;
+use crate::support::unpublishable::{configure_on_poison, wait_for_parked};
 
 const TABLE: &str =
     "CREATE TABLE outbox_event (event_id uuid PRIMARY KEY DEFAULT gen_random_uuid(), order_id text NOT NULL,
@@ -168,10 +167,7 @@ fn insert_bytes(env: &mut TestEnv, values: [&str; 4]) {
 
 /// Returns the id and the key of each parked event, once there are `count` of them.
 fn parked(env: &mut TestEnv, count: i64) -> Vec<String> {
-    let stored = "SELECT count(*) FROM outbox_tailer.set_aside WHERE way = 'parked'";
-    eventually("the events are parked", || {
-        (env.value::<i64>(stored) == count).then_some(())
-    });
+    wait_for_parked(env, count);
     let name = |event: Value| {
         format!(
             "{} {}",

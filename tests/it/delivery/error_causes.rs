@@ -12,7 +12,7 @@ use crate::support::sender::Sender;
 use crate::support::servers::{self, Kafka, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
-use crate::support::unpublishable::configure_on_poison;
+use crate::support::unpublishable::{configure_on_poison, wait_for_parked};
 use crate::support::worker::Worker;
 
 /// Gives the worker an HTTP port, so that `status` can reach it.
@@ -194,9 +194,7 @@ fn an_event_whose_topic_collides_is_parked_and_stays_parked_until_the_topic_can_
     for (key, event_type) in [(1, "a.b"), (2, "a_b"), (3, "a_b"), (1, "a.b")] {
         insert_typed(&mut env, key, event_type);
     }
-    eventually("both are parked", || {
-        (set_aside_count(&mut env) == 2).then_some(())
-    });
+    wait_for_parked(&mut env, 2);
     assert_eq!(dotted.wait_for_count(2).len(), 2);
     let parked = env.run_ok(&["parked"]).stdout;
     assert!(

@@ -11,7 +11,7 @@ use crate::support::proxied::behind_proxy;
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, Load, POSITIONS, TestEnv};
-use crate::support::unpublishable::configure_on_poison;
+use crate::support::unpublishable::{configure_on_poison, wait_for_parked};
 use crate::support::worker::Worker;
 
 fn set_delivery(env: &mut TestEnv, delivery: &str) {
@@ -337,9 +337,7 @@ fn an_event_after_70_000_parked_ones_in_its_transaction_is_published() {
          FROM generate_series(1, 70000) n",
     );
     assert_eq!(env.topic.wait_for_count(1)[0].key(), "2");
-    eventually("the others are parked", || {
-        (env.value::<i64>("SELECT count(*) FROM outbox_tailer.set_aside") == 69_999).then_some(())
-    });
+    wait_for_parked(&mut env, 69_999);
     worker.kill();
     env.start_streaming().stop();
     assert_eq!(env.topic.read().len(), 1);
@@ -374,9 +372,7 @@ fn a_witness_record_that_is_too_large_halts_the_worker_until_the_limit_is_raised
     witness.set("max.message.bytes", "1000000");
     let mut worker = env.start();
     assert_eq!(env.topic.wait_for_count(1)[0].key(), "2");
-    eventually("the others are parked", || {
-        (env.value::<i64>("SELECT count(*) FROM outbox_tailer.set_aside") == 999).then_some(())
-    });
+    wait_for_parked(&mut env, 999);
     worker.stop();
     assert_eq!(env.topic.read().len(), 1);
 }

@@ -12,6 +12,7 @@ use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::unpublishable::{
     configure_on_poison, insert, insert_large, insert_too_large, small_limit, text_outbox,
+    wait_for_parked,
 };
 use crate::support::worker::Worker;
 
@@ -22,16 +23,6 @@ fn start(env: &mut TestEnv) -> Worker {
     env.init();
     env.log_in_as_tailer();
     env.start_and_deliver(2)
-}
-
-fn wait_for_parked(env: &mut TestEnv, events: i64) {
-    let sql = format!(
-        "SELECT count(*) FROM outbox_tailer.set_aside WHERE way = 'parked' AND slot = '{}'",
-        env.slot
-    );
-    eventually(&format!("{events} events are parked"), || {
-        (env.value::<i64>(&sql) == events).then_some(())
-    });
 }
 
 /// Raises the topic's limit and retries. The broker may apply the new limit a moment after it was set.

@@ -15,6 +15,7 @@ use crate::support::oracle::Topic;
 use crate::support::servers::{self, Postgres, ROOT, free_port};
 use crate::support::timeouts::fail_timed_out;
 use crate::support::topics::delete;
+use crate::support::unpublishable::COUNT_PARKED;
 use crate::support::users::SecuredKafka;
 use crate::support::{eventually, poll};
 
@@ -172,9 +173,7 @@ impl ManualEnv {
 
     /// Waits until the worker has parked this many events.
     pub fn wait_for_parked(&self, events: u32) {
-        self.wait_until(&format!(
-            "(SELECT count(*) = {events} FROM outbox_tailer.set_aside)"
-        ));
+        self.wait_until(&format!("({COUNT_PARKED}) = {events}"));
     }
 
     /// Backdates the watermarks, so that the published events count as more than a week old.

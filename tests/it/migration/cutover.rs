@@ -30,7 +30,7 @@ use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, POSITIONS, TestEnv};
 use crate::support::topics::recreate;
-use crate::support::unpublishable::{configure_on_poison, insert_large};
+use crate::support::unpublishable::{configure_on_poison, insert_large, wait_for_parked};
 use crate::support::worker::{self, Worker};
 
 const ORDERS: i64 = 100;
@@ -1321,10 +1321,7 @@ fn parked_events_are_not_handed_back() {
     worker.stop();
     let mut worker = env.start_streaming();
     let id = insert_large(&mut env);
-    let parked = "SELECT count(*) FROM outbox_tailer.set_aside";
-    eventually("it is parked", || {
-        (env.value::<i64>(parked) == 1).then_some(())
-    });
+    wait_for_parked(&mut env, 1);
     let reported = env.run(&["handback"]);
     assert!(
         reported.code == Some(2) && reported.stderr.contains("1 event is parked"),

@@ -6,13 +6,13 @@ use crate::support::oracle::Topic;
 use crate::support::outboxes::{REVISIONS, by_revision};
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::recovery::drop_slot;
-use crate::support::servers::no_row_filters;
+use crate::support::servers::{self, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::topics::{delete_records, produce};
+use crate::support::unpublishable::wait_for_parked;
 use crate::support::verification::{next_pass, unverified_ids};
 use crate::support::worker::Worker;
-use crate::support::{eventually, servers};
 
 fn environment(tables: &str) -> TestEnv {
     let postgres = servers::shared_postgres();
@@ -211,13 +211,7 @@ fn parked_and_deleted_events_are_told_from_others_with_their_id() {
     for key in [2, 3] {
         write(&mut env, key, &"large ".repeat(20_000));
     }
-    // Until the position passes them, the events are staged under another name than the slot's.
-    let parked =
-        "SELECT count(*) FROM outbox_tailer.set_aside JOIN outbox_tailer.position USING (slot)
-         WHERE way = 'parked'";
-    eventually("both are parked", || {
-        (env.value::<i64>(parked) == 2).then_some(())
-    });
+    wait_for_parked(&mut env, 2);
     let names = ["public.outbox_event/1/2", "public.outbox_event/1/3"];
     env.assert_usage_error(&["parked", "--give-up", "1"], &names);
     for name in names {

@@ -1,5 +1,6 @@
 //! Events that a topic rejects, and outboxes for them.
 
+use super::eventually;
 use super::servers::{self, free_port, shared_kafka, shared_postgres};
 use super::settings::set;
 use super::test_env::{EVENTS, Invariant, OUTBOX, TestEnv};
@@ -83,4 +84,14 @@ pub fn insert(env: &mut TestEnv, id: &str, key: &str, payload: &str) {
 
 pub fn insert_too_large(env: &mut TestEnv, id: &str, key: &str) {
     insert(env, id, key, &"x".repeat(20_000));
+}
+
+/// Counts the parked events. Until the position passes them, their rows are only staged under another
+/// name than the slot's, and no command lists them.
+pub const COUNT_PARKED: &str = "SELECT count(*) FROM outbox_tailer.set_aside JOIN outbox_tailer.position USING (slot) WHERE way = 'parked'";
+
+pub fn wait_for_parked(env: &mut TestEnv, events: i64) {
+    eventually(&format!("{events} events are parked"), || {
+        (env.value::<i64>(COUNT_PARKED) == events).then_some(())
+    });
 }

@@ -8,6 +8,7 @@ use crate::support::pruning::{prune, watermark_passed};
 use crate::support::servers::free_port;
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
+use crate::support::unpublishable::wait_for_parked;
 
 const CUTOVER: [&str; 9] = [
     "cutover",
@@ -390,10 +391,7 @@ fn delayed_values_match_booleans_and_padded_text_or_are_rejected() {
     env.sql(
         "INSERT INTO flags VALUES ('1', '', true), ('2', '', false); INSERT INTO padded VALUES ('3', '', 'Delayed'), ('4', '', 'Due')",
     );
-    eventually("two events are parked", || {
-        let parked: i64 = env.value("SELECT count(*) FROM outbox_tailer.set_aside");
-        (parked == 2).then_some(())
-    });
+    wait_for_parked(&mut env, 2);
     assert_eq!(ids(&env, 2), ["2", "4"]);
     worker.stop();
 }

@@ -6,6 +6,7 @@ use crate::support::pruning::{EAGER, watermark_passed};
 use crate::support::recovery::drop_slot;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::unpublishable::wait_for_parked;
 use crate::support::worker::Worker;
 use crate::support::{eventually, servers};
 
@@ -65,7 +66,7 @@ impl Store {
         let worker = self.env.start_streaming();
         self.write_oversized();
         self.write("order", 42, 2);
-        eventually("both are parked", || (self.parked() == 2).then_some(()));
+        wait_for_parked(&mut self.env, 2);
         worker
     }
 
@@ -218,9 +219,7 @@ fn check_replaced_table(id: &str, retire: &str) {
     assert_eq!((store.parked(), store.orders.count()), (3, 0));
     let mut worker = store.env.start_streaming();
     store.write("order", 42, 4);
-    eventually("the key stays parked", || {
-        (store.parked() == 4).then_some(())
-    });
+    wait_for_parked(&mut store.env, 4);
     worker.stop();
     assert_eq!(
         store.deliver_parked(),
@@ -249,9 +248,7 @@ fn parked_events_follow_a_replaced_table_past_an_accepted_gap() {
     store.env.run_ok(&["accept-gap", "--wait", "100"]);
     let mut worker = store.env.start_streaming();
     store.write("order", 42, 3);
-    eventually("the key stays parked", || {
-        (store.parked() == 3).then_some(())
-    });
+    wait_for_parked(&mut store.env, 3);
     worker.stop();
     assert_eq!(store.deliver_parked(), ["oversized", "order 2", "order 3"]);
 }
