@@ -21,7 +21,7 @@ const BENCHMARKS: Tables = &[
         "backlog | contender | events/s | CPU µs/event | peak MB",
         drain,
     ),
-    ("latency", "contender | p50 ms | p99 ms", latency),
+    ("latency", "contender | p50 ms", latency),
     (
         "cluster",
         "brokers | events/s | contender | p50 ms | p99 ms | Produce requests/event",
@@ -213,9 +213,7 @@ fn drain(results: &Results<'_>) -> Vec<String> {
 }
 
 fn latency(results: &Results<'_>) -> Vec<String> {
-    results.reported_rows("latency", |f| {
-        Some(vec![name(f), cell(f.p50_ms, 1), cell(f.p99_ms, 1)])
-    })
+    results.reported_rows("latency", |f| Some(vec![name(f), cell(f.p50_ms, 1)]))
 }
 
 fn costs(results: &Results<'_>) -> Vec<String> {
