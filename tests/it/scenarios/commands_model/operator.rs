@@ -642,7 +642,7 @@ impl History<'_> {
                 self.allow(others, rule, |e| {
                     is_missing(e, Promise::Delivery) && !e.is_marked
                 })?;
-                let polled = count_in(&output.stdout, " of the pollers ");
+                let polled = count_in(&output.stdout, " of the pollers,");
                 self.allow(others + polled, rule, |e| is_missing(e, Promise::Delivery))?;
             }
             // A row that bypassed the trigger is the pollers' once it is marked.
