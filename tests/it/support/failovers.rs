@@ -43,13 +43,27 @@ pub fn restored(env: &TestEnv, options: &str) -> Postgres {
 }
 
 pub fn restore_into(new: &Postgres, env: &TestEnv, options: &str) {
+    pipe_dump(env, options, &new.url("postgres"), "");
+}
+
+/// Works like [`restored`], but in a single transaction. That cannot create the database.
+pub fn restored_in_one_transaction(env: &TestEnv, options: &str) -> Postgres {
+    let new = Postgres::start(&[]);
+    let create = format!("CREATE DATABASE {}", env.database);
+    new.connect("postgres").batch_execute(&create).unwrap();
+    let url = new.url(&env.database);
+    pipe_dump(env, options, &url, "--single-transaction --file -");
+    new
+}
+
+fn pipe_dump(env: &TestEnv, dump_options: &str, url: &str, psql_options: &str) {
     let script = format!(
-        "\"$0/pg_dump\" {options} -d \"$1\" | \"$0/psql\" -X -q -v ON_ERROR_STOP=1 -d \"$2\""
+        "\"$0/pg_dump\" {dump_options} -d \"$1\" | \"$0/psql\" -X -q -v ON_ERROR_STOP=1 {psql_options} -d \"$2\""
     );
     let copied = Command::new("sh")
         .args(["-c", &script])
         .arg(Postgres::programs())
-        .args([env.postgres.url(&env.database), new.url("postgres")])
+        .args([&env.postgres.url(&env.database), url])
         .output()
         .unwrap();
     assert!(

@@ -1,8 +1,11 @@
 //! The standing of the rows that a poller had delivered before `cutover --after-id`.
 
+use std::sync::Arc;
+
 use serde_json::{Value, json};
 
 use super::{WITH_MESSAGE_ID, insert, librdkafka, poll, shop};
+use crate::support::failovers::restored_in_one_transaction;
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{POSITIONS, TestEnv};
@@ -11,7 +14,10 @@ use crate::support::verification::{named, next_pass, unverified_ids, verify};
 /// Returns an outbox after a cutover at id 50. The records of the first ten rows have expired, the
 /// poller has skipped row 45, and five more rows were pending.
 fn after_cutover() -> TestEnv {
-    let mut env = shop("bigserial PRIMARY KEY");
+    cut_over(shop("bigserial PRIMARY KEY"))
+}
+
+fn cut_over(mut env: TestEnv) -> TestEnv {
     env.exempt(POSITIONS, "the cutover and the test move the position");
     env.configure(set().worker(EAGER));
     env.sql(&insert(10));
@@ -114,6 +120,30 @@ fn the_pollers_rows_that_an_earlier_release_has_listed_are_cleared_and_no_others
     list_as_earlier_release(&mut env, "");
     env.run_ok(&repair);
     assert_eq!(unverified_ids(&env).len(), 13);
+}
+
+#[apply(test)]
+#[before_release]
+fn a_dump_of_inserts_that_one_transaction_restores_gives_no_row_to_the_poller() {
+    let mut env = shop("bigserial PRIMARY KEY");
+    // `pg_dump` sorts by schema, so it writes the outbox before the audit records.
+    env.sql(
+        "CREATE SCHEMA app; ALTER TABLE outbox_event SET SCHEMA app; SET search_path = app, public",
+    );
+    let topic = &env.topic.name;
+    let outbox = format!("[[outbox]]\ntable = 'app.outbox_event'\ntopic = '{topic}'\n");
+    env.configure(set().outbox(outbox));
+    let mut env = cut_over(env);
+    env.run_ok(&["init"]);
+    miss_rows(&mut env, "(0, 99)");
+    // Earlier releases stored no writer.
+    env.sql("UPDATE outbox_tailer.audit SET detail = detail - 'writer'");
+    let new = restored_in_one_transaction(&env, "--inserts");
+    env.drop_slot();
+    env.move_to(Arc::new(new));
+    env.run_ok(&["recover", "--accept-identity", "--wait", "100"]);
+    let missed = verify(&env, &["--id", "0"], 0);
+    assert_eq!(missed["verdicts"]["present"], 1, "{missed:#}");
 }
 
 #[apply(test)]
