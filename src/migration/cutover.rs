@@ -210,8 +210,10 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             rerun::require_stream_caught_up(ctx).await?;
             if args.drain {
                 rerun::check_order(ctx, tables).await?;
+                rerun::check_parked_keys(ctx, tables).await?;
             }
         }
+        rerun::warn_of_parked(ctx).await?;
     }
 
     // Run the checks of the later steps in advance.
@@ -402,8 +404,10 @@ async fn unblock_handback(
     preflight::privileges(ctx, true).await?;
     if drain {
         rerun::check_order(ctx, tables).await?;
+        rerun::check_parked_keys(ctx, tables).await?;
         preflight::may_update(ctx).await?;
     }
+    rerun::warn_of_parked(ctx).await?;
     let triggers = triggers_sql(tables, TriggerMode::Held);
     if ctx.dry_run {
         out_sql!(

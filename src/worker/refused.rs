@@ -52,8 +52,9 @@ impl Halt<'_> {
                     e.line()
                 ),
             }
-            // That might free space to park the unpublishable event.
-            if self.refusal == Refusal::Poison
+            // That might free space to park the unpublishable event, or let `cutover --drain` keep a
+            // key's order.
+            if matches!(self.refusal, Refusal::Poison | Refusal::Fence)
                 && let Ok(sql) = postgres::connect(&self.config.postgres).await
                 && let Ok(true) = parked::has_request(&sql.client, self.config).await
             {

@@ -1,12 +1,13 @@
 //! Reads the state that an earlier cutover left, and checks that it can be resumed or repeated.
 
 use super::preflight;
+use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command};
-use crate::core::{Lsn, Step, plural::counted};
-use crate::error::{Error, Result};
+use crate::core::{Diagnostic, Lsn, Step};
+use crate::error::{Destructive, Error, Result};
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable, slot_changes};
-use crate::output::{out_sql, outln};
-use crate::postgres::{CouldNot, Query};
+use crate::output::{note, out_sql, outln};
+use crate::postgres::{CouldNot, Query, catalog::event::output};
 use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger, is_outdated};
 use crate::setup::{errors::handback_unfinished, locks::alter_tables};
 use crate::state::context::Context;
@@ -14,6 +15,7 @@ use crate::state::rows::acknowledged::SlotState;
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returning, Streaming};
 use crate::state::rows::ownership::{self, Ownership, POLLERS_COLUMN};
 use crate::state::slot::position::{self, PositionRow};
+use crate::state::undelivered::{parked, quarantine};
 
 /// Returns the ownership column of an earlier cutover, or the default column if there was none.
 pub(super) async fn recorded_column(ctx: &Context<'_>) -> Result<String> {
@@ -214,6 +216,59 @@ pub(super) async fn check_order(ctx: &Context<'_>, tables: &[CutoverTable]) -> R
                 .because("events that bypassed the cutover trigger alternate with events of the same key that the worker must publish")
                 .with_step(Step::run(Command::tailer("recover")).followed_by(", which publishes all of them in order")));
         }
+    }
+    Ok(())
+}
+
+/// Fails if `--drain` would publish a pending row ahead of a parked event of its key.
+pub(super) async fn check_parked_keys(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
+    let quarantined = parked::list(ctx.client(), ctx.slot_name()).await?;
+    for table in tables {
+        let name = table.config.name();
+        let of_table =
+            (quarantined.iter()).filter(|event| event.is_parked() && event.table == name);
+        let keys = Vec::from_iter(of_table.filter_map(|event| event.key()));
+        if keys.is_empty() {
+            continue;
+        }
+        let stored = StoredTable::describe(ctx.client(), &table.config, table.oid).await?;
+        let sql = format!(
+            "SELECT {key} FROM {} WHERE {} AND {key} = ANY ($1) LIMIT 1",
+            stored.from,
+            table.is_pending(),
+            key = output(&stored.key)
+        );
+        let found: Option<String> = ctx.client().optional(READ_TABLE, &sql, &[&keys]).await?;
+        if let Some(key) = found {
+            let retry = Command::tailer("parked --retry");
+            return Err(Error::usage(format!(
+                "--drain would publish the events of table {name} out of order"
+            ))
+            .because(format!(
+                "key {} has parked events, and a row that bypassed the cutover trigger",
+                quote::value(&key)
+            ))
+            .with_step(Step::with(
+                "fix the cause that `outbox-tailer parked` shows, and run",
+                retry,
+            ))
+            .with_hint("then run this command again")
+            .or_give_up(
+                "for an event that can never be published",
+                Destructive::GiveUpParked,
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Warns that a pending row can overtake parked events. A poller might have delivered it already, so
+/// a refusal would not help.
+pub(super) async fn warn_of_parked(ctx: &Context<'_>) -> Result<()> {
+    if let parked @ 1.. = quarantine::count_parked(ctx.client(), ctx.slot_name()).await? {
+        let parked = counted_as(parked, "event is parked", "events are parked");
+        let warning = Diagnostic::new(parked).with_step(ownership::before_retry());
+        note(&format!("warning: {warning}"));
     }
     Ok(())
 }

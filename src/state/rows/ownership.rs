@@ -63,6 +63,14 @@ pub(crate) fn held_back() -> Diagnostic {
         .with_step(handback.followed_by(" again unless it is still running"))
 }
 
+/// The step that precedes a retry of parked events. A poller does not know them, so it can publish a
+/// later event of their key first.
+pub(crate) fn before_retry() -> Step {
+    Step::new(
+        "if the worker has halted at a row that bypassed the cutover trigger, let the application write a new event for that row's key, or a retry of its parked events can roll the key back",
+    )
+}
+
 /// The cutover state of a slot's tables, as stored in `outbox_tailer.ownership`. All its tables
 /// change phase together.
 #[derive(Debug, Clone)]

@@ -3,6 +3,7 @@
 
 mod inserts;
 mod migrations;
+mod parked;
 
 use std::collections::HashSet;
 use std::io::{BufRead as _, BufReader, Read, Write as _};
@@ -30,7 +31,6 @@ use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Invariant, POSITIONS, TestEnv};
 use crate::support::topics::recreate;
-use crate::support::unpublishable::{configure_on_poison, insert_large, wait_for_parked};
 use crate::support::worker::{self, Worker};
 
 const ORDERS: i64 = 100;
@@ -1310,53 +1310,6 @@ fn a_topic_that_is_recreated_after_a_drain_is_reported_as_lost() {
         let status = env.run(&["status"]).stdout;
         status.contains("has lost events").then_some(())
     });
-}
-
-#[apply(test)]
-fn parked_events_are_not_handed_back() {
-    let mut env = shop(poller::TABLES);
-    configure_on_poison(&mut env, "park_key");
-    let (mut env, mut worker) = taken_over(env);
-    env.topic.set("max.message.bytes", "100000");
-    worker.stop();
-    let mut worker = env.start_streaming();
-    let id = insert_large(&mut env);
-    wait_for_parked(&mut env, 1);
-    let reported = env.run(&["handback"]);
-    assert!(
-        reported.code == Some(2) && reported.stderr.contains("1 event is parked"),
-        "{reported:#?}"
-    );
-    env.skipped_ids.insert(id.clone());
-    env.run_ok(&["parked", "--give-up", &id]);
-    worker.stop();
-}
-
-#[apply(test)]
-fn an_event_that_is_parked_during_a_handback_stops_it_until_it_is_published() {
-    let mut env = shop(poller::TABLES);
-    configure_on_poison(&mut env, "park_key");
-    env.topic.set("max.message.bytes", "100000");
-    env.run_ok(&["cutover"]);
-    let id = insert_large(&mut env);
-    let mut handback = worker::spawn(&env.config, &["handback", "--wait", "100"]);
-    let mut errors = lines(handback.stderr.take());
-    assert!(errors.any(|line| line.starts_with("waiting for a worker")));
-    let mut worker = env.start();
-    let errors = String::from_iter(errors);
-    assert_eq!(handback.wait().unwrap().code(), Some(2), "{errors}");
-    assert!(
-        errors.contains("1 event is parked") && errors.contains("held back"),
-        "{errors}"
-    );
-
-    env.topic.set("max.message.bytes", "1000000");
-    eventually("the broker applies the new limit", || {
-        (env.run(&["parked", "--retry"]).code == Some(0)).then_some(())
-    });
-    env.run_ok(&["handback"]);
-    env.topic.wait_for([&id]);
-    worker.stop();
 }
 
 #[apply(test)]

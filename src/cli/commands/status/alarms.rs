@@ -64,7 +64,7 @@ impl StatusReport<'_> {
             );
         }
         if let count @ 1.. = server.parked_events() {
-            let parked = parked(count);
+            let parked = parked(count, server.phase.is_some());
             let remark = format!(
                 "{}, run `outbox-tailer parked` for details",
                 parked.message()
@@ -167,9 +167,10 @@ impl StatusReport<'_> {
     }
 }
 
-fn parked(count: u64) -> Diagnostic {
+fn parked(count: u64, has_pollers: bool) -> Diagnostic {
     let lead = "fix the cause that `outbox-tailer parked` shows, and run";
     Diagnostic::new(counted_as(count, "event is parked", "events are parked"))
+        .with_steps(has_pollers.then(ownership::before_retry))
         .with_step(Step::with(lead, Command::tailer("parked --retry")))
         .with_step(Destructive::GiveUpParked.step("as a last resort"))
 }

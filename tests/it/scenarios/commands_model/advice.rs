@@ -261,13 +261,14 @@ impl History<'_> {
     }
 
     /// Checks that no event has become the last record of a key that had a newer one. The manual
-    /// excuses that if the rows of the newer ones are gone.
+    /// excuses that if the rows of the newer ones are gone, or if a poller has overtaken the stream.
     fn judge_rollbacks(&mut self, before: &[Event]) -> Verdict {
         let rolls_back = |at: usize| {
             let event = &self.events[at];
             let mut committed_later = before[at..].iter().zip(&self.events[at..]);
             let had_newer = committed_later.any(|(then, now)| {
-                now.follows(event) && then.record == Record::Present && now.row == Row::Stored
+                let is_excused = now.row != Row::Stored || now.has_escaped && before[at].is_due();
+                now.follows(event) && then.record == Record::Present && !is_excused
             });
             let mut newer = self.events.iter().filter(|it| it.follows(event));
             let is_last = newer.all(|it| it.last_arrival < event.last_arrival);

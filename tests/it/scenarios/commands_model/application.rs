@@ -129,6 +129,7 @@ impl History<'_> {
             is_parked: false,
             is_pending: false,
             is_marked: false,
+            has_escaped: false,
         })
     }
 
@@ -261,6 +262,10 @@ impl History<'_> {
                 event.table, event.serial
             );
             self.client.batch_execute(&mark).unwrap();
+            self.change(
+                |e| e.serial == event.serial && e.promise == Promise::Delivery,
+                |e| e.has_escaped = true,
+            );
         }
         // The pollers can refill a topic beyond its stored offset.
         self.discard_offsets();

@@ -101,6 +101,8 @@ pub struct Event {
     pub is_pending: bool,
     /// Whether its `published_at` says that it is delivered.
     pub is_marked: bool,
+    /// Whether a poller has published it, because it had bypassed the cutover trigger.
+    pub has_escaped: bool,
 }
 
 impl Event {
