@@ -32,7 +32,7 @@ use self::shared::{mark_delivered, triggers_sql, update_sql};
 use crate::check::{hazards, require_replication};
 use crate::config::{Config, TableConfig};
 use crate::core::plural::{counted, counted_as};
-use crate::core::{Step, quote::Command};
+use crate::core::{Lsn, Step, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka;
 use crate::outbox::predecessor::PublishedTable;
@@ -213,7 +213,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
                 rerun::check_parked_keys(ctx, tables).await?;
             }
         }
-        rerun::warn_of_parked(ctx).await?;
+        if needs_trigger {
+            warn_of_bypass();
+        }
     }
 
     // Run the checks of the later steps in advance.
@@ -393,6 +395,11 @@ async fn install_trigger(
     Ok(())
 }
 
+/// A poller might have delivered such a row already, so a refusal would not help.
+fn warn_of_bypass() {
+    note(&format!("warning: {}", ownership::after_bypass().text()));
+}
+
 /// Lets a worker pass the rows that bypassed the trigger, so that a handback can finish. New events
 /// stay held.
 async fn unblock_handback(
@@ -407,7 +414,7 @@ async fn unblock_handback(
         rerun::check_parked_keys(ctx, tables).await?;
         preflight::may_update(ctx).await?;
     }
-    rerun::warn_of_parked(ctx).await?;
+    warn_of_bypass();
     let triggers = triggers_sql(tables, TriggerMode::Held);
     if ctx.dry_run {
         out_sql!(
@@ -421,10 +428,19 @@ async fn unblock_handback(
         "read the current WAL position",
         "SELECT pg_current_wal_insert_lsn()",
     );
-    let lsn = ctx.client().one(what, sql, &[]).await?;
+    let lsn: Lsn = ctx.client().one(what, sql, &[]).await?;
     settle_pollers_rows(ctx, tables, ownership, drain).await?;
-    ownership::move_cutover_lsn(ctx.client(), ctx.slot_name(), lsn).await?;
-    position::clear_fence_refusal(ctx.client(), ctx.slot_name()).await?;
+    let (client, slot) = (ctx.client(), ctx.slot_name());
+    ownership::move_cutover_lsn(client, slot, lsn).await?;
+    position::clear_fence_refusal(client, slot).await?;
+    // The halted worker waits for an audit record.
+    let detail = CutoverDetail {
+        fence: Some(lsn.to_string()),
+        counted_deletes: None,
+        expired_events: None,
+        ..audit::last_cutover(client, slot).await?
+    };
+    audit::record(client, slot, &detail).await?;
     outln!("the events that bypassed the cutover trigger are delivered, so the worker resumes");
     Ok(())
 }

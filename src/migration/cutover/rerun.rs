@@ -1,12 +1,11 @@
 //! Reads the state that an earlier cutover left, and checks that it can be resumed or repeated.
 
 use super::preflight;
-use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command};
-use crate::core::{Diagnostic, Lsn, Step};
+use crate::core::{Lsn, Step, plural::counted};
 use crate::error::{Destructive, Error, Result};
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable, slot_changes};
-use crate::output::{note, out_sql, outln};
+use crate::output::{out_sql, outln};
 use crate::postgres::{CouldNot, Query, catalog::event::output};
 use crate::setup::trigger::{CutoverTable, TriggerMode, has_cutover_trigger, is_outdated};
 use crate::setup::{errors::handback_unfinished, locks::alter_tables};
@@ -15,7 +14,7 @@ use crate::state::rows::acknowledged::SlotState;
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returning, Streaming};
 use crate::state::rows::ownership::{self, Ownership, POLLERS_COLUMN};
 use crate::state::slot::position::{self, PositionRow};
-use crate::state::undelivered::{parked, quarantine};
+use crate::state::undelivered::parked;
 
 /// Returns the ownership column of an earlier cutover, or the default column if there was none.
 pub(super) async fn recorded_column(ctx: &Context<'_>) -> Result<String> {
@@ -258,17 +257,6 @@ pub(super) async fn check_parked_keys(ctx: &Context<'_>, tables: &[CutoverTable]
                 Destructive::GiveUpParked,
             ));
         }
-    }
-    Ok(())
-}
-
-/// Warns that a pending row can overtake parked events. A poller might have delivered it already, so
-/// a refusal would not help.
-pub(super) async fn warn_of_parked(ctx: &Context<'_>) -> Result<()> {
-    if let parked @ 1.. = quarantine::count_parked(ctx.client(), ctx.slot_name()).await? {
-        let parked = counted_as(parked, "event is parked", "events are parked");
-        let warning = Diagnostic::new(parked).with_step(ownership::before_retry());
-        note(&format!("warning: {warning}"));
     }
     Ok(())
 }

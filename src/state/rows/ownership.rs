@@ -63,11 +63,11 @@ pub(crate) fn held_back() -> Diagnostic {
         .with_step(handback.followed_by(" again unless it is still running"))
 }
 
-/// The step that precedes a retry of parked events. A poller does not know them, so it can publish a
-/// later event of their key first.
-pub(crate) fn before_retry() -> Step {
+/// The step for a key whose parked, held or unpublished events a pending row might have overtaken.
+/// Without the trigger, the new event would overtake them too.
+pub(crate) fn after_bypass() -> Step {
     Step::new(
-        "if the worker has halted at a row that bypassed the cutover trigger, let the application write a new event for that row's key, or a retry of its parked events can roll the key back",
+        "if a row has ever bypassed the cutover trigger, earlier events of its key might arrive after it and roll the key back; let the application write a new event for that key, but only once the trigger is enabled again",
     )
 }
 

@@ -1749,6 +1749,26 @@ fn events_interleaved_with_those_that_bypassed_the_trigger_are_recovered_in_orde
 }
 
 #[apply(test)]
+fn a_halted_worker_resumes_when_a_drain_has_unblocked_a_handback() {
+    let (mut env, mut worker) = taken_over(shop(poller::TABLES));
+    // A handback does not begin once the worker has halted.
+    worker.signal("STOP");
+    bypassing_trigger(&mut env, |env| pay_all(env, 1..2));
+    let mut handback = worker::spawn(&env.config, &["handback"]);
+    let mut output = lines(handback.stdout.take());
+    assert!(output.any(|line| line.contains("held back")));
+    worker.signal("CONT");
+    assert_eq!(handback.wait().unwrap().code(), Some(3));
+    let drain = env.run(&["cutover", "--drain"]).stderr;
+    assert!(drain.contains("roll the key back"), "{drain}");
+    worker.wait_for_session(2);
+    env.run_ok(&["handback"]);
+    let (messages, verdict) = env.wait_delivered();
+    assert_eq!((messages.len(), verdict.duplicates), (4, 0));
+    worker.stop();
+}
+
+#[apply(test)]
 fn a_drain_marks_rows_with_fixed_length_ids() {
     let tables = poller::TABLES.replace(
         "event_id uuid PRIMARY KEY DEFAULT gen_random_uuid()",

@@ -170,7 +170,7 @@ impl StatusReport<'_> {
 fn parked(count: u64, has_pollers: bool) -> Diagnostic {
     let lead = "fix the cause that `outbox-tailer parked` shows, and run";
     Diagnostic::new(counted_as(count, "event is parked", "events are parked"))
-        .with_steps(has_pollers.then(ownership::before_retry))
+        .with_steps(has_pollers.then(ownership::after_bypass))
         .with_step(Step::with(lead, Command::tailer("parked --retry")))
         .with_step(Destructive::GiveUpParked.step("as a last resort"))
 }

@@ -7,7 +7,7 @@ use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::unpublishable::{configure_on_poison, insert_large, wait_for_parked};
 use crate::support::worker::{self, Worker};
 
-const ROLLBACK: &str = "a retry of its parked events can roll the key back";
+const ROLLBACK: &str = "a new event for that key, but only once the trigger is enabled again";
 
 /// Parks revision 100 of order 2, and makes the worker halt at a row of `order` that bypassed the
 /// trigger.
