@@ -39,7 +39,7 @@
 //! - `postgres`: SQL connections, the replication connection and system catalog queries.
 //! - `state`: the worker's own tables, such as the position row, and whether a row is delivered.
 //! - `outbox`: the rows that an outbox table still holds, and their records in the topics.
-//!   `outbox/predecessor` compares the worker's records with those of a poller or of Debezium.
+//! - `predecessor`: compares the worker's records with those of a poller or of Debezium.
 //! - `verification`: compares those rows with their records.
 //! - `prune`: deletes the rows that are delivered and have expired.
 //! - `republish`: publishes rows from the tables instead of the WAL.
@@ -50,6 +50,7 @@
 //! - `worker_role`: grants the worker's role its privileges.
 //! - `migration`: takes an outbox over from pollers or Debezium, hands it back, or moves it to another server.
 //! - `worker`: runs streaming sessions, and serves metrics, health checks and the status page.
+//! - `status`: gathers the facts about a stream, judges them, and renders the result as text and JSON.
 //! - `cli`: the command line. `cli/program` calls each command, in `cli/commands` or in a module above.
 //! - `internal`: items beyond the library that the binary and `tests/` use.
 #![warn(unreachable_pub)]
@@ -89,6 +90,8 @@ mod output;
 #[cfg(feature = "worker")]
 mod postgres;
 #[cfg(feature = "worker")]
+mod predecessor;
+#[cfg(feature = "worker")]
 mod prune;
 #[cfg(feature = "worker")]
 mod recovery;
@@ -100,6 +103,8 @@ mod setup;
 mod signals;
 #[cfg(feature = "worker")]
 mod state;
+#[cfg(feature = "worker")]
+mod status;
 #[cfg(feature = "worker")]
 mod traces;
 #[cfg(feature = "worker")]

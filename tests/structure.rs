@@ -120,7 +120,7 @@ fn only_the_state_module_uses_audit_action_names() {
 }
 
 /// The top-level modules in dependency order: each may only use those listed before it.
-const LAYERS: [&str; 25] = [
+const LAYERS: [&str; 27] = [
     "core",
     "compat",
     "version",
@@ -134,6 +134,7 @@ const LAYERS: [&str; 25] = [
     "postgres",
     "state",
     "outbox",
+    "predecessor",
     "verification",
     "prune",
     "republish",
@@ -144,6 +145,7 @@ const LAYERS: [&str; 25] = [
     "worker_role",
     "migration",
     "worker",
+    "status",
     "cli",
     "internal",
 ];

@@ -11,7 +11,7 @@ use crate::check::{Purpose, with_real_owner};
 use crate::cli::args::{Cli, Command, GlobalArgs, LogFormat};
 use crate::cli::commands::{
     accept_gap, backfill, check, compare, demo, drop, handover, init, manual, parked, peek, prune,
-    recover, repair, skip, status, unverified, verify,
+    recover, repair, skip, unverified, verify,
 };
 use crate::cli::terminal::logs::{EscapedFields, EscapedJson};
 use crate::cli::terminal::problem::{self, Problem};
@@ -23,6 +23,7 @@ use crate::migration::{adopt, cutover, handback};
 use crate::output::{self, Sink as _, visible};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting, with_expanded};
+use crate::status;
 use crate::verification::locate;
 use crate::worker::run;
 

@@ -9,8 +9,8 @@ use super::differences::{RecordDifference, connector_table_config};
 use super::plan::AdoptionPlan;
 use crate::config::Config;
 use crate::core::plural::{counted, counted_as};
-use crate::outbox::predecessor::{self, DifferenceKind, Predecessor, PublishedTable, moved_keys};
 use crate::output::visible;
+use crate::predecessor::{self, DifferenceKind, Predecessor, PublishedTable, moved_keys};
 
 /// The result of comparing Debezium's records with the worker's. It is displayed without `differences`.
 pub(crate) struct RecordComparison {

@@ -6,8 +6,8 @@ use crate::config::{TableConfig, qualified};
 use crate::core::quote::{self, Command, identifier};
 use crate::core::{Step, step::Role};
 use crate::error::Result;
-use crate::outbox::predecessor::{FlagMark, PollerKind};
 use crate::postgres::{Query, apply, errors::allow_replication, from_row};
+use crate::predecessor::{FlagMark, PollerKind};
 
 /// The role that should run the takeover's commands.
 #[apply(from_row)]

@@ -14,12 +14,12 @@ use crate::core::{Diagnostic, Step, quote};
 use crate::error::Result;
 use crate::migration::steps::{self, Operator, Takeover};
 use crate::outbox::order::{EventOrder, order_of};
-use crate::outbox::predecessor::{PollerKind, Subject, Survey};
 use crate::outbox::reading::READ_TABLE;
 use crate::output::Report as _;
 use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, descriptor::table_parameters};
+use crate::predecessor::{PollerKind, Subject, Survey};
 use crate::state::tables::{self, Scope};
 
 /// The file to which the steps tell the user to save a new configuration.

@@ -18,7 +18,6 @@ use self::topic::{NAME, PARTITIONS, TOPIC};
 use self::verifier::Verifier;
 use super::init::init;
 use crate::cli::args::{DemoArgs, GlobalArgs};
-use crate::cli::commands::status;
 use crate::config::{self, Config};
 use crate::core::topics::TopicPattern;
 use crate::error::{Error, Result};
@@ -26,6 +25,7 @@ use crate::outbox::selection::Selection;
 use crate::output::{Waiter, outln, print};
 use crate::postgres::{self, Query};
 use crate::setup::options::InitOptions;
+use crate::status;
 use crate::verification::{summary::Conclusion, verify};
 use crate::worker::run::run_unannounced;
 

@@ -6,10 +6,10 @@ use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::{Config, TableConfig};
 use crate::core::quote::{self, Command};
 use crate::error::Result;
-use crate::outbox::predecessor::{self, PublishedTable};
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
 use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, slot::database};
+use crate::predecessor::{self, PublishedTable};
 use crate::republish::existing_rows::faulty_table;
 use crate::setup::options::{InitOptions, Policy};
 use crate::setup::{

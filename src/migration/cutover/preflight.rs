@@ -9,7 +9,6 @@ use crate::core::quote;
 use crate::core::{Step, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
-use crate::outbox::predecessor::{self, PublishedTable};
 use crate::outbox::rows::{StoredTable, null_key_remedy};
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
 use crate::outbox::topics::{check_topic_count, topics_of_matching_rows, topics_of_rows};
@@ -21,6 +20,7 @@ use crate::postgres::{
     CouldNot, Query, encoding::Utf8Converter, errors::privilege_steps, query::Params,
     time::postgres_micros,
 };
+use crate::predecessor::{self, PublishedTable};
 use crate::setup::trigger::FlagColumn;
 use crate::state::context::Context;
 

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use crate::cli::terminal::problem::Steps;
 use crate::core::{Step, quote::visible};
 use crate::migration::steps::describe;
-use crate::outbox::predecessor::{PollerKind, Survey};
 use crate::output::Report;
+use crate::predecessor::{PollerKind, Survey};
 
 /// The exit codes if consumers would notice a difference, and if that is not known.
 const DIFFERENT: u8 = 3;
