@@ -6,6 +6,14 @@ pub(in crate::core) fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
+/// Parses up to four hexadecimal digits. Unlike `from_str_radix`, it accepts no sign.
+#[inline]
+pub(in crate::core) fn parse_hex(digits: &[u8]) -> Option<u16> {
+    digits.iter().try_fold(0, |sum, digit| {
+        Some(sum << 4 | char::from(*digit).to_digit(16)? as u16)
+    })
+}
+
 /// Returns the number of decimal digits that `text` begins with.
 #[inline]
 pub(in crate::core) fn count_digits(text: &[u8]) -> usize {

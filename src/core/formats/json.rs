@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::io::Write;
 
-use crate::core::formats::bytes::count_digits;
+use crate::core::formats::bytes::{count_digits, parse_hex};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::VariantArray)]
 pub(in crate::core) enum JsonKind {
@@ -180,12 +180,7 @@ type Escaped = Result<char, u16>;
 
 /// Returns the value and the length of the escape that `bytes` begins with.
 fn escape_at(bytes: &[u8]) -> Option<(Escaped, usize)> {
-    let unit = |at: usize| {
-        let mut digits = bytes.get(at..at + 6)?.strip_prefix(b"\\u")?.iter();
-        digits.try_fold(0, |sum, digit| {
-            Some(sum * 16 + char::from(*digit).to_digit(16)? as u16)
-        })
-    };
+    let unit = |at: usize| parse_hex(bytes.get(at..at + 6)?.strip_prefix(b"\\u")?);
     let character = match bytes.strip_prefix(b"\\")?.first()? {
         byte @ (b'"' | b'\\' | b'/') => char::from(*byte),
         b'b' => '\x08',

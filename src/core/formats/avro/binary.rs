@@ -3,6 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};
 
+use crate::core::formats::bytes::parse_hex;
+
 /// Appends an `int` or a `long`: zig-zag coded, in groups of seven bits.
 #[inline]
 pub(super) fn write_long(value: i64, out: &mut Vec<u8>) {
@@ -48,10 +50,9 @@ pub(super) fn insert_count(at: usize, count: usize, out: &mut Vec<u8>) {
 /// `encode` inserts them.
 pub(super) fn parse_bytes(text: &[u8]) -> Option<Vec<u8>> {
     if let Some(hex) = text.strip_prefix(b"\\x") {
-        let digit = |byte: &u8| char::from(*byte).to_digit(16);
         return hex
             .chunks(2)
-            .map(|pair| Some((digit(&pair[0])? << 4 | digit(pair.get(1)?)?) as u8))
+            .map(|pair| Some(parse_hex(pair.get(..2)?)? as u8))
             .collect();
     }
     let standard = Vec::from_iter(text.iter().filter_map(|byte| match byte {

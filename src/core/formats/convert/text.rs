@@ -4,7 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, NO_PAD, STANDARD};
 
 use super::format::{ConvertError, Result};
-use crate::core::formats::bytes::split_at_any;
+use crate::core::formats::bytes::{parse_hex, split_at_any};
 
 /// Calls `each` for every element of an array such as `{a,"b c",NULL}`, with `None` for NULL.
 pub(super) fn elements(text: &[u8], mut each: impl FnMut(Option<&[u8]>) -> Result) -> Result {
@@ -77,15 +77,11 @@ pub(in crate::core) fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
 
 /// Decodes the text output of a `bytea`, in either `bytea_output` format.
 pub(in crate::core) fn bytea(mut text: &[u8], out: &mut Vec<u8>) {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).unwrap_or(0) as u8;
     if let Some(hex) = text.strip_prefix(b"\\x") {
-        return out.extend(
-            hex.as_chunks()
-                .0
-                .iter()
-                .map(|[high, low]| digit(high) << 4 | digit(low)),
-        );
+        let pairs = hex.as_chunks::<2>().0.iter();
+        return out.extend(pairs.map(|pair| parse_hex(pair).unwrap_or(0) as u8));
     }
+    let digit = |byte: &u8| byte - b'0';
     loop {
         let byte;
         (byte, text) = match text {
