@@ -54,7 +54,7 @@ pub(crate) use runbook::{RunbookUrl, manual_location};
 pub(crate) use secret::{TokenProvider, likely_mistake};
 pub(crate) use sender::SenderKind;
 pub(crate) use table::{TableConfig, qualified, split_name, stream_error};
-pub(crate) use text::{decode, read as read_text, read_limited};
+pub(crate) use text::{read as read_text, read_limited};
 pub(crate) use tls::TlsConfig;
 pub use tls::TlsMode;
 pub(crate) use validation::{did_you_mean, is_listed, reject_if, reject_with_hint};

@@ -1,5 +1,4 @@
-//! Reads files, up to a size limit, and decodes text, which editors might save with a byte order
-//! mark, in UTF-16 or in a legacy code page.
+//! Reads files up to a size limit, and decodes their text.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -60,35 +59,20 @@ pub(crate) fn read(path: &Path, what: &str) -> Result<String> {
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. The error's message continues the file's name.
-pub(crate) fn decode(bytes: &[u8]) -> Result<String, Diagnostic> {
-    let as_utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let units = bytes.as_chunks().0.iter().copied().map(unit);
-        String::from_utf16(&Vec::from_iter(units)).or(Err(" is not valid UTF-16".to_owned()))
+/// It quotes nothing, because the file can hold a secret.
+fn decode(bytes: &[u8]) -> Result<String, Diagnostic> {
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    let (invalid, problem) = if is_malformed {
+        let problem = format!("invalid {}", encoding.name());
+        (char::REPLACEMENT_CHARACTER, problem)
+    } else {
+        ('\0', "a text file cannot contain a NUL byte".to_owned())
     };
-    match bytes {
-        [0xef, 0xbb, 0xbf, rest @ ..] => as_utf8(rest),
-        [0xff, 0xfe, rest @ ..] => as_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => as_utf16(rest, u16::from_be_bytes),
-        _ => as_utf8(bytes),
-    }
-    .map_err(|problem| Diagnostic::new(problem).with_hint("save the file as UTF-8"))
-}
-
-fn as_utf8(bytes: &[u8]) -> Result<String, String> {
-    // A code page cannot be detected reliably, and a wrong guess would change names and passwords.
-    let (at, problem) = match (
-        bytes.iter().position(|byte| *byte == 0),
-        str::from_utf8(bytes),
-    ) {
-        (Some(at), _) => (
-            at,
-            "found a NUL byte, which suggests UTF-16 without a byte order mark",
-        ),
-        (None, Err(e)) => (e.valid_up_to(), "invalid UTF-8"),
-        (None, Ok(text)) => return Ok(text.to_owned()),
+    let Some((before, _)) = text.split_once(invalid) else {
+        return Ok(text.into_owned());
     };
-    let line = bytes[..at].split(|byte| *byte == b'\n').count();
-    Err(format!(", line {line}: {problem}"))
+    let line = before.split('\n').count();
+    Err(Diagnostic::new(format!(", line {line}: {problem}")).with_hint("save the file as UTF-8"))
 }
 
 #[cfg(test)]
@@ -127,16 +111,19 @@ mod tests {
         for bytes in marked {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:?}");
         }
-        let latin1 = b"a = 1\nb = '\xe4'\n";
-        assert_eq!(
-            decode(latin1).unwrap_err().to_string(),
-            ", line 2: invalid UTF-8; save the file as UTF-8"
-        );
-        assert!(
-            decode(&little)
-                .unwrap_err()
-                .message()
-                .contains("UTF-16 without a byte order mark")
-        );
+        let cut_short = [&[0xff, 0xfe][..], &little, b"a"].concat();
+        for (bytes, problem) in [
+            (&b"a = 1\nb = '\xe4'\n"[..], "line 2: invalid UTF-8"),
+            (&cut_short, "line 2: invalid UTF-16LE"),
+            (
+                b"a\0=\x001\0",
+                "line 1: a text file cannot contain a NUL byte",
+            ),
+        ] {
+            assert_eq!(
+                decode(bytes).unwrap_err().to_string(),
+                format!(", {problem}; save the file as UTF-8")
+            );
+        }
     }
 }

@@ -4,12 +4,12 @@
 
 use std::path::Path;
 
-use regex::Regex;
 use serde_json::Value;
 
 use super::settings::ConnectSettings;
-use crate::config::{self, is_listed};
+use crate::config::{is_listed, read_text};
 use crate::core::Diagnostic;
+use crate::core::convert::{MalformedEscape, parse_properties};
 use crate::error::{Error, Result};
 
 /// The variables that Debezium's image accepts without the `CONNECT_` prefix.
@@ -17,18 +17,9 @@ const VARIABLES: &str = "BOOTSTRAP_SERVERS KEY_CONVERTER VALUE_CONVERTER";
 /// The parts of a record, each of which has a converter.
 const PARTS: [&str; 3] = ["key", "value", "header"];
 
-/// Unsupported ways to register a connector, as (identifying pattern, description).
-const OTHER_FORMATS: [(&str, &str); 3] = [
-    (
-        r"(?i)\bCREATE\s+(SOURCE|SINK)\s+CONNECTOR\b",
-        "a ksqlDB statement",
-    ),
-    (
-        r"(?m)^[^#\r\n]*\bcurl(\.exe)?\s",
-        "a script with a curl command",
-    ),
-    (r#"(?m)^\s*resource\s+"\w+"\s"#, "a Terraform configuration"),
-];
+/// The hint for a file in which no connector is found.
+const FORMATS: &str = "provide Kafka Connect JSON (without comments, as GET /connectors/NAME returns it) or properties, \
+    a Strimzi KafkaConnector (YAML without tabs), or Debezium Server's properties, variables or resource";
 
 #[derive(Default)]
 pub(super) struct ConnectorFile {
@@ -47,15 +38,11 @@ pub(super) struct ConnectorFile {
 /// a configuration error if a file is unreadable, if `path` does not define exactly one connector,
 /// or if `worker` sets no key converter.
 pub(super) fn read(path: &Path, worker: Option<&Path>) -> Result<ConnectorFile> {
-    let text = read_text(path, |text| {
-        is_connector(&properties(text)) || other_format(text).is_some()
-    })?;
+    let text = read_text(path, "connector file")?;
     let mut connector = parse(&text).map_err(|why| invalid(path, why))?;
     if let Some(path) = worker {
-        connector.worker = parse_worker(&read_text(path, |_| true)?).ok_or(invalid(
-            path,
-            Diagnostic::new("key.converter is not set in this file").with_hint("pass the Kafka Connect worker's configuration, such as connect-distributed.properties"),
-        ))?;
+        let text = read_text(path, "--worker file")?;
+        connector.worker = parse_worker(&text).map_err(|why| invalid(path, why))?;
         connector.brokers = connector
             .worker
             .get("bootstrap.servers")
@@ -70,27 +57,21 @@ pub(super) fn invalid(path: &Path, why: impl Into<Diagnostic>) -> Error {
     Error::usage(why.into().prefixed(&format!("{}: ", path.display())))
 }
 
-/// Reads a file. JSON and YAML are Unicode, but Kafka Connect reads a properties file as Latin-1
-/// (`Properties.load(InputStream)`), whose bytes are the first 256 code points of Unicode.
-fn read_text(path: &Path, may_be_latin1: fn(&str) -> bool) -> Result<String> {
-    let name = path.display();
-    let bytes = config::read_limited(path)
-        .map_err(|e| Error::usage(format!("could not read {name}")).with_source(e))?;
-    config::decode(&bytes).or_else(|why| {
-        let latin1 = String::from_iter(bytes.into_iter().map(char::from));
-        may_be_latin1(&latin1)
-            .then_some(latin1)
-            .ok_or(Error::usage(why.prefixed(&name.to_string())))
-    })
-}
-
 /// Parses a Connect worker's settings from properties, a `KafkaConnect` resource, or container
 /// variables such as `CONNECT_KEY_CONVERTER`.
-fn parse_worker(text: &str) -> Option<ConnectSettings> {
-    let found = in_yaml(text).into_iter().chain([properties(text)]);
-    found
-        .map(from_variables)
-        .find(|settings| settings.contains_key("key.converter"))
+fn parse_worker(text: &str) -> Result<ConnectSettings, Diagnostic> {
+    let has_converter = |settings: &ConnectSettings| settings.contains_key("key.converter");
+    let mut found = in_yaml(text).into_iter().map(from_variables);
+    let settings = match found.find(has_converter) {
+        Some(settings) => settings,
+        None => from_variables(properties(text)?),
+    };
+    if !has_converter(&settings) {
+        let hint =
+            "pass the Kafka Connect worker's configuration, such as connect-distributed.properties";
+        return Err(Diagnostic::new("key.converter is not set in this file").with_hint(hint));
+    }
+    Ok(settings)
 }
 
 /// Renames the environment variables of a Kafka Connect image to the settings that they stand for.
@@ -108,36 +89,8 @@ fn dotted(variable: &str) -> String {
     variable.to_lowercase().replace('_', ".")
 }
 
-/// Returns the description of the entry in [`OTHER_FORMATS`] that matches the text, if any.
-fn other_format(text: &str) -> Option<&str> {
-    let matches =
-        |pattern| !is_json(text) && Regex::new(pattern).is_ok_and(|pattern| pattern.is_match(text));
-    Some(
-        OTHER_FORMATS
-            .iter()
-            .find(|(pattern, _)| matches(pattern))?
-            .1,
-    )
-}
-
-fn is_json(text: &str) -> bool {
-    text.trim_start().starts_with(['{', '['])
-}
-
 pub(super) fn parse(text: &str) -> Result<ConnectorFile, Diagnostic> {
-    parse_connector(text).map_err(|why| match other_format(text) {
-        Some(format) if !is_connector(&properties(text)) => Diagnostic::new(format!(
-            "the file is {format}, which is not supported"
-        ))
-        .with_hint(
-            "save the JSON that Kafka Connect returns for GET /connectors/NAME, and use that file",
-        ),
-        _ => why,
-    })
-}
-
-fn parse_connector(text: &str) -> Result<ConnectorFile, Diagnostic> {
-    let found = if is_json(text) {
+    let found = if text.trim_start().starts_with(['{', '[']) {
         // serde's message gives a line and column and never a value, so it cannot leak a password.
         let invalid =
             |e| format!("invalid JSON (comments and trailing commas are not allowed): {e}");
@@ -147,8 +100,9 @@ fn parse_connector(text: &str) -> Result<ConnectorFile, Diagnostic> {
         // written with = do not.
         match (in_yaml(text), properties(text)) {
             (found, _) if !found.is_empty() => found,
-            (_, settings) if has_class(&settings) => vec![settings],
-            _ => return Err(Diagnostic::new("connector.class was not found").with_hint("provide Kafka Connect JSON (without comments), a Strimzi KafkaConnector (YAML without tabs), or a properties file")),
+            (_, Ok(settings)) if has_class(&settings) => vec![settings],
+            (_, Err(why)) => return Err(why),
+            _ => return Err(Diagnostic::new("connector.class was not found").with_hint(FORMATS)),
         }
     };
     let (found, workers): (Vec<_>, _) = found.into_iter().partition(has_class);
@@ -407,65 +361,22 @@ fn expand_placeholders(value: &str) -> String {
     out + rest
 }
 
-/// Parses Java's properties format (`java.util.Properties`, "load").
-fn properties(text: &str) -> ConnectSettings {
+/// Parses Java properties. The error quotes no value, because that can be a password.
+fn properties(text: &str) -> Result<ConnectSettings, Diagnostic> {
+    let entries = parse_properties(text).map_err(|MalformedEscape(line)| {
+        Diagnostic::new(format!(
+            r"line {line}: \u is not followed by four hexadecimal digits"
+        ))
+        .with_hint(r"in Java properties, write a backslash as \\")
+    })?;
     let mut settings = ConnectSettings::default();
-    // A line ends with LF, CR LF or CR.
-    let text = text.replace("\r\n", "\n");
-    let mut lines = text.split(['\n', '\r']).map(str::trim_start);
-    while let Some(mut part) = lines.next() {
-        if part.is_empty() || part.starts_with(['#', '!']) {
-            continue;
-        }
-        let mut line = part.to_owned();
-        // A line that ends with an odd number of backslashes continues on the next line.
-        while part.bytes().rev().take_while(|b| *b == b'\\').count() % 2 == 1 {
-            line.pop();
-            part = lines.next().unwrap_or_default();
-            line.push_str(part);
-        }
-        let mut chars = line.chars();
-        let name = unescape_until(&mut chars, |c| c == '=' || c == ':' || c.is_whitespace());
-        let rest = chars.as_str().trim_start();
-        let value = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start();
-        settings.set(name, unescape_until(&mut value.chars(), |_| false));
-    }
-    settings
-}
-
-/// Consumes and decodes the text before the first unescaped character for which `is_end` holds. A
-/// UTF-16 surrogate becomes the replacement character.
-fn unescape_until(chars: &mut std::str::Chars<'_>, is_end: fn(char) -> bool) -> String {
-    let mut text = String::new();
-    while !chars.as_str().starts_with(is_end)
-        && let Some(c) = chars.next()
-    {
-        text.push(match (c == '\\').then(|| chars.next()).flatten() {
-            Some('n') => '\n',
-            Some('t') => '\t',
-            Some('r') => '\r',
-            Some('f') => '\u{c}',
-            Some('u') => {
-                let code = u32::from_str_radix(&String::from_iter(chars.take(4)), 16).ok();
-                code.and_then(char::from_u32)
-                    .unwrap_or(char::REPLACEMENT_CHARACTER)
-            }
-            other => other.unwrap_or(c),
-        });
-    }
-    text
+    settings.extend(entries);
+    Ok(settings)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn properties_are_parsed_as_in_java() {
-        let settings = properties("# a comment\na\\ b = \\u0061\\tc\\=d\nlist: one,\\\n   two\n");
-        assert_eq!(settings["a b"], "a\tc=d");
-        assert_eq!(settings["list"], "one,two");
-    }
 
     const CLASS: &str = "io.debezium.connector.postgresql.PostgresConnector";
 
@@ -548,7 +459,7 @@ mod tests {
                 ("k:9092", "a.StringConverter")
             );
         }
-        assert!(parse_worker("a=b\n").is_none());
+        assert!(parse_worker("a=b\n").is_err());
     }
 
     #[test]
@@ -736,35 +647,18 @@ spec:
     }
 
     #[test]
-    fn properties_may_be_latin_1_but_json_may_not() {
-        let path =
-            std::env::temp_dir().join(format!("outbox-tailer-latin1-{}", std::process::id()));
-        let file = |line: &[u8]| {
-            [
-                format!("connector.class={CLASS}\nname=shop\n").as_bytes(),
-                line,
-            ]
-            .concat()
-        };
-        std::fs::write(&path, file(b"# f\xfcr den Shop\n")).unwrap();
-        assert_eq!(read(&path, None).unwrap().settings["name"], "shop");
-        std::fs::write(&path, file(b"slot.name=b\xfccher\n")).unwrap();
-        assert_eq!(read(&path, None).unwrap().settings["slot.name"], "bücher");
-        std::fs::write(&path, b"{\"name\": \"b\xfccher\"}").unwrap();
-        let error = read(&path, None).err().unwrap().line();
-        assert!(
-            error.contains("line 1") && error.contains("UTF-8"),
-            "{error}"
-        );
-        std::fs::write(
-            &path,
-            format!("\u{feff}{{\"config\": {{\"connector.class\": \"{CLASS}\"}}}}"),
-        )
-        .unwrap();
-        assert_eq!(
-            read(&path, None).unwrap().settings["connector.class"],
-            CLASS
-        );
-        std::fs::remove_file(&path).unwrap();
+    fn the_last_password_counts_and_keeps_its_surrogate_pair() {
+        let settings = settings(&format!(
+            "connector.class={CLASS}\ndatabase.password=old\ndatabase.password=a\\uD83D\\uDE00b\n"
+        ));
+        assert_eq!(settings["database.password"], "a😀b");
+    }
+
+    #[test]
+    fn yaml_is_not_held_to_the_escapes_of_properties() {
+        let connector = format!("connector.class: {CLASS}\ndatabase.sslrootcert: C:\\users\n");
+        assert_eq!(settings(&connector)["database.sslrootcert"], r"C:\users");
+        let worker = "CONNECT_KEY_CONVERTER: a\nCONNECT_PLUGIN_PATH: C:\\users\n";
+        assert_eq!(parse_worker(worker).unwrap()["plugin.path"], r"C:\users");
     }
 }

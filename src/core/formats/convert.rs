@@ -8,7 +8,7 @@
 //! - `column`, `value`, `schema` and `default` implement Debezium's mapping of each column type.
 //! - `document` parses JSON as Jackson does, `inference` finds its schema, and `expand` implements
 //!   `table.expand.json.payload`.
-//! - `object` reads the members of a JSON object.
+//! - `object` reads the members of a JSON object. `properties` parses Java properties.
 //! - `number` formats numbers as Java does. `text` parses PostgreSQL's arrays and `bytea`.
 //!
 //! `tests/golden/connect*` contains Debezium's actual output for every type and format.
@@ -22,6 +22,7 @@ mod headers;
 mod inference;
 mod number;
 mod object;
+mod properties;
 mod schema;
 mod text;
 mod time;
@@ -43,6 +44,8 @@ pub use write::{is_blank, write, write_envelope};
 pub use crate::compat::names::Form;
 pub(in crate::core) use headers::{base64_header, spread_base64};
 pub(in crate::core) use object::{JsonObject, JsonValue};
+#[cfg(feature = "worker")]
+pub(crate) use properties::{MalformedEscape, parse_properties};
 pub(in crate::core) use text::{base64, bytea};
 #[cfg(feature = "worker")]
 pub(crate) use write::write_key;

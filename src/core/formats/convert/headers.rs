@@ -5,11 +5,9 @@ use std::borrow::Cow;
 use super::document::JsonDocument;
 use super::format::{ConvertError, Result};
 use super::object::{JsonValue, parse_strictly};
+use super::properties::parse_properties;
 use super::text::decode_base64;
 use crate::core::formats::json::{JsonKind, unescaped};
-
-/// The whitespace of `java.util.Properties`.
-const BLANK: [char; 3] = [' ', '\t', '\x0c'];
 
 /// Calls `each` with the key and value of every member of a JSON object, or of every pair in a list
 /// such as `[{"key": "a", "value": 1}]`, whose keys can repeat. A string is decoded, a null becomes
@@ -96,8 +94,7 @@ pub fn span_context(properties: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)
     let invalid = || ConvertError::invalid("valid Java properties");
     let text = str::from_utf8(properties).map_err(|_| invalid())?;
     let mut entries: Vec<(String, String)> = Vec::new();
-    for line in lines(text) {
-        let (name, value) = entry(&line).ok_or_else(invalid)?;
+    for (name, value) in parse_properties(text).map_err(|_| invalid())? {
         match entries.iter_mut().find(|(known, _)| *known == name) {
             Some((_, known)) => *known = value,
             None => entries.push((name, value)),
@@ -107,67 +104,4 @@ pub fn span_context(properties: &[u8], mut each: impl FnMut(&str, Option<&[u8]>)
         each(&name, Some(value.as_bytes()));
     }
     Ok(())
-}
-
-/// Returns the logical lines, without comments. A line that ends in a backslash continues on the
-/// next line.
-fn lines(text: &str) -> Vec<String> {
-    let mut all: Vec<String> = Vec::new();
-    let mut continues = false;
-    for line in text.lines().flat_map(|line| line.split('\r')) {
-        let line = line.trim_start_matches(BLANK);
-        if !continues && (line.is_empty() || line.starts_with(['#', '!'])) {
-            continue;
-        }
-        let backslashes = line.len() - line.trim_end_matches('\\').len();
-        let part = &line[..line.len() - backslashes % 2];
-        match all.last_mut() {
-            Some(last) if continues => last.push_str(part),
-            _ => all.push(part.to_owned()),
-        }
-        continues = backslashes % 2 == 1;
-    }
-    all
-}
-
-/// Parses a line of the form `name=value`, `name: value` or `name value`.
-fn entry(line: &str) -> Option<(String, String)> {
-    let mut escaped = false;
-    let end = line.find(|c| {
-        let ends = !escaped && (c == '=' || c == ':' || BLANK.contains(&c));
-        escaped = !escaped && c == '\\';
-        ends
-    });
-    let (name, rest) = line.split_at(end.unwrap_or(line.len()));
-    let rest = rest.trim_start_matches(BLANK);
-    let value = rest
-        .strip_prefix(['=', ':'])
-        .unwrap_or(rest)
-        .trim_start_matches(BLANK);
-    Some((unescape(name)?, unescape(value)?))
-}
-
-fn unescape(text: &str) -> Option<String> {
-    let mut units = Vec::with_capacity(text.len());
-    let mut characters = text.chars();
-    while let Some(character) = characters.next() {
-        let decoded_char = match character {
-            '\\' => match characters.next()? {
-                't' => '\t',
-                'n' => '\n',
-                'r' => '\r',
-                'f' => '\u{c}',
-                'u' => {
-                    let digits = characters.as_str().get(..4)?;
-                    units.push(u16::from_str_radix(digits, 16).ok()?);
-                    characters = characters.as_str()[4..].chars();
-                    continue;
-                }
-                other => other,
-            },
-            other => other,
-        };
-        units.extend_from_slice(decoded_char.encode_utf16(&mut [0; 2]));
-    }
-    Some(String::from_utf16_lossy(&units))
 }

@@ -79,14 +79,15 @@ fn a_topic_replacement_is_trimmed_as_by_debezium_and_marked_if_it_is_invalid() {
 }
 
 #[apply(test)]
-fn properties_are_read_in_latin_1_and_with_any_line_ends() {
-    let text = format!("# für den Shop\n{PROPERTIES}database.dbname=bücher\n");
+fn properties_are_read_with_a_byte_order_mark_and_any_line_ends() {
+    let text = format!("{PROPERTIES}# für den Shop\ndatabase.dbname=bücher\n");
     let expected = adopt(&text, None).stdout;
     assert!(expected.contains("dbname=bücher"), "{expected}");
     for line_end in ["\n", "\r", "\r\n"] {
         let text = text.replace('\n', line_end);
-        let latin1: Vec<u8> = text.chars().map(|c| u8::try_from(c).unwrap()).collect();
-        for bytes in [latin1, text.into_bytes()] {
+        let marked = format!("\u{feff}{text}");
+        let utf16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_le_bytes));
+        for bytes in [text.into_bytes(), marked.into_bytes(), utf16] {
             let output = adopt(bytes, None);
             assert_eq!(output.stdout, expected, "{line_end:?}: {}", output.stderr);
         }
@@ -94,45 +95,37 @@ fn properties_are_read_in_latin_1_and_with_any_line_ends() {
 }
 
 #[apply(test)]
-fn a_file_that_only_registers_a_connector_is_named() {
+fn invalid_text_is_reported_with_its_line_and_without_its_value() {
+    for (password, expected) in [
+        (&b"S3cr3t\xfc"[..], "invalid UTF-8; save the file as UTF-8"),
+        (b"S3cr3t\0", "a text file cannot contain a NUL byte"),
+        (br"\uS3cr3t", r"\u is not followed by four hexadecimal"),
+    ] {
+        let text = [PROPERTIES.as_bytes(), b"database.password=", password];
+        let output = adopt(text.concat(), None);
+        assert_eq!(output.code, Some(2), "{output:#?}");
+        assert!(
+            output.line().contains(&format!("line 13: {expected}")),
+            "{output:#?}"
+        );
+        assert!(!format!("{output:?}").contains("S3cr"), "{output:#?}");
+    }
+}
+
+#[apply(test)]
+fn a_file_in_another_format_gets_the_list_of_formats() {
     let class = "io.debezium.connector.postgresql.PostgresConnector";
-    for (text, expected) in [
-        (
-            format!("CREATE SOURCE CONNECTOR shop WITH (\n  'connector.class' = '{class}'\n);"),
-            "a ksqlDB statement",
-        ),
-        (
-            format!("-- ours\ncreate source\nconnector shop with (\"connector.class\"='{class}');"),
-            "a ksqlDB statement",
-        ),
-        (
-            format!("#!/bin/sh\ncurl -X PUT $URL -d '{{\n\"connector.class\": \"{class}\"\n}}'"),
-            "a curl command",
-        ),
-        (
-            "docker exec connect curl -d @connector.json $URL".to_owned(),
-            "a curl command",
-        ),
-        (
-            format!(
-                "resource \"kafka_connector\" \"shop\" {{\n\"connector.class\" = \"{class}\"\n}}"
-            ),
-            "Terraform",
-        ),
+    for text in [
+        format!("CREATE SOURCE CONNECTOR shop WITH (\n  'connector.class' = '{class}'\n);"),
+        format!("#!/bin/sh\ncurl -X PUT $URL -d '{{\n\"connector.class\": \"{class}\"\n}}'"),
+        format!("resource \"kafka_connector\" \"shop\" {{\n\"connector.class\" = \"{class}\"\n}}"),
     ] {
         let output = adopt(&text, None);
         assert_eq!(output.code, Some(2), "{text}");
-        assert!(
-            output.line().contains(expected) && output.line().contains("GET /connectors/"),
-            "{}",
-            output.line()
-        );
+        for format in ["GET /connectors/", "Strimzi", "Debezium Server"] {
+            assert!(output.line().contains(format), "{output:#?}");
+        }
     }
-    assert!(
-        with("# curl -d @this $URL\nsnapshot.note=curl it", None)
-            .0
-            .contains("[[outbox]]")
-    );
 }
 
 #[apply(test)]
