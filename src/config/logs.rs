@@ -41,21 +41,9 @@ fn directive(given: &str) -> String {
     match given.rsplit_once('=') {
         // Log targets use underscores where crate names have hyphens.
         Some((target, text)) if !target.contains('[') => {
-            format!("{}={}", target.trim().replace('-', "_"), level(text.trim()))
+            format!("{}={}", target.trim().replace('-', "_"), text.trim())
         }
-        _ => level(given).to_owned(),
-    }
-}
-
-/// Replaces a common alias of a log level with its name.
-fn level(text: &str) -> &str {
-    match &*text.to_ascii_lowercase() {
-        "disabled" | "none" => "off",
-        "critical" | "err" | "fatal" => "error",
-        "warning" => "warn",
-        "information" | "notice" => "info",
-        "verbose" => "debug",
-        _ => text,
+        _ => given.to_owned(),
     }
 }
 
@@ -64,15 +52,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn common_level_aliases_are_accepted() {
+    fn levels_and_directives_are_accepted() {
         for (given, means) in [
-            ("warning", "warn"),
-            ("WARNING", "warn"),
             ("Warn", "warn"),
-            ("err", "error"),
-            ("none", "off"),
+            ("off", "off"),
             ("info,", "info"),
-            ("info, outbox-tailer=Warning", "outbox_tailer=warn,info"),
+            ("info, outbox-tailer=WARN", "outbox_tailer=warn,info"),
             ("librdkafka=debug,warn", "librdkafka=debug,warn"),
             ("outbox_tailer::session", "outbox_tailer::session=trace"),
         ] {
@@ -85,6 +70,7 @@ mod tests {
     fn an_invalid_filter_is_rejected_instead_of_silencing_the_log() {
         for given in [
             "inof",
+            "warning",
             "warn info",
             "info,sesion",
             "outbox_tailer=loud",
