@@ -8,9 +8,6 @@ use crate::core::event_position::RowPosition;
 use crate::core::published::LastPublished;
 use crate::core::quarantine::Disposition::{DeadLetter, Parked};
 
-/// Earlier releases could write about 50,000 quarantined rows, and cannot parse a
-/// [`RowsJson::Steps`]. Up to this many are therefore listed one by one.
-const LISTED_ROWS_MAX: usize = 30_000;
 /// Bounds the memory for a damaged record. No worker could have held more.
 const ROWS_MAX: usize = 1 << 25;
 
@@ -101,6 +98,7 @@ impl Stored for RowPosition {
 #[derive(Serialize, Deserialize)]
 #[serde(untagged)]
 enum RowsJson {
+    /// A logical decoding message. Records of earlier releases also list rows this way.
     One(RowJson),
     /// A commit LSN, and runs of its rows: the distance from the previous row, and how often that repeats.
     Steps(String, Vec<(u64, u32)>),
@@ -142,15 +140,14 @@ impl Stored for LastPublished {
     type Json = PublishedJson;
 
     fn encode(&self) -> PublishedJson {
-        let is_long = self.set_aside.len() > LISTED_ROWS_MAX;
         let quarantined = |wanted| {
-            let (mut rows, listed): (Vec<_>, Vec<_>) = (self.set_aside.iter())
+            let (mut rows, messages): (Vec<_>, Vec<_>) = (self.set_aside.iter())
                 .filter_map(|&(at, disposition)| (disposition == wanted).then_some(at))
-                .partition(|at| is_long && at.message.is_none());
+                .partition(|at| at.message.is_none());
             rows.sort_unstable();
             let transactions = rows.chunk_by(|a, b| a.commit_lsn == b.commit_lsn);
-            let listed = listed.iter().map(Stored::encode).map(RowsJson::One);
-            listed.chain(transactions.map(steps)).collect()
+            let messages = messages.iter().map(Stored::encode).map(RowsJson::One);
+            messages.chain(transactions.map(steps)).collect()
         };
         PublishedJson {
             timeline: self.timeline,
@@ -186,6 +183,8 @@ impl Stored for LastPublished {
                 }
             }
         }
+        // Equal rows give equal records, in whichever order and format they were stored.
+        set_aside.sort_by_key(|&(at, _)| at);
         Ok(LastPublished {
             timeline: json.timeline,
             at: Stored::decode(json.at)?,

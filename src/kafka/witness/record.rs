@@ -197,4 +197,22 @@ mod tests {
         assert!(json.len() < 500_000, "{}", json.len());
         assert!(WitnessRecord::parse(&json) == Some(record));
     }
+
+    #[test]
+    fn rows_that_are_listed_one_by_one_are_read_and_rewritten_as_steps() {
+        let record = |quarantined: &str| {
+            format!(
+                r#"{{"slot":"s","system_identifier":"7","timeline":1,"history":[],"position":"2/A","epoch":5,"instance":"a","published":{{"timeline":1,"at":["2/C",9],"xid":8,"commit_time_micros":0,"event_id":"e","through":"2/A",{quarantined}}}}}"#
+            )
+        };
+        let listed = record(
+            r#""parked":[["2/B",1],["2/B",2],["2/C",0,"2/9"],["2/C",5]],"dead_letters":[["2/B",3]]"#,
+        );
+        let steps = record(
+            r#""parked":[["2/C",0,"2/9"],["2/B",[[1,2]]],["2/C",[[5,1]]]],"dead_letters":[["2/B",[[3,1]]]]"#,
+        );
+        let read = WitnessRecord::parse(listed.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&read).unwrap(), steps);
+        assert_eq!(WitnessRecord::parse(steps.as_bytes()), Some(read));
+    }
 }
