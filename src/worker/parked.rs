@@ -282,11 +282,20 @@ struct RetryRecord {
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default)]
 struct StoredRetryRecord {
-    /// The id and commit time of each event of the last transaction. Older releases know only this field.
-    delivered: Vec<(i64, i64)>,
-    #[serde(default)]
     marks: Vec<RetryMark>,
+    /// The id and commit time of each event of the last transaction. The oldest records have only this field.
+    delivered: Vec<(i64, i64)>,
+}
+
+/// Returns the marks of a stored retry record.
+fn stored_marks(value: &[u8]) -> Vec<RetryMark> {
+    let stored: StoredRetryRecord = serde_json::from_slice(value).unwrap_or_default();
+    match stored.delivered.last() {
+        Some(&(id, time)) if stored.marks.is_empty() => vec![RetryMark(id, time, None)],
+        _ => stored.marks,
+    }
 }
 
 impl RetryRecord {
@@ -299,24 +308,16 @@ impl RetryRecord {
         let key = witness::WitnessRecord::key(&config.postgres.slot, &server.system.identifier)
             + "/parked";
         let value = witness::read_value(config, &key).await?.unwrap_or_default();
-        let StoredRetryRecord {
-            delivered,
-            mut marks,
-        } = serde_json::from_slice(&value).unwrap_or_default();
-        if let ([], [.., (id, time)]) = (&marks[..], &delivered[..]) {
-            marks.push(RetryMark(*id, *time, None));
-        }
         Ok(Some(RetryRecord {
             topic: topic.to_owned(),
             key,
-            marks,
+            marks: stored_marks(&value),
         }))
     }
 
     /// Adds events of a key, and returns the record for the transaction that publishes them.
     fn add(&mut self, key: &ParkedKey, events: &[ParkedCopy]) -> EncodedWitness {
         let time = |event: &ParkedCopy| postgres_micros(event.committed_at);
-        let delivered = Vec::from_iter(events.iter().map(|event| (event.id, time(event))));
         let marks = &mut self.marks;
         marks.retain(|mark| key.ids.binary_search(&mark.0).is_err());
         marks.extend(
@@ -326,11 +327,31 @@ impl RetryRecord {
         );
         marks.drain(..marks.len().saturating_sub(KEYS_MAX));
         // `in_transaction` keeps an aborted record from counting: see `witness::read_value`.
-        let value = json!({ "in_transaction": true, "delivered": delivered, "marks": marks });
+        let value = json!({ "in_transaction": true, "marks": marks });
         EncodedWitness {
             topic: self.topic.clone(),
             key: self.key.clone(),
             value: value.to_string().into(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_marks_of_every_stored_format_are_read() {
+        for (fields, marks) in [
+            (r#""delivered":[[1,10],[2,20]]"#, json!([[2, 20, null]])),
+            (
+                r#""delivered":[[2,20]],"marks":[[1,10,0],[2,20,3]]"#,
+                json!([[1, 10, 0], [2, 20, 3]]),
+            ),
+            (r#""marks":[[2,20,3]]"#, json!([[2, 20, 3]])),
+        ] {
+            let value = format!(r#"{{"in_transaction":true,{fields}}}"#);
+            assert_eq!(json!(stored_marks(value.as_bytes())), marks, "{value}");
         }
     }
 }
