@@ -12,12 +12,25 @@ use super::action::AuditAction;
 pub(crate) trait AuditDetail: Default + Serialize + DeserializeOwned {
     const ACTION: AuditAction;
 
-    /// Parses a stored detail. A value of another type counts as missing, and spoils no other field.
+    /// Parses a stored detail. A value of another type is logged and counts as missing. It spoils no
+    /// other field.
     fn from_stored(stored: Value) -> Self {
+        // The value is not logged, because it can be an event's key. A null loses nothing.
+        let log_ignored = |field: &str, value: &Value| {
+            if !value.is_null() {
+                let action = Self::ACTION.name();
+                tracing::warn!(action, field, "ignoring a stored value of the wrong type");
+            }
+        };
         let Value::Object(mut stored) = stored else {
+            log_ignored("detail", &stored);
             return Self::default();
         };
-        stored.retain(|key, value| Self::deserialize(json!({ key: value })).is_ok());
+        stored.retain(|key, value| {
+            Self::deserialize(json!({ key: value }))
+                .inspect_err(|_| log_ignored(key, value))
+                .is_ok()
+        });
         Self::deserialize::<Map<_, _>>(stored).unwrap_or_default()
     }
 }
@@ -162,9 +175,26 @@ mod tests {
     }
 
     #[test]
-    fn a_value_of_another_type_spoils_no_other_field() {
-        let cutover = CutoverDetail::from_stored(json!({ "flag": [1], "keys_move": true }));
-        assert_eq!((cutover.flag, cutover.keys_move), (None, true));
-        assert!(!CutoverDetail::from_stored(json!("text")).keys_move);
+    fn a_value_of_another_type_is_logged_and_spoils_no_other_field() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let logger = tracing_subscriber::fmt().with_writer(file.reopen().unwrap());
+        tracing::subscriber::with_default(logger.with_ansi(false).finish(), || {
+            let cutover = CutoverDetail::from_stored(json!({ "flag": [1], "keys_move": true }));
+            assert_eq!((cutover.flag, cutover.keys_move), (None, true));
+            for stored in [json!("text"), json!(null), json!({ "keys_move": null })] {
+                assert!(!CutoverDetail::from_stored(stored).keys_move);
+            }
+        });
+        let log = std::fs::read_to_string(file).unwrap();
+        let warnings = log
+            .lines()
+            .filter_map(|line| line.split_once("wrong type "));
+        assert_eq!(
+            Vec::from_iter(warnings.map(|(_, fields)| fields)),
+            [
+                r#"action="cutover" field="flag""#,
+                r#"action="cutover" field="detail""#
+            ]
+        );
     }
 }
