@@ -187,6 +187,8 @@ async fn request_skips(
         }
         detail.reason = reason.into();
     }
+    // Within the savepoint, the records would get a subtransaction's `xmin`, and seem to be copies.
+    transaction.script(what, "RELEASE requested").await?;
     audit::record_each(&transaction, slot, &details).await?;
     transaction.commit().await.could_not(what)
 }

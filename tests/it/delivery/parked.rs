@@ -466,6 +466,19 @@ fn the_events_in_a_file_are_discarded_and_each_is_audited_once() {
     worker.stop();
 }
 
+/// A record whose `xmin` is not the transaction that it names counts as a copy from a dump.
+#[apply(test)]
+fn the_audit_record_of_a_discarded_event_names_the_transaction_that_wrote_it() {
+    let mut env = text_outbox("on_poison = 'park_key'");
+    let mut worker = env.start_streaming();
+    insert_too_large(&mut env, "a", "ä");
+    wait_for_parked(&mut env, 1);
+    env.run_ok(&["parked", "--give-up", "a", "--wait", "100"]);
+    let is_original = "SELECT xmin = (detail->'writer'->>'xid')::xid8::xid FROM outbox_tailer.audit WHERE action = 'skip'";
+    assert!(env.value::<bool>(is_original));
+    worker.stop();
+}
+
 #[apply(test)]
 fn a_file_of_ids_is_read_as_it_was_saved_and_one_bad_line_changes_nothing() {
     let mut env = text_outbox("on_poison = 'park_key'");
