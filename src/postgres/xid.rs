@@ -54,7 +54,7 @@ impl FullXid {
 
 /// Known transactions, which widen the ids of others that ran shortly before or after one of them.
 #[derive(Debug)]
-pub(crate) struct Landmarks {
+pub struct Landmarks {
     /// The 32-bit values, in ascending order, from which on the next landmark is the nearest.
     bounds: Vec<i64>,
     /// The amounts that widen an id before the first bound, between two bounds, and after the last one.
@@ -63,7 +63,7 @@ pub(crate) struct Landmarks {
 
 impl Landmarks {
     /// `fallback` is the only landmark if no transaction is known.
-    pub(crate) fn new(known: impl IntoIterator<Item = FullXid>, fallback: FullXid) -> Self {
+    pub fn new(known: impl IntoIterator<Item = FullXid>, fallback: FullXid) -> Self {
         let mark = |xid: FullXid| (i64::from(xid.xid().0), xid.0);
         let mut marks = Vec::from_iter(known.into_iter().map(mark));
         if marks.is_empty() {
@@ -82,7 +82,7 @@ impl Landmarks {
     }
 
     /// Returns an SQL expression for the transaction with these bits that is nearest to a landmark.
-    pub(crate) fn widen_sql(&self, xid: &str) -> String {
+    pub fn widen_sql(&self, xid: &str) -> String {
         let (bits, bounds, epochs) = (format!("{xid}::text::bigint"), &self.bounds, &self.epochs);
         format!(
             "({bits} + (ARRAY{epochs:?}::bigint[])[width_bucket({bits}, ARRAY{bounds:?}::bigint[]) + 1])"
@@ -160,26 +160,6 @@ mod tests {
                 assert_eq!(xid.before(written + age), written);
             }
             assert_eq!(xid.before(written + CYCLE + 1), written + CYCLE);
-        }
-    }
-
-    /// Evaluates [`Landmarks::widen_sql`].
-    fn widen(landmarks: &Landmarks, xid: Xid) -> FullXid {
-        let bits = i64::from(xid.0);
-        let bucket = landmarks.bounds.partition_point(|&bound| bound <= bits);
-        FullXid(bits + landmarks.epochs[bucket])
-    }
-
-    #[test]
-    fn an_id_takes_the_epoch_of_the_nearest_landmark() {
-        let known = [CYCLE + 5, 3 * CYCLE + CYCLE / 2, 7 * CYCLE - 2000].map(FullXid);
-        let landmarks = Landmarks::new(known, FullXid(0));
-        for near in known.iter().flat_map(|&xid| [xid + -900, xid, xid + 900]) {
-            assert_eq!(widen(&landmarks, near.xid()), near);
-        }
-        let only = Landmarks::new([], known[0]);
-        for near in [1 - CYCLE / 2, CYCLE / 2 - 1].map(|distance| known[0] + distance) {
-            assert_eq!(widen(&only, near.xid()), near);
         }
     }
 }

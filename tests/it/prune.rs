@@ -1,6 +1,7 @@
 //! `prune` deletes only rows whose events are proven to be in Kafka.
 
 mod histories;
+mod landmarks;
 mod rule;
 
 use std::collections::BTreeSet;
