@@ -15,10 +15,9 @@ CREATE ROLE monitor LOGIN PASSWORD :'monitor_password' IN ROLE pg_monitor;
 -- The worker's role. Its tables are created here, because privileges can only be granted on existing tables.
 CREATE ROLE tailer LOGIN REPLICATION PASSWORD :'tailer_password';
 SET ROLE shop;
-\i /migrations/V1__position.sql
-\i /migrations/V2__ownership.sql
-\i /migrations/R__not_streamed_keys.sql
+\i /migrations/schema.sql
 GRANT USAGE ON SCHEMA outbox_tailer TO tailer;
 GRANT SELECT, UPDATE ON outbox_tailer.position, outbox_tailer.ownership TO tailer;
 GRANT SELECT ON outbox_tailer.schema_version, outbox_tailer.audit TO tailer;
 GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO tailer;
+GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.set_aside TO tailer;

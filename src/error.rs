@@ -31,6 +31,8 @@ pub(crate) enum Cause {
     TransactionalIdDenied,
     /// A migration has interfered with reading a table. A new snapshot can succeed.
     ConcurrentMigration,
+    /// Schema `outbox_tailer` needs an upgrade, for which a worker waits.
+    EarlierSchema,
     /// The session's outbox tables are no longer the current ones.
     TablesChanged,
     /// Only the table with this name cannot be added.

@@ -156,9 +156,7 @@ async fn replace_slot(
         // This only fails early.
         (args.unproven.precedes_bound(client, settings, table)).await?;
     }
-    if quarantine::table_exists(client).await? {
-        sender.publisher.apply_on_poison().await?;
-    }
+    sender.publisher.apply_on_poison().await?;
     for table in &report.dropped_tables {
         tracing::warn!(
             table,

@@ -17,8 +17,9 @@ use crate::outbox::reused_ids::{NumberedTable, numbered_tables};
 use crate::postgres::catalog::descriptor::{describe, table_parameters};
 use crate::postgres::errors::allow_replication;
 use crate::postgres::{Query, query::Params};
-use crate::state::rows::ownership::{self, Ownership, OwnershipPhase};
+use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::schema;
+use crate::state::undelivered::quarantine;
 use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies, VerifiesImplicitly};
 use Purpose::{Backfill, Cutover, Init, Prune, Recover, Run, Skip, Verify};
 
@@ -269,19 +270,23 @@ impl<'a> RolePrivileges<'a> {
             })
     }
 
+    /// Returns whether `set_aside` has or can get rows. Until then, only the roles that write it need it.
+    async fn is_set_aside_used(&self) -> bool {
+        let Server { config, sql, .. } = self.server;
+        // Before `init`, the table does not exist.
+        config.uses_quarantine() || matches!(quarantine::is_unused(&sql.client).await, Ok(false))
+    }
+
     /// Returns the missing privileges in GRANT syntax: on the database, on schema `outbox_tailer` with
     /// its tables, and on the outbox tables with their schemas and sequences.
     async fn lacking(&self) -> Result<[Vec<String>; 3]> {
         let Server { config, sql, .. } = self.server;
-        // Check `set_aside` if the schema exists. Otherwise the table will be created only if
-        // the configuration requires it.
-        let has_set_aside = self.server.is_true(HAS_SCHEMA).await?
-            || schema::required_version(config) >= schema::QUARANTINE_VERSION;
+        let is_set_aside_used = self.is_set_aside_used().await;
         let (mut names, mut on_own, mut on_outbox) = (Vec::new(), Vec::new(), Vec::new());
         for (table, privileges) in self.needed() {
             if table == OUTBOX_TABLES {
                 on_outbox.push(privileges);
-            } else if has_set_aside || table != "set_aside" {
+            } else if is_set_aside_used || table != "set_aside" || privileges == READ_WRITE {
                 names.push(table);
                 on_own.push(privileges);
             }
@@ -351,7 +356,7 @@ impl<'a> RolePrivileges<'a> {
     async fn lacked_to_run(&self) -> Result<Vec<String>> {
         let Server { config, sql, .. } = self.server;
         let mut lacks = self.lacking().await?.concat();
-        if ownership::table_exists(&sql.client).await?
+        if schema::exists(&sql.client).await?
             && let Some(cutover) = Ownership::read(&sql.client, &config.postgres.slot).await?
             && cutover.phase == OwnershipPhase::Draining
         {

@@ -109,8 +109,6 @@ pub(crate) enum Fault {
     SchemaVersion,
     /// The replication slot is sealed for a move to another server.
     Sealed,
-    /// `on_poison` requires table `outbox_tailer.set_aside`, which does not exist.
-    SetAsideMissing,
     /// Two servers in `postgres.url` accept writes.
     SeveralPrimaries,
     /// The slot is not a permanent logical slot in this database that uses pgoutput.
@@ -147,8 +145,6 @@ pub(crate) enum Fault {
     TransactionsSilent,
     /// The cutover trigger is needed, and cannot set the ownership column.
     Unfenceable,
-    /// The tables of continuous verification do not exist.
-    VerificationMissing,
     /// `wal_level` is not `logical`, nor `replica` on PostgreSQL 19 or later.
     WalLevel,
     /// No walsender is free for the worker.

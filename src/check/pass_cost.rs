@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::kafka::admin::cluster::retention;
 use crate::postgres::{self, Query};
 use crate::state::rows::verification;
-use crate::state::tables;
+use crate::state::{schema, tables};
 use crate::verification::{cost::PassCost, schedule};
 
 /// Describes the cost of passes if it is high. `limit` is the timeout for each server, whose failures
@@ -46,7 +46,9 @@ async fn read(config: &Config, interval: Duration) -> Result<(PassCost, Vec<Stri
 
     let mut topics = BTreeSet::from_iter(config.topics());
     let mut last_pass_events = None;
-    if let Some(stored) = verification::read(client, &config.postgres.slot).await? {
+    if schema::exists(client).await?
+        && let Some(stored) = verification::read(client, &config.postgres.slot).await?
+    {
         topics.extend(stored.cursor.offsets.into_keys());
         let had_old_rows = stored
             .cursor

@@ -34,14 +34,6 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
         ..
     } = server;
     let (client, slot) = (&server.sql.client, &config.postgres.slot);
-    if let Err(missing) = quarantine::check(client, config).await {
-        findings.add(
-            Fault::SetAsideMissing,
-            missing.cause(),
-            "table outbox_tailer.set_aside, which records parked and dead-lettered events",
-            Step::run(Command::tailer("init")),
-        );
-    }
     if let parked @ 1.. = quarantine::count_parked(client, slot).await? {
         let found = Diagnostic::new(counted_as(parked, "event is", "events are") + " parked")
             .with_detail(
@@ -86,14 +78,6 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
         findings.explain(Warning::RetentionTooLong, &found, needed);
     }
 
-    if let Err(missing) = verification::check(client, config).await {
-        findings.explain(
-            Fault::VerificationMissing,
-            &missing.diagnostic(),
-            "the tables in which continuous verification stores its result",
-        );
-        return Ok(());
-    }
     let row = verification::read(client, slot).await?;
     let status = row.map(|row| row.status);
     if let Some(problem) = status.as_ref().and_then(|status| status.problem()) {
@@ -144,7 +128,7 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
         findings.add(
             Note::VerificationOff,
             format!("prune deletes rows that Kafka has acknowledged, without checking that their records are in the topic: {why}"),
-            "implicit verification, for which the worker needs the tables that init creates, and the Read ACL on the topics",
+            "implicit verification, for which the worker needs the privileges that init grants, and the Read ACL on the topics",
             fix,
         );
     }

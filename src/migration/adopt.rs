@@ -30,7 +30,7 @@ use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, check_table_kinds};
 use crate::postgres::catalog::slot::database;
 use crate::setup::open_transactions::{open_transactions, xid_after_open_transactions};
-use crate::setup::{init, options::InitOptions};
+use crate::setup::{init, migrations, options::InitOptions};
 use crate::setup::{kafka, position, preconditions, publication};
 use crate::signals::interruptible;
 use crate::state::audit::{self, AdoptDetail};
@@ -207,11 +207,14 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
         worker_role: args.worker_role.clone(),
         ..InitOptions::default()
     };
-    let ctx = &mut Context::open(config, &[Lock::Setup], args.dry_run, args.wait).await?;
+    let ctx = &mut Context::open_to_set_up(config, &[Lock::Setup], args.dry_run, args.wait).await?;
     let name = ctx.slot_name();
     require_worker_role(ctx, &options).await?;
     preconditions::refuse_other_stream(ctx).await?;
     let slot = connector_slot(ctx).await?;
+    if migrations::upgrade(ctx).await?.is_break() {
+        return Ok(());
+    }
     if ctx.row().await?.is_some() {
         check_no_other_client(ctx).await?;
         grant_to_worker(ctx, &options).await?;

@@ -38,14 +38,14 @@ use crate::kafka;
 use crate::output::with_notes_last;
 use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{columns::ambiguous_lists, delayed, descriptor::check_table_kinds};
-use crate::postgres::{self, Query};
+use crate::postgres::{self, CouldNot, Query};
 use crate::predecessor::PublishedTable;
 use crate::setup::errors::handback_unfinished;
 use crate::setup::locks::{alter_tables, lock_command, lock_out_writers};
 use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::preconditions::refuse_other_stream;
 use crate::setup::trigger::{CutoverTable, FlagArgs, TriggerMode};
-use crate::setup::{init, options::InitOptions, verification};
+use crate::setup::{init, migrations, options::InitOptions, verification};
 use crate::signals::interruptible;
 use crate::state::audit::{self, CutoverDetail};
 use crate::state::context::{Context, Lock};
@@ -112,7 +112,7 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
 }
 
 async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
-    let ctx = &mut Context::open(config, &[Lock::Setup], args.dry_run, args.wait).await?;
+    let ctx = &mut Context::open_to_set_up(config, &[Lock::Setup], args.dry_run, args.wait).await?;
     let column = match &args.column {
         Some(column) => column.clone(),
         None => rerun::recorded_column(ctx).await?,
@@ -126,6 +126,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     require_replication(config).await?;
     require_worker_role(ctx, setup).await?;
     refuse_other_stream(ctx).await?;
+    if migrations::upgrade(ctx).await?.is_break() {
+        return Ok(());
+    }
     ctx.disable_statement_timeout().await?;
     let delayed = delayed::Signs::read(ctx.client(), config).await?;
     // After the cutover, no poller waits for a due time any more.
@@ -430,17 +433,12 @@ async fn unblock_handback(
     );
     let lsn: Lsn = ctx.client().one(what, sql, &[]).await?;
     settle_pollers_rows(ctx, tables, ownership, drain).await?;
-    let (client, slot) = (ctx.client(), ctx.slot_name());
-    ownership::move_cutover_lsn(client, slot, lsn).await?;
-    position::clear_fence_refusal(client, slot).await?;
-    // The halted worker waits for an audit record.
-    let detail = CutoverDetail {
-        fence: Some(lsn.to_string()),
-        counted_deletes: None,
-        expired_events: None,
-        ..audit::last_cutover(client, slot).await?
-    };
-    audit::record(client, slot, &detail).await?;
+    // The halted worker watches the cutover LSN.
+    let (slot, what) = (ctx.slot_name(), "record the cutover LSN");
+    let transaction = ctx.sql.client.transaction().await.could_not(what)?;
+    ownership::move_cutover_lsn(&transaction, slot, lsn).await?;
+    position::clear_fence_refusal(&transaction, slot).await?;
+    transaction.commit().await.could_not(what)?;
     outln!("the events that bypassed the cutover trigger are delivered, so the worker resumes");
     Ok(())
 }

@@ -192,10 +192,8 @@ impl ExistingRows {
         ))
         .await?;
         position::record_kafka(client, slot, &cluster, &partition_counts).await?;
-        if quarantine::table_exists(client).await? {
-            quarantine::discard_earlier_recoveries(client, slot).await?;
-            publisher.apply_on_poison().await?;
-        }
+        quarantine::discard_earlier_recoveries(client, slot).await?;
+        publisher.apply_on_poison().await?;
         let mut mark = None;
         if config.kafka.exactly_once
             && let Some(topic) = config.witness.topic()

@@ -26,7 +26,6 @@ use crate::state::slot::diagnosis;
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::tables;
 use crate::state::undelivered::owed::Owed;
-use crate::state::undelivered::quarantine;
 
 /// A destructive step, which determines the events that must have been delivered.
 #[derive(Clone, Copy)]
@@ -251,13 +250,9 @@ pub(crate) async fn teardown_sql(
         SlotRows::Published.delete_sql(slot),
         SlotRows::Watermarks.delete_sql(slot),
         SlotRows::Notes.delete_sql(slot),
+        SlotRows::Quarantine.delete_sql(slot),
         position::delete_sql(slot),
     ];
-    statements.extend(
-        quarantine::table_exists(client)
-            .await?
-            .then(|| SlotRows::Quarantine.delete_sql(slot)),
-    );
     if let Some(row) = verification::read(client, slot).await? {
         // Known losses outlast the slot, so that a later `prune` still keeps their rows.
         match row.status.problem() {

@@ -97,7 +97,7 @@ pub(crate) async fn create_topics_and_schema(
 ) -> Result<i64> {
     let epoch = kafka::prepare_witness(ctx, args.start_over).await?;
     kafka::create_topics(ctx).await?;
-    migrations::migrate(ctx, args.ownership_column.is_some()).await?;
+    migrations::create(ctx, args.ownership_column.is_some()).await?;
     Ok(epoch)
 }
 

@@ -10,6 +10,7 @@ use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::{existing_rows, options::InitOptions};
 use crate::state::context::Context;
 use crate::state::rows::ownership;
+use crate::state::schema;
 use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::PositionRow;
 use crate::state::{audit, tables};
@@ -18,7 +19,7 @@ use crate::state::{audit, tables};
 /// event twice. If their column was dropped, the pollers are assumed to be gone.
 pub(crate) async fn refuse_after_handback(ctx: &Context<'_>) -> Result<()> {
     let name = ctx.slot_name();
-    if ownership::table_exists(ctx.client()).await?
+    if schema::exists(ctx.client()).await?
         && let Some(left) = ownership::returned(ctx.client(), name, &ctx.config.tables).await?
     {
         if left.has_row {

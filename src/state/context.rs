@@ -14,7 +14,7 @@ use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::slot::{active_pid, read_slot};
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, Query, SqlSession};
-use crate::state::schema::SETUP_KEY;
+use crate::state::schema::{SETUP_KEY, Shape};
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::recovery;
 
@@ -37,8 +37,24 @@ pub(crate) enum Lock {
 }
 
 impl<'a> Context<'a> {
-    /// Connects, and acquires the locks in the order given. `wait` is in seconds.
+    /// Connects, and acquires the locks in the order given. `wait` is in seconds. Fails if the schema
+    /// needs an upgrade.
     pub(crate) async fn open(
+        config: &'a Config,
+        locks: &[Lock],
+        dry_run: bool,
+        wait: u64,
+    ) -> Result<Self> {
+        let ctx = Self::open_to_set_up(config, locks, dry_run, wait).await?;
+        // Each command explains a missing schema or privilege in its own way.
+        if let Ok(shape @ Shape::Earlier) = Shape::read(ctx.client()).await {
+            shape.require_current()?;
+        }
+        Ok(ctx)
+    }
+
+    /// Works like [`Self::open`], for a command that upgrades the schema.
+    pub(crate) async fn open_to_set_up(
         config: &'a Config,
         locks: &[Lock],
         dry_run: bool,

@@ -34,9 +34,18 @@ pub(crate) async fn set_up(
     Ok(writer.and_then(|writer| chronology.known(&writer)))
 }
 
-/// Returns an SQL condition that row `r` is older than the slot's takeover from another publisher.
+/// Returns an SQL condition that row `r` is older than the slot's last takeover from another publisher.
+///
+/// Only a stream's first record is its takeover. A repeated `cutover` writes another, although the rows
+/// in between were the worker's.
 pub(crate) async fn predates_takeover(client: &impl Query, slot: &str) -> Result<String> {
-    let is_takeover = format!("action IN ({})", actions_sql(AuditAction::is_takeover));
+    let is_takeover = format!(
+        "action IN ({takeovers}) AND (
+           SELECT action FROM outbox_tailer.audit WHERE slot = $1 AND id < a.id AND action IN ({takeovers}, {ends})
+           ORDER BY id DESC LIMIT 1) IN ({takeovers}) IS NOT TRUE",
+        takeovers = actions_sql(AuditAction::is_takeover),
+        ends = actions_sql(AuditAction::ends_stream)
+    );
     let takeover = match last_writer(client, slot, &is_takeover).await? {
         Some(writer) => Chronology::read(client).await?.known(&writer),
         None => None,

@@ -1,106 +1,91 @@
-//! Schema `outbox_tailer` as a whole: its existence, its version, and the rows that a slot has in it.
+//! Schema `outbox_tailer` as a whole: its shape, its version, and the rows that a slot has in it.
 
 use postgres_protocol::escape::escape_literal;
 
-use crate::config::Config;
 use crate::core::Step;
 use crate::core::{Diagnostic, quote::Command};
-use crate::error::{Error, Refusal, Result};
+use crate::error::{Cause, Error, Refusal, Result};
 use crate::postgres::Query;
 
-/// The schema version that every database needs.
-pub(crate) const VERSION: i32 = 2;
-/// The schema version that quarantining events needs.
-pub(crate) const QUARANTINE_VERSION: i32 = 3;
-/// The schema version that continuous verification needs.
-pub(crate) const VERIFICATION_VERSION: i32 = 4;
-const NEWEST_VERSION: i32 = VERIFICATION_VERSION;
+/// The version that `migrations/worker/schema.sql` records. A running worker refuses a higher one
+/// at its next connection, so a change that only adds does not raise it.
+pub(crate) const VERSION: i32 = 4;
 
 /// The key of the advisory lock that serializes setup commands.
 pub(super) const SETUP_KEY: &str = "hashtextextended('outbox-tailer init', 0)";
 
-/// Returns the lowest schema version that has the tables which the configuration needs.
-pub(crate) fn required_version(config: &Config) -> i32 {
-    if config.verify.is_some() {
-        VERIFICATION_VERSION
-    } else if config.uses_quarantine() {
-        QUARANTINE_VERSION
-    } else {
-        VERSION
+const READ_CATALOGS: &str = "read the system catalogs";
+
+/// Which tables and columns the schema has. All other code assumes [`Shape::Current`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shape {
+    Missing,
+    /// An earlier release has created only what its configuration needed.
+    Earlier,
+    Current,
+}
+
+impl Shape {
+    /// Fails with a refusal if the schema is newer than this program.
+    pub(crate) async fn read(client: &impl Query) -> Result<Self> {
+        // Version 4 was recorded before it had the column and the second grant. A dump can omit both grants.
+        let sql = "SELECT coalesce(max(version), 0), coalesce(
+                     to_regclass('outbox_tailer.set_aside') IS NOT NULL
+                     AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_tailer.not_streamed') AND attname = 'content')
+                     AND (has_any_column_privilege('public', to_regclass('outbox_tailer.unverified'), 'SELECT')
+                          OR NOT has_table_privilege('public', to_regclass('outbox_tailer.verification'), 'SELECT')), false)
+                   FROM outbox_tailer.schema_version";
+        if !exists(client).await? {
+            return Ok(Self::Missing);
+        }
+        let what = "read outbox_tailer.schema_version";
+        match client.one(what, sql, &[]).await? {
+            (VERSION, true) => Ok(Self::Current),
+            (..=VERSION, _) => Ok(Self::Earlier),
+            (found, _) => {
+                let what = format!(
+                    "schema outbox_tailer has version {found}, but this program supports only up to version {VERSION}"
+                );
+                Err(Error::refusal(Refusal::Schema, what).with_hint("upgrade outbox-tailer"))
+            }
+        }
+    }
+
+    /// Fails with a usage error unless the shape is the current one.
+    pub(crate) fn require_current(self) -> Result<()> {
+        match self {
+            Self::Current => Ok(()),
+            Self::Earlier => Err(Error::usage(
+                Diagnostic::new("schema outbox_tailer is that of an earlier release")
+                    .with_detail("a worker of this release waits until it is upgraded, and then starts by itself")
+                    .with_step(Step::run(Command::tailer("init")).followed_by(" as the table owner")),
+            )
+            .with_cause(Cause::EarlierSchema)),
+            Self::Missing => Err(needs_init("schema outbox_tailer is not set up")
+                .with_step(Step::with(
+                    "to migrate from a poller, instead run",
+                    Command::tailer("cutover"),
+                ))
+                .with_hint("if it was set up already, check that the connection string names the right database")),
+        }
     }
 }
 
+/// Returns whether the schema exists. Any role may ask.
 pub(crate) async fn exists(client: &impl Query) -> Result<bool> {
-    is_in_catalogs(client, "schema_version").await
-}
-
-/// Returns whether the schema has a table. Any role may ask.
-pub(super) async fn is_in_catalogs(client: &impl Query, table: &str) -> Result<bool> {
     let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-               WHERE nspname = 'outbox_tailer' AND relname = $1)";
-    client.one("read the system catalogs", sql, &[&table]).await
+               WHERE nspname = 'outbox_tailer' AND relname = 'schema_version')";
+    client.one(READ_CATALOGS, sql, &[]).await
 }
 
-/// Works like [`is_in_catalogs`], but fails if the role lacks USAGE on the schema.
-pub(super) async fn has_table(client: &impl Query, table: &str) -> Result<bool> {
-    let sql = format!("SELECT to_regclass('outbox_tailer.{table}') IS NOT NULL");
-    client
-        .one(&format!("read outbox_tailer.{table}"), &sql, &[])
-        .await
-}
-
-/// Fails with a configuration error if a table that `setting` needs is missing.
-pub(super) async fn require_table(client: &impl Query, table: &str, setting: &str) -> Result<()> {
-    if has_table(client, table).await? {
-        return Ok(());
-    }
-    Err(needs_init(format!(
-        "{setting} requires table outbox_tailer.{table}, which does not exist"
-    )))
+/// Returns the quoted name of the role that owns the position table.
+pub(crate) async fn owner(client: &impl Query) -> Result<String> {
+    let sql = "SELECT relowner::regrole::text FROM pg_class WHERE oid = 'outbox_tailer.position'::regclass";
+    client.one(READ_CATALOGS, sql, &[]).await
 }
 
 pub(super) fn needs_init(problem: impl Into<Diagnostic>) -> Error {
     Error::usage(problem.into().run(Command::tailer("init")))
-}
-
-async fn version(client: &impl Query) -> Result<i32> {
-    let sql = "SELECT coalesce(max(version), 0) FROM outbox_tailer.schema_version";
-    client
-        .one("read outbox_tailer.schema_version", sql, &[])
-        .await
-}
-
-/// Returns whether the schema has at least version `needed`, even if a DBA applied the migrations
-/// manually.
-pub(crate) async fn is_current(client: &impl Query, needed: i32) -> Result<bool> {
-    Ok(exists(client).await? && version(client).await? >= needed)
-}
-
-/// Fails with a usage error if the schema is missing or too old, and with a refusal if it is too
-/// new.
-pub(crate) async fn check(client: &impl Query) -> Result<()> {
-    let found = version(client).await.map_err(|e| match e.sqlstate() {
-        Some(code @ ("42P01" | "3F000")) => needs_init("schema outbox_tailer is not set up")
-            .with_step(Step::with(
-                "to migrate from a poller, instead run",
-                Command::tailer("cutover"),
-            ))
-            .with_hint("if it was set up already, check that the connection string names the right database")
-            .with_sqlstate(code),
-        _ => e,
-    })?;
-    let has = format!("schema outbox_tailer has version {found}");
-    match found {
-        ..VERSION => Err(needs_init(format!(
-            "{has}, but version {VERSION} is required"
-        ))),
-        VERSION..=NEWEST_VERSION => Ok(()),
-        _ => {
-            let what =
-                format!("{has}, but this program supports only up to version {NEWEST_VERSION}");
-            Err(Error::refusal(Refusal::Schema, what).with_hint("upgrade outbox-tailer"))
-        }
-    }
 }
 
 /// Flushes the WAL by committing a row lock, so that all committed transactions can be decoded.

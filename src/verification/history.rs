@@ -120,7 +120,7 @@ impl StreamHistory {
             }
             history.partition_counts = row.partitions;
             history.watermarks = watermark::times(client, slot).await?;
-            if !is_for_pruning && verification::supports_implicit(client).await? {
+            if !is_for_pruning {
                 let verified = verification::read(client, slot).await?;
                 history.missing_list = verified
                     .filter(|row| row.status.unverified_events.contains_key("missing"))

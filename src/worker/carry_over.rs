@@ -11,6 +11,7 @@ use super::observe::status::SharedStatus;
 use super::standby::SlotWatch;
 use super::task::AbortOnDrop;
 use crate::config::{Config, WitnessConfig};
+use crate::core::Lsn;
 use crate::core::fallback::{Doubt, Fallback, FallbackReason};
 use crate::core::schemas::SchemaCache;
 use crate::core::startup::Startup;
@@ -49,6 +50,8 @@ pub(super) struct CarryOver {
     pub slot_watch: SlotWatch,
     /// The PID of this worker's last walsender, and the position row's epoch while it had the slot.
     pub last_stream: Option<(i32, i64)>,
+    /// The cutover LSN at the last start.
+    pub cutover_lsn: Option<Lsn>,
     /// The server's timeline and the row's epoch at the last search for reused ids.
     pub ids_checked: Option<(u32, i64)>,
     pub id_search: Option<AbortOnDrop<()>>,
@@ -81,6 +84,7 @@ impl CarryOver {
             standby_checked: None,
             slot_watch: SlotWatch::default(),
             last_stream: None,
+            cutover_lsn: None,
             ids_checked: None,
             id_search: None,
             schemas: Arc::default(),

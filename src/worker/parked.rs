@@ -24,8 +24,8 @@ use crate::postgres::time::postgres_micros;
 use crate::republish::publisher::{Publisher, producer};
 use crate::state::slot::snapshot::identify_by_sql;
 use crate::state::undelivered::expired;
-use crate::state::undelivered::parked::{self, ParkedCopy, ParkedKey, ParkedStore, RetryMark};
-use crate::state::undelivered::quarantine::{self, batch_len};
+use crate::state::undelivered::parked::{ParkedCopy, ParkedKey, ParkedStore, RetryMark};
+use crate::state::undelivered::quarantine::batch_len;
 
 const BATCH_EVENTS_MAX: usize = 500;
 /// The worker is not ready once no batch has finished for this long.
@@ -36,11 +36,6 @@ const FAILURE_BUDGET: Duration = Duration::from_secs(60);
 
 /// The retry record covers at most this many keys, because every transaction writes all of it.
 const KEYS_MAX: usize = 200;
-
-pub(crate) async fn has_request(client: &Client, config: &Config) -> Result<bool> {
-    Ok(quarantine::table_exists(client).await?
-        && parked::has_request(client, &config.postgres.slot).await?)
-}
 
 /// Publishes the requested keys. An event that fails stays parked, and so do the later events of its key.
 ///

@@ -261,21 +261,19 @@ impl WriterTask {
         if connection.in_time(self.notes.refresh(connection)).await? {
             return Ok(Some(WriterEvent::Skipped));
         }
-        let has_quarantine = store.has_quarantine();
         let db = connection.to("forget a dropped outbox table or partition");
         match store
             .tables
-            .forget_dropped(db, store.epoch, store.confirmed, has_quarantine)
+            .forget_dropped(db, store.epoch, store.confirmed)
             .await
         {
             Ok(true) => return Ok(Some(WriterEvent::TablesForgotten)),
             Err(e) if !is_busy(&e) => return Err(e),
             _ => {}
         }
-        let is_requested = has_quarantine
-            && connection
-                .in_time(parked::has_request(db.client, db.slot))
-                .await??;
+        let is_requested = connection
+            .in_time(parked::has_request(db.client, db.slot))
+            .await??;
         Ok(is_requested.then_some(WriterEvent::ParkedRequest))
     }
 }

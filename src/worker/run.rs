@@ -20,7 +20,7 @@ use super::start::start;
 use super::task::{back_off, spawn};
 use super::{observe, verifier};
 use crate::config::{Config, WitnessConfig};
-use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::error::{Cause, Error, ErrorKind, Refusal, Result};
 use crate::kafka::client::certificate::ClientCertificate;
 use crate::output::Throttle;
 use crate::postgres::{self, tls};
@@ -149,13 +149,18 @@ async fn run_sessions(
             carry.slot_watch.end();
         }
         match error.kind {
-            ErrorKind::Usage if !has_started => return Err(error),
+            ErrorKind::Usage
+                if !has_started && error.typed_cause() != Some(&Cause::EarlierSchema) =>
+            {
+                return Err(error);
+            }
             ErrorKind::Refusal(refusal) => {
                 let mut halt = Halt {
                     config,
                     refusal,
                     error: &error,
                     seen: carry.startup.decision(),
+                    cutover_lsn: carry.cutover_lsn.take(),
                     is_recorded: false,
                 };
                 if config.worker.exit_on_refusal {

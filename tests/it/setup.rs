@@ -9,4 +9,5 @@ pub mod inputs;
 mod offline;
 pub mod settings;
 pub mod standbys;
+mod upgrade;
 pub mod usage_errors;

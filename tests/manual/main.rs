@@ -595,15 +595,6 @@ fn the_worker_is_granted_what_the_manual_says() {
     let manual = section_text("docs/setup.md", "### Worker privileges");
     assert_eq!(given, grants(manual.split("```").nth(1).unwrap()));
     assert!(!given.is_empty());
-    let migrations = std::fs::read_dir(root("migrations/worker")).unwrap();
-    // The later migrations are only needed with `on_poison` or `[verify]`, which need more privileges too.
-    let all = migrations.map(|file| file.unwrap().file_name().into_string().unwrap());
-    for file in all.filter(|file| file.as_str() < "V3" && !file.contains("verification")) {
-        assert!(
-            read("docker/roles.sql").contains(&file),
-            "roles.sql does not apply {file}"
-        );
-    }
 }
 
 #[test]

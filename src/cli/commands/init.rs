@@ -11,14 +11,15 @@ use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitab
 use crate::postgres::catalog::{delayed, slot::database};
 use crate::predecessor::{self, PublishedTable};
 use crate::republish::existing_rows::faulty_table;
-use crate::setup::options::{InitOptions, Policy};
+use crate::setup::options::{InitOptions, Policy, SetupOutcome};
 use crate::setup::{
     existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions, verification,
 };
 use crate::state::context::{Context, Lock};
 use crate::state::rows::ownership::POLLERS_COLUMN;
+use crate::state::schema::Shape;
 use crate::state::tables::{self, Scope};
-use crate::worker_role::{grant_to_worker, require_worker_role};
+use crate::worker_role::{WorkerGrants, grant_to_worker, require_worker_role};
 
 /// Creates the missing objects, keeps suitable existing ones, and prints each step.
 ///
@@ -40,7 +41,7 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         config.kafka.check_login()?;
     }
     let mut suitable = config.clone();
-    let mut ctx = Context::open(config, &[], args.dry_run, args.wait).await?;
+    let mut ctx = Context::open_to_set_up(config, &[], args.dry_run, args.wait).await?;
     let mut left_out = Vec::new();
     if !args.start_over {
         left_out = new_tables::leave_out_unsuitable(ctx.client(), &mut suitable).await?;
@@ -49,13 +50,17 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     ctx.config = config;
     ctx.lock(Lock::Setup).await?;
     if let Some(topic) = &args.accept_lost_topic {
+        Shape::read(ctx.client()).await?.require_current()?;
         return lost_topic::accept(&mut ctx, topic).await;
     }
     require_replication(config).await?;
     require_worker_role(&ctx, args).await?;
+    if migrations::upgrade(&ctx).await?.is_break() {
+        return print_json(&ctx, args, &SetupOutcome::default(), None).await;
+    }
     preconditions::refuse_after_handback(&ctx).await?;
     if args.sample {
-        migrations::create_sample(&mut ctx).await?;
+        migrations::create_sample(&ctx).await?;
     }
     if ctx.is_fresh().await? || (args.start_over && !args.dry_run) {
         // In the wrong database, no privilege would help.
@@ -114,6 +119,17 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         // Standard output is an SQL script, in which excerpts of records have no place.
         takeover.iter().for_each(|line| note(line));
     }
+    print_json(&ctx, args, &outcome, grants).await?;
+    existing_rows::fail_with_all(outcome.left_out)
+}
+
+/// Prints the result if `--json` asks for it.
+async fn print_json(
+    ctx: &Context<'_>,
+    args: &InitOptions,
+    outcome: &SetupOutcome,
+    grants: Option<WorkerGrants>,
+) -> Result<()> {
     if args.json {
         let left_out = outcome
             .left_out
@@ -135,7 +151,7 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         });
         print(&format!("{report}\n"))?;
     }
-    existing_rows::fail_with_all(outcome.left_out)
+    Ok(())
 }
 
 /// Describes the signs that something else has been publishing the outbox, before a slot's first setup.

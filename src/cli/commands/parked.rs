@@ -52,7 +52,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
         Some(None) => None,
         Some(Some(key)) => Some(unescape(client, slot, key).await?),
     };
-    if quarantine::table_exists(client).await?
+    if !quarantine::is_unused(client).await?
         && parked::retry(client, slot, key.as_deref()).await? > 0
     {
         let is_meant = |event: &QuarantineEntry| {
@@ -103,7 +103,7 @@ async fn give_up(client: &mut Client, slot: &str, event_id: &str, reason: &str) 
             Step::with("to list the parked events, run", Command::tailer("parked")),
         )
     };
-    if !quarantine::table_exists(client).await? {
+    if quarantine::is_unused(client).await? {
         return Err(not_parked());
     }
     let stored_id = storable(client, event_id).await?;

@@ -14,6 +14,7 @@ use crate::output::{outln, print};
 use crate::postgres::{self, CouldNot};
 use crate::state::audit::{self, ReleaseSelection, ReleaseUnverifiedDetail};
 use crate::state::rows::verification::{self, VerificationRow};
+use crate::state::schema::Shape;
 use crate::state::slot::position;
 use crate::state::undelivered::unverified::{UnverifiedEvent, UnverifiedFilter, recount};
 
@@ -23,6 +24,8 @@ const AUDITED_EVENTS: u32 = 1000;
 pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result<()> {
     let client = &mut postgres::connect(&config.postgres).await?.client;
     let slot = &config.postgres.slot;
+    // The list can outlast the position row.
+    Shape::read(client).await?.require_current()?;
     let mut tables = Vec::new();
     if args.table.is_some() {
         let row = position::require(client, slot).await?;

@@ -20,7 +20,7 @@ use crate::postgres::{CouldNot, Query};
 use crate::predecessor::PublishedTable;
 use crate::recovery::{PollerBacklog, start_after_poller};
 use crate::setup::{init::validate, options::InitOptions};
-use crate::setup::{kafka::prepare_witness, migrations::migrate};
+use crate::setup::{kafka::prepare_witness, migrations};
 use crate::state::audit::{self, CutoverDetail};
 use crate::state::context::Context;
 use crate::state::schema;
@@ -133,7 +133,7 @@ pub(super) async fn cutover(
         return Ok(());
     }
     let epoch = prepare_witness(ctx, false).await?;
-    migrate(ctx, true).await?;
+    migrations::create(ctx, true).await?;
     let mut unrecorded = 0;
     if begun.is_none() {
         // A run that resumes makes no comparison, so its result is committed with the audit record.

@@ -16,7 +16,7 @@ use crate::postgres::xid::long_age;
 use crate::setup::trigger::{CutoverTable, FLAG_VALUES, FlagColumn, SPECIFY_VALUES};
 use crate::state::audit;
 use crate::state::context::Context;
-use crate::state::rows::ownership;
+use crate::state::schema;
 
 const READ_COLUMNS: &str = "read the columns of the outbox table";
 const QUERY_TABLE: &str = "query the outbox table";
@@ -59,7 +59,7 @@ pub(super) async fn check(
 /// every event would be published twice.
 pub(super) async fn require_previous_flag(ctx: &Context<'_>) -> Result<()> {
     let client = ctx.client();
-    if ownership::table_exists(client).await?
+    if schema::exists(client).await?
         && let Some(options) = audit::last_cutover(client, ctx.slot_name()).await?.flag
     {
         return Err(Error::usage(format!("the previous cutover used {options}"))

@@ -13,12 +13,13 @@ use crate::state::context::Context;
 use crate::state::rows::acknowledged::SlotState;
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returning, Streaming};
 use crate::state::rows::ownership::{self, Ownership, POLLERS_COLUMN};
+use crate::state::schema;
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::undelivered::parked;
 
 /// Returns the ownership column of an earlier cutover, or the default column if there was none.
 pub(super) async fn recorded_column(ctx: &Context<'_>) -> Result<String> {
-    if ownership::table_exists(ctx.client()).await?
+    if schema::exists(ctx.client()).await?
         && let Some(ownership) = Ownership::read(ctx.client(), ctx.slot_name()).await?
         && let Some(column) = ownership.columns.values().next()
     {
@@ -38,7 +39,7 @@ pub(super) async fn earlier_cutover(
     let row = ctx.row().await?;
     let slot = ctx.slot().await?;
     let mut recorded = None;
-    if ownership::table_exists(client).await? {
+    if schema::exists(client).await? {
         recorded = Ownership::read(client, name).await?;
         let oids = Vec::from_iter(tables.iter().map(|table| table.oid));
         if let Some(other) = ownership::other_owner(client, name, &oids).await? {

@@ -312,11 +312,6 @@ pub(crate) async fn other_owner(
     client.optional(READ, others, &[&slot, &tables]).await
 }
 
-/// Returns whether `outbox_tailer.ownership` exists. Older schema versions lack it.
-pub(crate) async fn table_exists(client: &impl Query) -> Result<bool> {
-    crate::state::schema::is_in_catalogs(client, "ownership").await
-}
-
 /// The objects of a slot that still exist after its outbox was handed back to the pollers.
 #[apply(from_row)]
 pub(crate) struct HandbackRemains {

@@ -182,7 +182,7 @@ impl Standings {
             is_table_removed = is_table_removed(),
             skipped_by = Writer::of_audit_sql()
         );
-        if quarantine::table_exists(client).await? {
+        if !quarantine::is_unused(client).await? {
             sql += &format!(
                 " UNION ALL SELECT event_id, key, CASE WHEN way = 'parked' THEN {} WHEN message IS NULL THEN {} ELSE {} END, {set_aside_by}, false
                   FROM outbox_tailer.set_aside WHERE slot = ANY ($1) AND table_oid = {}::oid AND way <> 'refused'",

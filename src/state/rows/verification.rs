@@ -1,7 +1,7 @@
 //! Table `outbox_tailer.verification`: how far verification has come, and its result.
 //!
 //! Implicit verification has its rows under the name `<slot>/implicit`, in this table and in
-//! `outbox_tailer.unverified`. Earlier releases do not read those.
+//! `outbox_tailer.unverified`.
 //!
 //! The cursor consists of transaction ids, so it does not count once logical replication or a dump
 //! has copied the row. The first element of `tables` has the id of the row's last writer, which is
@@ -18,7 +18,6 @@ use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
 use crate::error::{Error, Result};
 use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{Query, catalog::columns::read_columns};
-use crate::state::schema;
 
 const WRITE: &str = "write to outbox_tailer.verification";
 
@@ -298,52 +297,18 @@ pub(crate) struct FinishedPass {
     pub had_events: bool,
 }
 
-/// Fails with a configuration error if `[verify]` needs a newer schema.
-pub(crate) async fn check(client: &impl Query, config: &Config) -> Result<()> {
-    let version = schema::VERIFICATION_VERSION;
-    if config.verify.is_some() && !schema::is_current(client, version).await? {
-        return Err(schema::needs_init(format!(
-            "verify.interval requires table outbox_tailer.verification and schema version {version}"
-        )));
-    }
-    Ok(())
-}
-
-/// Returns whether `init` has prepared the tables for implicit verification. Any role may ask.
-pub(crate) async fn supports_implicit(client: &impl Query) -> Result<bool> {
-    let sql = "SELECT EXISTS (SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-               WHERE nspname = 'outbox_tailer'
-                 AND CASE relname WHEN 'unverified' THEN has_any_column_privilege('public', c.oid, 'SELECT') END)";
-    client.one("read the system catalogs", sql, &[]).await
-}
-
-/// Returns the quoted name of the role that owns the worker's tables, if they are not prepared for
-/// implicit verification yet and this session can do that as their owner.
-pub(crate) async fn owner_to_prepare_as(client: &impl Query) -> Result<Option<String>> {
-    if supports_implicit(client).await? {
-        return Ok(None);
-    }
-    let sql = "SELECT relowner::regrole::text FROM (
-                 SELECT relowner, relnamespace FROM pg_class
-                 WHERE relnamespace = to_regnamespace('outbox_tailer') AND relname IN ('unverified', 'position')
-                 ORDER BY relname DESC LIMIT 1) c
-               WHERE pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relowner, relnamespace, 'CREATE')";
-    client.optional("read the system catalogs", sql, &[]).await
-}
-
 /// Returns whether the role may store the results of implicit verification.
 pub(crate) async fn may_store(client: &impl Query) -> Result<bool> {
     let sql = "SELECT bool_and(has_table_privilege('outbox_tailer.' || name, privilege))
                FROM (VALUES ('verification', '{INSERT,UPDATE}'::text[]), ('unverified', '{SELECT,INSERT,UPDATE,DELETE}')) t (name, privileges),
                     unnest(privileges) privilege";
-    Ok(supports_implicit(client).await?
-        && client.one("read the role's privileges", sql, &[]).await?)
+    client.one("read the role's privileges", sql, &[]).await
 }
 
 /// Returns the error for a role that may not store the results of implicit verification.
 pub(crate) fn not_prepared() -> Error {
     Error::usage("this role cannot record the results of verification")
-        .because("outbox_tailer.verification and outbox_tailer.unverified are not set up for it")
+        .because("outbox_tailer.verification and outbox_tailer.unverified are not granted to it")
         .with_step(
             Step::run(Command::tailer("init --worker-role ROLE"))
                 .followed_by(" as the owner, with prune.retention set"),
@@ -372,9 +337,6 @@ pub(in crate::state) fn keep_origin_sql() -> String {
 
 /// Returns the state of explicit verification, or else that of implicit verification, if there is any.
 pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<VerificationRow>> {
-    if !schema::has_table(client, "verification").await? {
-        return Ok(None);
-    }
     // The fields of the cursor and of the status are named like their columns.
     let sql = format!(
         "SELECT to_jsonb(v) || jsonb_build_object('system_identifier', {}),

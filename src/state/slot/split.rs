@@ -17,10 +17,9 @@ use crate::postgres::catalog::event::{EventSql, output};
 use crate::state::audit::writer::WRITER_KEY_SQL;
 use crate::state::audit::{AdoptSlotDetail, SkipDetail, with_keys};
 use crate::state::rows::verification;
-use crate::state::schema;
 use crate::state::undelivered::lost_topics::{self, NoteAccess, TopicNotes};
 use crate::state::undelivered::owed::is_readable;
-use crate::state::undelivered::{not_streamed, quarantine, unverified};
+use crate::state::undelivered::{quarantine, unverified};
 
 const CARRY: &str = "carry over what the copied replication slot still owes";
 
@@ -70,16 +69,13 @@ impl Split<'_> {
     ) -> Result<()> {
         let (origin, copy, oid) = (&self.origin, &self.copy, &share.event.table);
         client.script(CARRY, AVOID_NESTED_LOOPS).await?;
-        if quarantine::table_exists(client).await? {
-            self.move_stored_copies(client, share).await?;
-            let letters = share.select(
+        self.move_stored_copies(client, share).await?;
+        let letters = share.select(
                 "SELECT id, event_id, encode(key, 'escape') AS key FROM outbox_tailer.set_aside
                  WHERE slot = $1 AND table_oid = $3::oid AND way = 'dead_letter' AND message IS NULL",
             );
-            let sql =
-                format!("UPDATE outbox_tailer.set_aside SET slot = $2 WHERE id IN ({letters})");
-            client.write(CARRY, &sql, &[origin, copy, oid]).await?;
-        }
+        let sql = format!("UPDATE outbox_tailer.set_aside SET slot = $2 WHERE id IN ({letters})");
+        client.write(CARRY, &sql, &[origin, copy, oid]).await?;
 
         let skips = share.select(&with_keys!(SkipDetail { event_id, key, table, undone } =>
             "SELECT id, detail->>'{event_id}' AS event_id, detail->>'{key}' AS key FROM outbox_tailer.audit
@@ -163,9 +159,6 @@ impl Split<'_> {
             NoteAccess::Write => lost_topics::store(client, copy, &offsets).await?,
             _ => lost_topics::store_in_audit(client, copy, &offsets).await?,
         }
-        if !schema::has_table(client, "verification").await? {
-            return Ok(());
-        }
         let sql = "SELECT has_table_privilege('outbox_tailer.verification', 'INSERT')";
         let may_insert: bool = client.one(CARRY, sql, &[]).await?;
         let sql = "SELECT slot, unverified_events <> '{}' FROM outbox_tailer.verification WHERE split_part(slot, '/', 1) = $1";
@@ -200,7 +193,7 @@ impl Split<'_> {
         event: &EventSql,
         owed: &str,
     ) -> Result<u64> {
-        let key = match event.is_id_unique || !not_streamed::has_keys(client).await? {
+        let key = match event.is_id_unique {
             true => "",
             false => "AND o.event_key = n.event_key",
         };

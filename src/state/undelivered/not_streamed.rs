@@ -201,21 +201,6 @@ pub(crate) fn announcement(rows: u64) -> String {
     )
 }
 
-/// The condition that the table has the columns of `R__not_streamed_keys.sql`.
-const HAS_KEYS: &str = "EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass('outbox_tailer.not_streamed') AND attname = 'content')";
-
-pub(in crate::state) async fn has_keys(client: &impl Query) -> Result<bool> {
-    client.one(READ, &format!("SELECT {HAS_KEYS}"), &[]).await
-}
-
-/// Returns whether the table lacks the columns that identify an event, and this role can add them.
-pub(crate) async fn needs_keys(client: &impl Query) -> Result<bool> {
-    let sql = format!(
-        "SELECT NOT {HAS_KEYS} AND pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = 'outbox_tailer.not_streamed'::regclass"
-    );
-    client.one(READ, &sql, &[]).await
-}
-
 /// Returns the start of column `event_key`. It names the column, because the setting `key` can change.
 fn key_prefix(event: &EventSql) -> String {
     escape_literal(&format!("{}=", event.key_name))
@@ -242,10 +227,7 @@ pub(crate) fn entry(event: &EventSql) -> String {
 /// Records events as not streamed, and returns how many entries were new. `events` is a query whose
 /// columns include those of [`entry`].
 pub(crate) async fn record(client: &impl Query, slot: &str, events: &str) -> Result<u64> {
-    let columns = match has_keys(client).await? {
-        true => "table_oid, event_id, event_key, content",
-        false => "table_oid, event_id",
-    };
+    let columns = "table_oid, event_id, event_key, content";
     // Inserting in index order is four times as fast.
     let sql = format!(
         "INSERT INTO outbox_tailer.not_streamed (slot, {columns})
@@ -270,9 +252,6 @@ pub(crate) struct Entries {
     of_table: String,
     /// The FROM and WHERE clauses for the entries that can name row `r`.
     pub of_row: String,
-    /// The expressions for `event_key` and `content`, which the table can lack.
-    key: &'static str,
-    content: &'static str,
     /// The commands that have written the entries. Those of unknown age precede every row.
     known_writers: Landmarks,
     /// The same commands, with the newest id that each can have had.
@@ -289,14 +268,13 @@ impl Entries {
         let names = Vec::from_iter(slots.iter().map(|slot| escape_literal(slot))).join(", ");
         let of_table = format!("n.slot IN ({names}) AND n.table_oid = {}::oid", event.table);
         let all = format!("FROM outbox_tailer.not_streamed n WHERE {of_table}");
-        let sql = format!("SELECT EXISTS (SELECT {all}), {HAS_KEYS}");
-        let (has_entries, has_keys): (bool, _) = client.one(READ, &sql, &[]).await?;
-        if !has_entries {
+        let sql = format!("SELECT EXISTS (SELECT {all})");
+        if !client.one::<bool>(READ, &sql, &[]).await? {
             return Ok(None);
         }
         let [id, key, _] = values(event);
         let mut of_row = format!("{all} AND n.event_id = {id}");
-        if has_keys && !event.is_id_unique {
+        if !event.is_id_unique {
             let is_other = format!("NOT starts_with(n.event_key, {})", key_prefix(event));
             let sql = format!("SELECT EXISTS (SELECT {all} AND n.event_key <> '' AND {is_other})");
             of_row += &match client.one(READ, &sql, &[]).await? {
@@ -317,8 +295,6 @@ impl Entries {
             event: event.clone(),
             of_table,
             of_row,
-            key: if has_keys { "n.event_key" } else { "''::text" },
-            content: if has_keys { "n.content" } else { "0" },
         }))
     }
 
@@ -326,14 +302,13 @@ impl Entries {
     pub(crate) fn existed(&self) -> String {
         let [.., content] = values(&self.event);
         let after = format!("{} + 1", self.known_writers.widen_sql("n.xmin"));
-        format!("{} OR {} = {content}", is_older("r", after), self.content)
+        format!("{} OR n.content = {content}", is_older("r", after))
     }
 
     /// Returns a query for each [`Entry`] that can name row `r`, as JSON.
     pub(crate) fn select(&self) -> String {
-        let (key, content) = (self.key, self.content);
         format!(
-            "SELECT jsonb_build_array(n.event_id, {key}, {content}) {}",
+            "SELECT jsonb_build_array(n.event_id, n.event_key, n.content) {}",
             self.of_row
         )
     }
@@ -341,9 +316,9 @@ impl Entries {
     /// Returns a query for the id, the key and the writer of all entries. The key begins with `=`, or is
     /// empty if it is unknown.
     pub(in crate::state) fn identities(&self) -> String {
-        let (key, prefix) = (self.key, key_prefix(&self.event));
+        let prefix = key_prefix(&self.event);
         format!(
-            "SELECT n.event_id, CASE WHEN starts_with({key}, {prefix}) THEN substr({key}, length({prefix})) ELSE '' END, {}
+            "SELECT n.event_id, CASE WHEN starts_with(n.event_key, {prefix}) THEN substr(n.event_key, length({prefix})) ELSE '' END, {}
              FROM outbox_tailer.not_streamed n WHERE {}",
             self.latest_writers.widen_sql("n.xmin"),
             self.of_table
@@ -353,8 +328,8 @@ impl Entries {
     pub(crate) async fn delete(&self, client: &impl Query, entries: &[Entry]) -> Result<u64> {
         let sql = format!(
             "DELETE FROM outbox_tailer.not_streamed n USING jsonb_array_elements($1) e
-             WHERE {} AND n.event_id = e->>0 AND {} = e->>1 AND {} = (e->>2)::bigint",
-            self.of_table, self.key, self.content
+             WHERE {} AND n.event_id = e->>0 AND n.event_key = e->>1 AND n.content = (e->>2)::bigint",
+            self.of_table
         );
         client.run(UPDATE, &sql, &[&Json(entries)]).await
     }

@@ -170,8 +170,8 @@ impl fmt::Display for Owed {
     }
 }
 
-/// Returns whether one of the worker's tables exists, and the role may read it.
+/// Returns whether the role may read one of the worker's tables.
 pub(in crate::state) async fn is_readable(client: &impl Query, table: &str) -> Result<bool> {
-    let sql = "SELECT coalesce(has_table_privilege(to_regclass('outbox_tailer.' || $1), 'SELECT'), false)";
+    let sql = "SELECT has_table_privilege('outbox_tailer.' || $1, 'SELECT')";
     client.one(READ, sql, &[&table]).await
 }

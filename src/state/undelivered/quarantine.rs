@@ -4,44 +4,43 @@ use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 
 use tokio_postgres::Row;
 
-use crate::config::Config;
 use crate::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
 use crate::core::{EventPosition, Lsn, UnpublishableEvent};
 use crate::error::Result;
 use crate::postgres::encoding::{is_untranslatable, storable};
 use crate::postgres::time::postgres_micros;
 use crate::postgres::{CouldNot, FromRow, Query, copy::BinaryCopy, query::Params};
-use crate::state::schema::{self, SETUP_KEY};
+use crate::state::schema::SETUP_KEY;
 
+const READ: &str = "read outbox_tailer.set_aside";
 const WRITE: &str = "write to outbox_tailer.set_aside";
 const BATCH_BYTES: u64 = 4 << 20;
 
-/// Returns whether table `outbox_tailer.set_aside` exists.
-pub(crate) async fn table_exists(client: &impl Query) -> Result<bool> {
-    schema::has_table(client, "set_aside").await
+/// Returns whether the table has no page, and so no row in any snapshot taken before this call.
+///
+/// The table holds payloads, so a command's role need not be allowed to read it while it is unused.
+pub(crate) async fn is_unused(client: &impl Query) -> Result<bool> {
+    let sql = "SELECT pg_relation_size('outbox_tailer.set_aside') = 0";
+    client.one(READ, sql, &[]).await
 }
 
-/// Fails with a configuration error if `on_poison` needs table `outbox_tailer.set_aside` and that
-/// is missing.
-pub(crate) async fn check(client: &impl Query, config: &Config) -> Result<()> {
-    if config.uses_quarantine() {
-        schema::require_table(client, "set_aside", "on_poison").await?;
-    }
-    Ok(())
+/// Fails unless the role may use the table as a worker does. A session needs it only after it has
+/// taken over the position row, which a worker that cannot stream must not do.
+pub(crate) async fn require_access(client: &impl Query) -> Result<()> {
+    let sql = "DELETE FROM outbox_tailer.set_aside WHERE id IS NULL AND false";
+    client.script(WRITE, sql).await
 }
 
-/// Runs a query on the table, or returns no rows if that does not exist.
+/// Runs a query on the table, or returns no rows if that [`is_unused`].
 pub(in crate::state) async fn select<T: FromRow>(
     client: &impl Query,
     sql: &str,
     params: Params<'_>,
 ) -> Result<Vec<T>> {
-    if !table_exists(client).await? {
+    if is_unused(client).await? {
         return Ok(Vec::new());
     }
-    client
-        .rows("read outbox_tailer.set_aside", sql, params)
-        .await
+    client.rows(READ, sql, params).await
 }
 
 /// Loads the slot's quarantine before a session streams. No other process may move the position

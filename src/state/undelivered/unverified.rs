@@ -14,7 +14,6 @@ use std::time::SystemTime;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Row;
 
-use super::quarantine;
 use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::catalog::event::EventSql;
@@ -212,10 +211,10 @@ pub(crate) async fn delete_stale(
 
 /// Marks the events that are no longer parked or recorded as not streamed.
 pub(crate) async fn mark_due(client: &impl Query, slot: &str) -> Result<()> {
-    let mut sources = vec![("not_streamed", "not_streamed", "true")];
-    if quarantine::table_exists(client).await? {
-        sources.push(("parked", "set_aside", "t.way = 'parked'"));
-    }
+    let sources = [
+        ("not_streamed", "not_streamed", "true"),
+        ("parked", "set_aside", "t.way = 'parked'"),
+    ];
     for (reason, table, condition) in sources {
         let sql = format!(
             "UPDATE outbox_tailer.unverified u SET verdict = 'due'

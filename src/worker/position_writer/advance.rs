@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::quarantine::QuarantinedEvent;
 use crate::core::session_state::Advance;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::postgres::catalog::descriptor::ddl_in_progress_sql;
 use crate::postgres::time::system_time;
 use crate::postgres::{CouldNot, Query};
@@ -35,9 +35,8 @@ pub(super) struct PositionStore {
     ddl_in_progress: Statement,
     check: Statement,
     advance: Statement,
-    /// The variant of `advance` that also commits the staged quarantined events. It is `None` if
-    /// their table does not exist.
-    advance_with_quarantine: Option<Statement>,
+    /// The variant of `advance` that also commits the staged quarantined events.
+    advance_with_quarantine: Statement,
 }
 
 impl PositionStore {
@@ -60,17 +59,14 @@ impl PositionStore {
         let what = "prepare the statements that update the position row";
         let prepare = |sql: String| async move { client.prepare(&sql).await.could_not(what) };
         let staging = Staging::new(&config.postgres.slot, epoch);
-        let mut advance_with_quarantine = None;
-        if quarantine::table_exists(client).await? {
-            advance_with_quarantine = Some(prepare(advance(ADOPT_SQL)).await?);
-            let what = "write to outbox_tailer.set_aside";
-            (client.run(
-                what,
-                &quarantine::discard_staged_sql(),
-                &[&config.postgres.slot, &epoch],
-            ))
-            .await?;
-        }
+        let discard = quarantine::discard_staged_sql();
+        let slot = &config.postgres.slot;
+        (client.run(
+            "write to outbox_tailer.set_aside",
+            &discard,
+            &[slot, &epoch],
+        ))
+        .await?;
         Ok(PositionStore {
             epoch,
             confirmed,
@@ -80,16 +76,12 @@ impl PositionStore {
             ddl_in_progress: prepare(ddl_in_progress_sql()).await?,
             check: prepare(observe_sql(config, "", "false")).await?,
             advance: prepare(advance("")).await?,
-            advance_with_quarantine,
+            advance_with_quarantine: prepare(advance(ADOPT_SQL)).await?,
             staging,
             tables: SessionTables::new(config),
             waiters: Waiters::default(),
             change: PublicationChange::default(),
         })
-    }
-
-    pub(super) fn has_quarantine(&self) -> bool {
-        self.advance_with_quarantine.is_some()
     }
 
     /// Moves the position as far as is safe. Returns the reason if it must stay for now.
@@ -161,7 +153,7 @@ impl PositionStore {
             ]);
             let mut statement = &self.advance;
             if !quarantined.is_empty() {
-                statement = self.advance_with_quarantine.as_ref().ok_or_else(|| Error::bug("cannot quarantine events, because table outbox_tailer.set_aside does not exist"))?;
+                statement = &self.advance_with_quarantine;
                 params.push(&self.staging.name);
             }
             let row = db.one(statement, &params).await?;

@@ -161,7 +161,6 @@ impl SessionTables {
         db: Operation<'_>,
         epoch: i64,
         confirmed: Lsn,
-        has_quarantine: bool,
     ) -> Result<bool> {
         (self.partitions.refresh(db, &self.config, epoch, confirmed)).await?;
         if self.dropped.values().any(|table| table.end.is_none()) {
@@ -171,7 +170,7 @@ impl SessionTables {
             }
         }
         let mut parked = Vec::new();
-        if has_quarantine && !self.dropped.is_empty() {
+        if !self.dropped.is_empty() {
             parked = db
                 .run(quarantine::parked_tables(db.client, db.slot))
                 .await?;

@@ -30,13 +30,12 @@ use crate::postgres::replication::{Protocol, ReplicationSession, ReplicationStre
 use crate::setup::trigger::overwritten_delayed_values;
 use crate::state::audit;
 use crate::state::rows::ownership::{Ownership, OwnershipPhase, held_back};
-use crate::state::rows::verification;
 use crate::state::slot::consistent_point;
 use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::snapshot::{self, StateSnapshot};
 use crate::state::slot::{recovery, refusal};
-use crate::state::undelivered::parked::ParkedStore;
+use crate::state::undelivered::parked::{ParkedStore, has_request};
 use crate::state::undelivered::quarantine;
 use crate::worker::carry_over::CarryOver;
 use crate::worker::destination::{Destination, PendingProducer, connect};
@@ -236,9 +235,9 @@ impl<'a> Steps<'a> {
         if config.recover.automatic && recovery::is_locked(client, slot).await? {
             return Err(Error::new(ErrorKind::Standby, recovery::in_progress(slot)));
         }
-        quarantine::check(client, config).await?;
-        verification::check(client, config).await?;
+        quarantine::require_access(client).await?;
         let mut ownership = Ownership::read(client, slot).await?;
+        self.carry.cutover_lsn = ownership.as_ref().and_then(|it| it.cutover_lsn);
         if let Some(ownership) = &mut ownership {
             ownership.allows_stream(client).await?;
             match ownership.phase {
@@ -559,7 +558,7 @@ impl<'a> Steps<'a> {
     ) -> Result<()> {
         self.expect(Step::Parked);
         let (config, client) = (self.config, self.client);
-        if parked::has_request(client, config).await? {
+        if has_request(client, self.slot_name).await? {
             let sources = destination.sources(client, config, accepted).await?;
             let store = ParkedStore {
                 client,

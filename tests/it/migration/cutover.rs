@@ -23,6 +23,7 @@ use crate::support::findings::findings;
 use crate::support::monitoring::{wait_for_metric, wait_for_readyz};
 use crate::support::oracle::{self, Topic};
 use crate::support::outboxes::configure;
+use crate::support::outboxes::edited;
 use crate::support::poller::{self, Poller};
 use crate::support::progress::sessions_started;
 use crate::support::pruning::{eager, watermark_passed};
@@ -1273,6 +1274,46 @@ fn an_event_that_bypassed_the_trigger_within_a_gap_is_recovered() {
 }
 
 #[apply(test)]
+fn a_repeated_cutover_does_not_make_a_later_event_the_pollers() {
+    let table = |name| {
+        format!(
+            "CREATE TABLE {name} (id bigserial PRIMARY KEY, aggregateid text NOT NULL, type text, payload text, published_at timestamptz);"
+        )
+    };
+    let tables = table("outbox_event") + &table("second");
+    let mut env = edited(TestEnv::with(
+        servers::shared_postgres(),
+        servers::shared_kafka(),
+        &tables,
+        &[],
+    ));
+    let topic = env.topic.name.clone();
+    let entry =
+        |name| format!("[[outbox]]\ntable = '{name}'\npreset = 'debezium'\ntopic = '{topic}'\n");
+    let insert = |name, payload| {
+        format!("INSERT INTO {name} (aggregateid, payload) VALUES ('k', '{payload}')")
+    };
+    env.configure(set().outbox(entry("outbox_event")));
+    env.run_ok(&["cutover"]);
+    env.configure(set().outbox(entry("outbox_event") + &entry("second")));
+    env.run_ok(&["init"]);
+    let mut worker = env.start_streaming();
+    env.sql(&insert("outbox_event", "first table"));
+    env.topic.wait_for_count(1);
+    env.sql("DELETE FROM outbox_event");
+    bypassing_trigger(&mut env, |env| env.sql(&insert("outbox_event", "bypassed")));
+    worker.wait_for_refusal("fence");
+    worker.stop();
+    env.wait_slot_released();
+    // This event has the id and the key of the first record.
+    env.sql(&insert("second", "second table"));
+    env.run_ok(&["cutover", "--drain"]);
+    env.drop_slot();
+    env.run_ok(&["recover"]);
+    assert_eq!(env.topic.count(), 3);
+}
+
+#[apply(test)]
 fn events_in_the_slot_are_published_before_those_that_bypassed_the_trigger() {
     let (mut env, mut worker) = taken_over(shop(poller::TABLES));
     env.wait_confirmed();
@@ -1613,29 +1654,6 @@ const ADVANCE_COUNTERS: &str = "
     DO $do$ BEGIN FOR i IN 1..5 LOOP INSERT INTO noise VALUES ('x'); PERFORM pg_switch_wal(); END LOOP; END $do$";
 
 #[apply(test)]
-fn init_brings_an_older_schema_up_to_date() {
-    let mut env = TestEnv::new();
-    env.init();
-    env.sql(
-        "DROP TABLE outbox_tailer.ownership; DELETE FROM outbox_tailer.schema_version WHERE version > 1;
-         DELETE FROM outbox_tailer.migration WHERE version > 1",
-    );
-    env.assert_usage_error(&["run"], &["has version 1", "run `outbox-tailer init`"]);
-    let output = env.run_ok(&["init"]);
-    assert!(
-        output
-            .stdout
-            .contains("created schema outbox_tailer, version 2"),
-        "{}",
-        output.stdout
-    );
-    let mut worker = env.start_streaming();
-    env.insert(1, 3);
-    env.wait_delivered();
-    worker.stop();
-}
-
-#[apply(test)]
 fn accept_gap_sees_a_row_that_bypassed_the_trigger_while_it_waited() {
     let mut env = shop(poller::TABLES);
     env.exempt(EVENTS, "no worker runs");
@@ -1762,6 +1780,7 @@ fn a_halted_worker_resumes_when_a_drain_has_unblocked_a_handback() {
     let drain = env.run(&["cutover", "--drain"]).stderr;
     assert!(drain.contains("roll the key back"), "{drain}");
     worker.wait_for_session(2);
+    assert_eq!(crate::support::recovery::audited(&mut env, "cutover"), 1);
     env.run_ok(&["handback"]);
     let (messages, verdict) = env.wait_delivered();
     assert_eq!((messages.len(), verdict.duplicates), (4, 0));

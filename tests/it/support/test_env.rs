@@ -302,13 +302,9 @@ impl TestEnv {
             "CREATE ROLE {role} LOGIN REPLICATION; GRANT USAGE ON SCHEMA outbox_tailer TO {role};
              GRANT SELECT, UPDATE ON outbox_tailer.position, outbox_tailer.ownership TO {role};
              GRANT SELECT ON outbox_tailer.schema_version, outbox_tailer.audit TO {role};
-             GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {role}"
+             GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {role};
+             GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.set_aside TO {role}"
         ));
-        if self.value("SELECT to_regclass('outbox_tailer.set_aside') IS NOT NULL") {
-            self.sql(&format!(
-                "GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.set_aside TO {role}"
-            ));
-        }
         self.log_in_as(&role);
         role
     }

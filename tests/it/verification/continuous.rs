@@ -73,19 +73,12 @@ fn prune_keeps_a_missing_event_until_it_is_repaired_or_released() {
     watermark_passed(&mut env);
     worker.stop();
 
-    // The schema is migrated only for those who turn verification on.
-    let version = "SELECT max(version) FROM outbox_tailer.schema_version";
-    assert_eq!(env.value::<i32>(version), 2);
     let position = env.positions().1;
     configure(&mut env, EVERY_SECOND);
     env.wait_slot_released();
-    env.assert_usage_error(&["run"], &["outbox_tailer.verification", "init"]);
     assert!(prune(&env, &[]).stdout.contains("no verification pass"));
     env.run_ok(&["init"]);
-    assert_eq!(
-        (env.value::<i32>(version), env.positions().1),
-        (4, position)
-    );
+    assert_eq!(env.positions().1, position);
 
     // A file without `[verify]` does not lift the restriction.
     configure(&mut env, "");

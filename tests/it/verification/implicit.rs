@@ -10,13 +10,12 @@ use crate::support::monitoring::{assert_incomplete, wait_for_metric};
 use crate::support::oracle::Topic;
 use crate::support::proxied::hide_describe_configs;
 use crate::support::pruning::{EAGER, calm, partitioned, prune, stored, watermark_passed};
-use crate::support::released::{self, missing as no_release};
 use crate::support::servers::{self, Postgres, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::topics::delete_records;
 use crate::support::verification::{miss_event, next_pass, unverified_ids};
-use crate::support::worker::{Worker, with_program};
+use crate::support::worker::Worker;
 use crate::support::{eventually, within};
 
 /// More records than a pass looks back.
@@ -304,8 +303,9 @@ fn a_worker_that_cannot_verify_prunes_and_says_so() {
     let mut env = unjudged(calm());
     prune_in_worker(&mut env);
     let role = init_worker_role(&mut env);
-    // This is the schema of an installation that was upgraded without `init`.
-    env.sql("DROP TABLE outbox_tailer.verification, outbox_tailer.unverified");
+    env.sql(&format!(
+        "REVOKE ALL ON outbox_tailer.verification FROM {role}"
+    ));
     env.log_in_as(&role);
     let note = finding(&env, "run", "verification_off").unwrap();
     assert_eq!(note["severity"], "note");
@@ -360,30 +360,6 @@ fn a_backlog_beyond_the_limit_is_left_out_and_the_passes_go_on() {
         (env.status()["pruning"]["skipped_backlogs"] == 1).then_some(())
     });
     worker.stop();
-}
-
-#[apply(test)]
-#[before_release]
-#[unless(no_release)]
-fn the_last_release_ignores_what_implicit_verification_has_stored() {
-    let mut env = unjudged(calm());
-    prune_in_worker(&mut env);
-    let role = init_worker_role(&mut env);
-    let stream_and_prune = |env: &mut TestEnv, key| {
-        env.run_ok(&["init", "--worker-role", &role]);
-        let mut worker = env.start_streaming();
-        let before = env.topic.end_offsets().iter().sum::<i64>();
-        env.insert(key, 5);
-        wait_pruned_to(env, 0);
-        assert_eq!(env.topic.end_offsets().iter().sum::<i64>(), before + 5);
-        let status = env.run_ok(&["status"]).stdout;
-        assert!(status.starts_with("FINE"), "{status}");
-        worker.stop();
-    };
-    stream_and_prune(&mut env, 1);
-    let release = released::program("5ee84c2c").unwrap();
-    with_program(release, || stream_and_prune(&mut env, 2));
-    stream_and_prune(&mut env, 3);
 }
 
 #[apply(test)]

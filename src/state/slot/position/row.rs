@@ -8,14 +8,14 @@ use tokio_postgres::Row;
 use crate::config::Config;
 use crate::core::Step;
 use crate::core::{Diagnostic, Lsn, quote::Command, record::Partitioner, start_check::Persisted};
-use crate::error::{Error, ErrorKind, Refusal, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::kafka::admin::topics::{
     ClusterMetadata, check_cluster, check_partition_counts, kafka_changed,
 };
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
 use crate::postgres::{Query, apply, from_row};
 use crate::state::audit::{partitioners_sql, seal_sql};
-use crate::state::schema;
+use crate::state::schema::Shape;
 use crate::state::slot::refusal::LastRefusal;
 
 /// An expression for the transaction that last wrote the position row, other than to record a refusal. After a failover it
@@ -151,7 +151,7 @@ impl PositionRow {
 /// Reads the position row of a slot. Fails if schema `outbox_tailer` is missing, too old or too
 /// new.
 pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
-    schema::check(client).await?;
+    Shape::read(client).await?.require_current()?;
     read_unchecked(client, slot).await
 }
 
@@ -165,18 +165,15 @@ pub(crate) async fn require(client: &impl Query, slot: &str) -> Result<PositionR
     })
 }
 
-/// Reads the position row even if schema `outbox_tailer` is too old, because no migration has
-/// changed this table yet. Without the schema, there is no row.
+/// Reads the position row even before an upgrade, which does not change this table. Without the
+/// schema, there is no row.
 pub(crate) async fn read_to_migrate(
     client: &impl Query,
     slot: &str,
 ) -> Result<Option<PositionRow>> {
-    if !schema::exists(client).await? {
-        return Ok(None);
-    }
-    match schema::check(client).await {
-        Err(e) if e.kind != ErrorKind::Usage => Err(e),
-        _ => read_unchecked(client, slot).await,
+    match Shape::read(client).await? {
+        Shape::Missing => Ok(None),
+        Shape::Earlier | Shape::Current => read_unchecked(client, slot).await,
     }
 }
 

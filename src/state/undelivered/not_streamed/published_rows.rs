@@ -29,7 +29,7 @@ pub(crate) async fn is_unpublished(
     table: u32,
     digest: &str,
 ) -> Result<Option<String>> {
-    if !schema::has_table(client, "not_streamed").await? {
+    if !schema::exists(client).await? {
         return Ok(None);
     }
     let rows = format!(

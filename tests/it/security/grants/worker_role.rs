@@ -62,6 +62,7 @@ fn init_grants_the_worker_exactly_what_the_configuration_needs() {
             "ownership SELECT,UPDATE",
             "position SELECT,UPDATE",
             "schema_version SELECT",
+            "set_aside DELETE,INSERT,SELECT,UPDATE",
             "watermark DELETE,INSERT,SELECT"
         ]
     );
