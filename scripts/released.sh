@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# released.sh [COMMIT]: prints the path of a released program, which is built from git the first time (minutes).
+# released.sh COMMIT: prints the path of a released program, which is built from git the first time (minutes).
 set -euo pipefail
 shopt -s inherit_errexit
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-release=${1:-74be0b0}
+release=${1:?usage: released.sh COMMIT}
 dir=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")/released
 program=$dir/$release/outbox-tailer
 if ! [ -x "$program" ]; then

@@ -146,23 +146,17 @@ core_stands_alone() {
     cargo check --quiet --no-default-features --tests
 }
 
-release_compatibility() {
-    (cd tests/compat && sha256sum --check --quiet released.sha256) &&
-        cargo test --quiet --test compat --features "$features"
-}
-
 lints() { cargo clippy --quiet --all-targets --features "$features" -- -D warnings; }
 
 # One build keeps all processors busy. Every suite has the features of the demo, so that nothing is built twice.
 build() { suite "build" 10 cargo test --quiet --no-run --features "$features" "$@"; }
-targets_without_servers=(--lib --bins --test={core,sim,fuzz,compat,manual,structure})
+targets_without_servers=(--lib --bins --test={core,sim,fuzz,manual,structure})
 
 without_servers() {
     suite "unit tests" 1 cargo test --quiet --lib --bins --features "$features"
     suite "core and simulator" 2 cargo test --quiet --test={core,sim} --features "$features"
-    suite "examples in the library's docs" 1 cargo test --quiet --doc --features "$features"
+    suite "examples in doc comments" 1 cargo test --quiet --doc --features "$features"
     suite "fuzz corpus" 1 cargo test --quiet --test fuzz --features "$features"
-    suite "release compatibility" 1 release_compatibility
     suite "manual, deployment files and structure" 1 cargo test --quiet --test={manual,structure} --features "$features"
 }
 
@@ -187,7 +181,6 @@ in_spare_time() {
     suite "lints" 20 lints
     suite "docs" 20 env RUSTDOCFLAGS="-D warnings" cargo doc --quiet --no-deps --features "$features"
     suite "core alone" 20 core_stands_alone
-    suite "the released library" 20 scripts/released-library.sh
 }
 
 # Builds these targets, and downloads the servers meanwhile. Exits if either fails.

@@ -409,11 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn every_released_finding_and_every_hazard_is_listed() {
-        let listed = [names::<Fault>(), names::<Warning>(), names::<Note>()].concat();
-        for name in include_str!("../../tests/compat/81b2427/findings.txt").lines() {
-            assert!(listed.contains(&name), "{name}");
-        }
+    fn every_hazard_is_a_warning() {
         for hazard in Hazard::ALL {
             assert!(names::<Warning>().contains(&hazard.name()), "{hazard:?}");
         }

@@ -22,7 +22,7 @@ tests=(
     prefixes_change_in_the_middle_of_a_transaction
     prune_keeps_a_missing_event_until_it_is_repaired_or_released
     recover_publishes_reused_ids_after_a_lagging_standby_is_promoted
-    release_0e46f41c::the_worker_and_the_commands_continue
+    the_state_of_1b62d7af_opens_whole
     removing_a_table_names_what_is_owed_for_it
     repair_rolls_a_compacted_key_back_only_on_request
     rows_of_the_old_worker_are_not_missing_after_a_recorded_change_of_topic

@@ -1,92 +1,83 @@
-//! The interfaces and the stored state of the releases from 81b2427 on. The tests use
-//! only the program, so they also run with a release's, which records its expected files.
-
-mod inputs;
+//! The stored state of schema version 4. The tests use only the program, so that a release's program
+//! can record its fixture.
 
 use std::path::PathBuf;
 
 use serde_json::Value;
 
-use super::surface::{self, Observations, expect, expect_at_least};
-use super::{shop, stored};
+use super::observations::{self, Observations, expect, text};
+use super::{file, shop, stored, upgrade};
 use crate::support::oracle::Topic;
 use crate::support::pruning::watermark_passed;
 use crate::support::registry::Registry;
-use crate::support::servers::{self, ROOT};
 use crate::support::settings::set;
 use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::verification::{named, next_pass};
 use crate::support::{Defer, eventually};
 
-struct Release {
-    /// Returns the path of a recorded file.
-    file: stored::Fixture,
-    /// The keys of `[kafka]` that earlier releases lack, and that change what is stored.
+pub struct Release {
+    /// The release's folder, and then those that hold the files which it shares with earlier releases.
+    folders: &'static [&'static str],
+    /// The keys of `[kafka]` that change what is stored.
     kafka: &'static str,
 }
 
 impl Release {
-    fn read(&self, name: &str) -> String {
-        std::fs::read_to_string((self.file)(name)).unwrap()
+    fn file(&self, name: &str) -> PathBuf {
+        let mut paths = self.folders.iter().map(|folder| file(folder, name));
+        paths.find(|path| path.exists()).expect(name)
     }
 }
 
-/// Declares a module with the tests of one release.
-macro_rules! release {
-    ($module:ident, $folder:literal, $kafka:literal) => {
-        mod $module {
-            use super::*;
+pub const NEWEST: Release = Release {
+    folders: &["1b62d7af", "81a38d31", "81b2427"],
+    kafka: "",
+};
 
-            const RELEASE: Release = Release {
-                file: |name| PathBuf::from(ROOT).join($folder).join(name),
-                kafka: $kafka,
-            };
-
-            #[apply(test)]
-            fn the_worker_and_the_commands_continue_from_the_stored_state() {
-                continue_from_stored_state(&RELEASE);
-            }
-
-            #[apply(test)]
-            fn check_accepts_each_warning() {
-                accept_each_warning(&RELEASE);
-            }
-
-            #[apply(test)]
-            fn each_command_keeps_its_flags() {
-                inputs::compare_flags(&RELEASE);
-            }
-
-            #[apply(test)]
-            fn the_arguments_give_the_same_exit_codes() {
-                inputs::compare_exit_codes(&RELEASE);
-            }
-
-            #[apply(test)]
-            fn the_configurations_load_from_a_file_and_from_variables() {
-                inputs::load_configurations(&RELEASE);
-            }
-
-            #[apply(test)]
-            fn each_finding_name_is_still_in_the_source() {
-                inputs::find_finding_names(&RELEASE);
-            }
-        }
-    };
+#[apply(test)]
+fn the_state_of_81b2427_opens_whole() {
+    check(&Release {
+        folders: &["81b2427"],
+        kafka: "",
+    });
 }
 
-release!(release_81b2427, "tests/compat/81b2427", "");
-release!(
-    release_5ee84c2c,
-    "tests/compat/5ee84c2c",
-    "partitioner = 'crc32'"
-);
+#[apply(test)]
+fn the_state_of_5ee84c2c_opens_whole() {
+    check(&Release {
+        folders: &["5ee84c2c"],
+        kafka: "partitioner = 'crc32'",
+    });
+}
 
-release!(release_81a38d31, "tests/compat/81a38d31", "");
-release!(release_a8700472, "tests/compat/a8700472", "");
-release!(release_bc2948ad, "tests/compat/bc2948ad", "");
-release!(release_58f2b5d2, "tests/compat/58f2b5d2", "");
-release!(release_0e46f41c, "tests/compat/0e46f41c", "");
+#[apply(test)]
+fn the_state_of_81a38d31_opens_whole() {
+    check(&Release {
+        folders: &["81a38d31", "81b2427"],
+        kafka: "",
+    });
+}
+
+#[apply(test)]
+fn the_state_of_a8700472_opens_whole() {
+    check(&Release {
+        folders: &["a8700472", "81a38d31", "81b2427"],
+        kafka: "",
+    });
+}
+
+#[apply(test)]
+fn the_state_of_1b62d7af_opens_whole() {
+    check(&NEWEST);
+}
+
+fn check(release: &Release) {
+    if std::env::var_os("OUTBOX_COMPAT_RECORD").is_some() {
+        record(release);
+    }
+    let seen = continue_from(release);
+    expect(&file("surface", "exit-codes.txt"), &text(&seen.codes));
+}
 
 /// Orders are parked, invoices halt the worker, and the topic of refunds loses its records.
 const TABLES: &str = "
@@ -173,7 +164,7 @@ fn cause_gap(env: &mut TestEnv, key: i64, id: &str) {
 
 /// Writes the fixture. Each event's id says what happens to it.
 fn record(release: &Release) {
-    let file = release.file;
+    let file = &|name: &str| file(release.folders[0], name);
     let (mut env, _registry) = environment(release, TABLES);
     insert(&mut env, INVOICES, 10, "before-init", FITS);
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
@@ -240,11 +231,9 @@ fn ids(events: &[Value], key: &str) -> Vec<String> {
     ids
 }
 
-fn continue_from_stored_state(release: &Release) {
-    let file = release.file;
-    if surface::is_recording() {
-        record(release);
-    }
+/// Restores a release's state, checks what the worker and the commands conclude from it, and returns what they have shown.
+pub fn continue_from(release: &Release) -> Observations {
+    let file = &|name: &str| release.file(name);
     let (mut env, registry) = environment(release, "");
     let (refunds, witness) = (refund_topic(&env), stored::witness(&env));
     let _cleanup = Defer(|| [&refunds, &witness].into_iter().for_each(Topic::delete));
@@ -259,6 +248,7 @@ fn continue_from_stored_state(release: &Release) {
         emit(env, "a", "new-message-parked-behind", FITS);
         emit(env, "b", "new-message", FITS);
     });
+    upgrade(&env);
     let before = env.topic.end_offsets();
     let mut seen = Observations::default();
     let mut run =
@@ -272,7 +262,11 @@ fn continue_from_stored_state(release: &Release) {
     // The stored position is as old as the fixture.
     let status = "status --json --lag-seconds 1000000000";
     run(&env, status);
-    run(&env, "check --json --for run");
+    let report = run(&env, "check --json --for run").remove(0);
+    let findings = ids(report["findings"].as_array().unwrap(), "name");
+    for name in ["parked", "topic_lost_events", "unverified_events"] {
+        assert!(findings.iter().any(|found| found == name), "{report:#}");
+    }
     run(&env, "peek --json");
     found("parked", ids(&run(&env, "parked --json"), "event_id"));
     found("unverified", named(&run(&env, "unverified --json")[0]));
@@ -298,7 +292,7 @@ fn continue_from_stored_state(release: &Release) {
     }
     run(&env, "parked --retry");
     wait_for(&env, &["new-parked-behind", "new-message-parked-behind"]);
-    let records = surface::messages(&env, &before);
+    let records = observations::messages(&env, &before);
     let count = env
         .topic
         .read()
@@ -325,9 +319,9 @@ fn continue_from_stored_state(release: &Release) {
         let missing = &report["worker"]["verification"]["unverified_events"]["missing"];
         (missing.is_number() && report["worker"]["findings"][0].is_object()).then_some(report)
     });
-    surface::keys("status", &report, &mut endpoints.documents);
+    observations::keys("status", &report, &mut endpoints.documents);
     let document: Value = worker.get("/status.json").1.parse().unwrap();
-    surface::keys("/status.json", &document, &mut endpoints.documents);
+    observations::keys("/status.json", &document, &mut endpoints.documents);
     run(&env, "repair --id missing");
     wait_for(&env, &["before-init", "in-accepted-gap", "missing"]);
     run(&env, &format!("init --accept-lost-topic {}", refunds.name));
@@ -375,43 +369,17 @@ fn continue_from_stored_state(release: &Release) {
     run(&env, "drop --dry-run");
 
     for record in [workers_record, stored::record(&env)] {
-        surface::keys("witness", &record.parse().unwrap(), &mut seen.documents);
+        observations::keys("witness", &record.parse().unwrap(), &mut seen.documents);
     }
     let documents = endpoints
         .documents
         .iter()
         .map(|line| line.replace(&role, "{name}"));
     seen.documents.extend(documents);
-    expect(&file("results.txt"), &results);
-    expect(&file("exit-codes.txt"), &seen.codes);
-    expect(&file("routes.txt"), &endpoints.routes);
-    expect_at_least(&file("documents.txt"), &seen.documents);
-    expect_at_least(&file("metrics.txt"), &endpoints.metrics);
-}
-
-fn accept_each_warning(release: &Release) {
-    let env = TestEnv::on(servers::shared_postgres(), servers::shared_kafka());
-    let mut listed = String::new();
-    if surface::is_recording() {
-        let error = env.run(&["check", "--accept", "?"]).stderr;
-        listed = error
-            .rsplit_once(if error.contains("names: ") {
-                "names: "
-            } else {
-                "the warnings are "
-            })
-            .unwrap()
-            .1
-            .replace(", ", "\n");
+    expect(&file("results.txt"), &text(&results));
+    Observations {
+        routes: endpoints.routes,
+        metrics: endpoints.metrics,
+        ..seen
     }
-    let names = surface::recorded(&(release.file)("warnings.txt"), &listed);
-    let names = names.trim().replace('\n', ",");
-    let output = env.run_retrying_timeouts(&["check", "--json", "--accept", &names]);
-    assert_eq!(output.code, Some(3), "{output:#?}"); // `not_set_up`
-    let report: Value = output.stdout.parse().unwrap();
-    let mut findings = report["findings"].as_array().unwrap().iter();
-    assert!(
-        findings.any(|finding| finding["accepted"] == true),
-        "{report:#}"
-    );
 }

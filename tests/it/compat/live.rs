@@ -4,6 +4,7 @@
 
 use serde_json::json;
 
+use super::upgrade;
 use crate::support::eventually;
 use crate::support::monitoring::assert_incomplete;
 use crate::support::oracle::Message;
@@ -16,12 +17,12 @@ use crate::support::verification::{next_pass, unverified_ids, verify};
 use crate::support::worker::with_program;
 
 /// Lets the release prune five events, and keep one that its stream has missed.
-fn pruned_by(release: &str) -> TestEnv {
+fn pruned_by_a8700472() -> TestEnv {
     let mut env = calm();
     env.exempt(EVENTS, "the test makes the stream miss an event");
     env.exempt(POSITIONS, "the test advances the position");
     env.configure(set().worker(format!("{EAGER}\n[prune]\nretention = '1s'")));
-    with_program(released::program(release).unwrap(), || {
+    with_program(released::program("a8700472").unwrap(), || {
         env.init();
         env.insert(1, 1);
         env.sql(&format!(
@@ -48,8 +49,9 @@ fn wait_until_stored(env: &mut TestEnv, rows: usize) {
 #[apply(test)]
 #[before_release]
 #[unless(no_release)]
-fn implicit_verification_continues_from_the_state_of_81a38d31() {
-    let mut env = pruned_by("81a38d31");
+fn implicit_verification_continues_from_the_state_of_a8700472() {
+    let mut env = pruned_by_a8700472();
+    upgrade(&env);
     let mut worker = env.start_streaming();
     env.insert(2, 5);
     wait_until_stored(&mut env, 1);
@@ -65,16 +67,17 @@ fn implicit_verification_continues_from_the_state_of_81a38d31() {
 #[apply(test)]
 #[before_release]
 #[unless(no_release)]
-fn the_offsets_and_last_records_of_81a38d31_show_a_lost_topic() {
+fn the_offsets_and_last_records_of_a8700472_show_a_lost_topic() {
     // Only the hash of the last record shows the loss of a partition that has grown longer.
     for refilled in [0, 20] {
-        let mut env = pruned_by("81a38d31");
+        let mut env = pruned_by_a8700472();
         let other = Message {
             headers: vec![("id".into(), Some("other".into()))],
             ..env.topic.read().remove(0)
         };
         recreate(&mut env, 6);
         produce(&env.topic, &vec![other; refilled]);
+        upgrade(&env);
         let mut worker = env.start_streaming();
         eventually("the topic is lost", || {
             (env.status()["lost_topics"] == json!([env.topic.name])).then_some(())
@@ -108,6 +111,7 @@ fn the_pruning_notes_of_a8700472_explain_its_deletes() {
         worker.stop();
     });
     let pruning = with_program(release, || env.status()["pruning"].clone());
+    upgrade(&env);
     for (key, value) in pruning.as_object().unwrap() {
         assert_eq!(&env.status()["pruning"][key], value, "{key}");
     }
@@ -124,11 +128,10 @@ fn the_pruning_notes_of_a8700472_explain_its_deletes() {
 #[apply(test)]
 #[before_release]
 #[unless(no_release)]
-fn a_change_of_format_and_the_steps_of_a_refusal_survive_a8700472() {
+fn a_change_of_format_under_a8700472_explains_the_earlier_records() {
     let mut env = calm();
     env.exempt(EVENTS, "the keys change their format");
-    let release = released::program("a8700472").unwrap();
-    with_program(release.clone(), || {
+    with_program(released::program("a8700472").unwrap(), || {
         for setting in ["", "key_format = 'integer'"] {
             let topic = &env.topic.name;
             env.configure(set().outbox(format!(
@@ -142,6 +145,7 @@ fn a_change_of_format_and_the_steps_of_a_refusal_survive_a8700472() {
             env.wait_slot_released();
         }
     });
+    upgrade(&env);
     let report = verify(&env, &[], 6);
     assert_eq!(report["verdicts"]["present"], 2, "{report:#}");
     assert_eq!(
@@ -149,13 +153,22 @@ fn a_change_of_format_and_the_steps_of_a_refusal_survive_a8700472() {
         json!({ "earlier_format": 2 }),
         "{report:#}"
     );
+}
 
+#[apply(test)]
+#[before_release]
+#[unless(no_release)]
+fn the_steps_of_a_refusal_of_a8700472_are_shown() {
+    let mut env = calm();
+    env.exempt(EVENTS, "the event is too large");
     env.note_bytes = 2_000_000;
-    env.insert_many(1, 1);
-    let steps = with_program(release, || {
+    let steps = with_program(released::program("a8700472").unwrap(), || {
+        env.init();
+        env.insert_many(1, 1);
         assert_eq!(env.run(&["run", "--exit-on-refusal"]).code, Some(3));
         env.status()["refusal"]["diagnostic"]["steps"].clone()
     });
     assert!(steps.to_string().contains("skip"), "{steps:#}");
+    upgrade(&env);
     assert_eq!(env.status()["refusal"]["diagnostic"]["steps"], steps);
 }

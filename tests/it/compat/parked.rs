@@ -1,25 +1,14 @@
 //! Parked events and an exactly-once witness record, as the release f51eefd stored them.
 
-use std::path::PathBuf;
-
 use serde_json::Value;
 
-use super::{TOO_LARGE, id, pay, shop, stored, surface};
+use super::{file, id, pay, shop, stored, upgrade};
 use crate::support::eventually;
-use crate::support::servers::ROOT;
 use crate::support::settings::set;
-use crate::support::test_env::{OUTBOX, TestEnv};
+use crate::support::test_env::TestEnv;
 
-fn file(name: &str) -> PathBuf {
-    PathBuf::from(ROOT).join("tests/compat/f51eefd").join(name)
-}
-
-fn older_release_records() -> Option<String> {
-    surface::is_recording().then(|| "the release that is recorded cannot park events".to_owned())
-}
-
-fn parking_shop(tables: &str) -> TestEnv {
-    let mut env = shop(tables);
+fn parking_shop() -> TestEnv {
+    let mut env = shop("");
     let topic = &env.topic.name;
     env.configure(
         set()
@@ -45,34 +34,11 @@ fn parked_ids(env: &TestEnv) -> Vec<String> {
         .collect()
 }
 
-/// Writes the fixture: order 2 has two parked events, and all others are published.
-fn record() {
-    let mut env = parking_shop(OUTBOX);
-    env.run_ok(&["init", "--wait", "100"]);
-    let mut worker = env.start_streaming();
-    pay(&mut env, 1, 1, 10);
-    pay(&mut env, 2, 1, 10);
-    pay(&mut env, 2, 2, TOO_LARGE);
-    pay(&mut env, 2, 3, 10);
-    let last = pay(&mut env, 1, 2, 10);
-    env.topic.wait_for([&last]);
-    eventually("two events are parked", || {
-        (parked_ids(&env).len() == 2).then_some(())
-    });
-    worker.stop();
-    stored::save_database(&mut env, file);
-    stored::save_rows(&mut env, file);
-    stored::remove_witness(&env);
-}
-
+/// In the fixture, order 2 has two parked events, and all others are published.
 #[apply(test)]
-#[unless(older_release_records)]
 fn events_that_f51eefd_parked_are_listed_and_delivered_once() {
-    if std::env::var_os("OUTBOX_COMPAT_RECORD_PARKED").is_some() {
-        record();
-    }
-    let mut env = parking_shop("");
-    stored::restore(&mut env, file, |_| {});
+    let mut env = parking_shop();
+    stored::restore(&mut env, &|name| file("f51eefd", name), |_| {});
     assert_eq!(
         env.value::<i32>("SELECT max(version)::integer FROM outbox_tailer.schema_version"),
         3
@@ -84,6 +50,7 @@ fn events_that_f51eefd_parked_are_listed_and_delivered_once() {
         id(&mut env, 1, 2),
         "{witness}"
     );
+    upgrade(&env);
     let mut parked = vec![id(&mut env, 2, 2), id(&mut env, 2, 3)];
     assert_eq!(parked_ids(&env), parked);
 

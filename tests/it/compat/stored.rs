@@ -132,12 +132,11 @@ pub fn schema(env: &TestEnv) -> Vec<String> {
 const DATABASE: &str = "database.sql";
 const ROWS: &str = "rows.sql";
 const WITNESS: &str = "witness.json";
-pub const FILES: [&str; 3] = [DATABASE, ROWS, WITNESS];
 /// The prefix of the line that records the position.
 const POSITION_PREFIX: &str = "-- position ";
 
-/// Returns the path of one of a fixture's [`FILES`].
-pub type Fixture = fn(&str) -> PathBuf;
+/// Returns the path of a fixture's file.
+pub type Fixture<'a> = &'a dyn Fn(&str) -> PathBuf;
 
 fn save(env: &mut TestEnv, file: Fixture, name: &str, text: String) {
     let replace = |text: String, (written, value): (String, String)| {

@@ -1,219 +1,76 @@
-//! Describes a build's user-visible interfaces as lines of text, to compare the current build with
-//! a recording of the release.
+//! Compares the names that users have in their scripts, configurations and alerts with the snapshot in
+//! `tests/compat/surface`. With `OUTBOX_RECORD_SURFACE=1`, these tests write the snapshot.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use serde_json::Value;
 
-use crate::support::eventually;
-use crate::support::servers::ROOT;
+use super::observations::{self, text};
+use super::{baseline, file, stored};
+use crate::support::servers::{self, ROOT};
 use crate::support::test_env::TestEnv;
-use crate::support::worker::Worker;
+use crate::support::worker::{commands_in, run_in};
 
-/// Returns whether the released program is running and the expected files are being written.
-pub fn is_recording() -> bool {
-    std::env::var_os("OUTBOX_COMPAT_RECORD").is_some()
+fn read(name: &str) -> String {
+    std::fs::read_to_string(file("surface", name)).unwrap()
 }
 
-/// Returns the path of a recorded file, which is in `tests/compat/released` unless
-/// `OUTBOX_COMPAT_FOLDER` is set.
-pub fn file(name: &str) -> PathBuf {
-    let folder = std::env::var_os("OUTBOX_COMPAT_FOLDER").map(PathBuf::from);
-    folder
-        .unwrap_or_else(|| PathBuf::from(ROOT).join("tests/compat/released/recorded"))
-        .join(name)
-}
-
-/// Returns the recorded text. When recording, it first writes `now`.
-pub fn recorded(path: &Path, now: &str) -> String {
-    if is_recording() {
-        std::fs::write(path, now).unwrap();
+#[track_caller]
+fn expect<'a>(name: &str, lines: impl IntoIterator<Item = &'a String>) {
+    let (path, found) = (file("surface", name), text(lines));
+    if std::env::var_os("OUTBOX_RECORD_SURFACE").is_some() {
+        std::fs::write(&path, &found).unwrap();
     }
-    std::fs::read_to_string(path).unwrap_or_else(|e| panic!("{path:?}: {e}"))
+    observations::expect(&path, &found);
 }
 
-fn text<'a>(lines: impl IntoIterator<Item = &'a String>) -> String {
-    lines.into_iter().flat_map(|line| [line, "\n"]).collect()
+#[apply(test)]
+fn the_documents_exit_codes_routes_and_metrics_match_the_snapshot() {
+    let seen = baseline::continue_from(&baseline::NEWEST);
+    expect("documents.txt", &seen.documents);
+    expect("exit-codes.txt", &seen.codes);
+    expect("routes.txt", &seen.routes);
+    expect("metrics.txt", &seen.metrics);
 }
 
-/// Asserts that exactly these lines were recorded.
-pub fn expect(path: &Path, lines: &[String]) {
-    let now = text(lines);
-    let before = recorded(path, &now);
-    let without = |text: &str, other: &str| -> Vec<String> {
-        text.lines()
-            .filter(|line| !other.lines().any(|l| l == *line))
-            .map(str::to_owned)
-            .collect()
-    };
-    let gone = without(&before, &now);
-    let new = without(&now, &before);
+#[apply(test)]
+fn the_schema_matches_the_snapshot() {
+    let mut env = TestEnv::new();
+    env.init();
+    expect("schema.sql", &stored::schema(&env));
+}
+
+#[apply(test)]
+fn the_warnings_that_check_accepts_match_the_snapshot() {
+    let env = TestEnv::new();
+    let error = env.run(&["check", "--accept", "?"]).stderr;
+    let (_, listed) = error.rsplit_once("names: ").expect(&error);
+    let names = Vec::from_iter(listed.trim().split(", ").map(str::to_owned));
+    expect("warnings.txt", &names);
+
+    let output = env.run_retrying_timeouts(&["check", "--json", "--accept", &names.join(",")]);
+    assert_eq!(output.code, Some(3), "{output:#?}"); // `not_set_up`
+    let report: Value = output.stdout.parse().unwrap();
+    let mut findings = report["findings"].as_array().unwrap().iter();
     assert!(
-        before == now,
-        "{path:?}: only the release has {gone:#?}, only this build {new:#?}; else the order differs"
+        findings.any(|finding| finding["accepted"] == true),
+        "{report:#}"
     );
 }
 
-/// Asserts that every recorded line is still present. New lines are allowed.
-pub fn expect_at_least(path: &Path, lines: &BTreeSet<String>) {
-    let before = recorded(path, &text(lines));
-    let gone: Vec<&str> = before
-        .lines()
-        .filter(|line| !lines.contains(*line))
-        .collect();
-    assert!(gone.is_empty(), "{path:?}: only the release has {gone:#?}");
-}
-
-#[derive(Default)]
-pub struct Observations {
-    /// Exit code and arguments of each command.
-    pub codes: Vec<String>,
-    /// Status code of each route.
-    pub routes: Vec<String>,
-    /// Keys of JSON documents.
-    pub documents: BTreeSet<String>,
-    pub metrics: BTreeSet<String>,
-}
-
-impl Observations {
-    /// Runs a command, and returns the JSON documents that it printed.
-    pub fn run_command(&mut self, env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
-        // `status` and `check` report a slow server as a result, and not as their own failure.
-        let ended = eventually("the servers answer in time", || {
-            let ended = env.run_retrying_timeouts(arguments);
-            let was_slow = ["no answer from Kafka", "not respond"]
-                .iter()
-                .any(|text| ended.stdout.contains(text));
-            (!was_slow).then_some(ended)
-        });
-        self.codes.push(format!(
-            "{} {}",
-            ended.code.expect("an exit code"),
-            arguments.join(" ").replace(&env.topic.name, "{name}")
-        ));
-        let mut found = BTreeSet::new();
-        // `recover` prints text before its document.
-        let json = format!("\n{}", ended.stdout);
-        let json = &json[json.find("\n{").unwrap_or(0)..];
-        let documents = serde_json::Deserializer::from_str(json).into_iter::<Value>();
-        let documents = Vec::from_iter(documents.map_while(Result::ok));
-        for document in &documents {
-            keys(arguments[0], document, &mut found);
-            // The names of findings are stable.
-            let findings = document["findings"].as_array().into_iter().flatten();
-            found.extend(
-                findings.map(|finding| format!("{} finds {}", arguments[0], finding["name"])),
-            );
-        }
-        self.documents.extend(
-            found
-                .iter()
-                .map(|line| line.replace(&env.topic.name, "{name}")),
-        );
-        documents
-    }
-
-    pub fn query_endpoints(&mut self, worker: &mut Worker, state: &str) {
-        // A sample that times out is repeated only five seconds later.
-        eventually("the worker has sampled the slot", || {
-            let document: Value = worker.get("/status.json").1.parse().unwrap();
-            document["slot_sample"].is_object().then_some(())
-        });
-        for path in [
-            "/",
-            "/healthz",
-            "/readyz",
-            "/readyz?standby=ok",
-            "/metrics",
-            "/status.json",
-            "/elsewhere",
-        ] {
-            let (status, _) = worker.get(path);
-            self.routes.push(format!("{state}: {status} {path}"));
-        }
-        let document = serde_json::from_str(&worker.get("/status.json").1).unwrap();
-        keys("/status.json", &document, &mut self.documents);
-        self.metrics
-            .extend(worker.get("/metrics").1.lines().filter_map(metric));
-    }
-}
-
-/// Collects each key's path and JSON type. A null value matches any type.
-pub fn keys(at: &str, value: &Value, all: &mut BTreeSet<String>) {
-    let type_name = match value {
-        Value::Object(members) => {
-            members
-                .iter()
-                .for_each(|(key, value)| keys(&format!("{at} {key}"), value, all));
-            return;
-        }
-        Value::Array(members) => {
-            all.insert(format!("{at}: list"));
-            members
-                .iter()
-                .for_each(|value| keys(&format!("{at} []"), value, all));
-            return;
-        }
-        Value::Null => "",
-        Value::Bool(_) => ": true or false",
-        Value::Number(_) => ": number",
-        Value::String(_) => ": text",
-    };
-    all.extend([at.to_owned(), format!("{at}{type_name}")]);
-}
-
-/// Returns a metric's TYPE line, or its name and labels without the label values that vary between
-/// installations.
-fn metric(line: &str) -> Option<String> {
-    if let Some(rest) = line.strip_prefix("# ") {
-        return rest.starts_with("TYPE ").then(|| rest.to_owned());
-    }
-    let (name, _) = line.rsplit_once(' ')?;
-    let mut parts = name.split('"');
-    let mut shown = parts.next()?.to_owned();
-    while let (Some(value), Some(next)) = (parts.next(), parts.next()) {
-        let differs = ["version=", "topic=", "le="]
-            .iter()
-            .any(|label| shown.ends_with(label));
-        shown += &format!("\"{}\"{next}", if differs { "" } else { value });
-    }
-    Some(shown)
-}
-
-/// Returns the records after the offsets `since`, without duplicates, ordered by key and offset.
-pub fn messages(env: &TestEnv, since: &[i64]) -> Vec<String> {
-    let mut all = env.topic.read();
-    all.retain(|message| message.offset >= since[message.partition as usize]);
-    all.sort_by_key(|message| (message.key.clone(), message.offset));
-    let mut seen = BTreeSet::new();
-    all.retain(|message| seen.insert(format!("{:?}", message.headers)));
-    let shown = |bytes: &Option<Vec<u8>>| match bytes {
-        Some(bytes) => String::from_utf8_lossy(bytes).into_owned(),
-        None => "NULL".to_owned(),
-    };
-    let line = |message: &crate::support::oracle::Message| {
-        let headers: Vec<String> = message
-            .headers
-            .iter()
-            .map(|(name, value)| format!("{name}={}", shown(value)))
-            .collect();
-        let key = shown(&message.key);
-        let value = shown(&message.value);
-        format!(
-            "partition {} key {key} headers {} value {value}",
-            message.partition,
-            headers.join(" ")
-        )
-    };
-    all.iter().map(line).collect()
+/// Returns a connection string for a directory without a socket. A command that accepts its
+/// arguments and its configuration then fails with exit code 4, and otherwise with 2.
+fn absent_server(folder: &Path) -> String {
+    format!("host={} user=tailer dbname=shop", folder.display())
 }
 
 /// Returns `command --option <>` for each option of every command, and its default.
-pub fn flags(help: impl Fn(&[&str]) -> String) -> BTreeSet<String> {
+fn flags() -> BTreeSet<String> {
+    let help = |arguments: &[&str]| run_in(&[], arguments).stdout;
     let overview = help(&["--help"]);
     let mut all = BTreeSet::new();
-    for command in crate::support::worker::commands_in(&overview) {
+    for command in commands_in(&overview) {
         let text = help(&[command, "--help"]);
         // An option's description follows after two spaces or on the next line, and can span
         // several lines.
@@ -236,12 +93,92 @@ pub fn flags(help: impl Fn(&[&str]) -> String) -> BTreeSet<String> {
                 .skip(1)
                 .filter_map(|rest| rest.split(']').next());
             all.extend(defaults.map(|default| format!("{option} [default: {default}]")));
-            // An option can gain a short name.
-            if let Some((_, long)) = option.split_once(", ") {
-                all.insert(format!("{command} {long}"));
-            }
             all.insert(option);
         }
     }
     all
+}
+
+#[apply(test)]
+fn the_flags_match_the_snapshot() {
+    let mut flags = flags();
+    // A default of several words is a description, which may be reworded.
+    flags.retain(|flag| {
+        flag.split_once("[default: ")
+            .is_none_or(|(_, default)| !default.contains(' '))
+    });
+    expect("flags.txt", &flags);
+}
+
+#[apply(test)]
+fn the_arguments_give_the_exit_codes_of_the_snapshot() {
+    let url = absent_server(&servers::folder("compat"));
+    let brokers = format!("127.0.0.1:{}", servers::free_port());
+    let run = |line: &str| {
+        let (_, line) = line.split_once(' ').unwrap();
+        let (variables, arguments): (Vec<_>, Vec<_>) = line
+            .split(' ')
+            .partition(|word| word.starts_with("OUTBOX_TAILER_"));
+        let mut environment = vec![
+            ("OUTBOX_TAILER_DATABASE_URL", &*url),
+            ("OUTBOX_TAILER_BROKERS", &brokers),
+        ];
+        environment.extend(
+            variables
+                .iter()
+                .map(|variable| variable.split_once('=').unwrap()),
+        );
+        format!("{} {line}", run_in(&environment, &arguments).code.unwrap())
+    };
+    let codes = Vec::from_iter(read("arguments.txt").lines().map(run));
+    expect("arguments.txt", &codes);
+}
+
+#[apply(test)]
+fn the_configurations_load_from_a_file_and_from_variables() {
+    let folder = servers::folder("compat");
+    let url = absent_server(&folder);
+    std::fs::write(folder.join("url"), &url).unwrap();
+    std::fs::write(folder.join("secret"), "secret").unwrap();
+    crate::support::security::certify("tailer", None).write(&folder, "tls");
+    let all = read("configurations.toml")
+        .replace("{url}", &url)
+        .replace("{folder}", folder.to_str().unwrap())
+        .replace("{address}", &format!("127.0.0.1:{}", servers::free_port()));
+    for text in all.split("\n# ---\n") {
+        let path = folder.join("outbox-tailer.toml");
+        std::fs::write(&path, text).unwrap();
+        let output = run_in(&[], &["--config", path.to_str().unwrap(), "skip", "1"]);
+        assert_eq!(output.code, Some(4), "{text}\n{output:#?}");
+
+        let mut variables = Vec::new();
+        let mut set = |name: &str, value: &toml::Value| {
+            let text = value
+                .as_str()
+                .map_or_else(|| value.to_string(), str::to_owned);
+            variables.push((format!("OUTBOX_TAILER_{}", name.to_uppercase()), text));
+        };
+        for (section, value) in &text.parse::<toml::Table>().unwrap() {
+            match value.as_table() {
+                Some(keys) => keys
+                    .iter()
+                    .for_each(|(key, value)| set(&format!("{section}_{key}"), value)),
+                None => set(section, value),
+            }
+        }
+        let variables = Vec::from_iter(variables.iter().map(|(name, value)| (&**name, &**value)));
+        let output = run_in(&variables, &["skip", "1"]);
+        assert_eq!(output.code, Some(4), "{variables:#?}\n{output:#?}");
+    }
+}
+
+/// No single setup provokes every fault and note, so this test reads the reference, which is generated
+/// from the table of findings.
+#[apply(test)]
+fn the_findings_match_the_snapshot() {
+    let reference = std::fs::read_to_string(format!("{ROOT}/docs/reference.md")).unwrap();
+    let (findings, _) = reference.split_once("\n## Metrics\n").unwrap();
+    let name = |row: &str| Some(row.strip_prefix("| `")?.split_once('`')?.0.to_owned());
+    let names = BTreeSet::from_iter(findings.lines().filter_map(name));
+    expect("findings.txt", &names);
 }

@@ -19,9 +19,7 @@ pub fn program(commit: &str) -> Result<OsString, String> {
 
 /// Builds the releases that tests run, and returns why that is impossible. They share most of a build.
 pub fn missing() -> Option<String> {
-    [
-        "74be0b0", "f51eefd", "5ee84c2c", "81a38d31", "a8700472", "bc2948ad",
-    ]
-    .into_iter()
-    .find_map(|commit| program(commit).err())
+    ["a8700472", "1b62d7af"]
+        .into_iter()
+        .find_map(|commit| program(commit).err())
 }
