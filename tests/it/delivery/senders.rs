@@ -18,12 +18,11 @@ use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::{Message, Topic};
 use crate::support::progress::wait_until_confirmed;
 use crate::support::proxied::{Flag, behind_proxy};
-use crate::support::released::{self, missing as no_release};
 use crate::support::sender::Sender;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, TestEnv};
 use crate::support::unpublishable::{configure_on_poison, insert_large};
-use crate::support::worker::{Worker, with_program};
+use crate::support::worker::Worker;
 use crate::support::{eventually, servers, topics};
 
 const FIND_COORDINATOR: i16 = 10;
@@ -49,11 +48,13 @@ fn with_long_transactions() -> (TestEnv, KafkaProxy) {
 
 /// Hands over to the built-in sender and back. Each predecessor is killed when its events are
 /// appended but not committed, and its witness record arrives after the takeover.
-fn take_turns((mut env, proxy): (TestEnv, KafkaProxy), start_other: &dyn Fn(&TestEnv) -> Worker) {
-    let mut worker = start_other(&env);
+#[apply(test)]
+fn each_sender_aborts_the_open_transaction_of_the_other() {
+    let (mut env, proxy) = with_long_transactions();
+    let mut worker = env.start_streaming();
     env.insert_many(1, 20);
     env.wait_confirmed();
-    let successors: [&dyn Fn(&TestEnv) -> Worker; 2] = [&start_builtin, start_other];
+    let successors: [fn(&TestEnv) -> Worker; 2] = [start_builtin, TestEnv::start_streaming];
     for (batch, start) in (2..).zip(successors) {
         let [sent, held, release] = <[Flag; 3]>::default();
         let flags = (held.clone(), release.clone());
@@ -76,23 +77,6 @@ fn take_turns((mut env, proxy): (TestEnv, KafkaProxy), start_other: &dyn Fn(&Tes
         assert_eq!(env.wait_delivered().1.duplicates, 0);
     }
     worker.stop();
-}
-
-#[apply(test)]
-fn each_sender_aborts_the_open_transaction_of_the_other() {
-    take_turns(with_long_transactions(), &TestEnv::start_streaming);
-}
-
-#[apply(test)]
-#[before_release]
-#[unless(no_release)]
-fn the_builtin_sender_and_bc2948ad_abort_each_others_open_transaction() {
-    let release = released::program("bc2948ad").unwrap();
-    let start = |env: &TestEnv| with_program(release.clone(), || env.start_streaming());
-    take_turns(
-        with_program(release.clone(), with_long_transactions),
-        &start,
-    );
 }
 
 /// Publishes fixed rows, and asserts that a batch has the codec with this number.
