@@ -102,12 +102,18 @@ pub fn miss_event(env: &mut TestEnv) -> String {
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
          VALUES (-1, 1, 'Missed', '1') RETURNING event_id::text",
     );
+    miss_pending_events(env);
+    id
+}
+
+/// Advances the slot and the position together, so that the stream misses every unconfirmed event.
+pub fn miss_pending_events(env: &mut TestEnv) {
+    env.wait_slot_released();
     env.sql(&format!(
         "UPDATE outbox_tailer.position
          SET confirmed_lsn = (pg_replication_slot_advance('{}', pg_current_wal_flush_lsn())).end_lsn",
         env.slot
     ));
-    id
 }
 
 /// Stores the verdict `missing` for a row of the key as a pass would, and returns the row's id.

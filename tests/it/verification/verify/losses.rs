@@ -1,32 +1,18 @@
 //! `verify` names the events of real losses by id, and nothing is missing after `repair`. Failovers, added partitions and NULL
 //! keys raise no false alarm.
-//!
-//! Release f51eefd loses events silently in four ways. The tests that use it let it do so, and then run the current build.
 
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::SeqCst;
-
-use outbox_tailer::core::router::partition;
+use outbox_tailer::core::record::partition;
 use serde_json::json;
 
 use super::{QUICK, edited_env};
 use crate::support::copied_slots::after_a_lossy_failover;
-use crate::support::eventually;
-use crate::support::kafka_proxy::{Action, END_TXN, NOT_LEADER_OR_FOLLOWER};
-use crate::support::proxied::{Flag, WITNESS, behind_proxy};
-use crate::support::released::{self, missing as no_release};
 use crate::support::reused_ids::{self, Failure, IDENTITY, KEPT};
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::topics::{delete, delete_records, recreate};
-use crate::support::verification::{named, sorted, verify};
-use crate::support::worker::with_program;
+use crate::support::verification::{miss_pending_events, named, sorted, verify};
 
 const WAIT: &[&str] = &["--wait", "120", "--limit", "100"];
-
-fn with_lossy_release(scenario: impl FnOnce() -> TestEnv) -> TestEnv {
-    with_program(released::program("f51eefd").unwrap(), scenario)
-}
 
 fn ids(env: &mut TestEnv, condition: &str) -> Vec<String> {
     let sql = format!("SELECT event_id::text FROM outbox_event WHERE {condition}");
@@ -61,16 +47,6 @@ fn assert_found_and_repaired(env: &mut TestEnv, verdict: &str, condition: &str, 
     );
 }
 
-/// Starts the current build's worker with a direct connection to Kafka, and then checks as [`assert_found_and_repaired`] does.
-#[track_caller]
-fn upgrade_and_repair(mut env: TestEnv, verdict: &str, condition: &str, repair: &[&str]) {
-    env.brokers = env.kafka.brokers();
-    env.configure(set().worker(QUICK));
-    let mut worker = env.start_streaming();
-    assert_found_and_repaired(&mut env, verdict, condition, repair);
-    worker.stop();
-}
-
 #[apply(test)]
 fn the_events_of_a_recreated_topic_are_missing() {
     let mut env = edited_env();
@@ -85,111 +61,49 @@ fn the_events_of_a_recreated_topic_are_missing() {
     worker.stop();
 }
 
-/// The broker of a recreated topic does not know the producer, so it accepts a batch that has overtaken a rejected one.
 #[apply(test)]
 #[before_release]
-#[unless(no_release)]
-fn an_event_that_was_acknowledged_implicitly_is_missing() {
-    let env = with_lossy_release(|| {
-        let (mut env, proxy) = behind_proxy(edited_env(), false);
-        let mut worker = env.start_and_deliver(1);
-        recreate(&mut env, 6);
-        let held = Flag::default();
-        let rule = (env.topic.name.clone(), held.clone(), proxy.clone());
-        proxy.set_rule(move |request| {
-            let (topic, held, proxy) = &rule;
-            if request.batch_for(topic).is_none() || !held.raise() {
-                return Action::Forward;
-            }
-            eventually("a second batch follows", || {
-                (proxy.overlaps() > 0).then_some(())
-            });
-            Action::Reject(NOT_LEADER_OR_FOLLOWER)
-        });
-        env.insert(1, 1);
-        held.wait("the first batch reaches the proxy");
-        env.insert(1, 3);
-        env.wait_confirmed();
-        worker.stop();
-        env
-    });
+fn an_event_that_never_reached_a_recreated_topic_is_missing() {
+    let mut env = edited_env();
+    env.init();
+    env.start_and_deliver(1).stop();
+    recreate(&mut env, 6);
+    env.insert(1, 1);
+    miss_pending_events(&mut env);
+    env.insert(1, 3);
+    let mut worker = env.start_streaming();
     // Revision 1 was deleted with the topic, and revision 2 never arrived.
-    upgrade_and_repair(env, "missing -", "revision <= 2", &[]);
-}
-
-/// The late request commits the next transaction, which has its witness record but not yet its event.
-#[apply(test)]
-#[before_release]
-#[unless(no_release)]
-fn an_event_that_a_late_end_txn_cut_off_is_missing() {
-    let env = with_lossy_release(|| {
-        let (mut env, proxy) = behind_proxy(edited_env(), true);
-        let mut worker = env.start_and_deliver(1);
-        let flags = <[Flag; 4]>::default();
-        let [orphaned, is_third, _, delivered] = flags.clone();
-        let has_witness = AtomicBool::new(false);
-        let topic = env.topic.name.clone();
-        proxy.set_rule(move |request| {
-            let [orphaned, is_third, release, delivered] = flags.clone();
-            if request.api_key == END_TXN {
-                has_witness.store(false, SeqCst);
-                if orphaned.raise() {
-                    return Action::Orphan {
-                        until: Box::new(move || release.wait("the witness record is appended")),
-                        then: Box::new(move || _ = delivered.raise()),
-                    };
-                }
-            } else if request.batch_for(WITNESS).is_some() {
-                has_witness.store(true, SeqCst);
-            } else if request.batch_for(&topic).is_some()
-                && is_third.is_raised()
-                && !delivered.is_raised()
-            {
-                if !has_witness.load(SeqCst) {
-                    return Action::Reject(NOT_LEADER_OR_FOLLOWER);
-                }
-                release.raise();
-                delivered.wait("the late EndTxn arrives");
-            }
-            Action::Forward
-        });
-        env.insert(1, 1);
-        orphaned.wait("an EndTxn is delayed");
-        env.wait_confirmed();
-        is_third.raise();
-        env.insert(1, 1);
-        delivered.wait("the late EndTxn arrives");
-        // The worker would start a new session by itself, but only after two minutes.
-        worker.kill();
-        let mut worker = env.start_streaming();
-        env.insert(1, 1);
-        env.wait_confirmed();
-        worker.stop();
-        env
-    });
-    upgrade_and_repair(env, "missing -", "revision = 3", &[]);
+    assert_found_and_repaired(&mut env, "missing -", "revision <= 2", &[]);
+    worker.stop();
 }
 
 #[apply(test)]
 #[before_release]
-#[unless(no_release)]
+fn an_event_between_two_kafka_transactions_is_missing() {
+    let mut env = edited_env();
+    env.configure(set().kafka("delivery = 'exactly_once'"));
+    env.init();
+    env.start_and_deliver(2).stop();
+    env.insert(1, 1);
+    miss_pending_events(&mut env);
+    env.insert(1, 1);
+    let mut worker = env.start_streaming();
+    assert_found_and_repaired(&mut env, "missing -", "revision = 3", &[]);
+    worker.stop();
+}
+
+#[apply(test)]
+#[before_release]
 fn the_commits_that_a_copied_slot_skipped_are_missing() {
-    let env = with_lossy_release(|| {
-        let mut env = after_a_lossy_failover("16", "", false);
-        let mut worker = env.start_streaming();
-        let decoded = ids(&mut env, "order_id = 4");
-        env.topic.wait_for(&decoded);
-        worker.stop();
-        env
-    });
-    // Key 3 was written just after the promotion, which might be before or after the consistent point.
-    let has_third = env.topic.read().iter().any(|record| record.key() == "3");
-    let skipped = if has_third {
-        "order_id = 2"
-    } else {
-        "order_id IN (2, 3)"
-    };
-    upgrade_and_repair(env, "missing -", skipped, &[]);
+    let mut env = after_a_lossy_failover("16", "", false);
+    // The position moves on as if a worker had not noticed the skipped commits.
+    env.sql("UPDATE outbox_tailer.position SET timeline = 2");
+    miss_pending_events(&mut env);
+    env.insert(5, 10);
+    env.configure(set().worker(QUICK));
+    let mut worker = env.start_streaming();
+    assert_found_and_repaired(&mut env, "missing -", "order_id IN (2, 3, 4)", &[]);
+    worker.stop();
 }
 
 /// Inserts ten events with the key, ids and revisions of events that a failover has lost, but with other payloads.
@@ -203,17 +117,17 @@ fn reuse_ids(env: &mut TestEnv) {
 
 #[apply(test)]
 #[before_release]
-#[unless(no_release)]
-fn the_events_with_reused_ids_that_recover_skipped_are_different() {
-    let env = with_lossy_release(|| {
-        let mut env = reused_ids::environment(IDENTITY, "", "at_least_once");
-        reused_ids::fail_over(&mut env, Failure::Promotion, 20);
-        reuse_ids(&mut env);
-        env.run_ok(&["recover", "--wait", "100"]);
-        env
-    });
+fn missed_events_with_reused_ids_are_different() {
+    let mut env = reused_ids::environment(IDENTITY, "", "at_least_once");
+    reused_ids::fail_over(&mut env, Failure::Promotion, 20);
+    env.configure(set().worker(QUICK));
+    env.run_ok(&["recover", "--wait", "100"]);
+    reuse_ids(&mut env);
+    miss_pending_events(&mut env);
+    let mut worker = env.start_streaming();
     let reused = format!("event_id > {KEPT}");
-    upgrade_and_repair(env, "different value", &reused, &["--different"]);
+    assert_found_and_repaired(&mut env, "different value", &reused, &["--different"]);
+    worker.stop();
 }
 
 /// The topic has records that the promoted standby has no rows for, and some of their ids are used again.
