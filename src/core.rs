@@ -19,38 +19,22 @@ mod start;
 mod text;
 mod wal;
 
-#[doc(hidden)]
-pub use delivery::{acknowledged, batches, driver, resend, sender, window};
-pub use delivery::{flush, progress, published, quarantine, relay, session_state};
-pub use formats::convert;
-#[doc(hidden)]
-pub use formats::{avro, canonical_json, schemas, subject};
-pub use mapping::{dead_letter, outbox_config, outbox_event, record, topics};
-#[doc(hidden)]
-pub use mapping::{hazards, key_template, member, routing, row, value_map};
-#[doc(hidden)]
-pub use start::{fork, recovery};
-pub use start::{start_check, startup};
-#[doc(hidden)]
-pub use text::{diagnostic, plural, quote};
-pub use text::{explanation, step};
-pub use wal::{event_position, pgoutput};
-#[doc(hidden)]
-pub use wal::{fallback, full_xid, logical, streaming};
-
-pub use delivery::relay::{
-    Checks, Ignored, Input, Output, Relay, RelayError, Table, UnpublishableEvent, Wait,
+pub use delivery::relay::{Ignored, Relay, RelayError, UnpublishableEvent, Wait};
+pub use delivery::{
+    acknowledged, batches, driver, flush, progress, published, quarantine, relay, resend, sender,
+    session_state, window,
 };
+pub use formats::{avro, canonical_json, convert, schemas, subject};
 pub use mapping::outbox_config::Outbox;
 pub use mapping::plan::{Source, Sources};
-#[doc(hidden)]
+pub use mapping::{
+    dead_letter, hazards, key_template, member, outbox_config, outbox_event, record, routing, row,
+    topics, value_map,
+};
+pub use start::{fork, recovery, start_check, startup};
 pub use text::diagnostic::Diagnostic;
 pub use text::explanation::Explanation;
 pub use text::step::Step;
+pub use text::{diagnostic, explanation, plural, quote, step};
 pub use wal::event_position::{EventPosition, Lsn};
-
-// The released names of three modules. This crate uses those of the files.
-pub use mapping::{outbox_config as event, outbox_event as outbox, record as router};
-
-#[allow(deprecated)]
-pub use crate::compat::names::{Place, Poison, Why, aside, letter, line, opening, place, why};
+pub use wal::{event_position, fallback, full_xid, logical, pgoutput, streaming};

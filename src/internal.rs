@@ -1,4 +1,4 @@
-//! What the binary and the tests in `tests/` use beyond the library. Not a stable interface.
+//! The items outside `core` that the binary and the tests in `tests/` use.
 
 pub use crate::check::tables::default_partition;
 pub use crate::cli::program::main;

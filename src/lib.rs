@@ -26,11 +26,10 @@
 //! # Modules
 //!
 //! Each module uses only those above it, and no two files depend on each other; `tests/structure.rs`
-//! checks both. Other programs may build on [`core`] and [`relay`].
+//! checks both. Items are public only for the binary, the tests and the benchmarks.
 //!
 //! - [`core`]: the decisions of streaming, without I/O, clock or tasks. It builds without the `worker`
 //!   feature. Decisions about stored rows are in `state`, `prune`, `republish` and `recovery`, partly as SQL.
-//! - `compat`: old paths and deprecated entry points of the library, which this crate does not use.
 //! - `version`: the version and the commit of this build.
 //! - `error`: the error type. `output`: results, notes and progress. `signals`: Ctrl-C and SIGTERM.
 //! - `config`: settings from the file, the environment and flags.
@@ -52,17 +51,14 @@
 //! - `worker`: runs streaming sessions, and serves metrics, health checks and the status page.
 //! - `status`: gathers the facts about a stream, judges them, and renders the result as text and JSON.
 //! - `cli`: the command line. `cli/program` calls each command, in `cli/commands` or in a module above.
-//! - `internal`: items beyond the library that the binary and `tests/` use.
+//! - `internal`: the items outside `core` that the binary and `tests/` use.
 #![warn(unreachable_pub)]
 #![cfg_attr(
     not(test),
     warn(clippy::unwrap_used, clippy::print_stdout, clippy::print_stderr)
 )]
 
-mod compat;
 pub mod core;
-
-pub use compat::relay;
 
 #[cfg(feature = "worker")]
 mod check;
@@ -76,7 +72,6 @@ mod debezium;
 mod error;
 #[cfg(feature = "worker")]
 mod http;
-#[doc(hidden)]
 #[cfg(feature = "worker")]
 pub mod internal;
 #[cfg(feature = "worker")]

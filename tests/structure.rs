@@ -120,9 +120,8 @@ fn only_the_state_module_uses_audit_action_names() {
 }
 
 /// The top-level modules in dependency order: each may only use those listed before it.
-const LAYERS: [&str; 27] = [
+const LAYERS: [&str; 26] = [
     "core",
-    "compat",
     "version",
     "error",
     "output",
@@ -258,13 +257,7 @@ fn paths_in(code: &str, module: &str) -> Vec<String> {
 
 /// Returns the paths in this crate that a file depends on.
 fn used(path: &Path) -> Vec<String> {
-    let module = module(path);
-    let mut code = product_code(path);
-    if module.split("::").next() == Some("core") {
-        // A re-export that preserves an old library path does not count as a dependency.
-        code = code.replace("pub use crate::compat::", "");
-    }
-    paths_in(&code, &module)
+    paths_in(&product_code(path), &module(path))
 }
 
 #[test]
@@ -311,23 +304,7 @@ fn each_module_uses_only_those_before_it() {
     for path in module_files() {
         let own = layer(&module(&path));
         for used in &used(&path) {
-            let is_allowed =
-                layer(used) == own || (layer(used) < own && layer(used) != layer("compat"));
-            assert!(is_allowed, "{} uses {used}", path.display());
-        }
-    }
-}
-
-#[test]
-fn imports_name_the_files_of_the_core() {
-    for (path, _) in files_outside("src/compat") {
-        let is_rust = path.extension().is_some_and(|extension| extension == "rs");
-        for name in ["event", "outbox", "router"].iter().filter(|_| is_rust) {
-            let old = format!("core::{name}::");
-            let found = used(&path)
-                .into_iter()
-                .find(|used| format!("{used}::").starts_with(&old));
-            assert_eq!(found, None, "{} uses a released name", path.display());
+            assert!(layer(used) <= own, "{} uses {used}", path.display());
         }
     }
 }
@@ -405,75 +382,6 @@ fn no_two_files_depend_on_each_other() {
             );
             if !std::mem::replace(&mut seen[at], true) {
                 open.extend(&needs[at]);
-            }
-        }
-    }
-}
-
-/// The types in each core file that the first release let other programs construct or match
-/// exhaustively.
-const RELEASED: [(&str, &str); 11] = [
-    (
-        "delivery::session_state",
-        "SessionLimits SessionTimeout StatusUpdate PositionWrite SessionState",
-    ),
-    (
-        "mapping::outbox_event",
-        "Mapping SharedOwnership Owner ColumnName OutboxEvent Binding BindError",
-    ),
-    (
-        "wal::pgoutput",
-        "Message Begin Commit Relation Column Value DecodeError",
-    ),
-    ("wal::event_position", "EventPosition"),
-    ("delivery::progress", "Position InFlight"),
-    ("delivery::relay::ignored", "Ignored"),
-    ("delivery::relay::error", "RelayError"),
-    ("mapping::record", "TopicMetadata Record"),
-    ("mapping::limits", "Limits"),
-    ("mapping::unpublishable", "Unpublishable UnpublishableEvent"),
-    (
-        "start::start_check",
-        "System Checkpoint Persisted Slot Facts Start StartError",
-    ),
-];
-
-#[test]
-fn new_public_core_types_are_non_exhaustive() {
-    for (path, text) in files_outside("-") {
-        let module = module(&path);
-        let Some(file) = module.strip_prefix("core::") else {
-            continue;
-        };
-        let parent = fs::read_to_string(path.parent().unwrap().with_extension("rs")).unwrap();
-        if parent.contains(&format!(
-            "#[doc(hidden)]\npub mod {};",
-            path.file_stem().unwrap().display()
-        )) {
-            continue; // not part of the public API
-        }
-        let released = RELEASED
-            .iter()
-            .find(|(name, _)| *name == file)
-            .map_or("", |(_, types)| types);
-        for (at, kind) in text
-            .match_indices("pub enum ")
-            .chain(text.match_indices("pub struct "))
-        {
-            let rest = &text[at + kind.len()..];
-            let name = rest.split(|c: char| !c.is_alphanumeric()).next().unwrap();
-            let end = if rest[name.len()..].starts_with('(') {
-                ");"
-            } else {
-                " } "
-            };
-            let shows_parts =
-                kind == "pub enum " || rest.split(end).next().unwrap().contains("pub ");
-            if shows_parts && !released.split(' ').any(|old| old == name) {
-                assert!(
-                    text[..at].ends_with("#[non_exhaustive] "),
-                    "{module}::{name} lacks #[non_exhaustive]"
-                );
             }
         }
     }

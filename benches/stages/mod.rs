@@ -6,15 +6,16 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use outbox_tailer::core::driver::{Outcome, Report};
-use outbox_tailer::core::event::{Header, OnPoison};
-use outbox_tailer::core::outbox::{Binding, ColumnName, Mapping};
+use outbox_tailer::core::outbox_config::{Header, OnPoison};
+use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::pgoutput::{self, Message, Tuple};
 use outbox_tailer::core::progress::{InFlight, Position, Progress};
 use outbox_tailer::core::quarantine::Quarantine;
-use outbox_tailer::core::router::{self, Limits, Route, Timestamp, Topic, TopicMetadata};
-use outbox_tailer::core::routing::RouterOptions;
+use outbox_tailer::core::record::{Limits, TopicMetadata};
+use outbox_tailer::core::routing::{RouterOptions, RoutingDecision};
+use outbox_tailer::core::row::{Event, EventOrigin, RawRow};
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{EventPosition, Lsn, Outbox, Relay, Source, Sources, Table};
+use outbox_tailer::core::{EventPosition, Lsn, Outbox, Relay, Source, Sources};
 
 #[path = "../../tests/core/wire.rs"]
 #[allow(dead_code)] // the tests use the rest
@@ -26,9 +27,8 @@ pub const EVENTS: u64 = 1_000;
 pub type Measure<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
 pub type Stage = (&'static str, fn(Measure<'_>));
 
-pub const STAGES: [Stage; 9] = [
+pub const STAGES: [Stage; 8] = [
     ("decode", decode),
-    ("map", map),
     ("route", route),
     ("progress", progress),
     ("relay", relay),
@@ -58,30 +58,24 @@ fn decode(measure: Measure<'_>) {
     });
 }
 
-/// Extracts events from messages.
-fn map(measure: Measure<'_>) {
-    let table = table();
-    let inserts = inserts();
-    let binding = binding(&table);
-    let tuples = tuples(&inserts);
-    measure(&mut || {
-        for tuple in &tuples {
-            black_box(binding.event(&table.mapping, black_box(tuple)).unwrap());
-        }
-    });
-}
-
-/// Extracts events and builds their records. The two are measured together because a record
-/// consumes its event's headers.
+/// Builds the records of decoded rows.
 fn route(measure: Measure<'_>) {
-    let table = table();
+    let mut driver = Relay::from_sources(sources(OnPoison::Stop)).driver;
+    let Message::Relation(relation) = pgoutput::decode(&relation()).unwrap() else {
+        panic!("not a Relation message")
+    };
+    let format = driver.router.bind(relation).unwrap().unwrap();
     let inserts = inserts();
-    let binding = binding(&table);
-    let tuples = tuples(&inserts);
+    let event = |tuple| Event::new(&format, RawRow::Tuple(tuple), EventOrigin::stored(1, 0));
+    let events = Vec::from_iter(
+        tuples(&inserts)
+            .into_iter()
+            .map(|tuple| event(tuple).unwrap()),
+    );
     measure(&mut || {
-        for tuple in &tuples {
-            let event = binding.event(&table.mapping, black_box(tuple)).unwrap();
-            black_box(router::route(&table.route, black_box(event), 0).unwrap());
+        for event in &events {
+            let decision = black_box(driver.preview(black_box(event)));
+            assert!(matches!(decision, RoutingDecision::Publish(_)));
         }
     });
 }
@@ -120,33 +114,14 @@ fn relay(measure: Measure<'_>) {
 }
 
 fn relay_with_policy(measure: Measure<'_>, on_poison: OnPoison, parked: Option<&str>) {
-    let Table {
-        mapping,
-        route: Route {
-            topic: Topic::Fixed(topic),
-            ..
-        },
-    } = table();
-    let mut outbox = Outbox::new(
-        &mapping.schema,
-        &mapping.table,
-        TopicPattern::constant(&topic.name),
-    );
-    (outbox.id, outbox.key, outbox.on_poison) = (mapping.id, mapping.key, on_poison);
-    outbox.headers = mapping
-        .headers
-        .into_iter()
-        .map(|(name, column)| Header::Column(name, column))
-        .collect();
-    let source = Source::new(outbox, mapping.oid);
     let options = RouterOptions {
         apply_on_poison: true,
         ..RouterOptions::default()
     };
-    let mut relay = Relay::with_options(Sources::new(vec![source], vec![topic]), options, true);
+    let mut relay = Relay::with_options(sources(on_poison), options);
     let mut asides = Quarantine::default();
     if let Some(key) = parked {
-        asides.record_parked(mapping.oid, Some(key.into()), 1);
+        asides.record_parked(wire::OUTBOX_OID, Some(key.into()), 1);
     }
     relay.set_quarantine(asides);
     measure_relay(measure, relay);
@@ -178,7 +153,7 @@ fn measure_relay(measure: Measure<'_>, mut relay: Relay) {
     });
 }
 
-fn table() -> Table {
+fn sources(on_poison: OnPoison) -> Sources {
     let limits = Limits {
         topic: Some(1_048_588),
         client: 1_000_000,
@@ -189,26 +164,22 @@ fn table() -> Table {
         partitions: 6,
         limits,
     };
-    let header = |name: &str, column| (name.to_owned(), ColumnName::new(column));
-    Table {
-        mapping: Mapping {
-            schema: "public".into(),
-            table: "outbox_event".into(),
-            oid: wire::OUTBOX_OID,
-            id: ColumnName::new("event_id"),
-            key: ColumnName::new("order_id"),
-            payload: ColumnName::new("payload"),
-            headers: vec![
-                header("eventType", "event_type"),
-                header("revision", "revision"),
-            ],
-            shared: None,
-        },
-        route: Route {
-            topic: Topic::Fixed(topic),
-            timestamp: Timestamp::Produce,
-        },
-    }
+    let header = |name: &str, column| Header::Column(name.to_owned(), ColumnName::new(column));
+    let outbox = Outbox {
+        id: ColumnName::new("event_id"),
+        key: ColumnName::new("order_id"),
+        headers: vec![
+            header("eventType", "event_type"),
+            header("revision", "revision"),
+        ],
+        on_poison,
+        ..Outbox::new(
+            "public",
+            "outbox_event",
+            TopicPattern::constant(&topic.name),
+        )
+    };
+    Sources::new(vec![Source::new(outbox, wire::OUTBOX_OID)], vec![topic])
 }
 
 fn relation() -> Vec<u8> {
@@ -240,11 +211,4 @@ fn tuples(inserts: &[Vec<u8>]) -> Vec<Tuple<'_>> {
         other => panic!("{other:?}"),
     };
     inserts.iter().map(|bytes| tuple(bytes)).collect()
-}
-
-fn binding(table: &Table) -> Binding {
-    match pgoutput::decode(&relation()).unwrap() {
-        Message::Relation(relation) => Binding::new(&table.mapping, &relation).unwrap(),
-        other => panic!("{other:?}"),
-    }
 }

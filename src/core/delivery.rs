@@ -11,21 +11,15 @@
 //! - `published` describes the last event of a Kafka transaction.
 //! - `acknowledged` lets the session after a rejection omit what the broker has acknowledged.
 
-#[doc(hidden)]
 pub mod acknowledged;
-#[doc(hidden)]
 pub mod batches;
-#[doc(hidden)]
 pub mod driver;
 pub mod flush;
 pub mod progress;
 pub mod published;
 pub mod quarantine;
 pub mod relay;
-#[doc(hidden)]
 pub mod resend;
-#[doc(hidden)]
 pub mod sender;
 pub mod session_state;
-#[doc(hidden)]
 pub mod window;

@@ -5,16 +5,12 @@
 //!   names.
 //! - They share the scanner in `json`.
 
-#[doc(hidden)]
 pub mod avro;
 pub(super) mod bytes;
 pub(super) mod calendar;
-#[doc(hidden)]
 pub mod canonical_json;
 pub mod convert;
 pub(super) mod json;
-#[doc(hidden)]
 pub mod schemas;
 pub(super) mod serializer;
-#[doc(hidden)]
 pub mod subject;

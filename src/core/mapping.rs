@@ -10,24 +10,18 @@
 
 pub(super) mod compose;
 pub mod dead_letter;
-#[doc(hidden)]
 pub mod hazards;
-#[doc(hidden)]
 pub mod key_template;
 pub(super) mod limits;
-#[doc(hidden)]
 pub mod member;
 pub mod outbox_config;
 pub mod outbox_event;
 pub(super) mod plan;
 pub mod record;
 pub(super) mod regex_router;
-#[doc(hidden)]
 pub mod routing;
-#[doc(hidden)]
 pub mod row;
 pub(super) mod template;
 pub mod topics;
 pub(super) mod unpublishable;
-#[doc(hidden)]
 pub mod value_map;

@@ -4,9 +4,7 @@
 //! - `recovery` decides whether a worker may replace a lost slot without an operator.
 //! - `fork` decides whether a record in a topic proves that a stored row was published.
 
-#[doc(hidden)]
 pub mod fork;
-#[doc(hidden)]
 pub mod recovery;
 pub mod start_check;
 pub mod startup;

@@ -6,12 +6,8 @@
 //! - `event_position` identifies an event by its place in the WAL, and `full_xid` a transaction.
 
 pub mod event_position;
-#[doc(hidden)]
 pub mod fallback;
-#[doc(hidden)]
 pub mod full_xid;
-#[doc(hidden)]
 pub mod logical;
 pub mod pgoutput;
-#[doc(hidden)]
 pub mod streaming;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use outbox_tailer::core::driver::{
     DeliveryError, DeliveryFault, Driver, Goal, NextStep, Outcome, Report,
 };
-use outbox_tailer::core::event::OnPoison;
-use outbox_tailer::core::outbox::ColumnName;
+use outbox_tailer::core::outbox_config::OnPoison;
+use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::pgoutput::{Column, Relation};
-use outbox_tailer::core::router::{Limits, TopicMetadata};
+use outbox_tailer::core::record::{Limits, TopicMetadata};
 use outbox_tailer::core::routing::{Router, RouterOptions};
 use outbox_tailer::core::row::{Event, EventOrigin, RawRow};
 use outbox_tailer::core::topics::TopicPattern;
@@ -133,7 +133,7 @@ fn relay_with_pending_event(on_poison: OnPoison) -> Relay {
         apply_on_poison: true,
         ..RouterOptions::default()
     };
-    let mut relay = Relay::with_options(sources("t.{key}", on_poison), options, true);
+    let mut relay = Relay::with_options(sources("t.{key}", on_poison), options);
     for message in [wire::relation(7, "outbox", &COLUMNS), wire::begin(10)] {
         assert!(relay.read(&message, NOW).unwrap().is_none());
     }

@@ -7,61 +7,59 @@
 //! in order within a partition and in any order across partitions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
-use outbox_tailer::core::outbox::{ColumnName, Mapping, SharedOwnership};
-use outbox_tailer::core::router::{Limits, Route, Timestamp, Topic, TopicMetadata};
+use outbox_tailer::core::driver::{DeliveryError, IgnoreReason, Outcome, Report};
+use outbox_tailer::core::outbox_event::{ColumnName, SharedOwnership};
+use outbox_tailer::core::record::{Limits, TopicMetadata};
+use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{
-    Checks, Input, Lsn, Outbox, Output, Relay, RelayError, Source, Sources, Table, Wait,
-};
+use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources};
 use proptest::prelude::*;
 use proptest::sample::Index;
 
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
 
+const NOW: Duration = Duration::ZERO;
 const PARTITIONS: i32 = 3;
 /// The total number of partitions when each of the five keys has its own topic.
 const QUEUES: usize = 5 * PARTITIONS as usize;
 
-pub fn tables() -> Vec<Table> {
-    let limits = Limits {
-        topic: Some(1000),
-        client: 1000,
-        compressed: false,
-    };
-    let topic = TopicMetadata {
-        name: "t".into(),
+fn topic(name: &str) -> TopicMetadata {
+    TopicMetadata {
+        name: name.into(),
         partitions: PARTITIONS,
-        limits,
-    };
-    vec![Table {
-        mapping: Mapping {
-            schema: "public".into(),
-            table: "outbox".into(),
-            oid: OUTBOX_OID,
-            id: ColumnName::new("id"),
-            key: ColumnName::new("key"),
-            payload: ColumnName::new("payload"),
-            headers: vec![],
-            shared: None,
+        limits: Limits {
+            topic: Some(1000),
+            client: 1000,
+            compressed: false,
         },
-        route: Route {
-            topic: Topic::Fixed(topic),
-            timestamp: Timestamp::Produce,
-        },
-    }]
+    }
+}
+
+fn sources(pattern: &str) -> Sources {
+    let mut outbox = Outbox::new("public", "outbox", TopicPattern::parse(pattern).unwrap());
+    outbox.key = ColumnName::new("key");
+    Sources::new(vec![Source::new(outbox, OUTBOX_OID)], vec![topic("t")])
+}
+
+/// Returns a relay that routes every event to one known topic.
+pub fn relay() -> Relay {
+    Relay::from_sources(sources("t"))
 }
 
 /// Returns a relay that routes each key to its own topic, none of which is known at the start.
 fn by_column() -> Relay {
-    let mut outbox = Outbox::from(&tables()[0]);
-    outbox.topic = TopicPattern::parse("t.{key}").unwrap();
-    let source = Source::new(outbox, OUTBOX_OID);
-    Relay::of(
-        Sources::new(vec![source], vec![]),
-        BTreeSet::new(),
-        Checks::default(),
-    )
+    Relay::from_sources(sources("t.{key}"))
+}
+
+/// Reports the first failed delivery.
+fn fail(relay: &mut Relay, seq: u64) {
+    let why = Box::new(DeliveryError::Other("timed out".to_owned()));
+    relay
+        .driver
+        .report(Report::Failed { seq, why })
+        .unwrap_err();
 }
 
 /// One item of the replication stream.
@@ -225,14 +223,22 @@ impl World {
             return;
         };
         self.next += 1;
-        let input = match (&sent.bytes, sent.keepalive) {
-            (Some(bytes), _) => Input::Wal(bytes),
-            (None, Some(wal_end)) => Input::Keepalive {
-                wal_end: Lsn::from(wal_end),
-            },
-            (None, None) => unreachable!(),
+        let Some(bytes) = &sent.bytes else {
+            let wal_end = Lsn::from(sent.keepalive.unwrap());
+            return self.relay.keepalive(wal_end).unwrap();
         };
-        if let Some(Output::Publish { seq, record }) = self.relay.handle(input).unwrap() {
+        if !self.relay.driver.has_room() {
+            return; // the session reads nothing after a failed delivery
+        }
+        let mut outcome = self.relay.read(bytes, NOW).unwrap();
+        if let Some(Outcome::NeedsTopic(name)) = outcome {
+            self.relay.add_topic(topic(&name));
+            if !self.topics.contains(&name) {
+                self.topics.push(name);
+            }
+            outcome = Some(self.relay.resume(NOW));
+        }
+        if let Some(Outcome::Publish { seq, record }) = outcome {
             let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
             let id = text(record.headers[0].1.unwrap());
             self.names.insert(seq, id.clone());
@@ -243,16 +249,6 @@ impl World {
                 .unwrap_or(0);
             let queue = topic * PARTITIONS as usize + record.partition as usize;
             self.queues[queue].push_back((seq, text(record.key), id));
-        } else if let Some(Wait::Topic(name)) = self.relay.waiting_for().cloned() {
-            if !self.topics.contains(&name) {
-                self.topics.push(name.clone());
-            }
-            let Topic::Fixed(known) = &tables()[0].route.topic;
-            self.relay.meet(TopicMetadata {
-                name,
-                ..known.clone()
-            });
-            self.next -= 1; // the same message must be passed again
         }
     }
 
@@ -268,7 +264,7 @@ impl World {
 
     fn ack(&mut self, partition: usize) {
         if let Some(seq) = self.unacked[partition].pop_front() {
-            self.relay.handle(Input::Acked(seq)).unwrap();
+            self.relay.acknowledge(seq);
             self.acked.insert(self.names[&seq].clone());
         }
     }
@@ -283,7 +279,7 @@ impl World {
             if arrived {
                 self.log[partition].push((key, id));
             }
-            self.relay.handle(Input::Failed(seq)).unwrap();
+            fail(&mut self.relay, seq);
             self.failed = true;
         }
     }
@@ -343,8 +339,8 @@ impl World {
             "everything is acknowledged, and {} < {last}",
             self.persisted
         );
-        assert_eq!(self.relay.in_flight_events(), 0);
-        assert_eq!(self.relay.in_flight_bytes(), 0);
+        assert_eq!(self.relay.driver.progress().in_flight_events(), 0);
+        assert_eq!(self.relay.driver.progress().in_flight_bytes(), 0);
         self.check_order();
     }
 
@@ -401,15 +397,14 @@ proptest! {
     }
 }
 
-/// Feeds messages to a relay and stops at the first error.
+/// Feeds messages to a relay, and stops at the first error or unpublishable event.
 fn feed(relay: &mut Relay, messages: &[Vec<u8>]) -> Result<(), RelayError> {
-    messages
-        .iter()
-        .try_for_each(|bytes| relay.handle(Input::Wal(bytes)).map(drop))
-}
-
-fn relay() -> Relay {
-    Relay::new(tables(), BTreeSet::new())
+    for bytes in messages {
+        if let Some(Outcome::Unpublishable(event)) = relay.read(bytes, NOW)? {
+            return Err(RelayError::Poison(event));
+        }
+    }
+    Ok(())
 }
 
 fn outbox() -> Vec<u8> {
@@ -420,11 +415,7 @@ fn outbox() -> Vec<u8> {
 fn a_keepalive_inside_a_transaction_does_not_advance_the_position() {
     let mut relay = relay();
     feed(&mut relay, &[wire::begin(50), outbox()]).unwrap();
-    relay
-        .handle(Input::Keepalive {
-            wal_end: Lsn::from(70),
-        })
-        .unwrap();
+    relay.keepalive(Lsn::from(70)).unwrap();
     assert_eq!(relay.confirmable(), None);
     feed(&mut relay, &[wire::commit(50, 60)]).unwrap();
     assert_eq!(relay.confirmable().map(|p| p.lsn), Some(Lsn::from(60)));
@@ -444,24 +435,17 @@ fn after_a_failed_delivery_nothing_is_published_and_only_what_came_before_is_con
         &[wire::begin(50), outbox(), row("b"), wire::commit(50, 60)],
     )
     .unwrap();
-    relay.handle(Input::Failed(2)).unwrap();
-    feed(
-        &mut relay,
-        &[wire::begin(70), row("c"), wire::commit(70, 80)],
-    )
-    .unwrap();
-    relay
-        .handle(Input::Keepalive {
-            wal_end: Lsn::from(90),
-        })
-        .unwrap();
+    fail(&mut relay, 2);
+    assert!(!relay.driver.has_room());
+    relay.keepalive(Lsn::from(90)).unwrap();
     assert_eq!(relay.confirmable(), None);
-    relay.handle(Input::Acked(0)).unwrap();
+    relay.acknowledge(0);
     assert_eq!(relay.confirmable().map(|p| p.lsn), Some(Lsn::from(20)));
-    assert_eq!(relay.in_flight_events(), 1);
+    assert_eq!(relay.driver.progress().in_flight_events(), 1);
 }
 
 #[test]
+#[should_panic(expected = "after a failed delivery")]
 fn no_event_is_published_after_a_failed_one() {
     let mut relay = relay();
     feed(
@@ -473,32 +457,31 @@ fn no_event_is_published_after_a_failed_one() {
         ],
     )
     .unwrap();
-    relay.handle(Input::Failed(0)).unwrap();
+    fail(&mut relay, 0);
     let next = wire::insert(OUTBOX_OID, &[Some("b"), Some("k"), None]);
-    assert_eq!(relay.handle(Input::Wal(&next)).unwrap(), None);
-    relay
-        .handle(Input::Keepalive {
-            wal_end: Lsn::from(70),
-        })
-        .unwrap();
-    assert_eq!(relay.confirmable(), None);
+    let _ = relay.read(&next, NOW);
 }
 
 #[test]
-fn a_renamed_table_is_matched_by_oid_and_a_replaced_table_is_an_error() {
+fn columns_are_matched_by_name_and_a_renamed_or_replaced_table_is_an_error() {
     let mut relay = relay();
-    let renamed = wire::relation(OUTBOX_OID, "outbox_old", &["payload", "key", "id"]);
-    feed(&mut relay, &[wire::begin(50), renamed]).unwrap();
+    let reordered = wire::relation(OUTBOX_OID, "outbox", &["payload", "key", "id"]);
+    feed(&mut relay, &[wire::begin(50), reordered]).unwrap();
     let row = wire::insert(OUTBOX_OID, &[Some("p"), Some("k"), Some("a")]);
-    let Some(Output::Publish { record, .. }) = relay.handle(Input::Wal(&row)).unwrap() else {
+    let Some(Outcome::Publish { record, .. }) = relay.read(&row, NOW).unwrap() else {
         panic!("not published")
     };
     assert_eq!((record.key, record.value), (&b"k"[..], Some(&b"p"[..])));
+    let renamed = wire::relation(OUTBOX_OID, "outbox_old", &["payload", "key", "id"]);
+    assert!(matches!(
+        feed(&mut relay, &[renamed, row]),
+        Err(RelayError::Renamed { .. })
+    ));
     let swapped = wire::relation(OTHER_OID, "outbox", &["id", "key", "payload"]);
     feed(&mut relay, &[swapped]).unwrap();
     let row = wire::insert(OTHER_OID, &[Some("a"), Some("k"), None]);
     assert!(matches!(
-        relay.handle(Input::Wal(&row)),
+        relay.read(&row, NOW),
         Err(RelayError::Swapped {
             expected: OUTBOX_OID,
             ..
@@ -575,31 +558,35 @@ fn an_event_that_an_operator_skips_counts_as_delivered() {
         commit_lsn: Lsn::from(50),
         ordinal: 1,
     };
-    let mut relay = Relay::new(tables(), BTreeSet::from([(place, "b".to_owned())]));
+    let options = RouterOptions {
+        skips: [(place, "b".to_owned())].into(),
+        ..RouterOptions::default()
+    };
+    let mut relay = Relay::with_options(sources("t"), options);
     feed(&mut relay, &[wire::begin(50), outbox()]).unwrap();
     let row = |id: &str| wire::insert(OUTBOX_OID, &[Some(id), Some("k"), None]);
     assert!(matches!(
-        relay.handle(Input::Wal(&row("a"))).unwrap(),
-        Some(Output::Publish { .. })
+        relay.read(&row("a"), NOW).unwrap(),
+        Some(Outcome::Publish { .. })
     ));
-    assert_eq!(
-        relay.handle(Input::Wal(&row("b"))).unwrap(),
-        Some(Output::Skipped(place))
-    );
+    assert!(matches!(
+        relay.read(&row("b"), NOW).unwrap(),
+        Some(Outcome::Ignored(IgnoreReason::Skipped(at))) if at == place
+    ));
     feed(&mut relay, &[wire::commit(50, 60)]).unwrap();
-    relay.handle(Input::Acked(0)).unwrap();
+    relay.acknowledge(0);
     assert_eq!(relay.confirmable().map(|p| p.lsn), Some(Lsn::from(60)));
     assert_eq!(relay.ignored().skipped, 1);
 }
 
 #[test]
 fn poller_owned_rows_are_ignored_before_the_cutover_lsn_and_an_error_after_it() {
-    let mut tables = tables();
-    tables[0].mapping.shared = Some(SharedOwnership {
+    let mut sources = sources("t");
+    sources.tables[0].shared = Some(SharedOwnership {
         column: "who".into(),
         fence: Lsn::from(60),
     });
-    let mut relay = Relay::new(tables, BTreeSet::new());
+    let mut relay = Relay::from_sources(sources);
     let relation = wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload", "who"]);
     let row = |who| wire::insert(OUTBOX_OID, &[Some("a"), Some("k"), None, who]);
     let stream_owned = [row(Some("9000-01-01 00:00:00+00")), row(Some("9000-01-01"))];
@@ -618,7 +605,13 @@ fn poller_owned_rows_are_ignored_before_the_cutover_lsn_and_an_error_after_it() 
         .concat(),
     )
     .unwrap();
-    assert_eq!((relay.in_flight_events(), relay.ignored().pollers), (2, 3));
+    assert_eq!(
+        (
+            relay.driver.progress().in_flight_events(),
+            relay.ignored().pollers
+        ),
+        (2, 3)
+    );
     feed(
         &mut relay,
         &[
@@ -629,9 +622,15 @@ fn poller_owned_rows_are_ignored_before_the_cutover_lsn_and_an_error_after_it() 
         ],
     )
     .unwrap();
-    assert_eq!((relay.in_flight_events(), relay.ignored().pollers), (3, 4));
+    assert_eq!(
+        (
+            relay.driver.progress().in_flight_events(),
+            relay.ignored().pollers
+        ),
+        (3, 4)
+    );
     for row in &poller_owned[..2] {
-        let refused = relay.handle(Input::Wal(row)).expect_err("should stop");
+        let refused = relay.read(row, NOW).expect_err("should stop");
         assert!(matches!(refused, RelayError::Unfenced { .. }), "{refused}");
     }
 }

@@ -9,7 +9,7 @@ use outbox_tailer::core::driver::Outcome;
 use outbox_tailer::core::logical::prefix_id;
 use outbox_tailer::core::pgoutput::logical::LogicalMessage;
 use outbox_tailer::core::published::{LastPublished, ReplayFilter};
-use outbox_tailer::core::router::{Limits, TopicMetadata};
+use outbox_tailer::core::record::{Limits, TopicMetadata};
 use outbox_tailer::core::start_check::{Checkpoint, Facts, Persisted, Slot, System, check_start};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{EventPosition, Lsn, Outbox, Relay, Source, Sources};
@@ -72,8 +72,7 @@ fn new_relay(prefixes: &[&str]) -> Relay {
         partitions: 1,
         limits,
     };
-    let mut relay =
-        Relay::with_options(Sources::new(sources, vec![topic]), Default::default(), true);
+    let mut relay = Relay::with_options(Sources::new(sources, vec![topic]), Default::default());
     relay.track_last_published(1, None);
     for relation in [
         wire::relation(OUTBOX_OID, "outbox", &["id", "aggregateid", "payload"]),

@@ -1,10 +1,6 @@
 //! Tests of the core through its public interface, without servers. They use pgoutput bytes
 //! captured from five PostgreSQL versions, and random histories that are compared with a simple
 //! model.
-#![allow(
-    deprecated,
-    reason = "the released entry points are adapters over the driver, so these tests cover both"
-)]
 
 mod batches;
 mod driver;

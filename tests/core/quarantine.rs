@@ -1,16 +1,19 @@
 //! Tests of unpublishable events that are parked or dead-lettered so that the stream can continue.
 
-use outbox_tailer::core::event::OnPoison;
-use outbox_tailer::core::outbox::ColumnName;
+use std::time::Duration;
+
+use outbox_tailer::core::driver::Outcome;
+use outbox_tailer::core::outbox_config::OnPoison;
+use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
-use outbox_tailer::core::router::{Limits, TopicMetadata};
+use outbox_tailer::core::record::{Limits, TopicMetadata};
+use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{
-    Checks, Input, Lsn, Outbox, Output, Relay, RelayError, Source, Sources, Wait,
-};
+use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources, Wait};
 
 use crate::wire;
 
+const NOW: Duration = Duration::ZERO;
 const LIMIT: Limit = Limit::new(3, 100_000);
 
 /// Returns a relay whose event topic accepts 200 bytes and whose dead-letter topic accepts 1000.
@@ -29,14 +32,14 @@ fn relay(on_poison: OnPoison, asides: Quarantine) -> Relay {
         },
     };
     let topics = vec![topic("orders", 200), topic("dead", 1000)];
-    let mut relay = Relay::of(
-        Sources::new(vec![source], topics),
-        [].into(),
-        Checks::default(),
-    );
+    let options = RouterOptions {
+        apply_on_poison: true,
+        ..RouterOptions::default()
+    };
+    let mut relay = Relay::with_options(Sources::new(vec![source], topics), options);
     relay.set_quarantine(asides);
     let relation = wire::relation(7, "outbox", &["id", "key", "payload"]);
-    assert!(relay.handle(Input::Wal(&relation)).unwrap().is_none());
+    assert!(relay.read(&relation, NOW).unwrap().is_none());
     relay
 }
 
@@ -45,33 +48,24 @@ fn relay(on_poison: OnPoison, asides: Quarantine) -> Relay {
 enum EventOutcome {
     Record(String, Vec<String>),
     Aside,
+    Waits,
     Stopped(String),
 }
 
 fn event(relay: &mut Relay, id: &str, key: Option<&str>, payload: &str) -> EventOutcome {
     let row = wire::insert(7, &[Some(id), key, Some(payload)]);
-    // The three attempts are the event, its dead letter, and the dead letter without the payload.
-    for _ in 0..3 {
-        match relay.handle(Input::Wal(&row)) {
-            Ok(Some(Output::Publish { record, .. })) => {
-                let headers = record
-                    .headers
-                    .iter()
-                    .map(|(name, _)| (*name).to_owned())
-                    .collect();
-                return EventOutcome::Record(record.topic.to_owned(), headers);
-            }
-            Ok(_) => return EventOutcome::Aside,
-            Err(RelayError::Poison(poison)) => {
-                if !relay.sets_aside(&poison) {
-                    return EventOutcome::Stopped(RelayError::Poison(poison).to_string());
-                }
-                relay.refuse(*poison);
-            }
-            Err(other) => panic!("{other}"),
+    match relay.read(&row, NOW).unwrap().unwrap() {
+        Outcome::Publish { record, .. } | Outcome::DeadLetter { record, .. } => {
+            let names = record.headers.iter().map(|(name, _)| (*name).to_owned());
+            EventOutcome::Record(record.topic.to_owned(), names.collect())
         }
+        Outcome::Parked(_) => EventOutcome::Aside,
+        Outcome::NeedsTopic(_) => EventOutcome::Waits,
+        Outcome::Unpublishable(event) => {
+            EventOutcome::Stopped(RelayError::Poison(event).to_string())
+        }
+        other => panic!("{other:?}"),
     }
-    panic!("event {id} is rejected repeatedly");
 }
 
 /// Streams one transaction with these events, each given as id, key and payload.
@@ -80,12 +74,12 @@ fn transaction(
     at: u64,
     events: &[(&str, Option<&str>, &str)],
 ) -> Vec<EventOutcome> {
-    relay.handle(Input::Wal(&wire::begin(at))).unwrap();
+    relay.read(&wire::begin(at), NOW).unwrap();
     let outcomes = events
         .iter()
         .map(|(id, key, payload)| event(relay, id, *key, payload))
         .collect();
-    relay.handle(Input::Wal(&wire::commit(at, at + 5))).unwrap();
+    relay.read(&wire::commit(at, at + 5), NOW).unwrap();
     outcomes
 }
 
@@ -158,16 +152,13 @@ fn a_key_stays_parked_in_the_next_session_and_its_stored_copy_can_be_replayed() 
         [EventOutcome::Aside, published()]
     );
 
-    let mut retried = relay(
-        OnPoison::DeadLetter("dead".to_owned()),
-        Quarantine::new(LIMIT),
-    );
+    let mut retried = relay(OnPoison::Stop, Quarantine::new(LIMIT));
     let (relation, insert) = kept[0].messages.as_ref().unwrap();
     for message in [relation, &wire::begin(10)] {
-        assert!(retried.handle(Input::Wal(message)).unwrap().is_none());
+        assert!(retried.read(message, NOW).unwrap().is_none());
     }
-    let again = retried.handle(Input::Wal(insert));
-    assert!(matches!(again, Err(RelayError::Poison(poison)) if poison.event_id == "1"));
+    let again = retried.read(insert, NOW);
+    assert!(matches!(again, Ok(Some(Outcome::Unpublishable(event))) if event.event_id == "1"));
 }
 
 #[test]
@@ -197,14 +188,10 @@ fn a_dead_letter_identifies_its_event_and_does_not_block_its_key() {
         OnPoison::DeadLetter("dead".to_owned()),
         Quarantine::new(LIMIT),
     );
-    relay.handle(Input::Wal(&wire::begin(10))).unwrap();
+    relay.read(&wire::begin(10), NOW).unwrap();
     let row = wire::insert(7, &[Some("1"), Some("a"), Some(&"x".repeat(300))]);
-    let Err(RelayError::Poison(poison)) = relay.handle(Input::Wal(&row)) else {
+    let Some(Outcome::DeadLetter { seq, record, .. }) = relay.read(&row, NOW).unwrap() else {
         panic!("the event should be too large")
-    };
-    relay.refuse(*poison);
-    let Some(Output::Publish { seq, record }) = relay.handle(Input::Wal(&row)).unwrap() else {
-        panic!()
     };
     let text =
         |value: Option<&[u8]>| String::from_utf8_lossy(value.unwrap_or_default()).into_owned();
@@ -232,14 +219,14 @@ fn a_dead_letter_identifies_its_event_and_does_not_block_its_key() {
     );
     assert!(header("dead_letter_reason").contains("max.message.bytes is 200"));
     assert_eq!(event(&mut relay, "2", Some("a"), "1"), published());
-    relay.handle(Input::Wal(&wire::commit(10, 15))).unwrap();
+    relay.read(&wire::commit(10, 15), NOW).unwrap();
     assert_eq!(
         relay.confirmable(),
         None,
         "a dead letter must be acknowledged before the position passes it"
     );
-    relay.handle(Input::Acked(seq)).unwrap();
-    relay.handle(Input::Acked(seq + 1)).unwrap();
+    relay.acknowledge(seq);
+    relay.acknowledge(seq + 1);
     assert_eq!(relay.confirmable().unwrap().lsn, Lsn::from(15));
     let kept = relay.quarantine().events_before(Lsn::from(15));
     assert!(
@@ -274,7 +261,7 @@ fn reaching_the_quarantine_limit_halts_the_stream() {
     for on_poison in [OnPoison::ParkKey, OnPoison::DeadLetter("dead".to_owned())] {
         let mut relay = relay(on_poison, Quarantine::new(Limit::new(1, LIMIT.bytes)));
         let large = "x".repeat(300);
-        relay.handle(Input::Wal(&wire::begin(10))).unwrap();
+        relay.read(&wire::begin(10), NOW).unwrap();
         assert!(!matches!(
             event(&mut relay, "1", Some("a"), &large),
             EventOutcome::Stopped(_)
@@ -295,8 +282,8 @@ fn a_dead_letter_waits_for_its_topic_like_any_event() {
         OnPoison::DeadLetter("later".to_owned()),
         Quarantine::new(LIMIT),
     );
-    relay.handle(Input::Wal(&wire::begin(10))).unwrap();
-    assert_eq!(event(&mut relay, "1", None, "1"), EventOutcome::Aside);
+    relay.read(&wire::begin(10), NOW).unwrap();
+    assert_eq!(event(&mut relay, "1", None, "1"), EventOutcome::Waits);
     assert_eq!(relay.waiting_for(), Some(&Wait::Topic("later".to_owned())));
     assert!(
         relay.quarantine().events_before(Lsn::from(15)).is_empty(),

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use outbox_tailer::core::driver::{DeliveryError, Outcome, Report};
-use outbox_tailer::core::event::OnPoison;
-use outbox_tailer::core::outbox::ColumnName;
+use outbox_tailer::core::outbox_config::OnPoison;
+use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::pgoutput::Begin;
-use outbox_tailer::core::router::{Limits, TopicMetadata};
+use outbox_tailer::core::record::{Limits, TopicMetadata};
 use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::session_state::{SessionLimits, SessionState};
 use outbox_tailer::core::start_check::Persisted;
@@ -89,7 +89,7 @@ impl Worker {
             apply_on_poison: true,
             ..RouterOptions::default()
         };
-        let mut relay = Relay::with_options(self.sources(), options, true);
+        let mut relay = Relay::with_options(self.sources(), options);
         relay.driver.waits_for_first_records = false;
         let mut session = self.startup.session_state(relay, claim, LIMITS);
         let begin = Begin {

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use outbox_tailer::core::Lsn;
+use outbox_tailer::core::driver::Outcome;
 use outbox_tailer::core::flush::Flush;
-use outbox_tailer::core::router::partition;
+use outbox_tailer::core::record::partition;
 use outbox_tailer::core::session_state::{DeliveryError, Report, SessionLimits, SessionState};
-use outbox_tailer::core::{Lsn, Output, Relay};
 
-use crate::histories::tables;
+use crate::histories::relay;
 use crate::wire::{self, OUTBOX_OID};
 
 const SOON: Duration = Duration::from_secs(1);
@@ -30,11 +31,7 @@ fn bounds() -> SessionLimits {
 /// Returns a session that was asked to stop at time 0, between two events of a transaction with
 /// commit LSN 1000.
 fn stopped_mid_transaction() -> SessionState {
-    let mut line = SessionState::new(
-        Relay::new(tables(), [].into()),
-        Flush::new(Lsn::from(1), None),
-        bounds(),
-    );
+    let mut line = SessionState::new(relay(), Flush::new(Lsn::from(1), None), bounds());
     feed(
         &mut line,
         &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]),
@@ -47,7 +44,7 @@ fn stopped_mid_transaction() -> SessionState {
 
 fn feed(line: &mut SessionState, message: &[u8]) {
     assert!(
-        line.wal(Lsn::from(1000), message, Duration::ZERO)
+        line.read(Lsn::from(1000), message, Duration::ZERO)
             .unwrap()
             .is_none()
     );
@@ -55,8 +52,8 @@ fn feed(line: &mut SessionState, message: &[u8]) {
 
 fn publish(line: &mut SessionState, id: &str) {
     let insert = wire::insert(OUTBOX_OID, &[Some(id), Some("k"), Some("{}")]);
-    let output = line.wal(Lsn::from(1000), &insert, Duration::ZERO).unwrap();
-    let Some(Output::Publish { seq, .. }) = output else {
+    let output = line.read(Lsn::from(1000), &insert, Duration::ZERO).unwrap();
+    let Some(Outcome::Publish { seq, .. }) = output else {
         panic!("{output:?}")
     };
     line.report(Report::Acked(seq), Duration::ZERO).unwrap();
@@ -86,8 +83,8 @@ fn a_stop_does_not_wait_long_for_the_end_of_a_transaction() {
 fn a_refusal_after_a_failed_delivery_does_not_wait_for_acknowledgements() {
     let mut line = stopped_mid_transaction();
     let insert = wire::insert(OUTBOX_OID, &[Some("2"), Some("k"), Some("{}")]);
-    let output = line.wal(Lsn::from(1000), &insert, SOON).unwrap();
-    let Some(Output::Publish { seq, .. }) = output else {
+    let output = line.read(Lsn::from(1000), &insert, SOON).unwrap();
+    let Some(Outcome::Publish { seq, .. }) = output else {
         panic!("{output:?}")
     };
     let why = Box::new(DeliveryError::Other("timed out".to_owned()));
@@ -98,11 +95,7 @@ fn a_refusal_after_a_failed_delivery_does_not_wait_for_acknowledgements() {
 
 #[test]
 fn the_first_record_of_a_partition_blocks_only_that_partition() {
-    let mut line = SessionState::new(
-        Relay::new(tables(), [].into()),
-        Flush::new(Lsn::from(1), None),
-        bounds(),
-    );
+    let mut line = SessionState::new(relay(), Flush::new(Lsn::from(1), None), bounds());
     feed(
         &mut line,
         &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]),
@@ -111,11 +104,12 @@ fn the_first_record_of_a_partition_blocks_only_that_partition() {
     let sent = |line: &mut SessionState, key: &str| {
         assert!(line.has_room(SOON), "key {key}");
         let insert = wire::insert(OUTBOX_OID, &[Some("1"), Some(key), Some("{}")]);
-        let output = line.wal(Lsn::from(1000), &insert, SOON).unwrap();
-        output.map(|output| match output {
-            Output::Publish { seq, record } => (seq, record.partition),
+        let output = line.read(Lsn::from(1000), &insert, SOON).unwrap();
+        match output {
+            Some(Outcome::Publish { seq, record }) => Some((seq, record.partition)),
+            Some(Outcome::Blocked { .. }) => None,
             other => panic!("{other:?}"),
-        })
+        }
     };
     let (first, partition) = sent(&mut line, "a").unwrap();
     let other = ('b'..='z')
@@ -130,7 +124,10 @@ fn the_first_record_of_a_partition_blocks_only_that_partition() {
         "the blocked event also blocks the stream"
     );
     line.report(Report::Acked(first), SOON).unwrap();
-    assert_eq!(sent(&mut line, "a").map(|sent| sent.1), Some(partition));
+    assert!(line.has_room(SOON));
+    assert!(
+        matches!(line.relay.resume(SOON), Outcome::Publish { record, .. } if record.partition == partition)
+    );
     assert_eq!(
         sent(&mut line, "a").map(|sent| sent.1),
         Some(partition),
@@ -140,11 +137,7 @@ fn the_first_record_of_a_partition_blocks_only_that_partition() {
 
 #[test]
 fn an_acknowledgement_in_another_partition_does_not_unblock_a_first_record() {
-    let mut line = SessionState::new(
-        Relay::new(tables(), [].into()),
-        Flush::new(Lsn::from(1), None),
-        bounds(),
-    );
+    let mut line = SessionState::new(relay(), Flush::new(Lsn::from(1), None), bounds());
     feed(
         &mut line,
         &wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]),
@@ -155,8 +148,8 @@ fn an_acknowledgement_in_another_partition_does_not_unblock_a_first_record() {
         let partition = partition(key.as_bytes(), 3);
         if firsts.iter().all(|(_, taken, _)| *taken != partition) {
             let insert = wire::insert(OUTBOX_OID, &[Some("1"), Some(&key), Some("{}")]);
-            let output = line.wal(Lsn::from(1000), &insert, SOON).unwrap();
-            let Some(Output::Publish { seq, .. }) = output else {
+            let output = line.read(Lsn::from(1000), &insert, SOON).unwrap();
+            let Some(Outcome::Publish { seq, .. }) = output else {
                 panic!("{output:?}")
             };
             firsts.push((seq, partition, key));
@@ -165,9 +158,9 @@ fn an_acknowledgement_in_another_partition_does_not_unblock_a_first_record() {
     assert_eq!(firsts.len(), 3);
     line.report(Report::Acked(firsts[0].0), SOON).unwrap();
     let insert = wire::insert(OUTBOX_OID, &[Some("2"), Some(&firsts[2].2), Some("{}")]);
-    assert_eq!(
-        line.wal(Lsn::from(1000), &insert, SOON).unwrap(),
-        None,
+    let outcome = line.read(Lsn::from(1000), &insert, SOON).unwrap();
+    assert!(
+        matches!(outcome, Some(Outcome::Blocked { .. })),
         "this partition's first record is still unacknowledged"
     );
 }

@@ -1,14 +1,18 @@
 //! Tests of topics that are discovered as rows arrive, and of blocked partitions.
 
-use outbox_tailer::core::event::{Header, NullKey};
-use outbox_tailer::core::outbox::ColumnName;
-use outbox_tailer::core::router::{Limits, TopicMetadata, partition};
+use std::time::Duration;
+
+use outbox_tailer::core::driver::{Driver, Outcome};
+use outbox_tailer::core::outbox_config::{Header, NullKey};
+use outbox_tailer::core::outbox_event::ColumnName;
+use outbox_tailer::core::record::{Limits, TopicMetadata, partition};
 use outbox_tailer::core::topics::TopicPattern;
-use outbox_tailer::core::{
-    Checks, Input, Outbox, Output, Relay, RelayError, Source, Sources, Wait,
-};
+use outbox_tailer::core::window::WindowLimits;
+use outbox_tailer::core::{Outbox, Relay, Source, Sources, Wait};
 
 use crate::wire;
+
+const NOW: Duration = Duration::ZERO;
 
 fn topic(name: &str, partitions: i32) -> TopicMetadata {
     let limits = Limits {
@@ -25,16 +29,12 @@ fn topic(name: &str, partitions: i32) -> TopicMetadata {
 
 fn relay(outbox: Outbox) -> Relay {
     let source = Source::new(outbox, 7);
-    let mut relay = Relay::of(
-        Sources::new(vec![source], vec![]),
-        [].into(),
-        Checks::default(),
-    );
+    let mut relay = Relay::from_sources(Sources::new(vec![source], vec![]));
     for message in [
         wire::begin(10),
         wire::relation(7, "outbox", &["id", "kind", "key", "payload"]),
     ] {
-        assert!(relay.handle(Input::Wal(&message)).unwrap().is_none());
+        assert!(relay.read(&message, NOW).unwrap().is_none());
     }
     relay
 }
@@ -49,16 +49,19 @@ fn outbox() -> Outbox {
     outbox
 }
 
-/// Returns the topic, partition and key of a row's record, if the row produces one.
-fn published(relay: &mut Relay, row: &[u8]) -> Option<(String, i32, Option<Vec<u8>>)> {
-    match relay.handle(Input::Wal(row)).unwrap() {
-        Some(Output::Publish { record, .. }) => Some((
-            record.topic.to_owned(),
-            record.partition,
-            record.has_key.then(|| record.key.to_vec()),
-        )),
-        _ => None,
-    }
+/// The topic, partition and key of a record.
+type Destination = (String, i32, Option<Vec<u8>>);
+
+fn destination(outcome: Outcome<'_>) -> Option<Destination> {
+    let Outcome::Publish { record, .. } = outcome else {
+        return None;
+    };
+    let key = record.has_key.then(|| record.key.to_vec());
+    Some((record.topic.to_owned(), record.partition, key))
+}
+
+fn published(relay: &mut Relay, row: &[u8]) -> Option<Destination> {
+    destination(relay.read(row, NOW).unwrap().unwrap())
 }
 
 #[test]
@@ -71,22 +74,22 @@ fn an_event_waits_until_its_topic_is_added_and_keeps_its_position() {
         Some(&Wait::Topic("events.Order".to_owned()))
     );
     assert!(
-        matches!(relay.handle(Input::Wal(&row)), Err(RelayError::Protocol(_))),
+        matches!(relay.resume(NOW), Outcome::NeedsTopic(_)),
         "the topic has not been added"
     );
-    relay.meet(topic("events.Order", 6));
+    relay.add_topic(topic("events.Order", 6));
     let key = b"k".to_vec();
     assert_eq!(
-        published(&mut relay, &row),
+        destination(relay.resume(NOW)),
         Some(("events.Order".to_owned(), partition(&key, 6), Some(key)))
     );
     assert_eq!(relay.waiting_for(), None);
     assert_eq!(
-        relay.in_flight(0).unwrap().place.ordinal,
+        relay.driver.progress().in_flight(0).unwrap().place.ordinal,
         0,
         "the first attempt did not use an ordinal"
     );
-    relay.meet(topic("events.Order", 12));
+    relay.add_topic(topic("events.Order", 12));
     assert_eq!(
         published(&mut relay, &row).unwrap().1,
         partition(b"k", 6),
@@ -97,10 +100,18 @@ fn an_event_waits_until_its_topic_is_added_and_keeps_its_position() {
 #[test]
 fn a_blocked_partition_stops_only_its_own_events() {
     let mut relay = relay(outbox());
-    relay.meet(topic("events.a", 1));
-    relay.meet(topic("events.b", 1));
-    relay.hold("events.a", 0);
+    relay.add_topic(topic("events.a", 1));
+    relay.add_topic(topic("events.b", 1));
+    let limits = WindowLimits {
+        events: 10,
+        bytes: 1000,
+        alone_over_bytes: 1000,
+        knows_topic_limits: true,
+    };
+    relay.driver = Driver::new(relay.driver.router, Some(limits));
     let row = |kind| wire::insert(7, &[Some("1"), Some(kind), Some("k"), None]);
+    // The first record of a partition blocks it until it is acknowledged.
+    assert_eq!(published(&mut relay, &row("a")).unwrap().0, "events.a");
     assert_eq!(published(&mut relay, &row("b")).unwrap().0, "events.b");
     assert_eq!(published(&mut relay, &row("a")), None);
     assert_eq!(
@@ -110,23 +121,23 @@ fn a_blocked_partition_stops_only_its_own_events() {
             partition: 0
         })
     );
-    relay.release("events.a", 0);
-    assert_eq!(published(&mut relay, &row("a")).unwrap().0, "events.a");
+    relay.acknowledge(0);
+    assert_eq!(destination(relay.resume(NOW)).unwrap().0, "events.a");
 }
 
 #[test]
 fn events_without_a_key_are_spread_only_if_configured() {
     let row = |id: &str| wire::insert(7, &[Some(id), Some("a"), None, None]);
     let mut refusing = relay(outbox());
-    refusing.meet(topic("events.a", 6));
+    refusing.add_topic(topic("events.a", 6));
     assert!(matches!(
-        refusing.handle(Input::Wal(&row("1"))),
-        Err(RelayError::Poison(_))
+        refusing.read(&row("1"), NOW),
+        Ok(Some(Outcome::Unpublishable(_)))
     ));
     let mut spreading = outbox();
     spreading.null_key = NullKey::Spread;
     let mut relay = relay(spreading);
-    relay.meet(topic("events.a", 6));
+    relay.add_topic(topic("events.a", 6));
     let mut partitions = std::collections::BTreeSet::new();
     for id in 0..50 {
         let (_, partition, key) = published(&mut relay, &row(&id.to_string())).unwrap();
@@ -141,7 +152,7 @@ fn the_partition_column_overrides_the_key_unless_it_is_null() {
     let mut outbox = outbox();
     outbox.partition = Some(ColumnName::new("payload"));
     let mut relay = relay(outbox);
-    relay.meet(topic("events.a", 6));
+    relay.add_topic(topic("events.a", 6));
     let row = |number: Option<&str>| wire::insert(7, &[Some("1"), Some("a"), Some("k"), number]);
     let other = (partition(b"k", 6) + 1) % 6;
     assert_eq!(
@@ -155,8 +166,8 @@ fn the_partition_column_overrides_the_key_unless_it_is_null() {
         partition(b"k", 6)
     );
     assert!(matches!(
-        relay.handle(Input::Wal(&row(Some("6")))),
-        Err(RelayError::Poison(_))
+        relay.read(&row(Some("6")), NOW),
+        Ok(Some(Outcome::Unpublishable(_)))
     ));
 }
 
@@ -165,7 +176,7 @@ fn a_null_or_invalid_topic_name_makes_the_event_unpublishable() {
     for kind in [None, Some("a b")] {
         let mut relay = relay(outbox());
         let row = wire::insert(7, &[Some("1"), kind, Some("k"), None]);
-        let Err(RelayError::Poison(poison)) = relay.handle(Input::Wal(&row)) else {
+        let Ok(Some(Outcome::Unpublishable(poison))) = relay.read(&row, NOW) else {
             panic!("{kind:?}")
         };
         assert_eq!(
@@ -183,9 +194,9 @@ fn null_headers_are_omitted_on_request_and_empty_ones_stay() {
         outbox.omits_null_headers = true;
         outbox.headers = vec![header];
         let mut relay = relay(outbox);
-        relay.meet(topic("t", 1));
+        relay.add_topic(topic("t", 1));
         let row = wire::insert(7, &[Some("1"), value, Some("k"), None]);
-        let Some(Output::Publish { record, .. }) = relay.handle(Input::Wal(&row)).unwrap() else {
+        let Some(Outcome::Publish { record, .. }) = relay.read(&row, NOW).unwrap() else {
             panic!()
         };
         Vec::from_iter(record.headers.iter().map(|(name, _)| *name)).join(" ")
@@ -210,7 +221,7 @@ fn headers_keep_their_columns_beside_missing_and_spread_ones() {
         column("kind", "kind"),
     ];
     let mut relay = relay(outbox);
-    relay.meet(topic("t", 1));
+    relay.add_topic(topic("t", 1));
     let row = wire::insert(
         7,
         &[
@@ -220,7 +231,7 @@ fn headers_keep_their_columns_beside_missing_and_spread_ones() {
             Some(r#"{"a":"x","b":null}"#),
         ],
     );
-    let Some(Output::Publish { record, .. }) = relay.handle(Input::Wal(&row)).unwrap() else {
+    let Some(Outcome::Publish { record, .. }) = relay.read(&row, NOW).unwrap() else {
         panic!()
     };
     let text =

@@ -39,14 +39,16 @@ pub fn check(bytes: &[u8]) {
             (text, Some(default.to_owned()))
         });
     let type_oid = TYPES[usize::from(ty) % TYPES.len()];
-    let mut column = Column::default();
-    column.name = "c".to_owned();
-    column.type_oid = type_oid;
-    column.type_modifier = i32::from(modifier as i8);
-    column.optional = true;
-    column.default = default;
-    column.decimals =
-        [Decimals::Precise, Decimals::String, Decimals::Double][usize::from(modifier) % 3];
+    let column = Column {
+        name: "c".to_owned(),
+        type_oid,
+        type_modifier: i32::from(modifier as i8),
+        optional: true,
+        default,
+        decimals: [Decimals::Precise, Decimals::String, Decimals::Double]
+            [usize::from(modifier) % 3],
+        ..Column::default()
+    };
     let value = Some(text.as_bytes()).filter(|_| how & 1 == 0);
     let nulls = if how & 2 == 0 {
         Nulls::Ignore

@@ -6,12 +6,12 @@ use std::time::Duration;
 use arbitrary::{Result, Unstructured};
 use outbox_tailer::core::convert::{Format, Precision, Unit};
 use outbox_tailer::core::driver::Outcome;
-use outbox_tailer::core::event::{Header, OnPoison, Time};
 use outbox_tailer::core::logical::prefix_id;
-use outbox_tailer::core::outbox::ColumnName;
+use outbox_tailer::core::outbox_config::{Header, OnPoison, Time};
+use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::pgoutput::logical::LogicalMessage;
 use outbox_tailer::core::pgoutput::{Message, Value, decode};
-use outbox_tailer::core::router::{Limits, TopicMetadata};
+use outbox_tailer::core::record::{Limits, TopicMetadata};
 use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Outbox, Relay, Source, Sources};
@@ -61,7 +61,7 @@ fn publish(outbox: Outbox, content: &[u8]) -> Option<Parts> {
         apply_on_poison: true,
         ..RouterOptions::default()
     };
-    let mut relay = Relay::with_options(sources, options, true);
+    let mut relay = Relay::with_options(sources, options);
     relay.read(&wire::begin(9), Duration::ZERO).unwrap();
     let message = LogicalMessage {
         is_transactional: true,

@@ -7,11 +7,11 @@
 
 use outbox_tailer::core::canonical_json::canonical;
 use outbox_tailer::core::driver::Driver;
-use outbox_tailer::core::event::{Header, NullKey};
 use outbox_tailer::core::member::{Member, MemberType};
-use outbox_tailer::core::outbox::ColumnName;
+use outbox_tailer::core::outbox_config::{Header, NullKey};
+use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::pgoutput::{Column, Relation};
-use outbox_tailer::core::router::{Limits, TopicMetadata};
+use outbox_tailer::core::record::{Limits, TopicMetadata};
 use outbox_tailer::core::routing::{Router, RouterOptions, RoutingDecision};
 use outbox_tailer::core::row::{Event, EventOrigin, RawRow};
 use outbox_tailer::core::topics::TopicPattern;

@@ -1,20 +1,18 @@
 //! A row of any relation, under any mapping, must give the same record or the same error as a
 //! simple reference implementation of the documented behavior.
-#![allow(
-    deprecated,
-    reason = "the released entry points are adapters over the driver, so this covers both"
-)]
 
-use std::collections::BTreeSet;
+use std::time::Duration;
 
 use arbitrary::{Result, Unstructured};
-use outbox_tailer::core::outbox::{BindError, ColumnName, Mapping};
+use outbox_tailer::core::driver::Outcome;
+use outbox_tailer::core::outbox_config::{Header, Time};
+use outbox_tailer::core::outbox_event::{BindError, ColumnName, Mapping};
 use outbox_tailer::core::pgoutput::{Begin, Column, Relation, encode};
-use outbox_tailer::core::router::{
-    Limits, Record, Route, Timestamp, Topic, TopicMetadata, Unpublishable,
-};
-use outbox_tailer::core::{Input, Lsn, Output, Relay, RelayError, Table};
+use outbox_tailer::core::record::{Limits, Record, TopicMetadata, Unpublishable};
+use outbox_tailer::core::topics::TopicPattern;
+use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources};
 
+const NOW: Duration = Duration::ZERO;
 const OID: u32 = 7;
 const TEXT: u32 = 25;
 const JSON: u32 = 114;
@@ -26,11 +24,7 @@ pub fn check(bytes: &[u8]) {
 
 fn case(u: &mut Unstructured<'_>) -> Result<()> {
     let time: i64 = u.arbitrary()?;
-    let timestamp = if u.arbitrary()? {
-        Timestamp::Commit
-    } else {
-        Timestamp::Produce
-    };
+    let has_commit_time: bool = u.arbitrary()?;
     let limits = Limits {
         topic: if u.arbitrary()? {
             Some(u.int_in_range(0..=10_000)?)
@@ -74,37 +68,40 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
         partitions,
         limits,
     };
-    let route = Route {
-        topic: Topic::Fixed(topic),
-        timestamp,
+    let header = |(name, column)| Header::Column(name, column);
+    let outbox = Outbox {
+        id: mapping.id.clone(),
+        key: mapping.key.clone(),
+        payload: mapping.payload.clone(),
+        headers: mapping.headers.iter().cloned().map(header).collect(),
+        timestamp: if has_commit_time {
+            Time::Commit
+        } else {
+            Time::Produce
+        },
+        ..Outbox::new(&mapping.schema, &mapping.table, TopicPattern::constant("t"))
     };
-    let mut relay = Relay::new(
-        vec![Table {
-            mapping: mapping.clone(),
-            route,
-        }],
-        BTreeSet::new(),
-    );
+    let mut relay = Relay::from_sources(Sources::new(vec![Source::new(outbox, OID)], vec![topic]));
     let begin = Begin {
         commit_lsn: Lsn::from(90),
         commit_time_micros: time,
         xid: 7,
     };
-    assert_eq!(relay.handle(Input::Wal(&begin.encode())), Ok(None));
+    assert!(relay.read(&begin.encode(), NOW).unwrap().is_none());
     let relation = Relation {
         oid: OID,
         schema: "s".into(),
         name: "outbox".into(),
         columns: columns.clone(),
     };
-    assert_eq!(relay.handle(Input::Wal(&relation.encode())), Ok(None));
+    assert!(relay.read(&relation.encode(), NOW).unwrap().is_none());
     let mut insert = Vec::new();
     encode::insert(OID, row.iter().map(Option::as_deref), &mut insert);
-    let outcome = relay.handle(Input::Wal(&insert));
+    let outcome = relay.read(&insert, NOW);
 
     let expected = naive(&mapping, &columns, &row);
     let record = match (outcome, expected) {
-        (Ok(Some(Output::Publish { seq: 0, record })), Expected::Record(wanted)) => {
+        (Ok(Some(Outcome::Publish { seq: 0, record })), Expected::Record(wanted)) => {
             assert_eq!(
                 (record.topic, record.key, record.value),
                 ("t", wanted.key, wanted.value)
@@ -116,13 +113,11 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
                 .collect();
             assert_eq!(headers, wanted.headers);
             assert!((0..partitions).contains(&record.partition));
-            match timestamp {
-                Timestamp::Produce => assert_eq!(record.timestamp_ms, None),
-                Timestamp::Commit => {
-                    let ms = i128::from(time).div_euclid(1000) + 946_684_800_000;
-                    assert_eq!(record.timestamp_ms.map(i128::from), Some(ms));
-                }
-            }
+            let commit_ms = i128::from(time).div_euclid(1000) + 946_684_800_000;
+            assert_eq!(
+                record.timestamp_ms.map(i128::from),
+                has_commit_time.then_some(commit_ms)
+            );
             let batch = batch(&record).len();
             let payload = payload(&record);
             assert_eq!(
@@ -136,7 +131,7 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
             );
             Some(payload)
         }
-        (Err(RelayError::Poison(poison)), Expected::Record(wanted)) => {
+        (Ok(Some(Outcome::Unpublishable(poison))), Expected::Record(wanted)) => {
             let Unpublishable::TooLarge {
                 bytes,
                 limits: named,
@@ -158,7 +153,7 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
             }
             None
         }
-        (Err(RelayError::Poison(poison)), Expected::Unpublishable(why)) => {
+        (Ok(Some(Outcome::Unpublishable(poison))), Expected::Unpublishable(why)) => {
             assert_eq!(
                 (poison.why, poison.place.commit_lsn, poison.place.ordinal),
                 (why, Lsn::from(90), 0)
@@ -176,8 +171,9 @@ fn case(u: &mut Unstructured<'_>) -> Result<()> {
         }
         (outcome, _) => panic!("{outcome:?}"),
     };
-    assert_eq!(relay.in_flight_events(), usize::from(record.is_some()));
-    assert_eq!(relay.in_flight_bytes(), record.unwrap_or(0));
+    let progress = relay.driver.progress();
+    assert_eq!(progress.in_flight_events(), usize::from(record.is_some()));
+    assert_eq!(progress.in_flight_bytes(), record.unwrap_or(0));
     Ok(())
 }
 

@@ -1,18 +1,20 @@
 //! Compares the relay with a plain list on any sequence of WAL messages, keepalives,
 //! acknowledgements and failures, from a server that may or may not follow the protocol.
-#![allow(
-    deprecated,
-    reason = "the released entry points are adapters over the driver, so this covers both"
-)]
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use arbitrary::{Result, Unstructured};
-use outbox_tailer::core::outbox::{ColumnName, Mapping};
-use outbox_tailer::core::router::{Limits, Route, Timestamp, Topic, TopicMetadata, Unpublishable};
-use outbox_tailer::core::{EventPosition, Input, Lsn, Output, Relay, RelayError, Table};
+use outbox_tailer::core::driver::{DeliveryError, IgnoreReason, Outcome, Report};
+use outbox_tailer::core::outbox_event::ColumnName;
+use outbox_tailer::core::record::{Limits, TopicMetadata, Unpublishable};
+use outbox_tailer::core::routing::RouterOptions;
+use outbox_tailer::core::topics::TopicPattern;
+use outbox_tailer::core::{EventPosition, Lsn, Outbox, Relay, RelayError, Source, Sources};
 
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
+
+const NOW: Duration = Duration::ZERO;
 
 pub fn check(bytes: &[u8]) {
     let mut u = Unstructured::new(bytes);
@@ -75,22 +77,9 @@ impl History {
             partitions: 3,
             limits,
         };
-        let table = Table {
-            mapping: Mapping {
-                schema: "public".into(),
-                table: "outbox".into(),
-                oid: OUTBOX_OID,
-                id: ColumnName::new("id"),
-                key: ColumnName::new("key"),
-                payload: ColumnName::new("payload"),
-                headers: vec![],
-                shared: None,
-            },
-            route: Route {
-                topic: Topic::Fixed(topic),
-                timestamp: Timestamp::Produce,
-            },
-        };
+        let mut outbox = Outbox::new("public", "outbox", TopicPattern::constant("t"));
+        outbox.key = ColumnName::new("key");
+        let sources = Sources::new(vec![Source::new(outbox, OUTBOX_OID)], vec![topic]);
         let places = skip.iter().map(|(transaction, ordinal)| {
             let place = EventPosition {
                 commit_lsn: Lsn::from(commit_lsn(*transaction)),
@@ -98,8 +87,12 @@ impl History {
             };
             (place, event_id(*transaction, *ordinal))
         });
+        let options = RouterOptions {
+            skips: places.collect(),
+            ..RouterOptions::default()
+        };
         Ok(History {
-            relay: Relay::new(vec![table], places.collect()),
+            relay: Relay::with_options(sources, options),
             well_behaved,
             lsn: 0,
             greatest_end: 0,
@@ -121,6 +114,7 @@ impl History {
             3 if u.ratio(1, 4)? => self.fail(u)?,
             _ if self.over => self.acknowledge(u)?,
             4 | 5 => self.keepalive(u)?,
+            _ if self.failed => self.acknowledge(u)?, // the session reads no more WAL
             6 => self.foreign(u)?,
             7 if u.ratio(1, 4)? => self.anything(u)?,
             8 if u.ratio(1, 4)? => self.out_of_order(u)?,
@@ -155,9 +149,8 @@ impl History {
             lsn(u)?
         };
         self.lsn = self.lsn.max(commit_lsn - 50);
-        if self.send_without_output(&wire::begin(commit_lsn)) {
-            self.transaction = Some((commit_lsn, 0));
-        }
+        self.send_without_output(&wire::begin(commit_lsn));
+        self.transaction = Some((commit_lsn, 0));
         Ok(())
     }
 
@@ -193,14 +186,11 @@ impl History {
         let skipped = self.skip.contains(&(self.transactions, ordinal))
             && commit_lsn == self::commit_lsn(self.transactions)
             && id_value.is_some();
-        let outcome = self.relay.handle(Input::Wal(&insert));
-        if self.failed {
-            assert_eq!(outcome, Ok(None));
-            return Ok(());
-        }
-        match outcome {
-            Ok(Some(Output::Skipped(at))) => assert!(skipped && at == place, "{at} is skipped"),
-            Ok(Some(Output::Publish { seq, record })) => {
+        match self.relay.read(&insert, NOW) {
+            Ok(Some(Outcome::Ignored(IgnoreReason::Skipped(at)))) => {
+                assert!(skipped && at == place, "{at} is skipped");
+            }
+            Ok(Some(Outcome::Publish { seq, record })) => {
                 assert!(!skipped && !unpublishable, "{place} is published");
                 assert_eq!(
                     (record.key, record.value),
@@ -219,7 +209,7 @@ impl History {
                     acked: false,
                 });
             }
-            Err(RelayError::Poison(poison)) => {
+            Ok(Some(Outcome::Unpublishable(poison))) => {
                 assert!(
                     !skipped && unpublishable && poison.place == place,
                     "{poison:?}"
@@ -242,11 +232,11 @@ impl History {
             commit_lsn.saturating_add(u.int_in_range(0..=300)?)
         };
         self.lsn = self.lsn.max(end);
-        if self.send_without_output(&wire::commit(commit_lsn, end)) {
-            self.transaction = None;
-            self.transactions += 1;
-            self.end(end);
-        }
+        self.send_without_output(&wire::commit(commit_lsn, end));
+        self.transaction = None;
+        self.transactions += 1;
+        self.end(end);
+
         Ok(())
     }
 
@@ -258,12 +248,7 @@ impl History {
         } else {
             lsn(u)?
         };
-        assert_eq!(
-            self.relay.handle(Input::Keepalive {
-                wal_end: Lsn::from(wal_end)
-            }),
-            Ok(None)
-        );
+        self.relay.keepalive(Lsn::from(wal_end)).unwrap();
         if self.transaction.is_none() && !self.failed {
             self.end(wal_end);
         }
@@ -300,9 +285,9 @@ impl History {
         {
             *first = b'?';
         }
-        match self.relay.handle(Input::Wal(&bytes)) {
+        match self.relay.read(&bytes, NOW) {
             Ok(None) => {}
-            Err(RelayError::Decode { .. }) if !self.failed => self.over = true,
+            Err(RelayError::Decode { .. }) => self.over = true,
             other => panic!("{other:?}"),
         }
         Ok(())
@@ -316,9 +301,8 @@ impl History {
             (Some((commit_lsn, _)), true) => wire::commit(commit_lsn.wrapping_add(1), u64::MAX),
             (Some(_), false) => wire::begin(lsn(u)?),
         };
-        match self.relay.handle(Input::Wal(&bytes)) {
-            Ok(None) if self.failed => {}
-            Err(RelayError::Protocol(_)) if !self.failed => self.over = true,
+        match self.relay.read(&bytes, NOW) {
+            Err(RelayError::Protocol(_)) => self.over = true,
             other => panic!("{other:?}"),
         }
         Ok(())
@@ -338,7 +322,7 @@ impl History {
         let Entry::Event { seq, acked, .. } = &mut self.list[at] else {
             unreachable!("open gives events")
         };
-        assert_eq!(self.relay.handle(Input::Acked(*seq)), Ok(None));
+        self.relay.acknowledge(*seq);
         *acked = true;
     }
 
@@ -350,7 +334,9 @@ impl History {
         let Entry::Event { seq, .. } = &self.list[open[u.choose_index(open.len())?]] else {
             return Ok(());
         };
-        assert_eq!(self.relay.handle(Input::Failed(*seq)), Ok(None));
+        let why = Box::new(DeliveryError::Other("timed out".to_owned()));
+        let result = self.relay.driver.report(Report::Failed { seq: *seq, why });
+        assert_eq!(result.is_ok(), self.failed, "only the first is an error");
         self.failed_seqs.insert(*seq);
         self.failed = true;
         Ok(())
@@ -369,10 +355,12 @@ impl History {
             })
     }
 
-    /// Passes a message that produces no output, and returns whether the relay has processed it.
-    fn send_without_output(&mut self, bytes: &[u8]) -> bool {
-        assert_eq!(self.relay.handle(Input::Wal(bytes)), Ok(None));
-        !self.failed
+    /// Passes a message that is no event of the outbox.
+    fn send_without_output(&mut self, bytes: &[u8]) {
+        match self.relay.read(bytes, NOW) {
+            Ok(None | Some(Outcome::Ignored(IgnoreReason::OtherTable))) => {}
+            other => panic!("{other:?}"),
+        }
     }
 
     /// Adds a position that becomes confirmable once all earlier events are acknowledged.
@@ -405,6 +393,9 @@ impl History {
         );
         self.confirmed = confirmable.unwrap_or(0);
 
+        assert_eq!(self.relay.driver.has_room(), !self.failed);
+
+        let progress = self.relay.driver.progress();
         let mut events = 0;
         let mut bytes = 0;
         let mut last = None;
@@ -421,14 +412,17 @@ impl History {
             };
             assert!(last.is_none_or(|last| last < *seq), "{seq} after {last:?}");
             last = Some(*seq);
-            let described = self.relay.poison(*seq, "id", None, Unpublishable::NullKey);
+            let described = self
+                .relay
+                .driver
+                .poison(*seq, "id", None, Unpublishable::NullKey);
             assert_eq!(
                 described.map(|poison| poison.place),
                 (!acked).then_some(*place)
             );
             if !acked {
                 (events, bytes) = (events + 1, bytes + size);
-                assert!(self.relay.oldest() <= *seq);
+                assert!(progress.oldest() <= *seq);
                 // Independently of the list: an unacknowledged event's transaction must commit
                 // after the confirmable LSN.
                 assert!(
@@ -439,10 +433,10 @@ impl History {
             }
         }
         assert_eq!(
-            (self.relay.in_flight_events(), self.relay.in_flight_bytes()),
+            (progress.in_flight_events(), progress.in_flight_bytes()),
             (events, bytes)
         );
-        assert!(self.relay.queued() >= events);
+        assert!(progress.queued() >= events);
     }
 
     /// Acknowledges every event, and checks that the last position is then confirmable.
@@ -454,7 +448,8 @@ impl History {
         }
         if self.failed_seqs.is_empty() {
             assert_eq!(self.confirmed, self.greatest_end);
-            assert_eq!((self.relay.queued(), self.relay.in_flight_bytes()), (0, 0));
+            let progress = self.relay.driver.progress();
+            assert_eq!((progress.queued(), progress.in_flight_bytes()), (0, 0));
         }
     }
 }

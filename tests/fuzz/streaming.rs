@@ -7,11 +7,11 @@ use std::time::Duration;
 use arbitrary::{Result, Unstructured};
 use outbox_tailer::core::driver::Outcome;
 use outbox_tailer::core::logical::prefix_id;
-use outbox_tailer::core::outbox::ColumnName;
+use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::pgoutput::logical::LogicalMessage;
 use outbox_tailer::core::pgoutput::stream::Control;
 use outbox_tailer::core::pgoutput::{Begin, Commit};
-use outbox_tailer::core::router::{Limits, TopicMetadata};
+use outbox_tailer::core::record::{Limits, TopicMetadata};
 use outbox_tailer::core::streaming::{Replay, StreamMode, StreamedTransactions};
 use outbox_tailer::core::topics::TopicPattern;
 use outbox_tailer::core::{Ignored, Outbox, Relay, RelayError, Source, Sources};
@@ -97,7 +97,7 @@ impl Client {
             Source::new(emitted, prefix_id(PREFIX)),
         ];
         let sources = Sources::new(outboxes, vec![topic]);
-        let mut relay = Relay::with_options(sources, Default::default(), true);
+        let mut relay = Relay::with_options(sources, Default::default());
         relay.track_last_published(1, None);
         Client {
             streams: StreamedTransactions::new(mode),

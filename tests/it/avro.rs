@@ -9,7 +9,7 @@ mod stored;
 use std::sync::Arc;
 
 use outbox_tailer::core::avro::{AvroSchema, AvroType};
-use outbox_tailer::core::router::partition;
+use outbox_tailer::core::record::partition;
 use outbox_tailer::core::schemas::{SchemaCache, SchemaName, SchemaVersion};
 use serde_json::{Value, json};
 

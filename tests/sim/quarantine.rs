@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome};
-use outbox_tailer::core::event::OnPoison;
 use outbox_tailer::core::logical::MessageSource;
+use outbox_tailer::core::outbox_config::OnPoison;
 use outbox_tailer::core::pgoutput::{self, Message};
 use outbox_tailer::core::quarantine::{Disposition, Limit, Quarantine, QuarantinedEvent};
 use outbox_tailer::core::routing::{Router, RouterOptions};

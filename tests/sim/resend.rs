@@ -9,12 +9,12 @@ use fastrand::Rng;
 use outbox_tailer::core::driver::{
     DeliveryError, DeliveryFault, Driver, Goal, NextStep, Outcome, Report,
 };
-use outbox_tailer::core::event::OnPoison;
-use outbox_tailer::core::outbox::ColumnName;
+use outbox_tailer::core::outbox_config::OnPoison;
+use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::pgoutput::{Column, Relation};
 use outbox_tailer::core::quarantine::{Quarantine, QuarantinedEvent};
+use outbox_tailer::core::record::{Limits, TopicMetadata};
 use outbox_tailer::core::resend::{AfterError, QuarantinedRows, QueuedRow, Resend};
-use outbox_tailer::core::router::{Limits, TopicMetadata};
 use outbox_tailer::core::routing::{Router, RouterOptions};
 use outbox_tailer::core::row::{Event, EventOrigin, RawRow};
 use outbox_tailer::core::topics::TopicPattern;

@@ -10,9 +10,9 @@ use std::time::Duration;
 use outbox_tailer::core::driver;
 use outbox_tailer::core::fallback::{Fallback, ServerProgress};
 use outbox_tailer::core::logical::prefix_id;
-use outbox_tailer::core::outbox::ColumnName;
+use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::quarantine::Quarantine;
-use outbox_tailer::core::router::{Limits, Record, TopicMetadata};
+use outbox_tailer::core::record::{Limits, Record, TopicMetadata};
 use outbox_tailer::core::routing::RouterOptions;
 use outbox_tailer::core::session_state::{
     Advance, DeliveryError, DeliveryFault, Report, SessionAction, SessionLimits, SessionState,
@@ -427,7 +427,6 @@ impl Start {
             }
             Step::SetAside => self.quarantine = Some(server.load_quarantine()),
             Step::Begin => return Ok(Some(self.session(env, at, opening))),
-            other => panic!("the simulator does not model {other:?}"),
         }
         Ok(None)
     }
@@ -495,7 +494,6 @@ impl Start {
                 apply_on_poison: true,
                 ..RouterOptions::default()
             },
-            false,
         );
         relay.driver.waits_for_first_records = env.broker.pool.is_none();
         relay.set_quarantine(self.quarantine.take().expect("the quarantine was loaded"));
@@ -595,7 +593,6 @@ impl Session {
                 SessionAction::Tell(status) => self.send_status(env, status),
                 SessionAction::Wait { reads, .. } => break reads,
                 SessionAction::End => return Some(self.why.take().unwrap_or(End::Stopped)),
-                other => panic!("the simulator does not model {other:?}"),
             }
         };
         let ready = self.ready(env, reading);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use outbox_tailer::core::Lsn;
-use outbox_tailer::core::event::OnPoison;
+use outbox_tailer::core::outbox_config::OnPoison;
 use outbox_tailer::core::quarantine::QuarantinedEvent;
 use outbox_tailer::core::recovery::Decline;
 use outbox_tailer::core::session_state::SessionLimits;

@@ -105,7 +105,7 @@ async fn show_records(
         check_text: encoding.is_some(),
         apply_on_poison: true,
     };
-    let mut relay = Relay::with_options(sources, options, true);
+    let mut relay = Relay::with_options(sources, options);
     relay.set_quarantine(quarantine::read(client, slot, config.worker.quarantine_limit).await?);
     let (mut stream, end) = stream_slot_copy(ctx, encoding.is_some()).await?;
     let schemas = SchemaFetcher::new(config);

@@ -158,10 +158,10 @@ pub enum NextStep {
 /// # use std::time::Duration;
 /// # use outbox_tailer::core::driver::{Driver, Goal, NextStep, Outcome, Report};
 /// # use outbox_tailer::core::pgoutput::{Column, Relation};
-/// # use outbox_tailer::core::router::{Limits, TopicMetadata};
+/// # use outbox_tailer::core::record::{Limits, TopicMetadata};
 /// # use outbox_tailer::core::routing::{Router, RouterOptions};
 /// # use outbox_tailer::core::row::{Event, EventOrigin, RawRow};
-/// # use outbox_tailer::core::{Outbox, Source, Sources, outbox::ColumnName, topics::TopicPattern};
+/// # use outbox_tailer::core::{Outbox, Source, Sources, outbox_event::ColumnName, topics::TopicPattern};
 /// # let mut outbox = Outbox::new("public", "outbox", TopicPattern::parse("orders").unwrap());
 /// # outbox.key = ColumnName::new("key");
 /// # let limits = Limits { topic: None, client: 1000, compressed: false };
@@ -202,10 +202,10 @@ pub struct Driver {
     pub waits_for_first_records: bool,
     scratch: Scratch,
     /// The partition for which the last event was [`Outcome::Blocked`].
-    pub(crate) blocked_on: Option<Partition>,
+    blocked_on: Option<Partition>,
     /// The last event for which the quarantine had no capacity.
     full_at: Option<EventPosition>,
-    pub(crate) has_failed: bool,
+    has_failed: bool,
     /// The next driver should send records one by one, to find the one that the broker rejects.
     pub suspects_batch: bool,
     /// Whether the first failed delivery was a rejection that the next driver can get past by itself.
@@ -297,13 +297,12 @@ impl Driver {
     }
 
     /// Returns whether the event that was [`Outcome::Blocked`] still is.
-    pub(crate) fn is_blocked(&self) -> bool {
+    fn is_blocked(&self) -> bool {
         self.blocked_on
             .is_some_and(|partition| self.window.blocked.contains(&partition))
     }
 
     /// Returns whether the event at `place` was the last for which the quarantine had no capacity.
-    #[doc(hidden)]
     pub fn exceeds_quarantine(&self, place: EventPosition) -> bool {
         self.full_at == Some(place)
     }
@@ -497,7 +496,6 @@ impl Driver {
     }
 
     /// Returns the topic of the last event whose record could not be built.
-    #[doc(hidden)]
     pub fn halted_topic(&self) -> Option<&str> {
         self.scratch.halted_topic.as_deref()
     }
@@ -538,7 +536,7 @@ impl Driver {
 
     /// Returns whether `on_poison` has something left to try for a rejected event. A rejected dead letter is tried once
     /// more, without the payload.
-    pub(crate) fn quarantines(&self, unpublishable: &UnpublishableEvent) -> bool {
+    fn quarantines(&self, unpublishable: &UnpublishableEvent) -> bool {
         let table = self
             .router
             .tables

@@ -11,12 +11,8 @@ use std::collections::BTreeMap;
 use crate::core::delivery::quarantine::Disposition;
 use crate::core::wal::event_position::{Lsn, RowPosition};
 
-#[allow(deprecated)]
-pub use crate::compat::names::{Passing, Published};
-
 /// The last event that a committed Kafka transaction published, as the witness record stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct LastPublished {
     pub timeline: u32,
     pub at: RowPosition,
@@ -48,7 +44,6 @@ impl LastPublished {
 /// Identifies the already published events that a new session must skip when the slot streams them
 /// again.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ReplayFilter {
     pub published: LastPublished,
     /// The LSN at which this server left the last published event's timeline, if the event was lost
@@ -56,14 +51,4 @@ pub struct ReplayFilter {
     pub left: Option<Lsn>,
     /// Whether the stream has reached the last published event, so that all further events are new.
     pub is_met: bool,
-}
-
-impl ReplayFilter {
-    /// Notes that the replay has quarantined or published `row`, so that later witness records need
-    /// not list it from here.
-    pub fn mark_handled(&mut self, row: RowPosition) {
-        self.published
-            .set_aside
-            .retain(|(set_aside, _)| *set_aside != row);
-    }
 }

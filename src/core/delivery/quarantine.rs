@@ -17,7 +17,6 @@ use crate::core::wal::event_position::{EventPosition, Lsn, RowPosition};
 
 /// An event that was parked or dead-lettered instead of being published.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct QuarantinedEvent {
     /// The OID of the event's outbox table.
     pub table: u32,
@@ -44,7 +43,6 @@ pub struct QuarantinedEvent {
 
 /// How an unpublishable event is quarantined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Disposition {
     /// The event is stored in the database, and later events with the same key are parked behind
     /// it.
@@ -55,7 +53,6 @@ pub enum Disposition {
 /// The maximum number and size of quarantined events, so that a systematic fault, such as a renamed
 /// column, cannot quarantine the whole outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Limit {
     pub events: u64,
     pub bytes: u64,
@@ -83,7 +80,6 @@ const DEAD_LETTER_WINDOW_MICROS: i64 = 24 * 3_600_000_000;
 
 /// The number of events that were parked or dead-lettered. A replayed event is counted again.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Counts {
     pub parked: u64,
     pub dead_letters: u64,
@@ -244,13 +240,11 @@ impl Quarantine {
     }
 
     /// Returns the number and the bytes of the events that exist only in memory.
-    #[doc(hidden)]
     pub fn unstaged(&self) -> (usize, u64) {
         self.unstaged
     }
 
     /// Returns the events that are not staged in the database yet, oldest first.
-    #[doc(hidden)]
     pub fn to_stage(&self) -> Vec<Arc<QuarantinedEvent>> {
         self.unpersisted
             .range(self.unpersisted.len() - self.unstaged.0..)
@@ -259,7 +253,6 @@ impl Quarantine {
     }
 
     /// Frees the copies of the events up to `last`, which the database has staged. Their messages are empty from now on.
-    #[doc(hidden)]
     pub fn mark_staged(&mut self, last: EventPosition) {
         let first = self.unpersisted.len() - self.unstaged.0;
         for event in self

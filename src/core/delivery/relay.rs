@@ -16,17 +16,12 @@ use std::time::Duration;
 pub use error::RelayError;
 pub use ignored::Ignored;
 pub(crate) use ignored::IgnoredChanges;
-pub(crate) use pending::PendingState;
 pub use pending::Wait;
-use pending::{PendingEvent, event_in};
+use pending::{PendingEvent, PendingState, event_in};
 use relations::Relations;
 use replay::{EarlierOutcome, ReplayState};
 
-pub use crate::compat::handle::{Checks, Input, Output};
-pub use crate::compat::route::Table;
-use crate::core::delivery::driver::Driver;
-#[doc(inline)]
-pub use crate::core::delivery::driver::{IgnoreReason, Outcome};
+use crate::core::delivery::driver::{Driver, IgnoreReason, Outcome};
 use crate::core::delivery::progress::{Position, Seq};
 use crate::core::delivery::published::{LastPublished, ReplayFilter};
 use crate::core::delivery::quarantine::Quarantine;
@@ -39,9 +34,6 @@ use crate::core::mapping::row::{Event, EventOrigin, RawRow};
 use crate::core::wal::event_position::{EventPosition, Lsn};
 use crate::core::wal::logical::MessageSource;
 use crate::core::wal::pgoutput::{self, Begin, Commit, Message, Relation, Tuple};
-
-#[allow(deprecated)]
-pub use crate::compat::names::Poison;
 
 /// Turns the messages of one replication stream into events.
 ///
@@ -58,8 +50,8 @@ pub use crate::compat::names::Poison;
 /// use std::time::Duration;
 ///
 /// use outbox_tailer::core::pgoutput::{Begin, Commit, encode};
-/// use outbox_tailer::core::relay::Outcome;
-/// use outbox_tailer::core::router::{Limits, TopicMetadata};
+/// use outbox_tailer::core::driver::Outcome;
+/// use outbox_tailer::core::record::{Limits, TopicMetadata};
 /// use outbox_tailer::core::topics::TopicPattern;
 /// use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources};
 ///
@@ -96,15 +88,13 @@ pub use crate::compat::names::Poison;
 /// assert_eq!(relay.confirmable().unwrap().lsn, Lsn::from(60));
 /// # Ok::<(), RelayError>(())
 /// ```
-#[non_exhaustive]
 pub struct Relay {
-    #[doc(hidden)]
     pub driver: Driver,
     relations: Relations,
     pub(in crate::core) messages: MessageSource,
     replay: ReplayState,
     transaction: Option<WalTransaction>,
-    pub(crate) pending: Option<PendingEvent>,
+    pending: Option<PendingEvent>,
     /// The highest position that has been queued.
     position: Position,
     ignored: Ignored,
@@ -149,7 +139,7 @@ impl Relay {
     /// Creates a relay that publishes these tables. It does not limit the records in flight, and
     /// returns an unpublishable event whatever the table's `on_poison` is.
     pub fn from_sources(sources: Sources) -> Self {
-        Self::with_options(sources, RouterOptions::default(), true)
+        Self::with_options(sources, RouterOptions::default())
     }
 
     /// Adds the topic that [`Outcome::NeedsTopic`] has asked for.
@@ -170,16 +160,14 @@ impl Relay {
         self.driver.progress().confirmable()
     }
 
-    /// Creates a relay whose driver has no in-flight limits yet. With `check_names`, a row of a
-    /// renamed table is an error.
-    #[doc(hidden)]
-    pub fn with_options(sources: Sources, options: RouterOptions, check_names: bool) -> Self {
+    /// Creates a relay whose driver has no in-flight limits yet.
+    pub fn with_options(sources: Sources, options: RouterOptions) -> Self {
         let router = Router::new(sources, options);
         Relay {
             messages: MessageSource::new(&router),
             non_transactional: 0,
             driver: Driver::new(router, None),
-            relations: Relations::new(check_names),
+            relations: Relations::default(),
             replay: ReplayState::default(),
             transaction: None,
             pending: None,
@@ -203,7 +191,6 @@ impl Relay {
         &self.driver.quarantine
     }
 
-    #[doc(hidden)]
     pub fn quarantine_mut(&mut self) -> &mut Quarantine {
         &mut self.driver.quarantine
     }
@@ -264,7 +251,6 @@ impl Relay {
     }
 
     /// Returns the Begin message of the transaction that is being read, which has committed.
-    #[doc(hidden)]
     pub fn transaction(&self) -> Option<Begin> {
         self.transaction.as_ref().map(|open| open.begin)
     }
@@ -284,7 +270,6 @@ impl Relay {
     }
 
     /// Describes the event that is waiting for its topic or its schema, if any, so that an operator can skip it.
-    #[doc(hidden)]
     pub fn waiting_event(&self) -> Option<Box<UnpublishableEvent>> {
         let why = match self.waiting_for()? {
             Wait::Topic(topic) => Unpublishable::Topic {

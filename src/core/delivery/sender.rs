@@ -13,18 +13,12 @@
 //! This file decides on Produce requests. `queues` holds the batches, `leaders` decides on metadata,
 //! `coordinator` on the requests of a `transaction`, `codes` on retries, and `addresses` on connections.
 
-#[doc(hidden)]
 pub mod addresses;
-#[doc(hidden)]
 pub mod codes;
 mod coordinator;
-#[doc(hidden)]
 pub mod leaders;
-#[doc(hidden)]
 pub mod limits;
-#[doc(hidden)]
 pub mod queues;
-#[doc(hidden)]
 pub mod transaction;
 
 use std::collections::BTreeMap;

@@ -48,7 +48,6 @@ pub struct SessionLimits {
 
 /// What an ended session passes on to the next session of the same worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SessionSummary {
     /// The last position that was committed to the position row.
     pub persisted: Lsn,
@@ -93,7 +92,6 @@ pub enum PositionWrite {
 
 /// A request to advance the position row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Advance {
     pub position: Position,
     /// The advance covers only a little WAL without events, so skip it unless a synchronous commit
@@ -104,7 +102,6 @@ pub struct Advance {
 
 /// The I/O that the caller of [`SessionState::next_action`] must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum SessionAction {
     /// Update the position row, then call [`SessionState::persisted`].
     Persist(Advance),
@@ -147,7 +144,7 @@ pub enum SessionAction {
 /// #     silence_timeout: Duration::from_secs(60),
 /// #     shutdown_timeout: Duration::from_secs(10),
 /// # };
-/// # let relay = Relay::new(Vec::new(), [].into());
+/// # let relay = Relay::from_sources(Default::default());
 /// let mut session = SessionState::new(relay, Flush::new(Lsn::from(1), None), limits);
 /// let now = Duration::from_secs(1);
 ///
@@ -167,7 +164,6 @@ pub struct SessionState {
     pub flush: Flush,
     /// The broker rejected a record for a reason outside the event, such as a missing ACL.
     pub untaken: bool,
-    #[doc(hidden)]
     pub streams: StreamedTransactions,
     /// Whether the caller has asked for a session with another protocol version.
     is_switch_requested: bool,
@@ -240,7 +236,6 @@ impl SessionState {
     }
 
     /// Returns the events in flight.
-    #[doc(hidden)]
     pub fn progress(&self) -> &Progress {
         self.relay.driver.progress()
     }
@@ -250,7 +245,6 @@ impl SessionState {
     }
 
     /// Lowers the size above which a record for this topic is sent alone.
-    #[doc(hidden)]
     pub fn limit_batches(&mut self, topic: &str, bytes: usize) {
         self.relay.driver.limit_batches(topic, bytes);
     }
@@ -384,7 +378,6 @@ impl SessionState {
 
     /// Returns the events that the next session may omit, if this one has ended only because of a
     /// rejection. Pass them to `Startup::set_acknowledged_prefix`.
-    #[doc(hidden)]
     pub fn acknowledged_prefix(&self) -> Option<AcknowledgedPrefix> {
         let prefix = self.relay.driver.acknowledged_prefix();
         prefix.filter(|_| self.moves_position())
@@ -404,13 +397,11 @@ impl SessionState {
 
     /// Ends the session after the current transaction, so that the next one can use another
     /// protocol version.
-    #[doc(hidden)]
     pub fn switch_protocol(&mut self) {
         self.is_switch_requested = true;
     }
 
     /// Returns whether the session is ending, or has ended, to switch the protocol version.
-    #[doc(hidden)]
     pub fn is_switching(&self) -> bool {
         self.is_switch_requested || self.streams.doubt().is_some()
     }
@@ -423,7 +414,6 @@ impl SessionState {
             && self.read_progress().events_end <= self.flush.position()
     }
 
-    #[doc(hidden)]
     pub fn read_progress(&self) -> ReadProgress {
         let position = self.flush.position();
         let acknowledged = self.progress().confirmable();
@@ -436,7 +426,6 @@ impl SessionState {
 
     /// Takes an XLogData message if it belongs to a streamed transaction. Otherwise returns
     /// `false`, and the caller must pass it to [`SessionState::read`].
-    #[doc(hidden)]
     #[inline]
     pub fn hold(&mut self, data: &[u8]) -> Result<bool, RelayError> {
         self.streams.hold(data, &self.relay)
@@ -444,7 +433,6 @@ impl SessionState {
 
     /// Returns the next step of a streamed transaction that has committed. It precedes any further
     /// message from the server, including keepalives.
-    #[doc(hidden)]
     #[inline]
     pub fn replay(&mut self) -> Result<Option<Replay>, RelayError> {
         self.streams.replay(&mut self.relay)
@@ -466,7 +454,6 @@ impl SessionState {
     }
 
     /// Handles one XLogData message, as [`Relay::read`] does.
-    #[doc(hidden)]
     pub fn read<'a>(
         &'a mut self,
         lsn: Lsn,
@@ -477,7 +464,7 @@ impl SessionState {
         self.relay.read(data, now)
     }
 
-    pub(crate) fn note_received(&mut self, lsn: Lsn) {
+    fn note_received(&mut self, lsn: Lsn) {
         self.received = self.received.max(lsn);
     }
 

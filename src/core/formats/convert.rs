@@ -26,7 +26,6 @@ mod properties;
 mod schema;
 mod text;
 mod time;
-#[doc(hidden)]
 pub mod unexpanded;
 mod value;
 mod write;
@@ -40,8 +39,6 @@ pub use headers::{span_context, spread};
 pub use time::time_ms;
 pub use write::{is_blank, write, write_envelope};
 
-#[allow(deprecated)]
-pub use crate::compat::names::Form;
 pub(in crate::core) use headers::{base64_header, spread_base64};
 pub(in crate::core) use object::{JsonObject, JsonValue};
 #[cfg(feature = "worker")]

@@ -22,7 +22,6 @@ pub fn prefix_name(prefix: &str) -> String {
 /// The configuration of one outbox table: which columns make up a record, in which format, and for
 /// which topic.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Outbox {
     pub schema: String,
     pub table: String,
@@ -38,7 +37,6 @@ pub struct Outbox {
     pub key: ColumnName,
     pub key_form: Format,
     /// The schema with which the key is encoded as Avro.
-    #[doc(hidden)]
     pub key_schema: Option<SchemaChoice>,
     pub null_key: NullKey,
     /// The algorithm that assigns the keys to partitions.
@@ -48,10 +46,8 @@ pub struct Outbox {
     pub payload: ColumnName,
     pub payload_form: Format,
     /// The schema with which the record value is encoded as Avro.
-    #[doc(hidden)]
     pub payload_schema: Option<SchemaChoice>,
     /// The name of the record at the root of that schema as which the value is encoded.
-    #[doc(hidden)]
     pub payload_record: Option<SubjectTemplate>,
     /// Whether a NULL or blank payload becomes a tombstone (a record with a null value).
     pub tombstones: bool,
@@ -61,7 +57,6 @@ pub struct Outbox {
     /// The name of the payload's field in the envelope.
     pub envelope_payload: String,
     /// The names of the envelope's fields whose text is embedded as JSON.
-    #[doc(hidden)]
     pub embedded_json: Vec<String>,
     /// The prefix of the envelope's schema name, for formats that have a schema. The full name is
     /// this prefix, the value of the topic's first column, and `Value`, joined by dots.
@@ -77,16 +72,13 @@ pub struct Outbox {
     pub timestamp: Time,
     pub on_poison: OnPoison,
     /// The values inside JSON columns, each of which can be named like a column.
-    #[doc(hidden)]
     pub members: Vec<Member>,
     /// The condition for rows that are unpublishable because they are meant for later.
-    #[doc(hidden)]
     pub delayed: Option<Delayed>,
 }
 
 /// The policy for an event that cannot be published (the `on_poison` setting).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub enum OnPoison {
     /// The worker halts at the event and publishes nothing more until an operator intervenes.
     #[default]
@@ -105,7 +97,6 @@ pub enum OnPoison {
     derive(serde::Deserialize),
     serde(rename_all = "snake_case")
 )]
-#[non_exhaustive]
 pub enum NullKey {
     #[default]
     Refuse,
@@ -114,7 +105,6 @@ pub enum NullKey {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Header {
     Column(String, ColumnName),
     Constant(String, String),
@@ -129,13 +119,11 @@ pub enum Header {
     /// A column like that of [`Header::Spread`], whose values are in base64.
     SpreadBase64(ColumnName),
     /// A column whose value chooses the header's value.
-    #[doc(hidden)]
     Mapped(String, ColumnName, ValueMap),
 }
 
 /// The source of a record's Kafka timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub enum Time {
     /// The record carries the time at which it is produced, as with Debezium.
     #[default]
@@ -231,14 +219,12 @@ impl Outbox {
     }
 
     /// Returns the template from which the key is built, unless the table has a column of that name.
-    #[doc(hidden)]
     pub fn key_template(&self) -> Option<KeyTemplate> {
         KeyTemplate::parse(&self.key).filter(|_| self.member(&self.key).is_none())
     }
 
     /// Returns the columns and members that make up the key. A template's column also has the
     /// template as its first name, because a column of that name replaces the template.
-    #[doc(hidden)]
     pub fn key_parts(&self) -> Vec<ColumnName> {
         let Some(template) = self.key_template() else {
             return vec![self.key.clone()];
@@ -251,7 +237,6 @@ impl Outbox {
     }
 
     /// Returns the column that `column` names, or the one that contains the member of that name.
-    #[doc(hidden)]
     pub fn container<'a>(&'a self, column: &'a ColumnName) -> Option<&'a ColumnName> {
         self.member(column)
             .map_or(Some(column), |member| member.column.as_ref())
@@ -259,7 +244,6 @@ impl Outbox {
 
     /// Returns the text of a column, a member or the key in one row. `position` finds a column of the
     /// row, and `value` returns the text at a position. A missing column counts as NULL.
-    #[doc(hidden)]
     pub fn value_in<'a>(
         &self,
         column: &ColumnName,

@@ -6,9 +6,6 @@
 use crate::core::wal::event_position::Lsn;
 use crate::core::wal::pgoutput::{Relation, Tuple, Value};
 
-#[allow(deprecated)]
-pub use crate::compat::names::{HELD, OURS, Shared};
-
 /// The columns of one outbox table that hold an event's id, key, payload and headers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mapping {
@@ -122,7 +119,6 @@ impl OutboxEvent<'_> {
 /// A mapping bound to the columns of one Relation message.
 #[derive(Debug, Clone)]
 pub struct Binding {
-    column_count: usize,
     pub(in crate::core) id: usize,
     pub(in crate::core) key: usize,
     payload: usize,
@@ -140,8 +136,6 @@ pub enum BindError {
         "the ownership column {0:?}, which shows whether the pollers or the worker publish a row, does not exist"
     )]
     NoOwner(String),
-    #[error("column {0:?} has type bytea, which cannot be published as text")]
-    Bytea(String),
 }
 
 /// The OID of type `bytea`, from `pg_type.dat`.
@@ -150,21 +144,8 @@ pub(in crate::core) const BYTEA_OID: u32 = 17;
 const MISSING: usize = usize::MAX;
 
 impl Binding {
-    /// Finds the mapping's columns in `relation`. Fails if a column is missing or has type `bytea`.
-    pub fn new(mapping: &Mapping, relation: &Relation) -> Result<Self, BindError> {
-        let binding = Self::with_missing(mapping, relation, 0)?;
-        let used = mapping.columns().flat_map(|column| column.find(relation));
-        match used
-            .filter(|at| relation.columns[*at].type_oid == BYTEA_OID)
-            .min()
-        {
-            Some(at) => Err(BindError::Bytea(relation.columns[at].name.clone())),
-            None => Ok(binding),
-        }
-    }
-
     /// Finds the mapping's columns in `relation`. Those of the first `optional` headers may be missing.
-    pub(in crate::core) fn with_missing(
+    pub(in crate::core) fn new(
         mapping: &Mapping,
         relation: &Relation,
         optional: usize,
@@ -181,7 +162,6 @@ impl Binding {
                 .or(Err(BindError::NoOwner(column.clone())))
         };
         Ok(Binding {
-            column_count: relation.columns.len(),
             id: mapping.id.find(relation)?,
             key: mapping.key.find(relation)?,
             payload: mapping.payload.find(relation)?,
@@ -200,13 +180,6 @@ impl Binding {
             Some(Value::Text(day)) if day.starts_with(HELD_FOR_POLLERS.as_bytes()) => Owner::Held,
             _ => Owner::Pollers,
         }
-    }
-
-    /// Extracts the event from a row. `mapping` must be the one that this binding was created from.
-    /// Returns `None` if the row's column count differs from the Relation message's.
-    pub fn event<'a>(&self, mapping: &'a Mapping, tuple: &Tuple<'a>) -> Option<OutboxEvent<'a>> {
-        (tuple.len() == self.column_count)
-            .then(|| self.extract(mapping, tuple.values().map(Value::text)))
     }
 
     /// Extracts the event from a row's values, of which there must be one for each column.

@@ -17,7 +17,6 @@ use crate::core::wal::pgoutput::Relation;
 
 /// A table that the relay publishes.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Source {
     pub outbox: Outbox,
     /// The table's OID when the publication definition was recorded.
@@ -43,12 +42,10 @@ impl Source {
 
 /// All tables of a relay, and the topics that are known before the first event.
 #[derive(Debug, Clone, Default)]
-#[non_exhaustive]
 pub struct Sources {
     pub tables: Vec<Source>,
     pub topics: Vec<TopicMetadata>,
     /// The age in milliseconds at which a topic deletes a record by the producer's timestamp.
-    #[doc(hidden)]
     pub retention_ms: BTreeMap<String, Option<i64>>,
 }
 
@@ -177,7 +174,7 @@ impl TablePlan {
             .key_template()
             .filter(|_| outbox.key.find(&relation).is_err());
         let members = BoundMembers::bind(&outbox.members, payload, key, delayed, &mut extended)?;
-        let binding = Binding::with_missing(&self.mapping, &extended, self.layout.optional)?;
+        let binding = Binding::new(&self.mapping, &extended, self.layout.optional)?;
 
         let column = |names: &ColumnName| {
             let found = &extended.columns[names.find(&extended)?];

@@ -1,11 +1,7 @@
 //! The Kafka [`Record`], its size and its partitioner. `core::plan` decides what goes into a record.
 
-pub use crate::compat::route::{Route, Timestamp, Topic, route};
 pub use crate::core::mapping::limits::Limits;
 pub use crate::core::mapping::unpublishable::Unpublishable;
-
-#[allow(deprecated)]
-pub use crate::compat::names::TopicName;
 
 /// A topic's name, partition count and record size limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,7 +146,6 @@ pub fn unix_ms(postgres_micros: i64) -> i64 {
     derive(serde::Deserialize),
     serde(rename_all = "lowercase")
 )]
-#[non_exhaustive]
 pub enum Partitioner {
     /// The default of the Java client, and therefore of Debezium.
     #[default]
@@ -162,7 +157,6 @@ pub enum Partitioner {
 }
 
 impl Partitioner {
-    #[doc(hidden)]
     pub const ALL: [Self; 3] = [Self::Murmur2, Self::Crc32, Self::Fnv1a];
 
     /// Returns the value of `kafka.partitioner`, which is also stored.

@@ -122,7 +122,6 @@ pub struct Router {
     /// See [`Sources::retention_ms`].
     pub retention_ms: BTreeMap<String, Option<i64>>,
     /// A larger row from the WAL might have been shortened, so it can only be skipped.
-    #[doc(hidden)]
     pub row_bytes_max: usize,
     /// Topics that cannot be created, each with the reason.
     rejected_topics: BTreeMap<String, String>,
@@ -327,7 +326,6 @@ impl Router {
     }
 
     /// Returns the id under which an operator has skipped the event at `place`.
-    #[doc(hidden)]
     pub fn skipped_id(&self, place: EventPosition) -> Option<&str> {
         let (at, id) = self.options.skips.range((place, String::new())..).next()?;
         (*at == place).then_some(id)

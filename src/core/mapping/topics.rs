@@ -126,7 +126,6 @@ impl TopicPattern {
     }
 
     /// Creates a pattern that gives the topic which `map` has for the value of `column`.
-    #[doc(hidden)]
     pub fn mapped(column: &str, map: ValueMap) -> Self {
         let pattern = Self::new(Template {
             source: format!(
@@ -144,13 +143,11 @@ impl TopicPattern {
     }
 
     /// Returns the column and the map, if a map chooses the topic.
-    #[doc(hidden)]
     pub fn map(&self) -> Option<(&str, &ValueMap)> {
         Some((self.template.columns.first()?, self.map.as_deref()?))
     }
 
     /// Returns the fixed topic, or the topics of the map. A template with a column has none.
-    #[doc(hidden)]
     pub fn named(&self) -> impl Iterator<Item = &str> {
         let mapped = self.map.iter().flat_map(|map| map.texts());
         mapped.chain(self.fixed())
@@ -176,14 +173,12 @@ impl TopicPattern {
     }
 
     /// Makes an event unpublishable if its columns name one of these topics.
-    #[doc(hidden)]
     pub fn reserve(&mut self, topics: Arc<BTreeSet<String>>) {
         self.reserved = topics;
     }
 
     /// Checks that the constant text can be part of a Kafka topic name. With a rewrite, only the
     /// replacement's text is checked, because it may remove any part of the template.
-    #[doc(hidden)]
     pub fn check_constant_text(&self) -> Result<(), String> {
         let constant = match &self.rewrite {
             Some(rewrite) => rewrite.replacement(|_| ""),
@@ -239,7 +234,6 @@ impl TopicPattern {
     }
 
     /// Returns a text that differs between patterns that give a row different topics.
-    #[doc(hidden)]
     pub fn route(&self) -> String {
         if let Some((column, map)) = self.map() {
             return map_heading(column) + &map.stored_text();
@@ -252,7 +246,6 @@ impl TopicPattern {
 
     /// Returns whether every row that had a topic under the [`TopicPattern::route`] `earlier` still has
     /// that topic. A map may have gained values that were unpublishable.
-    #[doc(hidden)]
     pub fn keeps_route(&self, earlier: &str) -> bool {
         match self.map() {
             Some((column, map)) => (earlier.strip_prefix(&map_heading(column)))

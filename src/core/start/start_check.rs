@@ -6,16 +6,12 @@
 //! position row is committed before the witness record is written, and that before the LSN is
 //! confirmed to the slot.
 
-#[doc(hidden)]
 pub mod consistent_point;
 
 use crate::core::delivery::published::{LastPublished, ReplayFilter};
 use crate::core::text::explanation::Explanation;
 use crate::core::text::quote;
 use crate::core::wal::event_position::Lsn;
-
-#[allow(deprecated)]
-pub use crate::compat::names::{Held, NoStart, judge};
 
 /// The `application_name` of the worker's PostgreSQL connections.
 pub const WORKER_NAME: &str = "outbox-tailer";
@@ -33,7 +29,6 @@ pub struct System {
 /// The identity and timeline history of the PostgreSQL server, and the database that the worker is
 /// connected to.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Server {
     pub database: String,
     pub system: System,

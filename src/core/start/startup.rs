@@ -15,7 +15,6 @@ use crate::core::wal::event_position::{EventPosition, Lsn};
 /// The next action that the caller of [`Startup::next_step`] must perform. Where a step has a
 /// result, its description names the [`Startup`] method that receives it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Step {
     /// Read the id of the latest operator decision, and call [`Startup::decided`].
     Decision,
@@ -147,7 +146,6 @@ const STEPS: [Step; 19] = [
 /// # Ok::<(), StartError>(())
 /// ```
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Startup<C> {
     slot_name: String,
     has_witness: bool,
@@ -195,7 +193,6 @@ struct OwnedPositionRow {
 
 /// The initial state of a session whose worker has claimed the position row.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct Claim {
     /// The first witness record of the session.
     pub record: Checkpoint,
@@ -400,7 +397,6 @@ impl<C> Startup<C> {
     }
 
     /// Returns the checkpoint of this worker's previous streaming session.
-    #[doc(hidden)]
     pub fn last_checkpoint(&self) -> Option<&Checkpoint> {
         self.last_checkpoint.as_ref()
     }
@@ -510,7 +506,6 @@ impl<C> Startup<C> {
 
     /// Sets the events that the next session may omit, or forgets them. They are also forgotten after
     /// an operator's decision, another worker's claim or a failover.
-    #[doc(hidden)]
     pub fn set_acknowledged_prefix(&mut self, prefix: Option<AcknowledgedPrefix>) {
         self.prefix = prefix;
     }

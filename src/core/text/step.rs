@@ -127,7 +127,6 @@ impl From<Command> for Step {
     derive(serde::Serialize, serde::Deserialize),
     serde(rename_all = "snake_case")
 )]
-#[non_exhaustive]
 pub enum Role {
     #[strum(serialize = "the table owner")]
     TableOwner,

@@ -63,7 +63,6 @@ impl PartialOrd for EventPosition {
 /// [`EventPosition`], it counts inserts into all published tables, so adding a table to the
 /// configuration does not shift it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct RowPosition {
     pub commit_lsn: Lsn,
     /// The row's number among all inserts of its transaction, starting at 1. For a logical decoding

@@ -6,9 +6,7 @@
 //! allocation.
 
 pub mod encode;
-#[doc(hidden)]
 pub mod logical;
-#[doc(hidden)]
 pub mod stream;
 pub mod texts;
 

@@ -324,11 +324,7 @@ impl<'a> Steps<'a> {
             check_text: encoding.is_some(),
             apply_on_poison: true,
         };
-        Ok((
-            destination,
-            Relay::with_options(sources, options, true),
-            encoding,
-        ))
+        Ok((destination, Relay::with_options(sources, options), encoding))
     }
 
     pub(super) async fn read_witness(&mut self, is_final: bool) -> Result<()> {

@@ -1,6 +1,6 @@
 //! The commands that publish stored rows as Avro, or compare them with records of several schema versions.
 
-use outbox_tailer::core::router::partition;
+use outbox_tailer::core::record::partition;
 use serde_json::Value;
 
 use super::{

@@ -83,8 +83,8 @@ fn throttling_is_waited_out(on_poison: &str, delivery: &str) {
     // A policy that permanently rejects one event looks like throttling, so only an operator can
     // decide.
     let topic = env.topic.name.clone();
-    let partition = outbox_tailer::core::router::partition(b"2", 6);
-    assert_ne!(partition, outbox_tailer::core::router::partition(b"1", 6));
+    let partition = outbox_tailer::core::record::partition(b"2", 6);
+    assert_ne!(partition, outbox_tailer::core::record::partition(b"1", 6));
     proxy.set_batch_rule(move |request| match request.batch_for(&topic) {
         Some(batch) if batch.partition == partition => Action::Reject(POLICY_VIOLATION),
         _ => Action::Forward,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use outbox_tailer::core::router::partition;
+use outbox_tailer::core::record::partition;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
 use crate::support::oracle::{self, Message, Topic};

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use outbox_tailer::core::router::partition;
+use outbox_tailer::core::record::partition;
 
 use crate::support::eventually;
 use crate::support::kafka_proxy::{

@@ -392,7 +392,7 @@ fn misplace(topic: &Topic) {
         .set("bootstrap.servers", &topic.brokers)
         .create()
         .unwrap();
-    let right = outbox_tailer::core::router::partition(b"1", topic.partitions);
+    let right = outbox_tailer::core::record::partition(b"1", topic.partitions);
     let wrong = (right + 1) % topic.partitions;
     producer
         .send(

@@ -16,7 +16,6 @@ impl Relay {
     }
 
     /// Returns whether logical decoding messages with this prefix are events.
-    #[doc(hidden)]
     pub fn has_prefix(&self, prefix: &[u8]) -> bool {
         self.messages.find(prefix).is_some()
     }

@@ -8,7 +8,6 @@ use crate::core::wal::pgoutput::{self, Message};
 
 /// The reason why a pending event cannot be sent yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Wait {
     /// The event needs the partition count of this topic.
     Topic(String),
@@ -19,7 +18,7 @@ pub enum Wait {
 }
 
 /// An event that had to wait or was unpublishable when it was first submitted.
-pub(crate) struct PendingEvent {
+pub(super) struct PendingEvent {
     pub(super) format: Arc<RowFormat>,
     pub(super) origin: EventOrigin,
     /// A copy of the event's Insert message. It is empty for an unpublishable event, which may be
@@ -51,7 +50,7 @@ impl PendingEvent {
 }
 
 #[derive(PartialEq)]
-pub(crate) enum PendingState {
+pub(super) enum PendingState {
     Waits(Wait),
     /// The event is unpublishable, so the stream cannot continue past it.
     Unpublishable,

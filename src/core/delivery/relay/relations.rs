@@ -10,9 +10,8 @@ use crate::core::mapping::row::RowFormat;
 use crate::core::wal::event_position::Lsn;
 use crate::core::wal::pgoutput::Relation;
 
+#[derive(Default)]
 pub(super) struct Relations {
-    /// Whether to reject a row that was written while its table had a different name.
-    check_names: bool,
     by_oid: BTreeMap<u32, RelationState>,
 }
 
@@ -27,13 +26,6 @@ pub(super) enum RelationState {
 }
 
 impl Relations {
-    pub(super) fn new(check_names: bool) -> Self {
-        Relations {
-            check_names,
-            by_oid: BTreeMap::new(),
-        }
-    }
-
     pub(super) fn describe(&mut self, relation: Relation, router: &Router) {
         let (oid, at) = (relation.oid, Lsn::from(0));
         let by_oid = (0..)
@@ -46,13 +38,11 @@ impl Relations {
                 .iter()
                 .find(|plan| plan.is_named_as(&relation)),
         ) {
-            (Some((_, plan)), _) if self.check_names && !plan.is_named_as(&relation) => {
-                Err(RelayError::Renamed {
-                    table: plan.name(),
-                    now: format!("{}.{}", relation.schema, relation.name),
-                    at,
-                })
-            }
+            (Some((_, plan)), _) if !plan.is_named_as(&relation) => Err(RelayError::Renamed {
+                table: plan.name(),
+                now: format!("{}.{}", relation.schema, relation.name),
+                at,
+            }),
             (Some((table, plan)), _) => match plan.bind(table, relation) {
                 Ok(format) => Ok(RelationState::Outbox(format.into())),
                 Err(source) => {

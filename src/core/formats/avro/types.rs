@@ -3,7 +3,6 @@
 
 /// An Avro type, or a logical type together with the type that it annotates.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AvroType {
     Null,
     Boolean,
@@ -79,7 +78,6 @@ impl AvroType {
 
 /// The unit of a time or a timestamp. Its discriminant is the number of fractional digits of a second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Resolution {
     Millis = 3,
     Micros = 6,

@@ -5,7 +5,6 @@ use postgres_types::{Kind, Type};
 
 /// A column, as described by the pgoutput Relation message and the system catalogs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub struct Column {
     pub name: String,
     /// The type's OID. For a domain, this and `type_modifier` describe the base type.

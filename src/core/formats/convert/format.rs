@@ -9,7 +9,6 @@ use crate::core::text::quote;
     derive(serde::Deserialize),
     serde(rename_all = "snake_case")
 )]
-#[non_exhaustive]
 pub enum Precision {
     /// Milliseconds for columns with up to three fractional digits, and microseconds otherwise.
     /// Dates are days since 1970.
@@ -31,7 +30,6 @@ pub enum Precision {
     derive(serde::Deserialize),
     serde(rename_all = "snake_case")
 )]
-#[non_exhaustive]
 pub enum Decimals {
     #[default]
     Precise,
@@ -41,7 +39,6 @@ pub enum Decimals {
 
 /// Debezium's `table.json.payload.null.behavior`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub enum Nulls {
     /// Omits object members whose value is null.
     #[default]
@@ -51,7 +48,6 @@ pub enum Nulls {
 
 /// Debezium's `table.json.payload.empty.array.behavior`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub enum EmptyArrays {
     /// Omits object members whose value is an empty array.
     #[default]
@@ -61,7 +57,6 @@ pub enum EmptyArrays {
 
 /// The format in which a column value is written to a record's key, value or header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-#[non_exhaustive]
 pub enum Format {
     /// PostgreSQL's text output. A `bytea` is written as raw bytes, regardless of `bytea_output`.
     #[default]
@@ -129,7 +124,6 @@ impl Format {
 
 /// The result of writing a value, which says where the caller finds the output bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Written {
     /// The output is null.
     Null,
@@ -142,7 +136,6 @@ pub enum Written {
 /// The unit of a numeric timestamp column, which counts from the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[cfg_attr(feature = "worker", derive(serde::Deserialize))]
-#[non_exhaustive]
 pub enum Unit {
     #[default]
     #[cfg_attr(feature = "worker", serde(rename = "ms"))]

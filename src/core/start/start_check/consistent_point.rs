@@ -15,7 +15,6 @@ use crate::core::wal::event_position::Lsn;
 /// A message from the server that reveals the progress of its search for the slot's consistent
 /// point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Signal {
     /// The server started the stream without the LOG message that always comes with that, so it will not announce its
     /// consistent point either.
@@ -35,7 +34,6 @@ pub enum Signal {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Verdict {
     /// The stream has every transaction that commits at or after the start position.
     Complete,
@@ -44,7 +42,6 @@ pub enum Verdict {
 
 /// The reason why a slot's consistent point might cause events to be missing from the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum ConsistencyGap {
     /// The consistent point is after the start position; `None` if the server has not reached it yet.
     Skipped(Option<Lsn>),
@@ -55,7 +52,6 @@ pub enum ConsistencyGap {
 }
 
 #[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
 pub struct ConsistencyCheck {
     from: Lsn,
     /// Whether the server is on a later timeline than the position row, so that the slot might be a

@@ -8,7 +8,6 @@ use crate::core::wal::pgoutput::{Cursor, DecodeError, encode};
 
 /// The byte range of a non-ASCII string in a pgoutput message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Text {
     /// A name, which is followed by a NUL byte.
     Name(Range<usize>),
@@ -91,7 +90,6 @@ pub fn replace(message: &[u8], with: &[(Text, Vec<u8>)]) -> Vec<u8> {
 const MARKER: u8 = 0xff;
 
 /// Marks the bytes of a value that cannot be converted to UTF-8.
-#[doc(hidden)]
 pub fn marked(stored: &[u8]) -> Vec<u8> {
     [&[MARKER], stored].concat()
 }
@@ -103,7 +101,6 @@ pub(crate) fn unmarked(value: &[u8]) -> &[u8] {
 
 /// Returns a key or an id as text. In a marked value, each byte outside of ASCII becomes `\xNN`: unlike U+FFFD, that keeps values
 /// distinct and can be stored in a database of any encoding.
-#[doc(hidden)]
 pub fn display(value: &[u8]) -> Cow<'_, str> {
     let Some(stored) = value.strip_prefix(&[MARKER]) else {
         return String::from_utf8_lossy(value);
