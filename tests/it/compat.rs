@@ -110,6 +110,11 @@ fn the_worker_resumes_from_the_state_of_74be0b0() {
     env.settings.worker += "\n[prune]\nverify = false";
     env.write_config();
     upgrade(env);
+    // The audit record of `init` outdates the stored refusal, which the commands are to read here.
+    env.sql(
+        "UPDATE outbox_tailer.position
+         SET refusal = jsonb_set(refusal, '{decision}', (SELECT to_jsonb(max(id)) FROM outbox_tailer.audit))",
+    );
 
     let mut seen = Observations::default();
     let before = env.topic.end_offsets();

@@ -28,7 +28,9 @@ ALTER TABLE outbox_tailer.migration OWNER TO postgres;
 CREATE TABLE outbox_tailer.not_streamed (
     slot text NOT NULL,
     table_oid regclass NOT NULL,
-    event_id text NOT NULL
+    event_id text NOT NULL,
+    event_key text DEFAULT ''::text NOT NULL,
+    content bigint DEFAULT 0 NOT NULL
 );
 ALTER TABLE outbox_tailer.not_streamed OWNER TO postgres;
 CREATE TABLE outbox_tailer.ownership (
@@ -61,6 +63,43 @@ CREATE TABLE outbox_tailer.schema_version (
     applied_at timestamp with time zone DEFAULT now() NOT NULL
 );
 ALTER TABLE outbox_tailer.schema_version OWNER TO postgres;
+CREATE TABLE outbox_tailer.unverified (
+    slot text NOT NULL,
+    table_oid regclass NOT NULL,
+    event_id text NOT NULL,
+    key text NOT NULL,
+    id_hash bigint GENERATED ALWAYS AS (hashtextextended(event_id, (0)::bigint)) STORED,
+    key_hash bigint GENERATED ALWAYS AS (hashtextextended(key, (0)::bigint)) STORED,
+    verdict text NOT NULL,
+    reason text,
+    found_at timestamp with time zone DEFAULT now() NOT NULL,
+    id bigint NOT NULL
+);
+ALTER TABLE outbox_tailer.unverified OWNER TO postgres;
+ALTER TABLE outbox_tailer.unverified ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME outbox_tailer.unverified_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+CREATE TABLE outbox_tailer.verification (
+    slot text NOT NULL,
+    system_identifier text DEFAULT ''::text NOT NULL,
+    timeline bigint DEFAULT 0 NOT NULL,
+    tables jsonb DEFAULT '[]'::jsonb NOT NULL,
+    verified_before bigint DEFAULT 0 NOT NULL,
+    offsets jsonb DEFAULT '{}'::jsonb NOT NULL,
+    started_at timestamp with time zone,
+    finished_at timestamp with time zone,
+    compared_events bigint DEFAULT 0 NOT NULL,
+    last_pass_events bigint DEFAULT 0 NOT NULL,
+    nothing_to_compare boolean DEFAULT false NOT NULL,
+    unverified_events jsonb DEFAULT '{}'::jsonb NOT NULL,
+    failure text
+);
+ALTER TABLE outbox_tailer.verification OWNER TO postgres;
 CREATE TABLE outbox_tailer.watermark (
     slot text NOT NULL,
     lsn pg_lsn NOT NULL,
@@ -73,13 +112,26 @@ ALTER TABLE ONLY outbox_tailer.audit
 ALTER TABLE ONLY outbox_tailer.migration
     ADD CONSTRAINT migration_pkey PRIMARY KEY (version);
 ALTER TABLE ONLY outbox_tailer.not_streamed
-    ADD CONSTRAINT not_streamed_pkey PRIMARY KEY (slot, table_oid, event_id);
+    ADD CONSTRAINT not_streamed_pkey PRIMARY KEY (slot, table_oid, event_id, event_key, content);
 ALTER TABLE ONLY outbox_tailer.ownership
     ADD CONSTRAINT ownership_pkey PRIMARY KEY (table_oid);
 ALTER TABLE ONLY outbox_tailer."position"
     ADD CONSTRAINT position_pkey PRIMARY KEY (slot);
 ALTER TABLE ONLY outbox_tailer.schema_version
     ADD CONSTRAINT schema_version_pkey PRIMARY KEY (version);
+ALTER TABLE ONLY outbox_tailer.unverified
+    ADD CONSTRAINT unverified_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY outbox_tailer.unverified
+    ADD CONSTRAINT unverified_slot_table_oid_id_hash_key_hash_key UNIQUE (slot, table_oid, id_hash, key_hash);
+ALTER TABLE ONLY outbox_tailer.verification
+    ADD CONSTRAINT verification_pkey PRIMARY KEY (slot);
 ALTER TABLE ONLY outbox_tailer.watermark
     ADD CONSTRAINT watermark_pkey PRIMARY KEY (slot, lsn);
 CREATE INDEX audit_slot_action ON outbox_tailer.audit USING btree (slot, action);
+CREATE INDEX unverified_verdict ON outbox_tailer.unverified USING btree (slot, verdict);
+GRANT SELECT(slot) ON TABLE outbox_tailer.unverified TO PUBLIC;
+GRANT SELECT(table_oid) ON TABLE outbox_tailer.unverified TO PUBLIC;
+GRANT SELECT(id_hash) ON TABLE outbox_tailer.unverified TO PUBLIC;
+GRANT SELECT(key_hash) ON TABLE outbox_tailer.unverified TO PUBLIC;
+GRANT SELECT(verdict) ON TABLE outbox_tailer.unverified TO PUBLIC;
+GRANT SELECT ON TABLE outbox_tailer.verification TO PUBLIC;

@@ -134,7 +134,7 @@ fn metric(line: &str) -> Option<String> {
     let mut parts = name.split('"');
     let mut shown = parts.next()?.to_owned();
     while let (Some(value), Some(next)) = (parts.next(), parts.next()) {
-        let differs = ["version=", "topic=", "le="]
+        let differs = ["version=", "commit=", "topic=", "le="]
             .iter()
             .any(|label| shown.ends_with(label));
         shown += &format!("\"{}\"{next}", if differs { "" } else { value });
