@@ -166,9 +166,10 @@ fn the_signed_age_is_used_only_for_recent_transaction_ids() {
         ("src/outbox/read_back.rs", 4),
         ("src/verification/pass.rs", 4),
     ];
-    // The command line has no such SQL, but a function of that name for times.
+    // The command line and `status` have no such SQL, but a function of that name for times.
     let calls = files_outside("src/cli")
         .into_iter()
+        .filter(|(path, _)| !path.starts_with("src/status"))
         .filter_map(|(path, _)| {
             let code = product_code(&path);
             let is_call = |(at, _): &(usize, &str)| {
