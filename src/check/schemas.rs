@@ -239,7 +239,7 @@ impl SchemaCheck<'_> {
             kind,
             error.diagnostic.cause(),
             needed,
-            error.diagnostic.hint().unwrap_or(fix),
+            error.diagnostic.hint().as_deref().unwrap_or(fix),
         );
         self.has_given_up =
             self.findings.faults() >= FAULTS_MAX || matches!(error.kind, Unavailable | Denied);

@@ -810,7 +810,6 @@ mod tests {
             config.tables[0]
                 .with_preset_hint(&ColumnName::new(column), "missing")
                 .hint()
-                .map(str::to_owned)
         };
         for (table, column, expected) in [
             (

@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::explanation::Explanation;
 use super::quote::{self, Command};
-use super::step::Step;
+use super::step::{self, Step};
 
 /// Describes a problem in the three parts of PostgreSQL's error style guide. The hint is a list of [`Step`]s.
 ///
@@ -21,18 +21,46 @@ use super::step::Step;
 #[cfg_attr(
     feature = "worker",
     derive(serde::Serialize, serde::Deserialize),
-    serde(default)
+    serde(from = "StoredDiagnostic")
 )]
 #[must_use]
 pub struct Diagnostic {
-    /// The whole line. Earlier releases send only this field, under this name.
+    /// The whole line.
     reason: String,
     message: String,
     detail: Option<String>,
-    /// The texts of the steps. Earlier releases read only this field and `commands`.
+    steps: Vec<Step>,
+}
+
+/// A diagnostic in any format that a release has stored with a refusal.
+#[cfg(feature = "worker")]
+#[derive(Default, serde::Deserialize)]
+#[serde(default)]
+struct StoredDiagnostic {
+    reason: String,
+    message: String,
+    detail: Option<String>,
+    steps: Vec<Step>,
     hint: Option<String>,
     commands: Vec<Command>,
-    steps: Vec<Step>,
+}
+
+#[cfg(feature = "worker")]
+impl From<StoredDiagnostic> for Diagnostic {
+    /// The first format has no steps. Its hint is one, and so is each command if it has no hint.
+    fn from(stored: StoredDiagnostic) -> Self {
+        let steps = match stored.hint {
+            _ if !stored.steps.is_empty() => stored.steps,
+            Some(hint) => vec![Step::new(hint)],
+            None => stored.commands.into_iter().map(Step::run).collect(),
+        };
+        Diagnostic {
+            reason: stored.reason,
+            message: stored.message,
+            detail: stored.detail,
+            steps,
+        }
+    }
 }
 
 impl Diagnostic {
@@ -77,14 +105,8 @@ impl Diagnostic {
     }
 
     fn with_step_after(mut self, separator: &str, step: Step) -> Self {
-        // Copying the steps for each new one would take quadratic time.
-        if self.steps.is_empty() {
-            self.steps = self.steps();
-        }
         put_harmless_first(&mut self.steps);
         self.reason += &format!("{separator}{}", step.text());
-        self.hint = Some(self.hint.map_or(String::new(), |first| first + "; ") + step.text());
-        self.commands.extend(step.command().cloned());
         self.steps.push(step);
         self
     }
@@ -101,23 +123,11 @@ impl Diagnostic {
     /// Gives `command` to the last step. If that has one already, running it becomes a further step.
     pub fn suggesting(mut self, command: Command) -> Self {
         self.steps = self.steps();
-        self.commands.push(command.clone());
         let step = match self.steps.pop_if(|step| step.command().is_none()) {
             Some(step) => step.running(command),
             None => Step::run(command),
         };
         self.steps.push(step);
-        self
-    }
-
-    /// Works like [`Diagnostic::suggesting`], for the first step.
-    pub fn suggesting_first(mut self, command: Command) -> Self {
-        self.steps = self.steps();
-        self.commands.insert(0, command.clone());
-        match self.steps.first_mut() {
-            Some(step) if step.command().is_none() => *step = step.clone().running(command),
-            _ => self.steps.insert(0, Step::run(command)),
-        }
         self
     }
 
@@ -133,42 +143,38 @@ impl Diagnostic {
         hinted
     }
 
+    /// Returns what `Display` prints.
+    pub fn line(&self) -> &str {
+        &self.reason
+    }
+
     pub fn message(&self) -> &str {
-        if self.message.is_empty() {
-            &self.reason
-        } else {
-            &self.message
-        }
+        &self.message
     }
 
     pub fn detail(&self) -> Option<&str> {
         self.detail.as_deref()
     }
 
-    pub fn hint(&self) -> Option<&str> {
-        self.hint.as_deref()
+    /// Returns the texts of the steps on one line, or `None` if there are no steps.
+    pub fn hint(&self) -> Option<String> {
+        (!self.steps.is_empty()).then(|| step::join(&self.steps))
     }
 
-    pub fn commands(&self) -> &[Command] {
-        &self.commands
+    pub fn commands(&self) -> Vec<&Command> {
+        self.steps.iter().filter_map(Step::command).collect()
     }
 
     /// Returns the steps, of which the first gives nothing up unless all do.
-    ///
-    /// A diagnostic of an earlier release has no steps. Its hint is one, and so is each command if it has no hint.
     pub fn steps(&self) -> Vec<Step> {
-        let mut steps = match &self.hint {
-            _ if !self.steps.is_empty() => self.steps.clone(),
-            Some(hint) => vec![Step::new(hint)],
-            None => Vec::from_iter(self.commands.iter().cloned().map(Step::run)),
-        };
+        let mut steps = self.steps.clone();
         put_harmless_first(&mut steps);
         steps
     }
 
     /// Puts `prefix`, such as the name of a file, before the message.
     pub fn prefixed(mut self, prefix: &str) -> Self {
-        self.message = format!("{prefix}{}", self.message());
+        self.message.insert_str(0, prefix);
         self.reason.insert_str(0, prefix);
         self
     }
@@ -199,10 +205,9 @@ impl Diagnostic {
     /// Removes the line breaks, and escapes the other control characters, that came from servers and files.
     pub fn printable(mut self) -> Self {
         self.steps = self.steps();
-        let optional = self.detail.iter_mut().chain(&mut self.hint);
         for text in [&mut self.reason, &mut self.message]
             .into_iter()
-            .chain(optional)
+            .chain(&mut self.detail)
             .chain(self.steps.iter_mut().map(|step| &mut step.text))
         {
             let lines = text
@@ -233,7 +238,7 @@ impl From<Explanation> for Diagnostic {
     fn from(why: Explanation) -> Self {
         Diagnostic {
             reason: why.to_string(),
-            hint: why.hint().map(str::to_owned),
+            steps: Vec::from_iter(why.hint().map(Step::new)),
             ..Diagnostic::new(why.cause())
         }
     }
@@ -264,22 +269,15 @@ mod tests {
     }
 
     #[test]
-    fn the_hint_of_an_earlier_release_is_one_step() {
-        let earlier = Diagnostic {
-            hint: Some("fix it; or run `outbox-tailer recover`".to_owned()),
-            commands: vec![Command::tailer("recover")],
-            ..Diagnostic::new("halted")
-        };
-        assert_eq!(texts(&earlier), ["fix it; or run `outbox-tailer recover`"]);
-    }
-
-    #[test]
     fn the_hint_and_the_commands_follow_the_steps() {
         let both = Diagnostic::new("halted")
             .with_hint("wait")
             .run(Command::tailer("status"));
-        assert_eq!(both.hint(), Some("wait; run `outbox-tailer status`"));
-        assert_eq!(both.commands(), [Command::tailer("status")]);
+        assert_eq!(
+            both.hint().as_deref(),
+            Some("wait; run `outbox-tailer status`")
+        );
+        assert_eq!(both.commands(), [&Command::tailer("status")]);
         assert_eq!(
             both.without_advice_to_run("status"),
             Diagnostic::new("halted").with_hint("wait")

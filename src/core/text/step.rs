@@ -107,6 +107,11 @@ impl Step {
     }
 }
 
+/// Returns the texts of `steps` on one line.
+pub fn join(steps: &[Step]) -> String {
+    Vec::from_iter(steps.iter().map(Step::text)).join("; ")
+}
+
 impl<T: Into<String>> From<T> for Step {
     fn from(text: T) -> Self {
         Step::new(text)

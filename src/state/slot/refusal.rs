@@ -14,12 +14,13 @@ use crate::error::{
 };
 use crate::state::audit::{self, AuditDetail, SkipDetail};
 
-/// The last refusal of a worker. Other releases read this JSON too, so its keys must not change.
+/// The last refusal of a worker. Later releases read this JSON too, so its keys must not change.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct LastRefusal {
     kind: String,
-    /// The whole diagnostic on one line, for earlier releases.
+    /// The whole line, which is all that a row without `diagnostic` says about the cause.
+    #[serde(skip_serializing)]
     message: String,
     /// `None` if an earlier release has written the row.
     diagnostic: Option<Diagnostic>,
@@ -76,8 +77,11 @@ impl LastRefusal {
         self.kind() == Some(kind)
     }
 
+    /// Returns the whole diagnostic on one line.
     pub(crate) fn message(&self) -> &str {
-        &self.message
+        self.diagnostic
+            .as_ref()
+            .map_or(&self.message, Diagnostic::line)
     }
 
     pub(crate) fn error(&self) -> Error {
@@ -195,7 +199,7 @@ pub(crate) fn refusal_record(
 ) -> LastRefusal {
     LastRefusal {
         kind: refusal.name().to_owned(),
-        message: error.line(),
+        message: String::new(),
         diagnostic: Some(error.diagnostic()),
         detail: error.detail.clone(),
         decision,
@@ -223,34 +227,65 @@ mod tests {
 
     use super::*;
 
+    const LINE: &str = "changed: run `outbox-tailer recover`";
+
+    fn changed() -> Diagnostic {
+        Diagnostic::new("changed")
+            .with_hint_after(": ", "run `outbox-tailer recover`")
+            .suggesting(Command::tailer("recover"))
+    }
+
+    fn steps() -> Value {
+        json!([{ "text": "run `outbox-tailer recover`", "command": "outbox-tailer recover", "role": "table_owner", "gives_up": false }])
+    }
+
     #[test]
-    fn a_refusal_is_stored_in_the_format_of_other_releases() {
-        let changed =
-            Diagnostic::new("changed").with_hint_after(": ", "run `outbox-tailer recover`");
-        let error = Error::refusal(Refusal::Gap, changed.suggesting(Command::tailer("recover")))
-            .into_persistent();
-        let mut stored =
-            serde_json::to_value(refusal_record(Refusal::Gap, &error, Some(7))).unwrap();
+    fn a_refusal_is_stored_with_its_diagnostic() {
+        let error = Error::refusal(Refusal::Gap, changed()).into_persistent();
+        let stored = json!(refusal_record(Refusal::Gap, &error, Some(7)));
+        let diagnostic =
+            json!({ "reason": LINE, "message": "changed", "detail": null, "steps": steps() });
         assert_eq!(
-            LastRefusal::read(stored.clone()).error().diagnostic(),
-            error.diagnostic()
+            stored,
+            json!({ "kind": "gap", "diagnostic": diagnostic, "detail": { "lasting": true }, "decision": 7 })
         );
-        stored.as_object_mut().unwrap().remove("diagnostic");
-        let released = json!({ "kind": "gap", "message": "changed: run `outbox-tailer recover`", "detail": { "lasting": true }, "decision": 7 });
-        assert_eq!(stored, released);
-        let read = LastRefusal::read(released);
+        let read = LastRefusal::read(stored);
+        assert_eq!(read.error().diagnostic(), changed());
+        assert_eq!(read.message(), LINE);
+    }
+
+    #[test]
+    fn a_refusal_that_was_stored_as_one_line_is_read_whole() {
+        let stored =
+            json!({ "kind": "gap", "message": LINE, "detail": { "lasting": true }, "decision": 7 });
+        let read = LastRefusal::read(stored);
         assert!(
             read.is(Refusal::Gap)
                 && read.is_persistent()
                 && read.is_decided(8)
                 && !read.is_decided(7)
         );
-        assert_eq!(read.error().line(), error.line());
-        assert_eq!(read.error().cause(), "changed");
-        assert_eq!(
-            read.error().diagnostic().commands(),
-            error.diagnostic().commands()
-        );
+        assert_eq!(read.error().diagnostic(), changed());
+        assert_eq!(read.message(), LINE);
+    }
+
+    #[test]
+    fn the_advice_of_each_earlier_format_of_a_diagnostic_becomes_steps() {
+        let read = |hint: Option<&str>, steps: Option<Value>| {
+            let mut diagnostic = json!({ "reason": LINE, "message": "changed", "detail": "by hand", "hint": hint, "commands": ["outbox-tailer recover"] });
+            if let Some(steps) = steps {
+                diagnostic["steps"] = steps;
+            }
+            let stored = json!({ "kind": "gap", "message": LINE, "diagnostic": diagnostic });
+            let read = LastRefusal::read(stored);
+            assert_eq!(read.message(), LINE);
+            assert_eq!(read.error().cause(), "changed: by hand");
+            read.error().diagnostic().steps()
+        };
+        let hint = "fix it; or run `outbox-tailer recover`";
+        assert_eq!(read(Some(hint), None), [hint.into()]);
+        assert_eq!(read(None, None), changed().steps());
+        assert_eq!(read(Some(hint), Some(steps())), changed().steps());
     }
 
     #[test]
