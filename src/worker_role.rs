@@ -72,7 +72,8 @@ pub(crate) async fn grant_to_worker(
     }
 
     let missing = worker.findings_after_granting(name, &denied).await?;
-    for finding @ Finding { found, fix, .. } in &missing {
+    for finding in &missing {
+        let (found, fix) = (&finding.found, finding.fix());
         if finding.is_fault() {
             outln!("warning: the worker cannot run yet: {found}; to fix this: {fix}");
         } else {

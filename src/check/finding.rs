@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 
 use super::kinds::{Fault, Note, Warning};
-use crate::core::{Diagnostic, Step, quote::Command};
+use crate::core::{Diagnostic, Step, quote::Command, step};
 use crate::error::Error;
 use crate::output::visible;
 use crate::state::slot::diagnosis::StartProblem;
@@ -86,12 +86,7 @@ pub struct Finding {
     pub name: &'static str,
     pub found: String,
     pub needed: String,
-    /// The texts of the steps.
-    pub fix: String,
     pub steps: Vec<Step>,
-    /// The commands of the steps.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub commands: Vec<Command>,
     /// Whether this is a warning that `check --accept` names, which does not affect the exit code.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accepted: bool,
@@ -105,17 +100,14 @@ impl Finding {
         fix: impl Into<Step>,
     ) -> Self {
         let (severity, name) = kind.into();
-        let finding = Finding {
+        Finding {
             severity,
             name,
             found: found.to_string(),
             needed: needed.to_owned(),
-            fix: String::new(),
-            steps: Vec::new(),
-            commands: Vec::new(),
+            steps: vec![fix.into()],
             accepted: false,
-        };
-        finding.advising(vec![fix.into()])
+        }
     }
 
     /// Reports the diagnostic's cause as what was found, and its steps as the fix.
@@ -130,12 +122,12 @@ impl Finding {
 
     /// Replaces the fix.
     pub(super) fn advising(self, steps: Vec<Step>) -> Self {
-        Finding {
-            fix: Vec::from_iter(steps.iter().map(Step::text)).join("; "),
-            commands: Vec::from_iter(steps.iter().filter_map(Step::command).cloned()),
-            steps,
-            ..self
-        }
+        Finding { steps, ..self }
+    }
+
+    /// Returns the texts of the steps on one line.
+    pub fn fix(&self) -> String {
+        step::join(&self.steps)
     }
 
     pub(crate) fn is(&self, kind: impl Into<Kind>) -> bool {
@@ -170,7 +162,7 @@ impl Display for Finding {
         for (what, text) in [
             ("found", &self.found),
             ("needed", &self.needed),
-            (advice, &self.fix),
+            (advice, &self.fix()),
         ] {
             writeln!(f, "  {what:<8}{}", visible(text))?;
         }
@@ -223,7 +215,10 @@ mod tests {
             |command| Finding::of(Fault::Gap, &failed().run(Command::tailer(command)), "");
         let circular = finding("check");
         assert_eq!(circular.found, "could not write: timed out");
-        assert!(!circular.fix.contains("check"), "{circular}");
-        assert_eq!(finding("recover").commands, [Command::tailer("recover")]);
+        assert!(!circular.fix().contains("check"), "{circular}");
+        assert_eq!(
+            finding("recover").steps,
+            [Step::run(Command::tailer("recover"))]
+        );
     }
 }

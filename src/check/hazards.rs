@@ -35,8 +35,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(15);
 
 /// Prints findings as the warnings of a command that continues.
 pub(crate) fn warn(findings: Vec<Finding>) {
-    for Finding { found, fix, .. } in findings {
-        note(&format!("warning: {found}; {fix}"));
+    for finding in findings {
+        note(&format!("warning: {}; {}", finding.found, finding.fix()));
     }
 }
 

@@ -98,7 +98,7 @@ mod tests {
             topics: [("events".to_owned(), topic)].into(),
             ..ClusterMetadata::default()
         };
-        suggestion(&config.unwrap(), &cluster).map(|note| note.fix)
+        suggestion(&config.unwrap(), &cluster).map(|note| note.fix())
     }
 
     #[test]

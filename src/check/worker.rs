@@ -125,8 +125,8 @@ impl WorkerState {
     }
 }
 
-/// The `/status.json` document. A key that an earlier release does not send is read as `None` or as
-/// empty.
+/// The `/status.json` document. During an upgrade, `status` reads that of the previous release, so a
+/// missing key has a default.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct WorkerStatus {
@@ -136,9 +136,9 @@ pub(crate) struct WorkerStatus {
     pub slot: String,
     pub publication: String,
     /// The value of `kafka.sender`.
-    pub sender: Option<String>,
+    pub sender: String,
     pub state: WorkerState,
-    /// Why the worker is in that state: the keys `reason`, `message`, `detail`, `hint` and `commands`.
+    /// Why the worker is in that state: the keys `reason`, `message`, `detail` and `steps`.
     #[serde(flatten)]
     pub diagnostic: Diagnostic,
     pub ready: bool,
@@ -148,22 +148,22 @@ pub(crate) struct WorkerStatus {
     /// The address of that section, if `observe.runbook_url` is set.
     pub runbook_url: Option<String>,
     /// Where the worker's host has the manual.
-    pub manual_location: Option<String>,
+    pub manual_location: String,
     pub since_seconds: f64,
     pub uptime_seconds: f64,
     pub positions: StagePositions,
     pub in_flight_events: usize,
     pub in_flight_bytes: usize,
     pub oldest_unacknowledged_seconds: f64,
-    pub parked_events: Option<u64>,
-    pub dead_letters: Option<u64>,
+    pub parked_events: u64,
+    pub dead_letters: u64,
     /// The number of topics that have lost acknowledged events.
-    pub lost_topics: Option<usize>,
+    pub lost_topics: usize,
     pub not_streamed_events: Option<u64>,
-    pub left_to_pollers: Option<u64>,
-    pub unexpanded_payloads: Option<u64>,
-    pub ambiguous_objects: Option<u64>,
-    pub non_transactional_messages: Option<u64>,
+    pub left_to_pollers: u64,
+    pub unexpanded_payloads: u64,
+    pub ambiguous_objects: u64,
+    pub non_transactional_messages: u64,
     /// A description of each hazard that has occurred, by its name.
     pub hazards: BTreeMap<String, String>,
     /// Set for an hour after the worker has found that the database might have lost published commits.
@@ -182,7 +182,6 @@ pub(crate) struct WorkerStatus {
     pub acknowledged: u64,
     pub repeated: u64,
     pub reconnects: u64,
-    pub latency_ms: Quantiles,
     pub recent_latency_ms: Quantiles,
     pub slot_sample: Option<SlotMetrics>,
     pub slot_sample_failure: String,
@@ -254,7 +253,7 @@ pub(crate) struct Quantiles {
     pub p50: Option<f64>,
     pub p99: Option<f64>,
     /// The length of the period that the quantiles cover.
-    pub seconds: Option<f64>,
+    pub seconds: f64,
 }
 
 /// The worker's latest sample of the slot. `None` means unknown, or no limit.

@@ -261,7 +261,7 @@ impl SchemaTask {
             .insert(name.clone(), findings.clone())
             .unwrap_or_default();
         for new in findings.iter().filter(|found| !previous.contains(found)) {
-            tracing::warn!(finding = new.name, "{}; {}", new.found, new.fix);
+            tracing::warn!(finding = new.name, "{}; {}", new.found, new.fix());
         }
     }
 

@@ -17,7 +17,6 @@ use serde_json::{Value, json};
 use socket2::SockRef;
 use tokio::{sync::mpsc, task::JoinHandle};
 
-use super::latency::LatencyHistogram;
 use super::sampler::Sampler;
 use super::status::{SharedStatus, WorkerState};
 use super::summary::{self, Summarize};
@@ -190,11 +189,7 @@ fn document(sampler: &Sampler) -> WorkerStatus {
     let status = sampler.snapshot();
     let sampled = sampler.state.lock();
     let (postgres, progress, counts) = (&sampler.config.postgres, status.progress, status.counts);
-    let quantiles = |(latency, period): (LatencyHistogram, Duration)| Quantiles {
-        p50: latency.quantile_ms(0.5),
-        p99: latency.quantile_ms(0.99),
-        seconds: Some(period.as_secs_f64()),
-    };
+    let (latency, period) = sampled.recent_latency(&status);
     let [received, published, acknowledged, confirmed] = [
         progress.received,
         progress.published,
@@ -217,14 +212,14 @@ fn document(sampler: &Sampler) -> WorkerStatus {
             .into(),
         slot: postgres.slot.clone(),
         publication: postgres.publication.clone(),
-        sender: Some(sampler.config.kafka.sender.to_string()),
+        sender: sampler.config.kafka.sender.to_string(),
         state: status.state,
         diagnostic: status.reason.clone(),
         ready: status.state.is_ready(),
         refusal: status.refusal.map(|refusal| refusal.name().into()),
         runbook: runbook.map(str::to_owned),
         runbook_url: sampler.config.observe.runbook_link(runbook),
-        manual_location: Some(manual_location().to_owned()),
+        manual_location: manual_location().to_owned(),
         since_seconds: status.since.elapsed().as_secs_f64(),
         uptime_seconds: status.started.elapsed().as_secs_f64(),
         positions: StagePositions {
@@ -236,14 +231,14 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         in_flight_events: progress.window.events,
         in_flight_bytes: progress.window.bytes,
         oldest_unacknowledged_seconds: status.oldest_age().as_secs_f64(),
-        parked_events: Some(progress.parked_events),
-        dead_letters: Some(counts.quarantined.dead_letters),
-        lost_topics: Some(status.lost_topics.len()),
+        parked_events: progress.parked_events,
+        dead_letters: counts.quarantined.dead_letters,
+        lost_topics: status.lost_topics.len(),
         not_streamed_events: sampled.not_streamed_events,
-        left_to_pollers: Some(counts.left_to_pollers),
-        unexpanded_payloads: Some(counts.unexpanded.total()),
-        ambiguous_objects: Some(counts.ambiguous_objects),
-        non_transactional_messages: Some(counts.non_transactional),
+        left_to_pollers: counts.left_to_pollers,
+        unexpanded_payloads: counts.unexpanded.total(),
+        ambiguous_objects: counts.ambiguous_objects,
+        non_transactional_messages: counts.non_transactional,
         hazards: Hazard::ALL.into_iter().filter_map(hazard).collect(),
         lost_commits: status.lost_commits.describe(Instant::now()),
         changed_before_commit: status.changed_columns.describe(),
@@ -255,8 +250,11 @@ fn document(sampler: &Sampler) -> WorkerStatus {
         acknowledged: counts.acknowledged,
         repeated: counts.duplicates,
         reconnects: status.sessions.saturating_sub(1),
-        latency_ms: quantiles((counts.latency, status.started.elapsed())),
-        recent_latency_ms: quantiles(sampled.recent_latency(&status)),
+        recent_latency_ms: Quantiles {
+            p50: latency.quantile_ms(0.5),
+            p99: latency.quantile_ms(0.99),
+            seconds: period.as_secs_f64(),
+        },
         slot_sample: sampled.slot_metrics(&status),
         slot_sample_failure: sampled.failure.clone(),
         history: sampled.history.clone(),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use crate::support::eventually;
-use crate::support::findings::{findings, names};
+use crate::support::findings::{findings, fix_of, names};
 use crate::support::oracle::Topic;
 use crate::support::proxy::Proxy;
 use crate::support::routed::{TABLE, insert, routed_env};
@@ -84,11 +84,7 @@ fn check_suggests_a_grant_if_its_role_cannot_read_the_topic_column() {
         .unwrap()
         .iter()
         .find(|note| note["name"] == "topics_unchecked");
-    env.sql(
-        note.unwrap_or_else(|| panic!("{blind:#}"))["fix"]
-            .as_str()
-            .unwrap(),
-    );
+    env.sql(&fix_of(note.unwrap_or_else(|| panic!("{blind:#}"))));
     eventually("check reports the missing topic", || {
         let found = env.run(&["check"]).stdout;
         assert!(!found.contains("topics_unchecked"), "{found}");
@@ -208,7 +204,7 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
             missing.len() == 1 && missing[0]["found"].to_string().contains(expected[0]),
             "{found:#?}"
         );
-        let fix = missing[0]["fix"].as_str().unwrap();
+        let fix = fix_of(missing[0]);
         assert!(
             fix.contains("--replication-factor 1"),
             "there is one broker: {fix}"
@@ -238,13 +234,10 @@ fn init_creates_no_topic_if_kafka_would_reject_one() {
     let fixes = found
         .iter()
         .filter(|found| found["name"] == "topic_missing")
-        .map(|found| &found["fix"]);
+        .map(fix_of);
     let fixes: Vec<_> = fixes.collect();
     assert!(
-        fixes.len() == 2
-            && fixes
-                .iter()
-                .all(|fix| fix.to_string().contains("`outbox-tailer init`")),
+        fixes.len() == 2 && fixes.iter().all(|fix| fix.contains("`outbox-tailer init`")),
         "{fixes:?}"
     );
     let stdout = env.run_ok(&["init"]).stdout;

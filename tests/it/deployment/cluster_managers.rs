@@ -12,6 +12,7 @@ use postgres::{Client, NoTls};
 use serde_json::Value;
 
 use self::patroni::{Cluster, documented};
+use crate::support::findings::fix_of;
 use crate::support::oracle::{self, Committed, Event, Topic};
 use crate::support::servers::{self, Postgres, before_postgres_18};
 use crate::support::settings::set;
@@ -36,9 +37,9 @@ fn named<'a>(findings: &'a [Value], name: &str) -> Option<&'a Value> {
 }
 
 #[track_caller]
-fn fix<'a>(findings: &'a [Value], name: &str) -> &'a str {
+fn fix(findings: &[Value], name: &str) -> String {
     let found = named(findings, name).unwrap_or_else(|| panic!("no {name}: {findings:#?}"));
-    found["fix"].as_str().unwrap()
+    fix_of(found)
 }
 
 /// Returns the severity with which `check` reports `name`, or "none".
@@ -332,7 +333,8 @@ fn patroni_with_postgresql_16_loses_nothing_and_needs_no_command() {
     let stream = Stream::init(16);
     let found = check(&stream.config);
     assert_eq!(severity(&stream.config, "patroni_slot"), "warning");
-    let (_, entry) = fix(&found, "patroni_slot").split_once("`: ").unwrap();
+    let advice = fix(&found, "patroni_slot");
+    let (_, entry) = advice.split_once("`: ").unwrap();
     let entry: Value = serde_json::from_str(entry).unwrap();
     assert_eq!(entry, documented("PostgreSQL 14 to 16, after init"));
 

@@ -847,7 +847,9 @@ fn a_payload_that_only_the_broker_rejects_halts_the_worker_until_it_is_skipped()
     env.wait_refusal_recorded();
     let found = findings(&env, &[]);
     assert!(
-        found.iter().any(|found| found["commands"][1] == skip),
+        found
+            .iter()
+            .any(|found| found["steps"][1]["command"] == skip),
         "{found:#?}"
     );
     assert_topic_is_consistent(&mut env);

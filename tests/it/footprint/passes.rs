@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{Cluster, HISTORY_RECORDS, NEW_EVENTS, insert_new_events, produce_history};
 use crate::support::eventually;
-use crate::support::findings::finding;
+use crate::support::findings::{finding, fix_of};
 use crate::support::pruning::{EAGER, calm};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
@@ -97,7 +97,7 @@ fn check_and_status_note_passes_that_read_much() {
     assert_eq!(found["severity"], "note");
     assert_eq!(env.run_retrying_timeouts(&["check"]).code, check_code);
     let advice = r#"set verify.interval = "10min""#;
-    let fix = found["fix"].as_str().unwrap();
+    let fix = fix_of(&found);
     assert!(fix.contains(advice) && fix.contains("TMPDIR"), "{fix}");
     eventually("status has the note", || {
         let screen = env.run_ok(&["status"]).stdout;
@@ -108,7 +108,7 @@ fn check_and_status_note_passes_that_read_much() {
 
     env.topic.set("cleanup.policy", "compact");
     eventually("the advice is to prune", || {
-        let fix = note(&env)?["fix"].to_string();
+        let fix = fix_of(&note(&env)?);
         (fix.contains("prune.retention") && !fix.contains("verify.interval")).then_some(())
     });
     env.configure(set().worker("[verify]\ninterval = '10min'"));

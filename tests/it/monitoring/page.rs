@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde_json::{Value, json};
 
 use crate::support::eventually;
+use crate::support::findings::fix_of;
 use crate::support::proxied::kafka_through_a_proxy;
 use crate::support::servers::{self, ROOT};
 use crate::support::settings::set;
@@ -148,7 +149,7 @@ fn the_page_escapes_data_and_tolerates_unknown_values() {
     let mut refused = status("refused", script);
     refused["slot"] = script.into();
     refused["last_events"] = json!([{ "at": 0, "table": script, "id": script, "key": script }]);
-    refused["findings"] = json!([{ "severity": "fault", "name": script, "found": script, "needed": script, "fix": script }]);
+    refused["findings"] = json!([{ "severity": "fault", "name": script, "found": script, "needed": script, "steps": [{ "text": script }] }]);
     let page = dom(&serve(&refused, usize::MAX));
     assert!(page.contains(">Halted<"), "{page}");
     assert!(
@@ -194,7 +195,7 @@ fn backticks_in_a_fix_and_in_a_hint_are_rendered_as_code() {
     let mut refused = status("refused", "halted");
     let advice = "run `outbox-tailer skip <b>x</b>` now";
     refused["steps"] = json!([{ "text": advice }]);
-    refused["findings"] = json!([{ "severity": "fault", "name": "a", "found": "b", "needed": advice, "fix": advice }]);
+    refused["findings"] = json!([{ "severity": "fault", "name": "a", "found": "b", "needed": advice, "steps": [{ "text": advice }] }]);
     let page = dom(&serve(&refused, usize::MAX));
     let body = page.split("<script").next().unwrap();
     let rendered = "run <code class=\"\">outbox-tailer skip &lt;b&gt;x&lt;/b&gt;</code> now";
@@ -347,8 +348,8 @@ fn a_lost_slot_shows_the_fields_of_its_refusal_and_no_lag() {
         .replace("<li class=\"step\">", "")
         .replace("(as the table owner) ", "");
     assert!(page.contains("run (as the table owner) <code"), "{page}");
-    for (id, field) in [("reason", "message"), ("hint", "hint")] {
-        let expected = status[field].as_str().unwrap();
+    let message = status["message"].as_str().unwrap();
+    for (id, expected) in [("reason", message), ("hint", &fix_of(&status))] {
         assert!(
             text.contains(&format!(" id=\"{id}\">{expected}</")),
             "{expected}: {page}"
@@ -440,7 +441,7 @@ fn status(state: &str, reason: &str) -> Value {
         "in_flight_events": 0, "in_flight_bytes": 0, "oldest_unacknowledged_seconds": 0.0,
         "published": 0, "acknowledged": 0, "repeated": 0, "reconnects": 0,
         "parked_events": 0, "dead_letters": 0,
-        "latency_ms": { "p50": null, "p99": null }, "slot_sample": null,
+        "slot_sample": null,
         "history": [], "last_events": [], "findings": [],
     })
 }

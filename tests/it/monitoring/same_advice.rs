@@ -5,7 +5,7 @@ use std::time::Instant;
 use serde_json::Value;
 
 use crate::support::eventually;
-use crate::support::findings::findings;
+use crate::support::findings::{findings, fix_of};
 use crate::support::servers::{free_port, shared_kafka, shared_postgres};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
@@ -125,8 +125,8 @@ fn status_check_and_the_worker_give_the_same_diagnosis() {
             .split([',', ':'])
             .next()
             .unwrap();
-        let advice = finding["fix"].as_str().unwrap().split("; ");
-        for part in advice.chain([fact]) {
+        let fix = fix_of(&finding);
+        for part in fix.split("; ").chain([fact]) {
             assert!(
                 status.contains(part),
                 "{name}: {part:?} is not in {status:?}"
@@ -160,7 +160,7 @@ fn recover_is_not_advised_for_a_change_that_the_worker_can_verify() {
     );
     let finding = finding(&env, "publication_changed");
     assert!(
-        finding["severity"] == "warning" && first.contains(finding["fix"].as_str().unwrap()),
+        finding["severity"] == "warning" && first.contains(&fix_of(&finding)),
         "{finding:#}"
     );
     assert!(!first.contains("recover"), "{first}");
@@ -214,7 +214,7 @@ fn a_change_that_excluded_a_row_is_a_refusal_everywhere_once_the_worker_has_chec
     );
     let finding = finding(&env, "publication_changed");
     assert!(
-        finding["severity"] == "fault" && finding["fix"] == "run `outbox-tailer recover`",
+        finding["severity"] == "fault" && fix_of(&finding) == "run `outbox-tailer recover`",
         "{finding:#}"
     );
 }
@@ -227,7 +227,8 @@ fn check_does_not_repeat_a_disconnection_whose_cause_it_examines_itself() {
     let mut worker = env.start();
     eventually("the worker advises `init`", || {
         let status: Value = serde_json::from_str(&worker.get("/status.json").1).ok()?;
-        (status["state"] == "disconnected" && status["commands"][0].is_string()).then_some(())
+        (status["state"] == "disconnected" && status["steps"][0]["command"].is_string())
+            .then_some(())
     });
     env.settings.witness.clear();
     env.write_config();
@@ -262,7 +263,7 @@ fn a_rejected_login_keeps_its_detail_and_hint_in_the_status() {
         assert!(
             !field("message").contains("permission denied")
                 && field("detail").starts_with("permission denied")
-                && field("hint").starts_with("grant the missing privileges"),
+                && fix_of(&status).starts_with("grant the missing privileges"),
             "{status:#}"
         );
         (first_seen

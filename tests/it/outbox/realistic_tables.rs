@@ -460,7 +460,7 @@ fn events_can_leave_the_default_partition_without_being_published_again() {
         "{found}"
     );
     let moved = found
-        .fix
+        .fix()
         .replace("new", "y2019")
         .replace("WHERE ...", "WHERE at < '2020-01-01'");
     env.sql(&moved.replace("VALUES ...", "VALUES FROM ('2019-01-01') TO ('2020-01-01')"));

@@ -519,7 +519,7 @@ fn a_recovery_excludes_others_and_survives_signals_and_a_lost_connection() {
         Some(env.status()).filter(|shown| shown["errors"]["kafka"].is_null())
     });
     assert!(
-        shown["status"] == "waiting" && shown["recovering"] == true,
+        shown["status"] == "waiting" && shown["recovery"].is_object(),
         "{shown:#}"
     );
     let outage = env.run(&["--brokers", "127.0.0.1:1", "status"]);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::recovers;
+use crate::support::findings::fix_of;
 use crate::support::recovery::{declines, drop_slot, turn_on};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
@@ -214,7 +215,7 @@ fn init_grants_the_sequence_and_its_lack_is_only_a_note() {
         "{report:#}"
     );
     let note = checked(&env, "notes", "order_unchecked").unwrap();
-    assert!(note["fix"].as_str().unwrap().contains(privilege), "{note}");
+    assert!(fix_of(&note).contains(privilege), "{note}");
 
     drop_slot(&mut env);
     insert_numbered(&mut env, &[(2, 52), (1, 51)]);

@@ -12,7 +12,7 @@ use crate::support::worker;
 fn wait_until_refused(env: &TestEnv) {
     eventually("status advises a recovery", || {
         let status = env.status();
-        (status["status"] == "refused" && status["recovering"] == false).then_some(())
+        (status["status"] == "refused" && status["recovery"].is_null()).then_some(())
     });
 }
 
@@ -81,7 +81,8 @@ fn a_worker_logs_and_serves_the_phase_in_which_its_recovery_waits() {
     assert_eq!(recovers(&mut worker), 10);
     assert_eq!(all_arrive(&mut env), 0);
     eventually("the recovery is no longer shown", || {
-        (env.status()["recovering"] == false).then_some(())
+        let status = env.status();
+        (status["slot"].is_object() && status["recovery"].is_null()).then_some(())
     });
     worker.stop();
 }

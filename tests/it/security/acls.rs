@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use serde_json::Value;
 
-use crate::support::findings::{findings, report_with_kafka};
+use crate::support::findings::{findings, fix_of, report_with_kafka};
 use crate::support::oracle::{Topic, VISIBLE_LATER};
 use crate::support::progress::wait_until_confirmed;
 use crate::support::sender::is_builtin;
@@ -287,7 +287,7 @@ fn the_acl_for_topics_chosen_by_a_column_uses_their_prefix() {
             .into_iter()
             .find(|found| found["name"] == "kafka_write")
     });
-    let fix = denied["fix"].as_str().unwrap();
+    let fix = fix_of(&denied);
     assert!(
         fix.contains("--topic billing. --resource-pattern-type prefixed") && !fix.contains('{'),
         "{fix}"
@@ -386,7 +386,7 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
     let fix = found
         .iter()
         .find(|found| found["name"] == "worker_blocked")
-        .map(|found| found["fix"].to_string());
+        .map(fix_of);
     assert!(
         fix.as_ref()
             .is_some_and(|fix| fix.contains("--operation Write --topic")),
@@ -405,7 +405,7 @@ fn retrying_a_denied_topic_or_witness_publishes_no_duplicates() {
         let blocked = found
             .iter()
             .find(|found| found["name"] == "worker_blocked")?;
-        let fix = blocked["fix"].as_str().unwrap();
+        let fix = fix_of(blocked);
         fix.contains(&format!("--operation Write --topic {}", witness(&env)))
             .then_some(())
     });

@@ -6,7 +6,7 @@ mod worker_role;
 
 use std::io::{BufRead, BufReader};
 
-use crate::support::findings::{apply_fixes, findings, names};
+use crate::support::findings::{apply_fixes, findings, fix_of, names};
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
@@ -62,9 +62,7 @@ fn role_granted_for(env: &mut TestEnv, name: &str, command: &str) -> String {
     let role = role(env, name);
     let found = findings(env, &["--for", command]);
     let lacks = found.iter().find(|found| found["name"] == "privileges");
-    let fix = lacks.unwrap_or_else(|| panic!("{command}: {found:#?}"))["fix"]
-        .as_str()
-        .unwrap();
+    let fix = fix_of(lacks.unwrap_or_else(|| panic!("{command}: {found:#?}")));
     assert_eq!(
         fix.starts_with("/* log in as the table's owner"),
         names(&found).contains("ownership"),
@@ -238,7 +236,7 @@ fn before_init_the_grants_for_afterwards_are_listed() {
         .find(|finding| finding["name"] == "privileges_after_init")
         .unwrap()
         .clone();
-    let grants = later["fix"].as_str().unwrap();
+    let grants = fix_of(&later);
     for grant in [
         "GRANT USAGE ON SCHEMA outbox_tailer TO",
         "GRANT SELECT, UPDATE ON outbox_tailer.position TO",
@@ -262,10 +260,7 @@ fn role_attributes_and_ownership_have_their_own_fixes() {
     let found = findings(&env, &["--for", "init"]);
     let fix = |name: &str| {
         let finding = found.iter().find(|finding| finding["name"] == name);
-        finding.unwrap_or_else(|| panic!("{name}: {found:#?}"))["fix"]
-            .as_str()
-            .unwrap()
-            .to_owned()
+        fix_of(finding.unwrap_or_else(|| panic!("{name}: {found:#?}")))
     };
     assert!(fix("role_replication").starts_with(&format!("ALTER ROLE \"{role}\" REPLICATION;")));
     assert!(fix("row_security").starts_with(&format!("ALTER ROLE \"{role}\" BYPASSRLS;")));

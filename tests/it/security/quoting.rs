@@ -71,7 +71,8 @@ fn the_printed_skip_command_works_in_a_shell_for_any_id() {
         if id == ids[0] {
             assert_eq!(command, "outbox-tailer skip 'x; echo INJECTED'");
             let document: Value = serde_json::from_str(&worker.get("/status.json").1).unwrap();
-            let commands = document["commands"].as_array().unwrap();
+            let steps = document["steps"].as_array().unwrap();
+            let commands = Vec::from_iter(steps.iter().filter_map(|step| step["command"].as_str()));
             assert_eq!(commands[1..], [command]);
             let check = env.run(&["check"]).stdout;
             let peek = env.run(&["peek"]).stderr;

@@ -11,7 +11,7 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
 use crate::support::eventually;
-use crate::support::findings::{LATE, apply_fixes, assert_findings, findings, names};
+use crate::support::findings::{LATE, apply_fixes, assert_findings, findings, fix_of, names};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres, before_postgres_18, is_at_least};
 use crate::support::settings::set;
@@ -164,11 +164,8 @@ fn faults_of_server_and_tables_are_found_and_gone_after_their_fix() {
     env.log_in_as("postgres");
     for finding in &mut found {
         if finding["name"] == "synchronous_standby" {
-            let fix = finding["fix"]
-                .as_str()
-                .unwrap()
-                .replace("<the names of your standbys, or ''>", "''");
-            finding["fix"] = fix.into(); // fill in the fix's placeholder
+            let fix = fix_of(finding).replace("<the names of your standbys, or ''>", "''");
+            finding["steps"] = serde_json::json!([{ "text": fix }]); // fill in the fix's placeholder
         }
     }
     apply_fixes(&server.url(&env.database), &found, &mended);
@@ -310,12 +307,7 @@ fn faults_of_slot_and_position_are_found() {
     for Fault { name, seed, undo } in FAULTS {
         sql(&mut env, seed);
         let found = assert_findings(&env, &[], &[&always[..], &[name]].concat());
-        assert!(
-            !found
-                .iter()
-                .any(|f| f["fix"].as_str().unwrap().contains("{")),
-            "{found:#?}"
-        );
+        assert!(!found.iter().any(|f| fix_of(f).contains("{")), "{found:#?}");
         sql(&mut env, undo);
     }
     // The problem that stopped the stream is listed before the privileges needed to repair it.
@@ -470,10 +462,11 @@ fn faults_of_topics_are_found_and_gone_after_their_fix() {
     // The test broker's distribution has no kafka-configs.sh, so apply each fix through the admin
     // API.
     for topic in &topics {
-        let of_topic = found.iter().filter_map(|finding| finding["fix"].as_str());
+        let of_topic = found.iter().map(fix_of);
         let mut fixes =
             of_topic.filter(|fix| fix.contains(&format!("--alter --topic {} ", topic.name)));
-        let change = fixes.next().unwrap().split("--add-config ").nth(1).unwrap();
+        let fix = fixes.next().unwrap();
+        let change = fix.split("--add-config ").nth(1).unwrap();
         let (setting, value) = change.split(' ').next().unwrap().split_once('=').unwrap();
         topic.set(setting, value);
     }
@@ -571,7 +564,7 @@ fn missing_kafka_acls_are_reported() {
     assert!(
         found
             .iter()
-            .any(|finding| finding["fix"].as_str().unwrap().ends_with(&allow)),
+            .any(|finding| fix_of(finding).ends_with(&allow)),
         "{found:#?}"
     );
     let write = found
@@ -579,11 +572,7 @@ fn missing_kafka_acls_are_reported() {
         .find(|finding| finding["name"] == "kafka_write")
         .unwrap();
     assert_eq!(
-        write["fix"]
-            .as_str()
-            .unwrap()
-            .matches("--operation Write")
-            .count(),
+        fix_of(write).matches("--operation Write").count(),
         2,
         "for the witness, too: {write}"
     );

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::support::eventually;
-use crate::support::findings::{apply_fixes, findings, names};
+use crate::support::findings::{apply_fixes, findings, fix_of, names};
 use crate::support::servers::{self, Postgres, no_postgres_19};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
@@ -76,12 +76,7 @@ fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
             .into_iter()
             .find(|f| f["found"].as_str().unwrap().contains("does not exist"))
     });
-    assert!(
-        found["fix"]
-            .as_str()
-            .unwrap()
-            .starts_with("ALTER SYSTEM SET sync_replication_slots = on;")
-    );
+    assert!(fix_of(&found).starts_with("ALTER SYSTEM SET sync_replication_slots = on;"));
     apply_fixes(&standby.url("postgres"), &[found], &["standby_slot"]);
     wait_for_slot_sync(&mut env);
     assert_eq!(status(&env)["standbys"], serde_json::json!([]));
@@ -132,7 +127,7 @@ fn after_a_switchover_the_old_primarys_leftover_slot_is_reported_and_fixed() {
             .contains("a failover to 127.0.0.1"),
         "{json:#}"
     );
-    assert_eq!(json["standbys"][0]["fix"], found[0]["fix"]);
+    assert_eq!(json["standbys"][0]["fix"], fix_of(&found[0]));
     apply_fixes(&old.url("postgres"), &found, &["standby_slot"]);
     wait_for_slot_sync(&mut env);
     worker.stop();
@@ -162,13 +157,7 @@ fn a_standby_that_is_not_in_the_url_causes_a_note_and_no_standby_causes_none() {
     let notes = notes(&env);
     assert_eq!(notes[0]["name"], "standbys_not_asked", "{notes:#}");
     // The suggested query must run on the standby.
-    let query = notes[0]["fix"]
-        .as_str()
-        .unwrap()
-        .split(';')
-        .next()
-        .unwrap()
-        .to_owned();
+    let query = fix_of(&notes[0]).split(';').next().unwrap().to_owned();
     standby.connect("postgres").query(&query, &[]).unwrap();
     let found = findings(&env, &[]);
     assert!(!names(&found).contains("standby_slot"), "{found:#?}");

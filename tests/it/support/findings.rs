@@ -39,7 +39,8 @@ pub fn findings(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
         serde_json::from_str(&output.stdout).unwrap_or_else(|e| panic!("{e}: {output:#?}"));
     let found = found["findings"].as_array().unwrap().clone();
     for finding in &found {
-        for part in ["found", "needed", "fix"] {
+        assert_ne!(fix_of(finding), "", "{finding:#}");
+        for part in ["found", "needed"] {
             assert_ne!(finding[part].as_str().unwrap(), "", "{finding:#}");
         }
     }
@@ -56,6 +57,12 @@ pub fn findings(env: &TestEnv, arguments: &[&str]) -> Vec<Value> {
     };
     assert_eq!(output.code, Some(code), "{found:#?}");
     found
+}
+
+/// Returns the texts of the steps of a finding or a diagnostic on one line, as `check` prints them.
+pub fn fix_of(finding: &Value) -> String {
+    let steps = finding["steps"].as_array().unwrap();
+    Vec::from_iter(steps.iter().map(|step| step["text"].as_str().unwrap())).join("; ")
 }
 
 pub fn names(findings: &[Value]) -> BTreeSet<&str> {
@@ -90,9 +97,7 @@ pub fn apply_fixes(url: &str, findings: &[Value], names: &[&str]) {
     let meant = findings
         .iter()
         .filter(|finding| names.contains(&finding["name"].as_str().unwrap()));
-    let fixes: Vec<&str> = meant
-        .map(|finding| finding["fix"].as_str().unwrap())
-        .collect();
+    let fixes: Vec<String> = meant.map(fix_of).collect();
     let mut psql = Command::new(Postgres::programs().join("psql"))
         .args(["-X", "-q", "-v", "ON_ERROR_STOP=1", "-d", url])
         .stdin(Stdio::piped())

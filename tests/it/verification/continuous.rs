@@ -7,7 +7,7 @@ use serde_json::json;
 
 use crate::support::eventually;
 use crate::support::failovers::{primary_and_standby, promote};
-use crate::support::findings::finding;
+use crate::support::findings::{finding, fix_of};
 use crate::support::monitoring::{assert_incomplete, wait_for_metric};
 use crate::support::oracle::{Message, Topic};
 use crate::support::pruning::{EAGER, calm, prune, stored, watermark_passed};
@@ -89,7 +89,7 @@ fn prune_keeps_a_missing_event_until_it_is_repaired_or_released() {
     let owner = env.settings.url.clone();
     env.log_in_as_tailer();
     let grants = finding(&env, "run", "privileges").unwrap();
-    env.sql(grants["fix"].as_str().unwrap());
+    env.sql(&fix_of(&grants));
     let mut worker = env.start_streaming();
     let result = next_pass(&mut env);
     assert_eq!(result["unverified_events"], json!({ "missing": 2 }));

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use crate::support::findings::finding;
+use crate::support::findings::{finding, fix_of};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::worker::Worker;
@@ -248,10 +248,7 @@ fn the_slot_that_already_streams_a_table_is_named_first() {
     );
     let advice = finding(&env, "init", "not_set_up").unwrap();
     assert!(
-        advice["fix"]
-            .as_str()
-            .unwrap()
-            .starts_with("to continue that stream"),
+        fix_of(&advice).starts_with("to continue that stream"),
         "{advice:#}"
     );
     assert_eq!(
