@@ -1,6 +1,8 @@
 //! Results, notes and progress for the user. They go to the [`Sink`] that a command supplies. The
 //! worker supplies none, so there they go to the log.
 
+pub(crate) mod problem;
+pub(crate) mod suggestions;
 mod throttle;
 mod ticker;
 mod waiting;

@@ -14,6 +14,7 @@ use crate::outbox::selection::Selection;
 use crate::recovery::RecoverOptions;
 use crate::republish::backfill::args::BackfillArgs;
 use crate::setup::options::InitOptions;
+use crate::status;
 use crate::verification::locate::LocateArgs;
 use crate::verification::verdict::Verdict;
 use crate::version;
@@ -295,12 +296,8 @@ pub struct StatusArgs {
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "2")]
     pub watch: Option<u64>,
     /// Report LAGGING, with exit code 6, when the lag reaches this many seconds
-    #[arg(long, default_value_t = StatusArgs::LAG_SECONDS, value_name = "N")]
+    #[arg(long, default_value_t = status::LAG_SECONDS, value_name = "N")]
     pub lag_seconds: u64,
-}
-
-impl StatusArgs {
-    pub(crate) const LAG_SECONDS: u64 = 60;
 }
 
 #[derive(Debug, Args)]

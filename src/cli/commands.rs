@@ -15,5 +15,6 @@ pub(crate) mod prune;
 pub(crate) mod recover;
 pub(crate) mod repair;
 pub(crate) mod skip;
+pub(crate) mod status;
 pub(crate) mod unverified;
 pub(crate) mod verify;

@@ -11,19 +11,18 @@ use crate::check::{Purpose, with_real_owner};
 use crate::cli::args::{Cli, Command, GlobalArgs, LogFormat};
 use crate::cli::commands::{
     accept_gap, backfill, check, compare, demo, drop, handover, init, manual, parked, peek, prune,
-    recover, repair, skip, unverified, verify,
+    recover, repair, skip, status, unverified, verify,
 };
 use crate::cli::terminal::logs::{EscapedFields, EscapedJson};
-use crate::cli::terminal::problem::{self, Problem};
-use crate::cli::terminal::{Terminal, clean_stderr, suggestions};
+use crate::cli::terminal::{Terminal, clean_stderr, problem};
 use crate::cli::tips::with_tip;
 use crate::config::{self, Config, Overrides};
 use crate::error::{Error, Result};
 use crate::migration::{adopt, cutover, handback};
-use crate::output::{self, Sink as _, visible};
+use crate::output::{self, Sink as _, suggestions, visible};
 use crate::signals;
 use crate::state::tables::{Scope, expand_connecting, with_expanded};
-use crate::status;
+use crate::status::page;
 use crate::verification::locate;
 use crate::worker::run;
 
@@ -125,7 +124,7 @@ async fn configured_command(command: Command, config: &Config) -> Result<u8> {
     match command {
         Command::Run(_) => {
             let if_forced = "unconfirmed events are published again at the next start";
-            run::run(config, status::for_page, stop_on_signals(if_forced)?).await?;
+            run::run(config, page::summarize, stop_on_signals(if_forced)?).await?;
         }
         Command::Init(args) => init::init(config, &args).await?,
         Command::Parked(args) => parked::parked(config, &args).await?,
@@ -241,7 +240,7 @@ fn report(error: &Error) {
     if problem::is_one_line() {
         return say(&error.line());
     }
-    let text = format!("outbox-tailer: {}", Problem::of_command(error));
+    let text = format!("outbox-tailer: {}", problem::of_command(error));
     Terminal::Text.note(text.trim_end());
 }
 

@@ -2,14 +2,12 @@
 
 pub(crate) mod logs;
 pub(crate) mod problem;
-pub(crate) mod suggestions;
 
 use std::io::{ErrorKind, IsTerminal as _, StderrLock, Write as _, stderr, stdout};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::{Error, Result};
-use crate::output::Sink;
-use suggestions::with_options;
+use crate::output::{Sink, suggestions::with_options};
 
 /// Whether the terminal's last line shows progress.
 static SHOWS_PROGRESS: AtomicBool = AtomicBool::new(false);

@@ -1,115 +1,217 @@
-//! Formats the status as JSON.
+//! Renders the status as JSON.
 
-use serde::{Serialize, Serializer};
-use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::StatusLevel::{ConfigError, Fine, Incomplete, Refused};
-use super::query::PostgresStatus;
-use super::{Headline, StatusReport};
-use crate::core::Diagnostic;
-use crate::error::{Error, ErrorKind};
+use serde::{Serialize, Serializer, ser::Error as _};
+
+use super::facts::postgres::PostgresStatus;
+use super::facts::{Facts, topics::Partitions};
+use super::verdict::Verdict;
+use super::verdict::headline::StatusLevel::{ConfigError, Fine, Incomplete, Refused};
+use crate::check::{slot::FailoverRisk, worker::WorkerStatus};
+use crate::core::{Diagnostic, Step};
+use crate::error::{Error, ErrorKind, Result};
+use crate::recovery::RecoveryProgress;
+use crate::state::rows::{pruning::PruningStatus, verification::VerificationStatus};
+use crate::state::slot::{position::PositionView, recovery::PastRecovery};
+use crate::state::undelivered::owed::Owed;
 use crate::worker::observe::unix_seconds;
 
-impl Serialize for StatusReport<'_> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let Headline {
-            level,
-            line,
-            advice,
-        } = self.summary();
-        let server = self.server();
-        let slot = server.map(|server @ PostgresStatus { sample, .. }| {
-            json!({
-                "name": self.config.postgres.slot,
-                "wal_status": sample.wal_status(),
-                "active_pid": server.slot().map(|slot| slot.active_pid),
-                "unconfirmed_bytes": sample.unconfirmed_bytes(),
-                "retained_bytes": sample.retained_bytes(),
-                "lag_seconds": self.lag_seconds(),
-                "headroom_bytes": server.headroom,
-                "seconds_until_lost": self.seconds_until_lost(),
-                "seconds_until_idle_timeout": sample.until_idle_timeout().map(|left| left.as_secs_f64()),
-            })
-        });
-        let position = server
-            .and_then(|server| server.sample.row.as_ref())
-            .map(|row| {
-                json!({
-                    "lsn": row.confirmed.to_string(),
-                    "committed_at": row.committed_at.map(unix_seconds),
-                    "updated_at": unix_seconds(row.updated_at),
-                    "instance": row.instance,
-                    "epoch": row.epoch,
-                })
-            });
-        let refusal = match self.refusal() {
-            Some((ErrorKind::Refusal(kind), why)) => {
-                json!({ "kind": kind.name(), "message": why.to_string(), "diagnostic": why })
-            }
-            _ => Value::Null,
+/// Returns the document on one line.
+pub(crate) fn render(facts: &Facts<'_>, verdict: &Verdict) -> Result<String> {
+    let failed = |e| Error::bug("could not serialize the status as JSON").with_source(e);
+    Ok(serde_json::to_string(&Document::of(facts, verdict)).map_err(failed)? + "\n")
+}
+
+/// The output of `status --json`. What a server has not reported is null.
+#[derive(Serialize)]
+struct Document<'a> {
+    status: String,
+    summary: &'a str,
+    steps: Option<&'a [Step]>,
+    runbook: Option<&'static str>,
+    runbook_url: Option<String>,
+    slot: Option<Slot<'a>>,
+    position: Option<Position<'a>>,
+    refusal: Option<Halt>,
+    problems: Vec<NamedProblem>,
+    recovery: Option<RecoveryProgress>,
+    last_automatic_recovery: Option<&'a PastRecovery>,
+    owed: Option<Owed>,
+    parked_events: Option<u64>,
+    dead_letters: Option<u64>,
+    not_streamed_events: Option<u64>,
+    not_streamed_is_exact: Option<bool>,
+    unstreamed_tables: Option<&'a [String]>,
+    dropped_tables: Option<&'a [String]>,
+    topics: Option<BTreeMap<&'a String, Partitions>>,
+    lost_topics: &'a BTreeSet<String>,
+    verification: Option<&'a VerificationStatus>,
+    verification_cost: Option<&'a Diagnostic>,
+    pruning: Option<&'a PruningStatus>,
+    worker: Option<Worker<'a>>,
+    standbys: &'a [FailoverRisk],
+    errors: Errors,
+}
+
+impl<'a> Document<'a> {
+    fn of(facts: &'a Facts<'_>, verdict: &'a Verdict) -> Self {
+        let level = match verdict.level {
+            Incomplete => Fine,
+            level => level,
         };
-        let mut worker = json!(self.worker());
-        if let Value::Object(worker) = &mut worker {
-            worker.retain(|name, _| name != "history" && name != "last_events"); // only the status page needs these
-        }
-        let runbook = advice.as_ref().map(|advice| advice.runbook);
-        let owed = self.owed();
+        let advice = verdict.advice.as_ref();
+        let runbook = advice.map(|advice| advice.runbook);
+        let server = facts.server();
+        let row = server.and_then(|server| server.sample.row.as_ref());
+        let owed = facts.owed();
         let not_streamed = owed.as_ref().map(|owed| owed.not_streamed);
-        json!({
-            "status": (if level == Incomplete { Fine } else { level }).to_string(),
-            "summary": line,
-            "steps": advice.as_ref().map(|advice| &advice.steps),
-            "runbook": runbook,
-            "runbook_url": self.config.observe.runbook_link(runbook),
-            "slot": slot,
-            "position": position,
-            "refusal": refusal,
-            "problems": self.problems(),
-            "recovering": server.map(|server| server.recovery.is_some()),
-            "recovery": self.recovery(),
-            "last_automatic_recovery": server.map(|server| &server.last_recovery),
-            "owed": owed,
-            "parked_events": server.map(PostgresStatus::parked_events),
-            "dead_letters": server.and_then(|server| server.dead_letters),
-            "not_streamed_events": not_streamed.map(|count| count.events),
-            "not_streamed_is_exact": not_streamed.map(|count| count.is_exact),
-            "unstreamed_tables": server.map(|server| &server.unstreamed_tables),
-            "dropped_tables": server.map(|server| &server.dropped_tables),
-            "topics": self.topics().ok(),
-            "lost_topics": self.lost_topics,
-            "verification": server.map(|server| &server.verification),
-            "verification_cost": self.pass_cost,
-            "pruning": server.map(|server| &server.pruning),
-            "worker": worker,
-            "standbys": self.failover_risks,
-            "errors": {
-                "postgres": self.server.as_ref().err().map(Error::line),
-                "kafka": self.kafka.as_ref().err().map(Error::line),
-                "worker": self.worker.as_ref().err().map(Error::line),
+        Document {
+            status: level.to_string(),
+            summary: &verdict.line,
+            steps: advice.map(|advice| advice.steps.as_slice()),
+            runbook,
+            runbook_url: facts.config.observe.runbook_link(runbook),
+            slot: server.map(|server| Slot::of(facts, server)),
+            position: row.map(Position::of),
+            refusal: Halt::of(facts),
+            problems: problems(verdict),
+            recovery: facts.recovery(),
+            last_automatic_recovery: server.and_then(|server| server.last_recovery.as_ref()),
+            owed,
+            parked_events: server.map(PostgresStatus::parked_events),
+            dead_letters: server.and_then(|server| server.dead_letters),
+            not_streamed_events: not_streamed.map(|count| count.events),
+            not_streamed_is_exact: not_streamed.map(|count| count.is_exact),
+            unstreamed_tables: server.map(|server| server.unstreamed_tables.as_slice()),
+            dropped_tables: server.map(|server| server.dropped_tables.as_slice()),
+            topics: facts.topics().ok(),
+            lost_topics: &facts.lost_topics,
+            verification: server.and_then(|server| server.verification.as_ref()),
+            verification_cost: facts.pass_cost.as_ref(),
+            pruning: server.and_then(|server| server.pruning.as_ref()),
+            worker: facts.worker().map(Worker),
+            standbys: &facts.failover_risks,
+            errors: Errors {
+                postgres: facts.server.as_ref().err().map(Error::line),
+                kafka: facts.kafka.as_ref().err().map(Error::line),
+                worker: facts.worker.as_ref().err().map(Error::line),
             },
-        })
-        .serialize(to)
+        }
     }
 }
 
-impl StatusReport<'_> {
-    /// Returns why no events are being published, and then the alarms, each as a diagnostic with a name.
-    fn problems(&self) -> Vec<Value> {
-        let failure = self.publishing().err().map(|failure| {
-            let name = match failure.level {
-                Refused => "halt",
-                ConfigError => "configuration",
-                _ => "outage",
-            };
-            (name, failure.problem.diagnostic)
-        });
-        let alarms = self.alarms().into_iter();
-        let alarms = alarms.map(|alarm| (alarm.name, alarm.diagnostic));
-        let named = |(name, diagnostic): (&str, Diagnostic)| {
-            let mut problem = json!(diagnostic.printable());
-            problem["name"] = name.into();
-            problem
-        };
-        failure.into_iter().chain(alarms).map(named).collect()
+#[derive(Serialize)]
+struct Slot<'a> {
+    name: &'a str,
+    wal_status: Option<&'a str>,
+    active_pid: Option<i32>,
+    unconfirmed_bytes: Option<u64>,
+    retained_bytes: Option<u64>,
+    lag_seconds: Option<f64>,
+    headroom_bytes: Option<u64>,
+    seconds_until_lost: Option<f64>,
+    seconds_until_idle_timeout: Option<f64>,
+}
+
+impl<'a> Slot<'a> {
+    fn of(facts: &'a Facts<'_>, server: &'a PostgresStatus) -> Self {
+        let sample = &server.sample;
+        Slot {
+            name: &facts.config.postgres.slot,
+            wal_status: sample.wal_status(),
+            active_pid: server.slot().and_then(|slot| slot.active_pid),
+            unconfirmed_bytes: sample.unconfirmed_bytes(),
+            retained_bytes: sample.retained_bytes(),
+            lag_seconds: facts.lag_seconds(),
+            headroom_bytes: server.headroom,
+            seconds_until_lost: facts.seconds_until_lost(),
+            seconds_until_idle_timeout: sample.until_idle_timeout().map(|left| left.as_secs_f64()),
+        }
     }
+}
+
+/// The position row, with its times in Unix seconds.
+#[derive(Serialize)]
+struct Position<'a> {
+    lsn: String,
+    committed_at: Option<f64>,
+    updated_at: f64,
+    instance: Option<&'a str>,
+    epoch: i64,
+}
+
+impl<'a> Position<'a> {
+    fn of(row: &'a PositionView) -> Self {
+        Position {
+            lsn: row.confirmed.to_string(),
+            committed_at: row.committed_at.map(unix_seconds),
+            updated_at: unix_seconds(row.updated_at),
+            instance: row.instance.as_deref(),
+            epoch: row.epoch,
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Halt {
+    kind: &'static str,
+    diagnostic: Diagnostic,
+}
+
+impl Halt {
+    fn of(facts: &Facts<'_>) -> Option<Self> {
+        let (ErrorKind::Refusal(refusal), diagnostic) = facts.refusal()? else {
+            return None;
+        };
+        let kind = refusal.name();
+        Some(Halt { kind, diagnostic })
+    }
+}
+
+#[derive(Serialize)]
+struct NamedProblem {
+    name: &'static str,
+    #[serde(flatten)]
+    diagnostic: Diagnostic,
+}
+
+/// Returns why no events are being published, and then the alarms.
+fn problems(verdict: &Verdict) -> Vec<NamedProblem> {
+    let named = |name, diagnostic: &Diagnostic| NamedProblem {
+        name,
+        diagnostic: diagnostic.clone().printable(),
+    };
+    let failure = verdict.failure.iter().map(|failure| {
+        let name = match failure.level {
+            Refused => "halt",
+            ConfigError => "configuration",
+            _ => "outage",
+        };
+        named(name, &failure.diagnostic)
+    });
+    let alarms = verdict.alarms.iter();
+    let alarms = alarms.map(|alarm| named(alarm.name, &alarm.diagnostic));
+    failure.chain(alarms).collect()
+}
+
+/// The worker's `/status.json`, without the keys that only the status page needs.
+struct Worker<'a>(&'a WorkerStatus);
+
+impl Serialize for Worker<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut status = serde_json::to_value(self.0).map_err(S::Error::custom)?;
+        if let Some(keys) = status.as_object_mut() {
+            keys.retain(|name, _| name != "history" && name != "last_events");
+        }
+        status.serialize(to)
+    }
+}
+
+/// Why each source of facts has not responded.
+#[derive(Serialize)]
+struct Errors {
+    postgres: Option<String>,
+    kafka: Option<String>,
+    worker: Option<String>,
 }

@@ -168,7 +168,7 @@ async fn run_pipeline(
     let worker = tokio::task::spawn_blocking(move || {
         runtime.block_on(run_unannounced(
             &worker_config,
-            status::for_page,
+            status::page::summarize,
             worker_stopped,
         ))
     });

@@ -6,8 +6,8 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
-use super::suggestions::{with_options, with_options_in_json};
 use crate::core::quote;
+use crate::output::suggestions::{with_options, with_options_in_json};
 
 /// Formats the message and the fields of a text log line, with hidden characters escaped.
 pub(crate) struct EscapedFields;

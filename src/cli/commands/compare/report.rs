@@ -5,10 +5,10 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cli::terminal::problem::Steps;
 use crate::core::{Step, quote::visible};
 use crate::migration::steps::describe;
 use crate::output::Report;
+use crate::output::problem::Steps;
 use crate::predecessor::{PollerKind, Survey};
 
 /// The exit codes if consumers would notice a difference, and if that is not known.

@@ -5,58 +5,27 @@ use std::collections::BTreeSet;
 use tokio::time::timeout;
 use tokio_postgres::Client;
 
-use super::query::{PostgresStatus, TIME_LIMIT};
+use super::timeouts::TIME_LIMIT;
 use crate::config::Config;
-use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Result;
 use crate::kafka::admin::cluster::retention;
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable, selection::Selection};
 use crate::postgres::{self, Query};
-use crate::state::rows::verification::{self, list_step, release_step};
+use crate::state::rows::verification;
 use crate::state::slot::position;
 use crate::state::tables::{self, Scope};
 use crate::state::undelivered::unverified::UnverifiedFilter;
+use crate::status::facts::{Unrepairable, postgres::PostgresStatus};
 
 /// The number of listed events that are examined.
 const EVENTS_MAX: u32 = 1000;
 
-/// Why `status` does not suggest a plain `repair`.
-pub(super) enum Unrepairable {
-    /// A missing event might belong to this compacted topic.
-    Compacted(String),
-    WithoutRows,
-}
-
-impl Unrepairable {
-    /// Returns `None` if nothing speaks against `repair`, or if a server does not answer in time. That
-    /// is safe, because `repair` itself refuses a compacted topic.
-    pub(super) async fn find(config: &Config, server: &PostgresStatus) -> Option<Self> {
-        let _repair = server.verification.as_ref()?.clearing_step()?;
-        let examined = timeout(TIME_LIMIT, Box::pin(examine(config, server))).await;
-        examined.ok()?.ok()?
-    }
-
-    /// Adds the reason to the message of the unverified events, and replaces their steps.
-    pub(super) fn explain(&self, unverified: &Diagnostic) -> Diagnostic {
-        let (reason, new_event) = match self {
-            Self::Compacted(topic) => (
-                format!("topic {topic} is compacted, so a late event would roll its key back"),
-                "if consumers lack the state of a key, let the application write a new event for it",
-            ),
-            Self::WithoutRows => (
-                "no row has the id and the key of a listed event, so repair cannot clear it"
-                    .to_owned(),
-                "if consumers need an event whose row is gone, let the application send its key's current state",
-            ),
-        };
-        let dry_run = Command::tailer("repair --dry-run");
-        Diagnostic::new(unverified.message())
-            .with_detail(reason)
-            .with_step(list_step())
-            .with_step(Step::with("to see what a repair would do, run", dry_run))
-            .with_hint(new_event)
-            .with_step(release_step(Command::tailer("unverified --release")))
-    }
+/// Returns `None` if nothing speaks against `repair`, or if a server does not answer in time. That
+/// is safe, because `repair` itself refuses a compacted topic.
+pub(super) async fn find(config: &Config, server: &PostgresStatus) -> Option<Unrepairable> {
+    let _repair = server.verification.as_ref()?.clearing_step()?;
+    let examined = timeout(TIME_LIMIT, Box::pin(examine(config, server))).await;
+    examined.ok()?.ok()?
 }
 
 async fn examine(config: &Config, server: &PostgresStatus) -> Result<Option<Unrepairable>> {

@@ -1,8 +1,7 @@
 //! The steps and the section of the manual that follow the first line of `status`.
 
 use crate::config::Config;
-use crate::core::{Step, plural::counted, quote::Command, step::Role};
-use crate::kafka::admin::tools;
+use crate::core::{Step, quote::Command, step::Role};
 use crate::setup::open_transactions::OpenTransaction;
 
 pub(super) const CHANGED_BEFORE_COMMIT: &str = "docs/operations.md#outboxtailerchangedbeforecommit";
@@ -10,13 +9,13 @@ pub(super) const CONFIGURATION: &str = "docs/configuration.md";
 pub(super) const FAULTS: &str = "docs/reference.md#faults";
 pub(super) const HANDBACK: &str = "docs/commands.md#handback";
 pub(super) const LOST_COMMITS: &str = "docs/operations.md#outboxtailerlostcommits";
-pub(super) const LOST_TOPIC: &str = "docs/operations.md#a-lost-topic";
+pub(crate) const LOST_TOPIC: &str = "docs/operations.md#a-lost-topic";
 pub(super) const NOT_READY: &str = "docs/operations.md#outboxtailernotready";
 pub(super) const PARKED: &str = "docs/operations.md#outboxtailersetaside";
 pub(super) const UNSTREAMED_TABLES: &str = "docs/operations.md#outboxtailerunstreamedtables";
 pub(super) const UNVERIFIED: &str = "docs/operations.md#outboxtailerunverified";
 
-pub(super) struct Advice {
+pub(crate) struct Advice {
     pub steps: Vec<Step>,
     pub runbook: &'static str,
 }
@@ -121,25 +120,6 @@ pub(super) fn start_after_halt() -> Step {
     Step::new(
         "start a worker if none is running, because this halt is shown until a worker finds its cause gone",
     )
-}
-
-/// Returns the step that creates a deleted topic. With fewer `partitions`, the worker would halt.
-pub(super) fn recreate_topic(config: &Config, topic: &str, partitions: i32) -> Step {
-    let lead = format!(
-        "to recreate topic {topic}, which had {}, run",
-        counted(partitions, "partition")
-    );
-    // `init` knows the settings of the topics that it creates.
-    if config.dead_letter_topics().any(|it| it == topic)
-        || config.kafka.new_topics.is_some() && config.topics().iter().any(|it| it == topic)
-    {
-        return Step::with(&lead, Command::tailer("init"));
-    }
-    let create = tools::command(&config.kafka, "kafka-topics.sh")
-        .flag("--create")
-        .option("--topic", topic)
-        .option("--partitions", partitions);
-    Step::with(&lead, create).followed_by(", with its former --replication-factor and --config unless those were the brokers' defaults")
 }
 
 /// Returns a step without a statement, because the free disk space is unknown.
