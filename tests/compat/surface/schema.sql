@@ -63,6 +63,32 @@ CREATE TABLE outbox_tailer.schema_version (
     applied_at timestamp with time zone DEFAULT now() NOT NULL
 );
 ALTER TABLE outbox_tailer.schema_version OWNER TO postgres;
+CREATE TABLE outbox_tailer.set_aside (
+    id bigint NOT NULL,
+    slot text NOT NULL,
+    table_oid regclass NOT NULL,
+    event_id text NOT NULL,
+    key bytea,
+    commit_lsn pg_lsn NOT NULL,
+    ordinal bigint NOT NULL,
+    committed_at timestamp with time zone NOT NULL,
+    way text NOT NULL,
+    why text,
+    bytes bigint NOT NULL,
+    relation bytea,
+    message bytea,
+    wanted text,
+    set_aside_at timestamp with time zone DEFAULT now() NOT NULL
+);
+ALTER TABLE outbox_tailer.set_aside OWNER TO postgres;
+ALTER TABLE outbox_tailer.set_aside ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME outbox_tailer.set_aside_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
 CREATE TABLE outbox_tailer.unverified (
     slot text NOT NULL,
     table_oid regclass NOT NULL,
@@ -119,6 +145,8 @@ ALTER TABLE ONLY outbox_tailer."position"
     ADD CONSTRAINT position_pkey PRIMARY KEY (slot);
 ALTER TABLE ONLY outbox_tailer.schema_version
     ADD CONSTRAINT schema_version_pkey PRIMARY KEY (version);
+ALTER TABLE ONLY outbox_tailer.set_aside
+    ADD CONSTRAINT set_aside_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY outbox_tailer.unverified
     ADD CONSTRAINT unverified_pkey PRIMARY KEY (id);
 ALTER TABLE ONLY outbox_tailer.unverified
@@ -128,6 +156,7 @@ ALTER TABLE ONLY outbox_tailer.verification
 ALTER TABLE ONLY outbox_tailer.watermark
     ADD CONSTRAINT watermark_pkey PRIMARY KEY (slot, lsn);
 CREATE INDEX audit_slot_action ON outbox_tailer.audit USING btree (slot, action);
+CREATE INDEX set_aside_slot ON outbox_tailer.set_aside USING btree (slot, way, id);
 CREATE INDEX unverified_verdict ON outbox_tailer.unverified USING btree (slot, verdict);
 GRANT SELECT(slot) ON TABLE outbox_tailer.unverified TO PUBLIC;
 GRANT SELECT(table_oid) ON TABLE outbox_tailer.unverified TO PUBLIC;

@@ -16,9 +16,7 @@ const EARLIER: &str = "schema outbox_tailer is that of an earlier release";
 /// `on_poison`, those of 5ee84c2c and 81b2427 with `verify.interval`, and that of 74be0b0.
 const SHAPES: [&[&str]; 5] = [
     &[NO_SET_ASIDE],
-    &[
-        "DELETE FROM outbox_tailer.schema_version WHERE version = 4; INSERT INTO outbox_tailer.schema_version VALUES (3)",
-    ],
+    &["TRUNCATE outbox_tailer.schema_version; INSERT INTO outbox_tailer.schema_version VALUES (3)"],
     &[NO_GRANT],
     &[NO_GRANT, NO_KEYS],
     &[NO_SET_ASIDE, NO_KEYS, NO_VERIFICATION],
