@@ -333,10 +333,6 @@ async fn try_postgres(
             // Missing privileges are among the findings already.
             if has_privileges {
                 let fix = match e.kind {
-                    // `init` would create a slot beside the pollers.
-                    ErrorKind::Usage if purpose == Purpose::Cutover && !has_slot => {
-                        "run `outbox-tailer cutover`"
-                    }
                     ErrorKind::Usage => "run `outbox-tailer init`",
                     _ => "install the version of outbox-tailer that created schema outbox_tailer",
                 };

@@ -8,13 +8,13 @@ use tokio_postgres::Client;
 
 use crate::config::Config;
 use crate::core::start_check::Slot;
-use crate::error::{Error, Result};
+use crate::error::{Cause, Error, Result};
 use crate::output::{Waiter, out_sql};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::slot::{active_pid, read_slot};
 use crate::postgres::replication::ReplicationSession;
 use crate::postgres::{self, Query, SqlSession};
-use crate::state::schema::{SETUP_KEY, Shape};
+use crate::state::schema::SETUP_KEY;
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::recovery;
 
@@ -37,8 +37,8 @@ pub(crate) enum Lock {
 }
 
 impl<'a> Context<'a> {
-    /// Connects, and acquires the locks in the order given. `wait` is in seconds. Fails if the schema
-    /// needs an upgrade.
+    /// Connects, and acquires the locks in the order given. `wait` is in seconds. Fails if the stream
+    /// needs an upgrade of the schema.
     pub(crate) async fn open(
         config: &'a Config,
         locks: &[Lock],
@@ -47,10 +47,10 @@ impl<'a> Context<'a> {
     ) -> Result<Self> {
         let ctx = Self::open_to_set_up(config, locks, dry_run, wait).await?;
         // Each command explains a missing schema or privilege in its own way.
-        if let Ok(shape @ Shape::Earlier) = Shape::read(ctx.client()).await {
-            shape.require_current()?;
+        match position::read(ctx.client(), ctx.slot_name()).await {
+            Err(e) if e.typed_cause() == Some(&Cause::EarlierSchema) => Err(e),
+            _ => Ok(ctx),
         }
-        Ok(ctx)
     }
 
     /// Works like [`Self::open`], for a command that upgrades the schema.

@@ -58,7 +58,7 @@ impl Shape {
             Self::Earlier => Err(Error::usage(
                 Diagnostic::new("schema outbox_tailer is that of an earlier release")
                     .with_detail("a worker of this release waits until it is upgraded, and then starts by itself")
-                    .with_step(Step::run(Command::tailer("init")).followed_by(" as the table owner")),
+                    .run(Command::tailer("init")),
             )
             .with_cause(Cause::EarlierSchema)),
             Self::Missing => Err(needs_init("schema outbox_tailer is not set up")

@@ -17,6 +17,9 @@ use crate::state::undelivered::unverified::{self, Recheck};
 pub(crate) async fn unlist_present(config: &Config, table: Option<String>) -> Result<u64> {
     let sql = postgres::connect(&config.postgres).await?;
     let (client, slot) = (&sql.client, &config.postgres.slot);
+    if position::read_to_migrate(client, slot).await?.is_none() {
+        return Ok(0);
+    }
     let stored = verification::read(client, slot).await?;
     let Some(stored) = stored.filter(|stored| stored.status.unverified_total() > 0) else {
         return Ok(0);

@@ -125,6 +125,20 @@ fn a_worker_waits_for_the_upgrade_and_every_command_says_so() {
 }
 
 #[apply(test)]
+fn a_slot_without_a_stream_is_not_sent_to_init_for_an_upgrade() {
+    let mut env = TestEnv::new();
+    assert!(env.run_ok(&["repair"]).stdout.contains("nothing to repair"));
+    env.init();
+    env.run_ok(&["drop"]);
+    env.sql(NO_SET_ASIDE);
+    // A waiting worker would stream as soon as `init` has created a slot, even beside pollers.
+    let run = env.assert_usage_error(&["run"], &[]);
+    assert!(!run.stderr.contains(EARLIER), "{run:#?}");
+    let found = finding(&env, "cutover", "not_set_up").unwrap().to_string();
+    assert!(found.contains("outbox-tailer cutover"), "{found}");
+}
+
+#[apply(test)]
 fn roles_that_were_granted_by_hand_keep_working_and_only_workers_read_set_aside() {
     let mut env = calm();
     env.init();

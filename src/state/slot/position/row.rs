@@ -148,10 +148,16 @@ impl PositionRow {
     }
 }
 
-/// Reads the position row of a slot. Fails if schema `outbox_tailer` is missing, too old or too
-/// new.
+/// Reads the position row of a slot. Fails if schema `outbox_tailer` is missing or too new, or if the
+/// slot's stream needs an upgrade of it.
+///
+/// A slot without a row needs a setup instead. Advising `init` for it would start a stream beside pollers.
 pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
-    Shape::read(client).await?.require_current()?;
+    let shape = Shape::read(client).await?;
+    if shape == Shape::Earlier && read_unchecked(client, slot).await?.is_none() {
+        return Ok(None);
+    }
+    shape.require_current()?;
     read_unchecked(client, slot).await
 }
 
