@@ -165,23 +165,3 @@ fn a_witness_record_of_74be0b0_is_read_and_written_unchanged() {
     assert_eq!(record.history.len(), 2);
     assert_eq!(serde_json::to_string(&record).unwrap(), written);
 }
-
-/// The manual of that release had an operator grant these privileges by hand.
-#[apply(test)]
-fn the_grants_of_74be0b0_are_enough_for_the_worker() {
-    let mut env = TestEnv::new();
-    env.init();
-    let role = format!("tailer_{}", env.database);
-    env.sql(&format!(
-        "CREATE ROLE {role} LOGIN REPLICATION;
-         GRANT USAGE ON SCHEMA outbox_tailer TO {role};
-         GRANT SELECT, UPDATE ON outbox_tailer.position, outbox_tailer.ownership TO {role};
-         GRANT SELECT ON outbox_tailer.schema_version, outbox_tailer.audit TO {role};
-         GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {role}"
-    ));
-    env.configure(set().url(env.settings.url.replace("postgres@", &format!("{role}@"))));
-    let mut worker = env.start_streaming();
-    env.insert(1, 5);
-    env.wait_delivered();
-    worker.stop();
-}

@@ -355,14 +355,17 @@ fn a_witness_record_that_is_too_large_halts_the_worker_until_the_limit_is_raised
             .witness(format!("topic = '{name}'")),
     );
     configure_on_poison(&mut env, "park_key");
-    env.exempt(EVENTS, "most are parked");
+    env.exempt(EVENTS, "half are parked");
     env.init();
     let mut worker = env.start_streaming();
+    // The keys alternate irregularly, because the witness stores a regular sequence in a few bytes.
     env.sql(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
-         SELECT 1 + n / 1000, n, 'Paid', to_jsonb(repeat('x', (n = 1)::int * 200000))
-         FROM generate_series(1, 1000) n",
+         SELECT 1 + (n > 1)::int * (hashint4(n) & 1), n, 'Paid', to_jsonb(repeat('x', (n = 1)::int * 200000))
+         FROM generate_series(1, 4000) n",
     );
+    let parked: i64 = env.value("SELECT count(*) FROM outbox_event WHERE order_id = 1");
+    let delivered = 4000 - parked as usize;
     let message = worker.wait_for_refusal("kafka");
     assert!(
         message.contains("max.message.bytes of the witness topic"),
@@ -371,10 +374,10 @@ fn a_witness_record_that_is_too_large_halts_the_worker_until_the_limit_is_raised
     worker.stop();
     witness.set("max.message.bytes", "1000000");
     let mut worker = env.start();
-    assert_eq!(env.topic.wait_for_count(1)[0].key(), "2");
-    wait_for_parked(&mut env, 999);
+    assert_eq!(env.topic.wait_for_count(delivered)[0].key(), "2");
+    wait_for_parked(&mut env, parked);
     worker.stop();
-    assert_eq!(env.topic.read().len(), 1);
+    assert_eq!(env.topic.read().len(), delivered);
 }
 
 /// A killed worker's open transaction blocks `read_committed` consumers until the next worker

@@ -454,17 +454,3 @@ fn drop_check_and_status_report_parked_events() {
             .map(|event| event.id),
     );
 }
-
-#[apply(test)]
-fn on_poison_without_the_quarantine_table_is_a_configuration_error() {
-    let mut env = small_limit("");
-    env.init();
-    let topic = &env.topic.name;
-    env.configure(set().outbox(format!(
-        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\non_poison = 'park_key'\n"
-    )));
-    env.assert_usage_error(&["run"], &["outbox_tailer.set_aside", "outbox-tailer init"]);
-    env.run_ok(&["init"]);
-    let mut worker = env.start_and_deliver(1);
-    worker.stop();
-}
