@@ -174,7 +174,7 @@ fn ignored_url_parameters_are_logged() {
         "{}?pool=5&schema=public",
         env.postgres.url(&env.database)
     )));
-    let output = env.run_ok(&["--log", "Information", "init", "--wait", "100"]);
+    let output = env.run_ok(&["--log", "info", "init", "--wait", "100"]);
     assert!(
         output
             .stderr
@@ -187,7 +187,7 @@ fn ignored_url_parameters_are_logged() {
             .stderr
             .contains("ignoring schema: the schema is part of outbox.table")
     );
-    let quiet = env.run(&["--log", "warning", "init"]);
+    let quiet = env.run(&["--log", "warn", "init"]);
     assert!(!quiet.stderr.contains("ignoring"), "{}", quiet.stderr);
     let refused = env.run(&["--log", "inof", "init"]);
     assert_eq!(refused.code, Some(2));
