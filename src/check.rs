@@ -153,7 +153,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
         }
     }
     findings.extend(kafka.findings.take());
-    if (config.verify.is_some() || matches!(purpose, Some(Purpose::Verify | Purpose::Backfill)))
+    if (config.verifies() || matches!(purpose, Some(Purpose::Verify | Purpose::Backfill)))
         && let Err(e) = tempfile::tempfile()
     {
         findings.push(Finding::new(

@@ -90,15 +90,15 @@ pub struct Config {
     pub observe: worker::ObserveConfig,
     pub prune: worker::PruneConfig,
     pub recover: worker::RecoverConfig,
-    /// `None` if continuous verification is off.
+    /// `None` if `verify.interval` is not set.
     pub verify: Option<VerifyConfig>,
 }
 
 impl Config {
-    /// Returns whether the worker verifies events only because it prunes their rows.
-    pub(crate) fn verifies_implicitly(&self) -> bool {
+    /// Returns whether the worker runs verification passes.
+    pub(crate) fn verifies(&self) -> bool {
         let has_tables = !self.tables.is_empty() || !self.patterns.is_empty();
-        self.prune.retention.is_some() && self.prune.verify && self.verify.is_none() && has_tables
+        self.verify.is_some() || (self.prune.retention.is_some() && self.prune.verify && has_tables)
     }
 
     /// Returns the settings of each `[[outbox]]` entry once, however many tables it matches.
@@ -317,8 +317,7 @@ impl Sections {
             table.outbox.topic.reserve(Arc::clone(&reserved));
             config.add(&name, table);
         }
-        config.kafka.reads_events =
-            config.verify.is_some() || config.verifies_implicitly() || config.recover.automatic;
+        config.kafka.reads_events = config.verifies() || config.recover.automatic;
         config.check_combinations().map_err(at_key)?;
         Ok(config)
     }

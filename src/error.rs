@@ -39,8 +39,8 @@ pub(crate) enum Cause {
     FaultyTable(String),
     /// The topic with this name does not exist.
     MissingTopic(String),
-    /// A scan has stopped at this number of rows.
-    TooManyRows(u64),
+    /// A scan has stopped at its limit of rows.
+    TooManyRows,
     /// The registry has no schema for an event.
     NoSchema { table: String, event_id: String },
     /// A stored row or a parked event cannot be published.

@@ -20,4 +20,3 @@ pub(crate) mod publication;
 mod sources;
 mod split;
 pub(crate) mod trigger;
-pub(crate) mod verification;

@@ -10,13 +10,12 @@
 //! distinguish an event that is missing from one that is not due yet. The sorts spill to temporary
 //! files, so memory does not grow with the number of events.
 //!
-//! [`verify`] compares a selection with its whole topics, [`pass`] the rows that are new since the
-//! last pass, [`before_pruning`] those that the command `prune` would delete, [`after_repair`] the
-//! unverified ones, and [`locate`] one event or one key.
+//! [`verify`] compares a selection with its whole topics, [`pass`] the rows that no pass has
+//! compared, [`after_repair`] the unverified ones, and [`locate`] one event or one key.
 
+pub(crate) mod advice;
 pub(crate) mod after_repair;
 mod avro_keys;
-pub(crate) mod before_pruning;
 pub(crate) mod cost;
 mod fingerprint;
 mod history;
@@ -50,7 +49,7 @@ use crate::postgres::{self, CouldNot};
 use avro_keys::AvroKeyMatcher;
 use fingerprint::RecordHasher;
 use history::StreamHistory;
-use records::{RecordReader, RecordScope, RecordSpan, TopicLog};
+use records::{RecordReader, RecordScope, RecordSpan};
 use rows::{RowCondition, RowScan, ScannedRows};
 use sorter::Sorter;
 use summary::Summary;
@@ -222,8 +221,6 @@ async fn compare_snapshot(config: &Config, scope: &mut Scope<'_>) -> Result<Summ
             .iter()
             .map(|log| (log.name.clone(), log.offsets()))
             .collect(),
-        is_read_from_origin: logs.iter().all(TopicLog::is_read_from_origin),
-        has_unread_explanations: logs.iter().any(TopicLog::has_unread_explanations),
         lsn: history.wal_end.clone(),
         position: history.position.map(|lsn| lsn.to_string()),
         names: scanned.names,

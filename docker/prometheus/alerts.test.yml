@@ -434,28 +434,3 @@ tests:
             exp_annotations:
               summary: Pruning fails, so an outbox table grows
               runbook: docs/operations.md#outboxtailerprunefailing
-
-  - name: unchecked pruning is reported after an hour, and a skipped backlog for a day
-    interval: 1m
-    input_series:
-      - { series: 'outbox_tailer_prune_unchecked{job="a", instance="x"}', values: "1+0x120" }
-      # The worker that replaces x skips the backlog before its first sample.
-      - { series: 'outbox_tailer_prune_skipped_backlogs{job="b", instance="x"}', values: "2+0x4 stale" }
-      - { series: 'outbox_tailer_prune_skipped_backlogs{job="b", instance="y"}', values: "_x5 NaN 3+0x1500" }
-      - { series: 'outbox_tailer_prune_unchecked{job="c", instance="x"}', values: "1+0x30 0+0x90" }
-      - { series: 'outbox_tailer_prune_skipped_backlogs{job="c", instance="x"}', values: "NaN 2+0x120" }
-      - { series: 'outbox_tailer_prune_unchecked{job="not_pruning", instance="x"}', values: "NaN+0x120" }
-    alert_rule_test:
-      - { alertname: OutboxTailerPruneUnchecked, eval_time: 50m }
-      - alertname: OutboxTailerPruneUnchecked
-        eval_time: 70m
-        exp_alerts:
-          - exp_labels: { severity: warning, job: a }
-            exp_annotations:
-              summary: Rows are pruned without comparing them with Kafka
-              runbook: docs/operations.md#outboxtailerpruneunchecked
-          - exp_labels: { severity: warning, job: b }
-            exp_annotations:
-              summary: Rows are pruned without comparing them with Kafka
-              runbook: docs/operations.md#outboxtailerpruneunchecked
-      - { alertname: OutboxTailerPruneUnchecked, eval_time: 25h }

@@ -20,7 +20,7 @@ use crate::postgres::{Query, query::Params};
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
 use crate::state::schema;
 use crate::state::undelivered::quarantine;
-use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies, VerifiesImplicitly};
+use Condition::{Always, Prunes, ReadsRows, Recovers, Verifies};
 use Purpose::{Backfill, Cutover, Init, Prune, Recover, Run, Skip, Verify};
 
 /// A command with its own set of required privileges. `status` and `peek` need those of `run`.
@@ -57,8 +57,6 @@ enum Condition {
     Always,
     Prunes,
     Verifies,
-    /// The worker runs without the privilege too, so `init` grants it but no command requires it.
-    VerifiesImplicitly,
     Recovers,
     /// The worker prunes, verifies or recovers.
     ReadsRows,
@@ -95,13 +93,10 @@ const PRIVILEGES: &[(&str, &str, &[Purpose], Condition)] = &[
     ("set_aside",      "SELECT",                 &[Prune, Verify, Backfill], Always),
     ("set_aside",      "SELECT, UPDATE",         &[Skip], Always),
     ("set_aside",      READ_WRITE,               &[Run, Init, Recover, Cutover], Always),
-    ("unverified",     "SELECT",                 &[Prune], Verifies),
     ("unverified",     "SELECT, DELETE",         &[Skip, Init, Cutover], Verifies),
     ("unverified",     READ_WRITE,               &[Run], Verifies),
-    ("unverified",     READ_WRITE,               &[Run], VerifiesImplicitly),
     ("verification",   "UPDATE",                 &[Skip], Verifies),
     ("verification",   "INSERT, UPDATE",         &[Run], Verifies),
-    ("verification",   "INSERT, UPDATE",         &[Run], VerifiesImplicitly),
     ("verification",   "INSERT, DELETE",         &[Init, Cutover], Verifies),
     ("watermark",      "SELECT",                 &[Prune, Verify], Always),
     ("watermark",      "SELECT, DELETE",         &[Init, Recover], Always),
@@ -254,7 +249,7 @@ impl<'a> RolePrivileges<'a> {
     fn needed(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
         let config = &self.server.config;
         let prunes = config.prune.retention.is_some();
-        let verifies = config.verify.is_some();
+        let verifies = config.verifies();
         PRIVILEGES
             .iter()
             .filter_map(move |(table, privileges, commands, condition)| {
@@ -262,7 +257,6 @@ impl<'a> RolePrivileges<'a> {
                     Always => true,
                     Prunes => prunes,
                     Verifies => verifies,
-                    VerifiesImplicitly => self.is_granting && config.verifies_implicitly(),
                     Recovers => config.recover.automatic,
                     ReadsRows => prunes || verifies || config.recover.automatic,
                 };
@@ -470,21 +464,11 @@ impl<'a> RolePrivileges<'a> {
             } else {
                 "/* log in as the table's owner, or */ "
             };
-            let begins_to_prune = *purpose == Purpose::Run
-                && server.config.verifies_implicitly()
-                && lacks
-                    .iter()
-                    .any(|it| it.contains("DELETE") && !is_on_own_schema(it));
-            let first = if begins_to_prune {
-                "/* first run outbox-tailer init --worker-role ROLE, so that the worker verifies rows before it prunes them */ "
-            } else {
-                ""
-            };
             server.report(
                 Fault::Privileges,
                 format!("role {role} lacks these privileges: {}{real_owner}", lacks.join(" and ")),
                 &format!("the privileges that `outbox-tailer {purpose}` uses, or another role in OUTBOX_TAILER_DATABASE_URL"),
-                fix(format!("{rather}{first}{}", self.grants(&lacks))),
+                fix(format!("{rather}{}", self.grants(&lacks))),
             );
         }
         for (object, owner, is_superuser) in of_others {

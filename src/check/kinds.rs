@@ -303,10 +303,8 @@ pub(crate) enum Warning {
     UntestedVersion,
     /// Continuous verification has not found a matching record for some events.
     UnverifiedEvents,
-    /// The current verification pass has failed to complete.
+    /// Verification passes fail, lack a privilege, or do not run for another slot.
     VerificationDelayed,
-    /// Continuous verification is on in the database, but not in this configuration.
-    VerificationStopped,
     /// `max_slot_wal_keep_size` is below `max_wal_size`.
     WalLimit,
     /// No walsender is free for a worker that takes over.
@@ -391,7 +389,7 @@ pub(crate) enum Note {
     TransactionsHidden,
     /// Verification passes read more than 50 GB a day from the outbox tables.
     VerificationCost,
-    /// `prune` deletes rows without continuous verification.
+    /// `prune` deletes rows without proof.
     VerificationOff,
     /// A certificate of the PostgreSQL server has a weak key.
     WeakKey,

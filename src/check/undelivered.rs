@@ -17,11 +17,12 @@ use crate::outbox::topic::{ReadStart, TopicReader};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::prune::wraparound;
 use crate::state::rows::deletes::unexplained_deletes;
-use crate::state::rows::verification::{self, VerificationMode};
+use crate::state::rows::verification;
 use crate::state::rows::watermark;
 use crate::state::slot::position::PositionRow;
 use crate::state::slot::recovery::RecoveryFacts;
 use crate::state::undelivered::{not_streamed, quarantine};
+use crate::verification::advice;
 
 const REMOVE_CAUSE: &str = "remove the cause, after which the worker continues by itself";
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,7 +54,8 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
 
     // This is only a note: an operator has chosen to leave these events out, or Debezium has published them.
     let count = not_streamed::count(client, slot).await?;
-    if let Some(mut found) = not_streamed::describe(client, &config.postgres, count).await {
+    if let Some(found) = not_streamed::describe(client, &config.postgres, count).await {
+        let mut found = advice::revise_not_streamed(config, found).await;
         if found.steps().is_empty() {
             found = found.with_hint("docs/operations.md#rows-that-were-never-streamed");
         }
@@ -80,57 +82,50 @@ pub(super) async fn check(server: &Server, purpose: Purpose) -> Result<()> {
 
     let row = verification::read(client, slot).await?;
     let status = row.map(|row| row.status);
-    if let Some(problem) = status.as_ref().and_then(|status| status.problem()) {
+    if let Some(status) = &status
+        && let Some(problem) = advice::describe_unverified(config, status).await
+    {
         findings.explain(
             Warning::UnverifiedEvents,
             &problem,
             "a record in Kafka for each event, or an operator's decision",
         );
     }
-    if let Some(status) = status
-        .as_ref()
-        .filter(|status| status.mode == VerificationMode::Explicit)
-    {
-        if config.verify.is_none() && purpose == Purpose::Run {
-            let turn_off = Step::with("or run", Command::tailer("init"))
-                .followed_by(" to turn verification off");
-            let found = Diagnostic::new("continuous verification is on in the database, but this configuration has no verify.interval")
-                .with_hint("set verify.interval again")
-                .with_step(turn_off.lossy());
-            let needed = "a worker that verifies, because prune deletes only verified rows";
-            findings.explain(Warning::VerificationStopped, &found, needed);
-        }
-        if let Some(failure) = &status.failure {
-            findings.add(
-                Warning::VerificationDelayed,
-                format!("the current verification pass is not complete: {failure}"),
-                "complete passes, because prune deletes only verified rows",
-                REMOVE_CAUSE,
-            );
-        }
-    } else if config.verify.is_none()
-        && (config.prune.retention.is_some() || purpose == Purpose::Prune)
-    {
-        let is_for_worker = purpose == Purpose::Run && config.verifies_implicitly();
-        let (why, fix) = match status.and_then(|status| status.failure) {
-            _ if !config.prune.verify => (
-                "prune.verify is false".to_owned(),
-                Step::new("remove that setting"),
-            ),
-            _ if !is_for_worker => return Ok(()),
-            _ if !verification::may_store(client).await? => (
-                format!("role {role} cannot record the results of verification"),
-                Step::run(Command::tailer("init --worker-role ROLE")).followed_by(" as the owner"),
-            ),
-            Some(failure) => (failure, Step::new(REMOVE_CAUSE)),
-            None => return Ok(()),
-        };
+    let prunes = match purpose {
+        Purpose::Run => config.prune.retention.is_some(),
+        _ => purpose == Purpose::Prune,
+    };
+    if prunes && !config.prune.verify {
         findings.add(
             Note::VerificationOff,
-            format!("prune deletes rows that Kafka has acknowledged, without checking that their records are in the topic: {why}"),
-            "implicit verification, for which the worker needs the privileges that init grants, and the Read ACL on the topics",
-            fix,
+            "prune deletes rows without proof that their records are in the topic, because prune.verify is false",
+            "nothing, if you can afford to lose an event that the stream has missed",
+            "remove that setting",
         );
+    }
+    let needs_proof = prunes && config.prune.verify;
+    let mut obstacles = Vec::new();
+    // The command needs no privileges if a worker runs the passes.
+    if needs_proof && !config.verifies() {
+        let denied = verification::require_privileges(client).await.err();
+        obstacles.extend(denied.map(|e| e.diagnostic()));
+    }
+    if let Some(failure) = status
+        .and_then(|status| status.failure)
+        .filter(|_| config.verifies())
+    {
+        let failure = format!("the current verification pass is not complete: {failure}");
+        obstacles.push(Diagnostic::new(failure).with_hint(REMOVE_CAUSE));
+    }
+    if needs_proof && let Some(other) = verification::slot_without_passes(client, slot).await? {
+        obstacles.push(verification::describe_slot_without_passes(&other));
+    }
+    for mut obstacle in obstacles {
+        if needs_proof {
+            obstacle = verification::or_prune_without_proof(obstacle);
+        }
+        let needed = "complete passes, because prune deletes only proven rows";
+        findings.explain(Warning::VerificationDelayed, &obstacle, needed);
     }
     Ok(())
 }

@@ -355,6 +355,9 @@ pub struct UnverifiedArgs {
     /// Select only events with this verdict or reason, such as missing or retention; can be repeated
     #[arg(long, value_name = "NAME", value_parser = PossibleValuesParser::new(Verdict::unverified_names()), hide_possible_values = true)]
     pub verdict: Vec<String>,
+    /// With --release: select all rows that can no longer be compared with Kafka, instead of listed events
+    #[arg(long, requires = "release", conflicts_with_all = ["table", "id", "verdict"])]
+    pub incomparable: bool,
     /// Let prune delete the rows of the selected events, although they are not verified
     #[arg(long, requires = "reason")]
     pub release: bool,

@@ -140,7 +140,7 @@ async fn configured_command(command: Command, config: &Config) -> Result<u8> {
         Command::Handback(args) => handback::handback(&expanded().await?, &args).await?,
         Command::Recover(args) => restarting(config, &args, recover::recover).await?,
         Command::Backfill(args) => _ = backfill::backfill(&expanded().await?, &args).await?,
-        Command::Prune(args) => restarting(config, &args, prune::prune).await?,
+        Command::Prune(args) => return restarting(config, &args, prune::prune).await,
         Command::AcceptGap(args) => accept_gap::accept_gap(&expanded().await?, &args).await?,
         Command::Drop(args) => drop::drop_slot(&expanded().await?, &args).await?,
         Command::Handover(args) => handover::handover(&expanded().await?, &args).await?,

@@ -60,6 +60,7 @@ traces = false
 
 [prune]
 verify = true
+compare_values = true
 
 [recover]
 automatic = false
@@ -94,7 +95,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
         "listen runbook_url",
         "status_page traces wal_budget_bytes",
     ),
-    ("prune", "retention", "verify"),
+    ("prune", "retention", "verify compare_values"),
     ("recover", "", "automatic max_per_day"),
     ("verify", "interval", "rate"),
     (

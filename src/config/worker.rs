@@ -189,8 +189,10 @@ pub struct PruneConfig {
     /// The age after which published events are deleted. With `None`, the worker deletes nothing.
     #[serde(default, deserialize_with = "retention")]
     pub retention: Option<Duration>,
-    /// Whether rows are compared with Kafka before they are deleted, even without `verify.interval`.
+    /// Whether a row is deleted only with proof.
     pub verify: bool,
+    /// Whether a record proves a row only if its value and headers are the row's too.
+    pub compare_values: bool,
 }
 
 fn retention<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {

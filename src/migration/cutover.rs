@@ -45,7 +45,7 @@ use crate::setup::locks::{alter_tables, lock_command, lock_out_writers};
 use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::preconditions::refuse_other_stream;
 use crate::setup::trigger::{CutoverTable, FlagArgs, TriggerMode};
-use crate::setup::{init, migrations, options::InitOptions, verification};
+use crate::setup::{init, migrations, options::InitOptions};
 use crate::signals::interruptible;
 use crate::state::audit::{self, CutoverDetail};
 use crate::state::context::{Context, Lock};
@@ -284,7 +284,6 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         let oids = Vec::from_iter(tables.iter().map(|table| table.oid));
         print_column_grants(ctx, setup, &oids).await?;
     }
-    verification::set_up_implicit(ctx).await?;
     if ctx.dry_run {
         print_plan(ctx, tables, args.drain).await
     } else {

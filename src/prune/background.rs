@@ -1,14 +1,14 @@
 //! Prunes in the background of the worker, and records the result for `status` and the metrics.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::floors::Floors;
 use super::limits::{PruneLimits, PruneReport};
-use super::pass::{KafkaCheck, connect, pass};
+use super::pass::{Pruner, connect, pass};
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::output::Throttle;
@@ -20,13 +20,6 @@ use crate::state::tables::{self, Scope};
 /// Tables whose rows must be checked again are scanned at most this part of the time.
 const PAUSE_PER_SCAN: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(1800);
-
-/// Returns how long rows wait for implicit verification while that makes no progress. A pass that is
-/// merely slow gets more time than one that fails.
-fn patience(retention: Duration, has_failed: bool) -> Duration {
-    let at_least = Duration::from_secs(if has_failed { 30 } else { 600 });
-    retention.clamp(at_least, Duration::from_secs(3600))
-}
 
 /// Prunes each time a newer watermark passes the retention period. Errors are logged and retried, so
 /// it never returns.
@@ -43,8 +36,6 @@ pub(crate) async fn keep_pruning(
     let mut done = None;
     let mut floors = Floors::default();
     let mut log = PruneLog::default();
-    // For each slot whose passes are behind: how far they have come, and since when.
-    let mut stalled = BTreeMap::<String, (FullXid, Instant)>::new();
     loop {
         sleep(std::mem::replace(&mut pause, interval)).await;
         let Some(session) = latest_session() else {
@@ -53,16 +44,7 @@ pub(crate) async fn keep_pruning(
             continue;
         };
         floors.enter_session(session);
-        let mut waits_for = |slot: &str, verified_before, has_failed| {
-            let now = (verified_before, Instant::now());
-            let known = stalled.entry(slot.to_owned()).or_insert(now);
-            if known.0 != verified_before {
-                *known = now;
-            }
-            known.1.elapsed() < patience(retention, has_failed)
-        };
-        let check = KafkaCheck::Wait(&mut waits_for);
-        match attempt(&config, retention, check, done, &mut floors).await {
+        match attempt(&config, retention, done, &mut floors).await {
             Ok(report) if report.before.is_none() => log.replace_failure(&config, None).await,
             Ok(report) => {
                 let is_done = !report.is_provisional && report.failure.is_none();
@@ -84,7 +66,6 @@ pub(crate) async fn keep_pruning(
 async fn attempt(
     config: &Config,
     retention: Duration,
-    check: KafkaCheck<'_>,
     done: Option<FullXid>,
     floors: &mut Floors,
 ) -> Result<PruneReport> {
@@ -97,7 +78,15 @@ async fn attempt(
     };
     let mut sql = connect(config).await?;
     let config = tables::expand(&sql.client, config, Scope::Streamed).await?;
-    let report = pass(&config, &mut sql.client, &limits, check, done, floors).await?;
+    let report = pass(
+        &config,
+        &mut sql.client,
+        &limits,
+        Pruner::Worker,
+        done,
+        floors,
+    )
+    .await?;
     if report.rows > 0 {
         // If this fails, the report is still logged, and the next pass tries again.
         let _ = record_deletes(&sql.client, &config.postgres.slot).await;
@@ -105,17 +94,10 @@ async fn attempt(
     Ok(report)
 }
 
-/// Makes one of the worker's attempts, for tests that run no worker. `waits` says whether rows still
-/// wait for implicit passes that are behind.
-pub fn prune_as_worker(
-    config: &Config,
-    retention: Duration,
-    waits: bool,
-) -> LocalBoxFuture<'_, Result<()>> {
+/// Makes one of the worker's attempts, for tests that run no worker.
+pub fn prune_as_worker(config: &Config, retention: Duration) -> LocalBoxFuture<'_, Result<()>> {
     Box::pin(async move {
-        let mut waits_for = |_: &str, _: FullXid, _: bool| waits;
-        let check = KafkaCheck::Wait(&mut waits_for);
-        let report = attempt(config, retention, check, None, &mut Floors::default()).await?;
+        let report = attempt(config, retention, None, &mut Floors::default()).await?;
         report.failure.map_or(Ok(()), Err)
     })
 }
@@ -138,22 +120,19 @@ impl PruneLog {
         for text in report.warnings.difference(&self.kept) {
             tracing::warn!("could not prune some delivered events: {text}");
         }
+        let failure = report
+            .failure
+            .as_ref()
+            .map(Error::line)
+            .or(report.waiting());
         self.kept = report.warnings;
         if let Some(warning) = report.wraparound.as_ref().filter(|_| !self.has_wraparound) {
             tracing::warn!("{warning}");
         }
         self.has_wraparound = report.wraparound.is_some();
-        let was_unchecked = self
-            .stored
-            .as_ref()
-            .is_some_and(|was| was.unchecked.is_some());
-        if let Some(why) = report.unchecked.as_ref().filter(|_| !was_unchecked) {
-            tracing::warn!("pruning without comparing the rows with Kafka: {why}");
-        }
         let status = PruningStatus {
             kept: report.kept,
-            failure: self.log_failure(report.failure.as_ref()),
-            unchecked: report.unchecked,
+            failure: self.log_failure(failure),
             ..PruningStatus::default()
         };
         self.store(config, status).await;
@@ -162,14 +141,14 @@ impl PruneLog {
     /// Records an attempt that has not scanned the tables.
     async fn replace_failure(&mut self, config: &Config, error: Option<&Error>) {
         let status = PruningStatus {
-            failure: self.log_failure(error),
+            failure: self.log_failure(error.map(Error::line)),
             ..self.stored.clone().unwrap_or_default()
         };
         self.store(config, status).await;
     }
 
-    fn log_failure(&mut self, error: Option<&Error>) -> Option<String> {
-        let Some(line) = error.map(Error::line) else {
+    fn log_failure(&mut self, failure: Option<String>) -> Option<String> {
+        let Some(line) = failure else {
             self.failures.reset();
             return None;
         };

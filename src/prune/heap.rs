@@ -150,7 +150,10 @@ pub(super) async fn prune(
             KeepReason::Referenced | KeepReason::Rejected | KeepReason::Locked => {
                 ("delivered event", true)
             }
-            KeepReason::Delayed | KeepReason::Partition | KeepReason::RowFilter => ("event", true),
+            KeepReason::Delayed
+            | KeepReason::Incomparable
+            | KeepReason::Partition
+            | KeepReason::RowFilter => ("event", true),
             _ => ("event", false),
         };
         report.leave(name, format!("{}: {why}", counted(rows, noun)));

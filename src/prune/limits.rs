@@ -8,9 +8,9 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::core::Diagnostic;
-use crate::core::plural::{counted, counted_as};
+use crate::core::plural::counted;
 use crate::error::Error;
-use crate::output::{ProgressMeter, Report, note, seconds};
+use crate::output::{ProgressMeter, Report, seconds};
 use crate::postgres::page_ranges::PAGES;
 use crate::postgres::xid::FullXid;
 use crate::state::rows::acknowledged::Heap;
@@ -44,12 +44,12 @@ pub(crate) struct PruneReport {
     pub expired_events: u64,
     /// The number of old rows that are kept, by reason.
     pub kept: KeptRows,
-    /// The number of acknowledged events that the command has found to be missing from Kafka.
-    pub missing: u64,
-    /// The number of deleted rows that had no matching record, but were not known to be missing.
-    pub without_record: u64,
-    /// Why rows may have been deleted that nothing has compared with Kafka.
-    pub unchecked: Option<String>,
+    /// Whether a dry run counts rows that a real run would first compare with Kafka.
+    #[serde(skip)]
+    pub assumes_pass: bool,
+    /// Why passes do not reach the rows that wait for them, with the remedies.
+    #[serde(skip)]
+    pub obstacle: Option<Diagnostic>,
     /// The reasons why rows or partitions were not pruned.
     pub left: Vec<String>,
     /// The reasons why delivered rows are kept, without row counts, so that the worker can log each
@@ -86,7 +86,10 @@ impl PruneReport {
         *self.kept.entry(reason.name().to_owned()).or_default() += rows;
         self.is_provisional |= matches!(
             reason,
-            KeepReason::OtherSlot | KeepReason::Unverified | KeepReason::AwaitingVerification
+            KeepReason::OtherSlot
+                | KeepReason::Unverified
+                | KeepReason::Incomparable
+                | KeepReason::AwaitingVerification
         );
     }
 
@@ -94,23 +97,31 @@ impl PruneReport {
         self.failure.get_or_insert(error);
     }
 
-    pub(super) fn go_unchecked(&mut self, why: &str) {
-        note(&format!(
-            "warning: pruning without comparing the rows with Kafka: {why}"
-        ));
-        self.unchecked = Some(why.to_owned());
+    pub(super) fn keeps(&self, reason: KeepReason) -> bool {
+        self.kept.contains_key(reason.name())
     }
 
-    /// Corrects the number of rows without a record by those that were not deleted.
-    pub(super) fn finish(&mut self) {
-        let in_doubt = [KeepReason::Partition, KeepReason::RowFilter]
-            .map(|reason| self.kept.get(reason.name()).copied().unwrap_or(0));
-        let deletable = self.without_record.saturating_sub(in_doubt.iter().sum());
-        self.without_record = deletable.min(self.rows);
+    /// Describes the [`Self::obstacle`].
+    pub(crate) fn waiting(&self) -> Option<String> {
+        let obstacle = self.obstacle.as_ref()?;
+        Some(format!("old rows wait for verification: {obstacle}"))
     }
 }
 
-impl Report for PruneReport {}
+impl Report for PruneReport {
+    /// A scheduled command must not succeed while rows stay for lack of proof.
+    fn exit_code(&self) -> u8 {
+        if self.dry_run {
+            0
+        } else if self.keeps(KeepReason::Unverified) || self.keeps(KeepReason::Incomparable) {
+            3
+        } else if self.keeps(KeepReason::AwaitingVerification) {
+            4
+        } else {
+            0
+        }
+    }
+}
 
 impl fmt::Display for PruneReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -139,11 +150,10 @@ impl fmt::Display for PruneReport {
                 self.partitions.join(", ")
             )?;
         }
-        if self.without_record > 0 {
+        if self.assumes_pass && self.rows > 0 {
             writeln!(
                 f,
-                "{} no record in Kafka that matches, which retention, compaction or a later change can explain",
-                counted_as(self.without_record, "of them has", "of them have")
+                "a real run first compares them with Kafka, and keeps those without proof"
             )?;
         }
         if self.rows > 0 {

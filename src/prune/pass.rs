@@ -10,12 +10,11 @@ use tokio_postgres::error::SqlState;
 use super::floors::Floors;
 use super::limits::{PruneLimits, PruneReport};
 use super::rules::{RuleContext, Stream, TableRules};
-use super::{comparison, heap, wraparound};
-use crate::config::{Config, TableConfig, qualified};
+use super::{heap, wraparound};
+use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::error::{Destructive, Error, ErrorKind, Result};
 use crate::kafka::reading::offsets::ComparedTopics;
-use crate::outbox::reading::READ_TABLE;
 use crate::output::{Waiter, note};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::row_filters::STATISTICS_DELAY;
@@ -23,29 +22,28 @@ use crate::postgres::xid::FullXid;
 use crate::postgres::{self, Query};
 use crate::state::rows::acknowledged::{DeliveryProof, SlotState};
 use crate::state::rows::pruning::KeepReason;
-use crate::state::rows::verification;
+use crate::state::rows::verification::{self, VerifiedTable};
+use crate::state::rows::watermark::Watermark;
 use crate::state::slot::{diagnosis, position};
-use crate::state::undelivered::expired;
 use crate::state::undelivered::lost_topics::{self, TopicNotes, publishes_to};
+use crate::state::undelivered::{expired, unverified};
+use crate::verification::pass::run_until;
 
 /// The lock timeout for deletes. Rows that another session has locked are left for the next pass.
 const ROW_LOCK_TIMEOUT: &str = "2s";
 /// The timeout for verifying with Kafka that the topics still have their events.
 const KAFKA_LIMIT: Duration = Duration::from_secs(20);
+/// A failure is cut here, so that the stored result still has its remedies.
+const FAILURE_CHARACTERS: usize = 200;
 /// The key of the advisory lock that a pass holds while it deletes rows.
 pub(crate) const LOCK_KEY: &str = "hashtextextended('outbox-tailer prune', 0)";
 
-/// What happens to the rows that implicit verification has not compared with Kafka.
-pub(crate) enum KafkaCheck<'a> {
-    /// The command compares them itself.
-    Compare,
-    /// The worker keeps them for a while.
-    Wait(Patience<'a>),
+/// Who prunes. The worker's verifier runs its passes, and the command runs one itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pruner {
+    Worker,
+    Command,
 }
-
-/// Returns whether rows still wait for a slot whose passes are behind, given the transaction id up to
-/// which they have come, and whether the last one has failed.
-type Patience<'a> = &'a mut (dyn FnMut(&str, FullXid, bool) -> bool + Send);
 
 /// Opens a connection with no statement timeout, for scans of large tables, and a short lock
 /// timeout.
@@ -64,7 +62,7 @@ pub(crate) async fn pass(
     config: &Config,
     client: &mut Client,
     limits: &PruneLimits,
-    mut check: KafkaCheck<'_>,
+    pruner: Pruner,
     done: Option<FullXid>,
     floors: &mut Floors,
 ) -> Result<PruneReport> {
@@ -107,12 +105,20 @@ pub(crate) async fn pass(
     if let Some(problem) = diagnosis::publication(config, &own.row, &now).pop() {
         return Err(problem.error());
     }
-    if let KafkaCheck::Wait(waits_for) = &mut check
-        && config.verifies_implicitly()
-    {
-        slots.await_passes(client, waits_for, &mut report).await?;
-    }
     let has_kafka = slots.find_lost_topics(config, client).await?;
+    let needs_pass = pruner == Pruner::Command
+        && config.prune.verify
+        && !slots.is_verified(config, client, &watermark).await?;
+    let mut failed_pass = None;
+    if needs_pass && !limits.dry_run {
+        let passed = match has_kafka {
+            true => Box::pin(run_until(config, &watermark, limits.retention)).await,
+            false => Err(Error::transient("Kafka did not answer")),
+        };
+        failed_pass = passed.err().map(|e| e.diagnostic());
+        slots.streams[0].verification = verification::read(client, &config.postgres.slot).await?;
+    }
+    report.assumes_pass = needs_pass && limits.dry_run;
 
     // Concurrent changes cannot invalidate the rules: any row added to these tables later is newer
     // than the watermark.
@@ -122,6 +128,7 @@ pub(crate) async fn pass(
         watermark: &watermark,
         retention: limits.retention,
         counted_at,
+        assumes_pass: report.assumes_pass,
     };
     let mut tables = Vec::new();
     for table in &config.tables {
@@ -129,26 +136,6 @@ pub(crate) async fn pass(
             Ok(rules) => tables.extend(rules),
             Err(e) => report.fail(e),
         }
-    }
-    let is_strict = config.verify.is_some() || slots.streams[0].is_explicit();
-    if matches!(check, KafkaCheck::Compare) && config.prune.verify && !is_strict {
-        if has_kafka {
-            comparison::compare(
-                config,
-                client,
-                &mut tables,
-                watermark.lsn,
-                limits,
-                &mut report,
-            )
-            .await?;
-        } else {
-            report.go_unchecked("Kafka did not answer");
-        }
-    }
-    if config.prune.verify && report.unchecked.is_none() {
-        let is_command = matches!(check, KafkaCheck::Compare);
-        report_unawaited_slot(client, &tables, is_command, &mut report).await;
     }
     let heaps = tables.iter().flat_map(|rules| &rules.heaps);
     floors.retain(&heaps.map(|heap| heap.oid).collect());
@@ -158,6 +145,12 @@ pub(crate) async fn pass(
             report.warn(&rules.table.name(), why);
             report.is_provisional = true;
         }
+        for slot in rules.others_with_incomparable_rows() {
+            let why = format!(
+                "replication slot {slot} cannot compare some rows; release those with its configuration"
+            );
+            report.warn(&rules.table.name(), why);
+        }
         for heap in &rules.heaps {
             if report.rows < limits.rows_max
                 && let Err(e) = heap::prune(client, rules, heap, limits, floors, &mut report).await
@@ -166,40 +159,14 @@ pub(crate) async fn pass(
             }
         }
     }
-    report.finish();
-    Ok(report)
-}
-
-/// Reports that rows can be deleted before another slot's passes have reached them. They cannot wait,
-/// because that slot's worker might never verify.
-///
-/// Only the command looks for such a row. The worker would scan the table at each attempt, and its
-/// alert would end at each pause between events.
-async fn report_unawaited_slot(
-    client: &Client,
-    tables: &[TableRules<'_>],
-    is_command: bool,
-    report: &mut PruneReport,
-) {
-    for rules in tables {
-        for (slot, rows) in rules.unawaited_slots() {
-            // A command in backticks would be shown with this slot's configuration.
-            let why = format!(
-                "no pass of replication slot {slot} has reached them; set the same prune.retention in its configuration, which also prunes its other tables, run init --worker-role with that, and restart its worker with the Read ACL"
-            );
-            if !is_command {
-                report.unchecked = Some(why);
-                return;
-            }
-            let sql = format!(
-                "SELECT EXISTS (SELECT FROM {} r WHERE {rows})",
-                qualified(rules.table)
-            );
-            if client.one(READ_TABLE, &sql, &[]).await.unwrap_or(true) {
-                return report.go_unchecked(&why);
-            }
-        }
+    if report.keeps(KeepReason::AwaitingVerification) {
+        let cause = match failed_pass {
+            None => slots.obstacle(client).await?,
+            failed => failed,
+        };
+        report.obstacle = cause.map(verification::or_prune_without_proof);
     }
+    Ok(report)
 }
 
 /// The slots that stream the configured tables.
@@ -232,7 +199,6 @@ impl Slots {
             streams.push(Stream {
                 verification: verification::read(client, &state.slot).await?,
                 state,
-                is_awaited: false,
             });
         }
         Ok(Slots {
@@ -242,35 +208,44 @@ impl Slots {
         })
     }
 
-    /// Decides for each slot whether rows wait for its implicit passes.
-    async fn await_passes(
-        &mut self,
+    /// Returns whether a pass of the configured slot could prove no further row before the watermark.
+    async fn is_verified(
+        &self,
+        config: &Config,
         client: &Client,
-        waits_for: Patience<'_>,
-        report: &mut PruneReport,
-    ) -> Result<()> {
-        if !verification::may_store(client).await? {
-            report.unchecked = Some(verification::not_prepared().line());
-            return Ok(());
-        }
-        for (index, stream) in self.streams.iter_mut().enumerate() {
-            let (slot, verified_before) = (&stream.state.slot, stream.verified_before());
-            // Another slot's worker might not verify at all.
-            if index > 0 && verified_before == FullXid::ZERO {
-                continue;
-            }
-            let failure = stream.verification.as_ref();
-            let failure = failure.and_then(|row| row.status.failure.as_deref());
-            stream.is_awaited = verified_before >= report.xid
-                || waits_for(slot, verified_before, failure.is_some());
-            if !stream.is_awaited {
-                report.unchecked = Some(format!(
-                    "the verification of replication slot {slot} makes no progress: {}",
-                    failure.unwrap_or("no pass has finished")
-                ));
+        watermark: &Watermark,
+    ) -> Result<bool> {
+        let own = &self.streams[0];
+        let stored = own.verification.as_ref();
+        let Some(stored) = stored.filter(|_| own.verified_before() >= watermark.xid) else {
+            return Ok(false);
+        };
+        for table in &config.tables {
+            let oid = own.state.row.table_oid(&table.name())?;
+            let mut present = VerifiedTable::of(client, table, oid).await?;
+            present.inherit(stored.cursor.table(&present), FullXid::MAX);
+            if present.has_backlog() || unverified::has_entries(client, &stored.name, oid).await? {
+                return Ok(false);
             }
         }
-        Ok(())
+        Ok(true)
+    }
+
+    /// Returns why passes do not reach the rows that wait for them, unless they are merely not due yet.
+    async fn obstacle(&self, client: &Client) -> Result<Option<Diagnostic>> {
+        let own = &self.streams[0];
+        if let Some(other) = verification::slot_without_passes(client, &own.state.slot).await? {
+            return Ok(Some(verification::describe_slot_without_passes(&other)));
+        }
+        if let Err(e) = verification::require_privileges(client).await {
+            return Ok(Some(e.diagnostic()));
+        }
+        Ok(self.streams.iter().find_map(|stream| {
+            let failure = stream.verification.as_ref()?.status.failure.as_ref()?;
+            let failure = String::from_iter(failure.chars().take(FAILURE_CHARACTERS));
+            let slot = &stream.state.slot;
+            Some(format!("the pass of replication slot {slot} is not complete: {failure}").into())
+        }))
     }
 
     /// Finds the topics that have lost events, and returns whether Kafka has answered for any of the others.
@@ -301,7 +276,7 @@ impl Slots {
             };
             if let Some(topic) = unknown.first() {
                 note(&format!(
-                    "could not verify with Kafka that topic {topic} still has its events; no loss is recorded, so its rows are pruned"
+                    "could not verify with Kafka that topic {topic} still has its events; no loss is recorded, so its proven rows are pruned"
                 ));
                 has_kafka &= state.slot != own.slot || unknown.len() < notes.marks.len();
             }

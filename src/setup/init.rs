@@ -143,8 +143,6 @@ pub(crate) async fn complete(
         (Some(row), Some(_)) => outcome = keep(ctx, args, &row, changes).await?,
         (None, Some(slot)) => {
             crate::setup::position::adopt(ctx, &slot, epoch).await?;
-            // The slot might have taken over unverified events.
-            crate::setup::verification::validate(ctx).await?;
             if !ctx.dry_run && publication_may_be_newer(ctx.client(), publication, name).await? {
                 outln!(
                     "note: publication {publication} might have been created or altered after the position of replication slot {name}; rows committed in between will not be streamed"

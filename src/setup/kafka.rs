@@ -19,7 +19,7 @@ use crate::state::slot::position;
 use crate::state::slot::position::destinations::describe_route;
 use crate::state::undelivered::lost_topics;
 
-const EARLIER_EVENTS: &str = "note: after this change, verification cannot find earlier events, so prune deletes their rows even if Kafka lacks them; only verify under the old configuration compares them";
+const EARLIER_EVENTS: &str = "note: after this change, verification cannot find earlier events, so prune keeps the rows that no pass has proven until you release them; only verify under the old configuration compares them";
 
 /// Returns the dead-letter topics, and the other configured topics that `kafka.new_topics` has a
 /// setup create, because the worker needs them at startup.

@@ -12,6 +12,7 @@ use super::audit::{
     Destinations, READ, actions_sql, last_sql, with_keys,
 };
 use super::chronology::Chronology;
+use super::rows::verification::last_release_sql;
 use crate::config::{TableConfig, qualified};
 use crate::error::Result;
 use crate::postgres::Query;
@@ -34,11 +35,17 @@ pub(crate) async fn set_up(
     Ok(writer.and_then(|writer| chronology.known(&writer)))
 }
 
-/// Returns an SQL condition that row `r` is older than the slot's last takeover from another publisher.
+/// Returns an SQL condition that row `r` is older than the [`takeover`].
+pub(crate) async fn predates_takeover(client: &impl Query, slot: &str) -> Result<String> {
+    let takeover = takeover(client, slot).await?;
+    Ok(takeover.map_or("false".to_owned(), |xid| is_older("r", xid + 1)))
+}
+
+/// Returns the transaction of the slot's last takeover from another publisher.
 ///
 /// Only a stream's first record is its takeover. A repeated `cutover` writes another, although the rows
 /// in between were the worker's.
-pub(crate) async fn predates_takeover(client: &impl Query, slot: &str) -> Result<String> {
+pub(crate) async fn takeover(client: &impl Query, slot: &str) -> Result<Option<FullXid>> {
     let is_takeover = format!(
         "action IN ({takeovers}) AND (
            SELECT action FROM outbox_tailer.audit WHERE slot = $1 AND id < a.id AND action IN ({takeovers}, {ends})
@@ -46,11 +53,19 @@ pub(crate) async fn predates_takeover(client: &impl Query, slot: &str) -> Result
         takeovers = actions_sql(AuditAction::is_takeover),
         ends = actions_sql(AuditAction::ends_stream)
     );
-    let takeover = match last_writer(client, slot, &is_takeover).await? {
+    Ok(match last_writer(client, slot, &is_takeover).await? {
         Some(writer) => Chronology::read(client).await?.known(&writer),
         None => None,
-    };
-    Ok(takeover.map_or("false".to_owned(), |xid| is_older("r", xid + 1)))
+    })
+}
+
+/// Returns whether an operator has released the incomparable rows since the slot's last cutover.
+pub(crate) async fn is_released_since_cutover(client: &impl Query, slot: &str) -> Result<bool> {
+    let sql = format!(
+        "SELECT coalesce(max(id), 0) < {} FROM outbox_tailer.audit WHERE slot = $1 AND action = 'cutover'",
+        last_release_sql()
+    );
+    client.one(READ, &sql, &[&slot]).await
 }
 
 /// Returns the `cutover --after-id` that has taken this table over, with its transaction. It had only

@@ -111,7 +111,7 @@ pub(crate) enum SlotRows {
     Notes,
     /// The quarantined events, including staged ones.
     Quarantine,
-    /// The state of explicit and of implicit verification.
+    /// The state of verification.
     Verification,
     /// The cutover state.
     Ownership,

@@ -44,7 +44,8 @@ pub(crate) struct Facts<'a> {
     pub losses: Vec<Diagnostic>,
     /// A topic that the slot has used, and that no longer exists.
     pub deleted_topic: Option<String>,
-    pub unrepairable: Option<Unrepairable>,
+    /// The description and the steps for the events that verification has listed.
+    pub unverified: Option<Diagnostic>,
     /// What verification passes read, if that is much.
     pub pass_cost: Option<Diagnostic>,
 }
@@ -56,13 +57,6 @@ pub(crate) enum SlotProgress {
     Idle,
     /// The oldest event that the slot has not confirmed was committed this long ago.
     Pending(Duration),
-}
-
-/// Why `status` does not suggest a plain `repair`.
-pub(crate) enum Unrepairable {
-    /// A missing event might belong to this compacted topic.
-    Compacted(String),
-    WithoutRows,
 }
 
 impl Facts<'_> {

@@ -5,7 +5,6 @@ mod kafka;
 mod postgres;
 mod probe;
 mod timeouts;
-mod unrepairable;
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -24,6 +23,7 @@ use crate::kafka::ClusterMetadata;
 use crate::kafka::admin::topics::is_other_cluster;
 use crate::state::rows::ownership::OwnershipPhase::Draining;
 use crate::state::undelivered::lost_topics;
+use crate::verification::advice;
 
 /// Collects the facts for the `status` command.
 pub(crate) async fn gather(config: &Config, lag_seconds_max: f64) -> Facts<'_> {
@@ -53,7 +53,7 @@ pub(crate) async fn gather(config: &Config, lag_seconds_max: f64) -> Facts<'_> {
         lost_topics,
         losses: Vec::new(),
         deleted_topic: None,
-        unrepairable: None,
+        unverified: None,
         pass_cost,
     };
     investigate(facts).await
@@ -86,7 +86,7 @@ pub(super) async fn gather_in_worker(config: &Config, worker: WorkerStatus) -> F
         lost_topics,
         losses: Vec::new(),
         deleted_topic: None,
-        unrepairable: None,
+        unverified: None,
         pass_cost: None,
     };
     investigate(facts).await
@@ -95,12 +95,20 @@ pub(super) async fn gather_in_worker(config: &Config, worker: WorkerStatus) -> F
 /// Runs the queries that only some responses call for.
 async fn investigate(mut facts: Facts<'_>) -> Facts<'_> {
     let config = facts.config;
-    if let Ok(server) = &facts.server {
-        (facts.deleted_topic, facts.losses, facts.unrepairable) = tokio::join!(
+    if let Ok(server) = &mut facts.server {
+        let not_streamed;
+        (
+            facts.deleted_topic,
+            facts.losses,
+            facts.unverified,
+            not_streamed,
+        ) = tokio::join!(
             kafka::deleted_topic(config, server, &facts.kafka, &facts.lost_topics),
             lost_topics::describe_remaining(config, &facts.lost_topics, TIME_LIMIT),
-            unrepairable::find(config, server)
+            async { advice::describe_unverified(config, server.verification.as_ref()?).await },
+            async { Some(advice::revise_not_streamed(config, server.not_streamed.clone()?).await) }
         );
+        server.not_streamed = not_streamed;
     }
     // The usual advice for a missing topic is for one that never existed.
     if let (Err(missing), Some(create)) = (&facts.kafka, facts.recreating_step()) {

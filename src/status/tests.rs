@@ -81,7 +81,7 @@ fn inspect<T>(
         lost_topics: BTreeSet::new(),
         losses: Vec::new(),
         deleted_topic: None,
-        unrepairable: None,
+        unverified: None,
         pass_cost: None,
     })
 }

@@ -103,17 +103,14 @@ impl StreamHistory {
             let set_up = milestones::set_up(client, chronology, slot).await?;
             history.set_up_xid = set_up.map_or(0, |xid| xid.0);
             let destinations = Destinations::read(client, slot).await?;
-            // An implicit comparison raises no alarm over a new topic or an accepted loss.
-            if is_for_pruning && config.verify.is_none() {
-                history.earlier_destinations =
-                    destinations.earlier_than_used(client, config, &row).await?;
+            history.earlier_destinations = destinations.earlier(client, config, &row).await?;
+            // A pass raises no alarm over an accepted loss.
+            if is_for_pruning {
                 for (topic, writer) in milestones::accepted_losses(client, slot).await? {
                     if let Some(xid) = chronology.known(&writer) {
                         history.accepted_losses.insert(topic, xid.0);
                     }
                 }
-            } else {
-                history.earlier_destinations = destinations.earlier(client, config, &row).await?;
             }
             if were_keys_moved || row.check_partitioner(config).is_err() {
                 history.earlier_partitioners = row.partitioners;
@@ -143,7 +140,7 @@ impl StreamHistory {
         Ok(history)
     }
 
-    /// Returns the transaction id below which an implicit comparison expects no record in the topic.
+    /// Returns the transaction id below which a pass expects no record in the topic.
     pub(super) fn excused_before(&self, topic: &str) -> Option<i64> {
         self.accepted_losses.get(topic).copied()
     }

@@ -8,14 +8,15 @@ use std::os::unix::fs::FileExt as _;
 use super::sorter::temporary_file_error;
 use crate::core::schemas::InputKind;
 use crate::error::Result;
+use crate::postgres::xid::Xid;
 
 /// The offset of an event in [`EventNames`].
 pub(super) type NameRef = u64;
 
 /// The id, the key, the payload if it is encoded as Avro, and the name from `payload_record`.
 type Parts<T> = [Option<T>; 4];
-/// The index of the event's table, and the length of each part.
-type Header = [u32; 5];
+/// The index of the event's table, the length of each part, and the row's `xmin`.
+type Header = [u32; 6];
 /// The length of a part that is `None`.
 const NULL: u32 = u32::MAX;
 
@@ -40,11 +41,18 @@ pub(super) struct EventNames {
 
 impl EventNames {
     /// Adds an event of the last of `tables`.
-    pub(super) fn add(&mut self, parts: Parts<&[u8]>) -> Result<NameRef> {
+    pub(super) fn add(&mut self, xmin: Xid, parts: Parts<&[u8]>) -> Result<NameRef> {
         let name = self.file_len + self.newest.len() as u64;
         let [id, key, payload, record] =
             parts.map(|part| part.map_or(NULL, |part| part.len() as u32));
-        let header: Header = [self.tables.len() as u32 - 1, id, key, payload, record];
+        let header: Header = [
+            self.tables.len() as u32 - 1,
+            id,
+            key,
+            payload,
+            record,
+            xmin.0,
+        ];
         self.newest.extend(bytemuck::bytes_of(&header));
         for part in parts.into_iter().flatten() {
             self.newest.extend(part);
@@ -69,7 +77,7 @@ impl EventNames {
     pub(super) fn get(&self, name: NameRef) -> Result<(usize, Parts<Vec<u8>>)> {
         let mut header = Header::default();
         self.read(bytemuck::bytes_of_mut(&mut header), name)?;
-        let [table, lengths @ ..] = header;
+        let [table, lengths @ .., _] = header;
         let len: usize = lengths
             .iter()
             .filter(|&&len| len != NULL)
@@ -81,6 +89,13 @@ impl EventNames {
         // `NULL` is more than is left.
         let parts = lengths.map(|len| rest.split_off(..len as usize).map(Vec::from));
         Ok((table as usize, parts))
+    }
+
+    pub(super) fn xmin(&self, name: NameRef) -> Result<Xid> {
+        let mut header = Header::default();
+        self.read(bytemuck::bytes_of_mut(&mut header), name)?;
+        let [.., xmin] = header;
+        Ok(Xid(xmin))
     }
 
     fn read(&self, into: &mut [u8], at: u64) -> Result<()> {
@@ -109,7 +124,7 @@ mod tests {
                 names.tables.len() - 1,
                 parts.map(|part| part.map(Vec::from)),
             );
-            (names.add(parts).unwrap(), expected)
+            (names.add(Xid(7), parts).unwrap(), expected)
         };
         let first = add(&mut names, [Some(b"a"), None, Some(b""), Some(b"r")]);
         assert_eq!(names.get(first.0).unwrap(), first.1);
@@ -120,6 +135,7 @@ mod tests {
         let third = add(&mut names, [Some(b"c"), Some(b""), None, None]);
         for (name, expected) in [first, second, third] {
             assert!(names.get(name).unwrap() == expected);
+            assert_eq!(names.xmin(name).unwrap(), Xid(7));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One pass of verification, which compares the rows that are new since the last one.
+//! One pass of verification, which compares the rows that no pass has compared.
 //!
 //! Rows have no commit LSN, so they are selected by transaction id. A pass reads the topics' end
 //! offsets, and then the `xmax` of a snapshot. Once all older transactions have ended, it compares
@@ -9,10 +9,15 @@
 //! cannot be indexed. Order is checked only among the events of one pass. The rows that pollers
 //! have published are left out.
 //!
-//! The first explicit pass compares all rows. Implicit verification [starts](start_implicit) at the
-//! present instead, and skips a backlog rather than exceed its limits.
+//! Older rows are the *backlog*: those before the first pass, those of a new table or partition, and
+//! new ones that are too many for one comparison. A pass works it off in steps, and stores each.
+//!
+//! The command `prune` does not wait for the worker. Its pass adds the rows before a confirmed
+//! watermark to the backlog.
 
+mod backlog;
 mod comparison;
+mod outcome;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime};
@@ -21,36 +26,35 @@ use rdkafka::Offset;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 
-use super::records::{CLOCK_MARGIN_MS, RecordSpan};
+use super::records::CLOCK_MARGIN_MS;
 use super::rows::too_many;
 use crate::config::Config;
 use crate::core::Lsn;
-use crate::core::plural::counted;
 use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
 use crate::outbox::topic::{Offsets, TopicReader};
+use crate::output::{Waiter, seconds};
 use crate::postgres::catalog::row_filters::{RowFilters, STATISTICS_DELAY};
+use crate::postgres::time::now_ms;
 use crate::postgres::xid::FullXid;
-use crate::postgres::{self, Query};
+use crate::postgres::{self, Query, SqlSession};
 use crate::state::rows::acknowledged::Heap;
-use crate::state::rows::standing::Standing;
 use crate::state::rows::verification::{
-    self, FinishedPass, VerificationCursor, VerificationMode, VerifiedTable,
+    self, FinishedPass, VerificationCursor, VerificationRow, VerifiedTable,
 };
-use crate::state::rows::{pruning, watermark};
+use crate::state::rows::watermark::{self, Watermark};
 use crate::state::slot::position::{self, PositionRow};
-use crate::state::undelivered::{lost_topics, unverified};
+use crate::state::undelivered::lost_topics;
+pub(crate) use backlog::STEP_ROWS;
 pub(crate) use comparison::PassReport;
 use comparison::{Pass, PassTable};
+pub(super) use outcome::shows_record;
 
-/// The time after which an implicit comparison is abandoned.
-const IMPLICIT_TIMEOUT: Duration = Duration::from_secs(3600);
-/// An implicit pass with more rows or more new records than this is left out, which bounds its
-/// temporary files.
-pub(crate) const ROWS_MAX: u64 = 4_000_000;
-const RECORDS_MAX: u64 = 10_000_000;
-/// An implicit pass reads at least this many records per second, and all new ones within `READ_SECONDS`.
+/// The command `prune` abandons its pass after this long. Its next run continues the backlog.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Without `verify.interval`, a pass reads at least this many records per second, and all new ones
+/// within `READ_SECONDS`.
 const RATE_MIN: u64 = 10_000;
 const READ_SECONDS: u64 = 5;
 /// After this long, `status` shows what a pass is waiting for.
@@ -60,41 +64,29 @@ const IDLE_BYTES: u64 = 64 << 10;
 /// `age()` cannot order transaction ids that are 2^31 or more apart.
 const XID_RANGE_MAX: i64 = 1 << 30;
 
-/// Runs a pass and stores its result. Fails with [`ErrorKind::Standby`] if another process runs one.
+/// The key of the advisory lock that a pass of slot `$1` holds.
+const LOCK_KEY: &str = "hashtextextended('outbox-tailer verify ' || $1, 0)";
+const START: &str = "start the verification pass";
+
+/// Runs a worker's pass and stores its result. Fails with [`ErrorKind::Standby`] if another process runs one.
 ///
 /// The first pass of a process searches further for the unverified events, because a wrong
 /// configuration might have kept earlier passes from finding them.
 pub(crate) async fn run(config: &Config, is_first: bool, timer: &ScanTimer) -> Result<PassReport> {
-    let sql = postgres::connect(&config.postgres).await?;
-    let client = &sql.client;
-    let slot = &config.postgres.slot;
-    let what = "start the verification pass";
-    // This session is idle while another one compares.
-    client
-        .script(
-            what,
-            "SET statement_timeout = 0; SET idle_session_timeout = 0",
-        )
-        .await?;
-    let lock = "SELECT pg_try_advisory_lock(hashtextextended('outbox-tailer verify ' || $1, 0))";
-    if !client.one::<bool>(what, lock, &[slot]).await? {
+    let client = &connect(config).await?.client;
+    let lock = format!("SELECT pg_try_advisory_lock({LOCK_KEY})");
+    if !client
+        .one::<bool>(START, &lock, &[&config.postgres.slot])
+        .await?
+    {
         return Err(Error::new(
             ErrorKind::Standby,
-            "another worker is running a verification pass",
+            "another process is running a verification pass",
         ));
     }
-    let mode = match config.verify {
-        Some(_) => VerificationMode::Explicit,
-        None if verification::may_store(client).await? => VerificationMode::Implicit,
-        None => return Err(verification::not_prepared()),
-    };
-    let name = mode.name(slot);
-    verification::insert(client, &name).await?;
-    let pass = run_locked(config, client, mode, is_first, timer);
-    let passed = match mode {
-        VerificationMode::Explicit => pass.await,
-        VerificationMode::Implicit => within_implicit_limit(pass).await,
-    };
+    let stored = read_or_insert(client, config).await?;
+    let name = stored.name.clone();
+    let passed = compare_new_rows(config, client, stored, is_first, timer).await;
     if let Err(e) = &passed {
         // The caller logs the error. It cannot be stored if it is that PostgreSQL is down.
         let _ = verification::record_failure(client, &name, &e.line()).await;
@@ -102,12 +94,50 @@ pub(crate) async fn run(config: &Config, is_first: bool, timer: &ScanTimer) -> R
     passed
 }
 
-/// Abandons a comparison that takes too long.
-pub(crate) async fn within_implicit_limit<T>(
-    comparison: impl Future<Output = Result<T>>,
-) -> Result<T> {
-    let late = |_| Error::transient("the comparison with Kafka took more than an hour");
-    timeout(IMPLICIT_TIMEOUT, comparison).await.map_err(late)?
+/// Runs a pass for the command `prune`, up to a confirmed watermark that is at least `age` old.
+pub(crate) async fn run_until(config: &Config, watermark: &Watermark, age: Duration) -> Result<()> {
+    let client = &connect(config).await?.client;
+    let pass = async {
+        let lock = format!("SELECT pg_try_advisory_lock({LOCK_KEY})");
+        let mut waiting = Waiter::new(COMMAND_TIMEOUT);
+        while !client
+            .one::<bool>(START, &lock, &[&config.postgres.slot])
+            .await?
+        {
+            if waiting.needs_note(Duration::from_secs(5)) {
+                waiting.note_once("", || "waiting for the worker's verification pass".into());
+            }
+            sleep(Duration::from_millis(200)).await;
+        }
+        let stored = read_or_insert(client, config).await?;
+        compare_old_rows(config, client, stored, watermark, age).await
+    };
+    let limit = seconds(COMMAND_TIMEOUT.as_secs_f64());
+    let late = |_| {
+        Error::transient(format!("the comparison with Kafka took more than {limit}"))
+            .with_hint("run this command again, which continues it")
+    };
+    timeout(COMMAND_TIMEOUT, pass).await.map_err(late)?
+}
+
+async fn connect(config: &Config) -> Result<SqlSession> {
+    let sql = postgres::connect(&config.postgres).await?;
+    // This session is idle while another one compares.
+    let no_timeouts = "SET statement_timeout = 0; SET idle_session_timeout = 0";
+    sql.client.script(START, no_timeouts).await?;
+    verification::require_privileges(&sql.client).await?;
+    Ok(sql)
+}
+
+fn not_set_up(slot: &str) -> Error {
+    Error::transient(format!("replication slot {slot} is no longer set up"))
+}
+
+async fn read_or_insert(client: &Client, config: &Config) -> Result<VerificationRow> {
+    let slot = &config.postgres.slot;
+    verification::insert(client, slot).await?;
+    let stored = verification::read(client, slot).await?;
+    stored.ok_or_else(|| not_set_up(slot))
 }
 
 /// The end offsets of the topics, and a snapshot that was taken after them.
@@ -126,8 +156,7 @@ impl PassStart {
             reader.end_offsets(&topics, |_, _| Ok(()))
         })
         .await?;
-        let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, now()";
-        let (xmax, at) = client.one("take a snapshot", sql, &[]).await?;
+        let (xmax, at) = snapshot(client).await?;
         Ok(PassStart { offsets, xmax, at })
     }
 
@@ -179,181 +208,142 @@ impl PassStart {
         })
         .await
     }
+}
 
-    fn finish(self, row: PositionRow, tables: Vec<VerifiedTable>) -> FinishedPass {
-        FinishedPass {
-            cursor: VerificationCursor {
-                system_identifier: row.system_identifier,
-                timeline: row.timeline,
-                tables,
-                verified_before: self.xmax,
-                offsets: self.offsets,
-            },
-            started_at: self.at,
-            compared_events: 0,
-            had_events: false,
-        }
+/// Returns the cursor, or an empty one if its transaction ids mean nothing at `xmax` on this server.
+fn usable(cursor: VerificationCursor, row: &PositionRow, xmax: FullXid) -> VerificationCursor {
+    let age = xmax - cursor.verified_before;
+    match cursor.system_identifier == row.system_identifier && (0..XID_RANGE_MAX).contains(&age) {
+        true => cursor,
+        false => VerificationCursor::default(),
     }
 }
 
-/// Lets implicit verification cover the rows that are written from now on, and no earlier ones.
-pub(crate) async fn start_implicit(config: &Config, client: &Client) -> Result<()> {
-    let slot = &config.postgres.slot;
-    let row = position::require(client, slot).await?;
-    let stored = verification::read(client, slot).await?;
-    let mut tables = Vec::new();
-    for table in &config.tables {
-        if let Some(recorded) = row.descriptor.table(&table.name()) {
-            tables.push(VerifiedTable::of(client, table, recorded.oid).await?);
-        }
-    }
-    let start = PassStart::read(config, client, &row).await?;
-    for table in &mut tables {
-        let recorded = stored.as_ref().and_then(|row| row.cursor.table(table));
-        table.has_updates |= recorded.is_some_and(|table| table.has_updates);
-        table.inherit(None, start.xmax);
-    }
-    let name = VerificationMode::Implicit.name(slot);
-    verification::insert(client, &name).await?;
-    verification::finish_pass(client, &name, &start.finish(row, tables)).await
-}
-
-async fn run_locked(
+async fn compare_new_rows(
     config: &Config,
     client: &Client,
-    mode: VerificationMode,
+    stored: VerificationRow,
     is_first: bool,
     timer: &ScanTimer,
 ) -> Result<PassReport> {
-    let slot = &config.postgres.slot;
-    let gone = || Error::transient(format!("replication slot {slot} is no longer set up"));
-    let stored = verification::read(client, slot).await?.ok_or_else(gone)?;
-    if stored.status.mode != mode {
-        return Err(Error::usage(
-            "continuous verification is on in the database, but this configuration has no verify.interval",
-        ));
-    }
-    let name = &stored.name;
-    let row = position::read(client, slot).await?.ok_or_else(gone)?;
+    let (slot, name) = (&config.postgres.slot, &stored.name);
+    let row = position::read(client, slot).await?;
+    let row = row.ok_or_else(|| not_set_up(slot))?;
     let last_event_at = position::read_view(client, slot, |at| at)
         .await
         .and_then(|view| view.committed_at);
     let start = PassStart::read(config, client, &row).await?;
     let counted_at = tokio::time::Instant::now() + STATISTICS_DELAY;
-
-    let mut previous = stored.cursor;
-    let age = start.xmax - previous.verified_before;
-    if previous.system_identifier != row.system_identifier || !(0..XID_RANGE_MAX).contains(&age) {
-        if mode == VerificationMode::Implicit {
-            start_implicit(config, client).await?;
-            return Ok(PassReport::default());
-        }
-        previous = VerificationCursor::default();
-    }
+    let mut previous = usable(stored.cursor, &row, start.xmax);
     let committed_before = wait_for_stream(client, slot, name, start.xmax).await?;
     // A record that is lost before this is missing below, and the next pass notices a later loss.
     lost_topics::check_last_records(client, config, slot).await?;
-    let topics = previous.offsets.keys().cloned().collect();
-    let recreated_topics =
-        lost_topics::with_outdated_offsets(client, slot, topics, previous.verified_before).await?;
     // A partition that is not among these is created by a transaction of a later pass.
-    let tables = read_tables(config, client, &row, &previous, mode).await?;
-    // `age()` counts back from one transaction id, which is fixed for the whole transaction.
-    let [newest, oldest] = [start.xmax, previous.verified_before]
-        .map(|xid| format!("(SELECT age('{}'::xid))", xid.xid().0));
-    let new_rows = format!("age(r.xmin) > {newest} AND age(r.xmin) <= {oldest}");
+    let tables = read_tables(config, client, &row, &previous).await?;
 
-    if let (VerificationMode::Implicit, Some(at)) = (mode, stored.status.verified_until) {
+    if let Some(at) = stored.status.verified_until {
         let at_ms = (at * 1000.0) as i64 - CLOCK_MARGIN_MS;
         let new_topics = start.new_topics(config, &previous.offsets, at_ms).await?;
         previous.offsets.extend(new_topics);
     }
     start.try_kafka(config, &previous.offsets).await?;
-    let records = start.records_since(&previous.offsets);
-    let (rate, rows_max) = match config.verify {
-        Some(verify) => (verify.rate, None),
-        None => {
-            let rate = RATE_MIN.max(records / READ_SECONDS);
-            let rows_max = if records > RECORDS_MAX { 0 } else { ROWS_MAX };
-            (rate.try_into().unwrap_or(u32::MAX), Some(rows_max))
-        }
-    };
+    let rate = RATE_MIN.max(start.records_since(&previous.offsets) / READ_SECONDS);
     let mut pass = Pass {
         config,
         client,
-        mode,
         name,
-        rate,
-        rows_max: None,
+        rate: (config.verify.map(|verify| verify.rate))
+            .unwrap_or(rate.try_into().unwrap_or(u32::MAX)),
         timer,
         committed_before,
         counted_at,
-        tables: &tables,
-        new_records: match tables.iter().any(|table| table.compares_all_rows) {
-            true => RecordSpan::Whole,
-            false => RecordSpan::From(previous.offsets),
+        tables,
+        previous_offsets: previous.offsets,
+        cursor: VerificationCursor {
+            system_identifier: row.system_identifier,
+            timeline: row.timeline,
+            tables: Vec::new(),
+            verified_before: start.xmax,
+            offsets: start.offsets,
         },
-        recreated_topics,
         report: PassReport::default(),
     };
-    if stored.status.unverified_total() > 0 {
-        unverified::polled::clear(config, name).await?;
-    }
-    pass.recheck(is_first).await?;
-    let rows = |stored: &StoredTable| {
-        let is_this = |table: &&PassTable| table.verified.oid == stored.oid;
-        let by_age = match tables.iter().find(is_this) {
-            // The age of a row that was frozen long ago can be negative.
-            Some(table) if table.compares_all_rows => {
-                format!("age(r.xmin) NOT BETWEEN 0 AND {newest}")
-            }
-            _ => new_rows.clone(),
+    pass.recheck(previous.verified_before, is_first).await?;
+    // `age()` counts back from one transaction id, which is fixed for the whole transaction.
+    let [newest, oldest] = [start.xmax, previous.verified_before]
+        .map(|xid| format!("(SELECT age('{}'::xid))", xid.xid().0));
+    let new_rows = |_: &StoredTable| format!("age(r.xmin) > {newest} AND age(r.xmin) <= {oldest}");
+    let is_backlog = previous.verified_before == FullXid::ZERO
+        || match pass.verify_new(&new_rows).await {
+            Err(error) if too_many(&error) => true,
+            verified => verified.map(|()| false)?,
         };
-        if !stored.standings.had_pollers() {
-            return by_age;
-        }
-        // Whether `prune` deletes a row that a poller has published does not depend on its record.
-        let is_compared = |standing| standing != Standing::Polled;
-        format!("{by_age} AND {}", stored.standings.any("true", is_compared))
-    };
-    pass.rows_max = rows_max;
-    if let Err(error) = pass.verify(&rows, true).await {
-        let Some(rows) = too_many(&error) else {
-            return Err(error);
-        };
-        let mut tables = Vec::from_iter(tables.iter().map(|table| table.verified.clone()));
-        for table in &mut tables {
-            table.skip(previous.verified_before..start.xmax);
-        }
-        pruning::add_skipped_backlog(client, slot).await?;
-        verification::finish_pass(client, name, &start.finish(row, tables)).await?;
-        // The next pass has other rows. A long pause would only let a new backlog grow.
-        timer.take();
-        return Err(Error::transient(format!(
-            "at least {} and {} are too many for one pass, so those rows are not compared",
-            counted(rows, "new row"),
-            counted(records, "new record")
-        )));
+    if is_backlog {
+        pass.add_to_backlog(previous.verified_before);
     }
+    pass.work_off_backlog(i64::MAX).await?;
+    // The last event might be a logical decoding message, which never had a row.
+    let had_events = last_event_at > stored.finished_at && config.prefixes.is_empty();
+    finish(pass, start.at, had_events).await
+}
 
-    let report = pass.report;
-    for (table, PassTable { verified, .. }) in config.tables.iter().zip(&tables) {
-        unverified::delete_stale(client, name, table, verified.oid).await?;
-    }
-    unverified::recount(client, name).await?;
-    let tables = Vec::from_iter(tables.into_iter().map(|table| table.verified));
-    let finished = FinishedPass {
-        compared_events: report.compared_events,
-        // The last event might be a logical decoding message, which never had a row.
-        had_events: last_event_at > stored.finished_at && config.prefixes.is_empty(),
-        ..start.finish(row, tables)
+async fn compare_old_rows(
+    config: &Config,
+    client: &Client,
+    stored: VerificationRow,
+    watermark: &Watermark,
+    age: Duration,
+) -> Result<()> {
+    let row = position::require(client, &config.postgres.slot).await?;
+    let (xmax, now) = snapshot(client).await?;
+    let previous = usable(stored.cursor, &row, xmax);
+    let mut pass = Pass {
+        config,
+        client,
+        name: &stored.name,
+        rate: u32::MAX,
+        timer: &ScanTimer::default(),
+        committed_before: watermark.lsn,
+        counted_at: tokio::time::Instant::now(),
+        tables: read_tables(config, client, &row, &previous).await?,
+        previous_offsets: previous.offsets.clone(),
+        cursor: VerificationCursor {
+            system_identifier: row.system_identifier,
+            timeline: row.timeline,
+            tables: Vec::new(),
+            verified_before: watermark.xid.max(previous.verified_before),
+            offsets: previous.offsets,
+        },
+        report: PassReport::default(),
     };
-    verification::finish_pass(client, name, &finished).await?;
-    if mode == VerificationMode::Explicit {
-        verification::reset_implicit(client, slot).await?;
+    pass.recheck(previous.verified_before, true).await?;
+    if watermark.xid > previous.verified_before {
+        pass.add_to_backlog(previous.verified_before);
     }
-    pruning::add_without_record(client, slot, report.without_record).await?;
-    Ok(report)
+    let until_ms = now_ms().saturating_sub(age.as_millis() as i64);
+    pass.work_off_backlog(until_ms).await?;
+    finish(pass, now - age, false).await.map(drop)
+}
+
+/// Returns the `xmax` and the time of a new snapshot.
+async fn snapshot(client: &Client) -> Result<(FullXid, SystemTime)> {
+    let sql = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text::bigint, now()";
+    client.one("take a snapshot", sql, &[]).await
+}
+
+async fn finish(
+    mut pass: Pass<'_>,
+    started_at: SystemTime,
+    had_events: bool,
+) -> Result<PassReport> {
+    pass.advance().await?;
+    let finished = FinishedPass {
+        started_at,
+        compared_events: pass.report.compared_events,
+        had_events,
+    };
+    verification::finish_pass(pass.client, pass.name, &finished).await?;
+    Ok(pass.report)
 }
 
 /// Reads the configured tables, and determines what has happened to them since the `previous` pass.
@@ -362,7 +352,6 @@ async fn read_tables(
     client: &Client,
     row: &PositionRow,
     previous: &VerificationCursor,
-    mode: VerificationMode,
 ) -> Result<Vec<PassTable>> {
     let now = position::describe(client, config).await?;
     let filters = RowFilters::of(client, config).await?;
@@ -371,12 +360,7 @@ async fn read_tables(
         let oid = row.table_oid(&table.name())?;
         let mut verified = VerifiedTable::of(client, table, oid).await?;
         let recorded = previous.table(&verified);
-        let compares_all_rows = mode == VerificationMode::Explicit && recorded.is_none();
-        let since = match compares_all_rows {
-            true => FullXid::ZERO,
-            false => previous.verified_before,
-        };
-        verified.inherit(recorded, since);
+        verified.inherit(recorded, previous.verified_before);
         let mut untraced = Heap::of(client, table, &now).await?;
         untraced.retain(|heap| !heap.is_traced(row, &now));
         // A table or partition that arrives with rows can have been copied from another one.
@@ -385,8 +369,8 @@ async fn read_tables(
             verified.is_changed_since(recorded) || untraced.iter().any(is_new)
         });
         tables.push(PassTable {
-            compares_all_rows,
-            needs_records: !untraced.is_empty()
+            incomparable: None,
+            might_be_unstreamed: !untraced.is_empty()
                 || filters.has_other_columns(client, table, oid).await?,
             has_original_xids: !verified.has_changed_xids
                 && !recorded.is_some_and(|recorded| recorded.has_changed_xids),

@@ -51,10 +51,9 @@ pub(super) struct RecordScope {
     pub span: RecordSpan,
     /// Whether to read some records before [`RecordSpan::From`] too, in proportion to those after it.
     pub looks_back: bool,
-    /// Topics to read from their start despite [`RecordSpan::From`].
-    pub whole_topics: BTreeSet<String>,
-    /// Whether retention before [`RecordSpan::From`] explains an absence too, as it does for [`RecordSpan::Whole`].
-    pub judges_whole_topics: bool,
+    /// Whether to read the topics from their start despite [`RecordSpan::From`]. Unlike with
+    /// [`RecordSpan::Whole`], retention and compaction before those offsets explain no absence.
+    pub reads_whole_topics: bool,
     /// Whether to read only the partitions to which the rows are routed.
     pub is_limited_to_expected_partitions: bool,
     /// Topics to read even if no row is routed to them, each with its partition, or `None` for all.
@@ -272,10 +271,8 @@ impl RecordScope {
                 {
                     // An offset beyond the end belongs to a topic that was recreated or truncated since.
                     log.from = if from <= log.end { from } else { 0 };
-                    if !self.judges_whole_topics {
-                        log.expected_from = log.from;
-                    }
-                    if self.whole_topics.contains(topic) {
+                    log.expected_from = log.from;
+                    if self.reads_whole_topics {
                         log.from = 0;
                     } else if self.looks_back {
                         let further = LOOK_BACK_MIN.max(LOOK_BACK_FACTOR * (log.end - log.from));
@@ -393,24 +390,6 @@ impl TopicLog {
             .collect()
     }
 
-    /// Returns whether every record that the topic ever had was read.
-    pub(super) fn is_read_from_origin(&self) -> bool {
-        self.partitions.iter().all(|log| {
-            log.start == 0 && log.from == 0 && (log.records == log.end || !self.may_compact())
-        })
-    }
-
-    /// Returns whether [`Self::explain_absence`] depends on earlier records than were read: on the gaps
-    /// between them, or on their size.
-    pub(super) fn has_unread_explanations(&self) -> bool {
-        let mut partly_read = self.partitions.iter().filter(|log| log.from > log.start);
-        partly_read.any(|log| match self.retention {
-            Some(known) => known.is_compacted || (known.max_bytes.is_some() && log.start > 0),
-            // Retention explains every absence from a trimmed partition.
-            None => log.start == 0,
-        })
-    }
-
     pub(super) fn partition(&self, partition: i32) -> PartitionLog {
         self.partitions
             .get(partition as usize)
@@ -526,56 +505,5 @@ mod tests {
             explain(Some(Retention::default()), 0, 9, 0),
             Verdict::Missing
         );
-    }
-
-    /// Returns a topic that ends at 100 and was read from `from` on. `gaps` of those offsets had no record.
-    fn read_from(retention: Option<Retention>, start: i64, from: i64, gaps: i64) -> TopicLog {
-        let records = 100 - start.max(from) - gaps;
-        let log = PartitionLog {
-            start,
-            from,
-            end: 100,
-            records,
-            bytes: records,
-            largest_record_bytes: records.min(1),
-            ..PartitionLog::default()
-        };
-        TopicLog {
-            retention,
-            partitions: vec![log],
-            ..TopicLog::default()
-        }
-    }
-
-    #[test]
-    fn a_partial_read_stands_for_a_whole_one_only_if_it_explains_absences_alike() {
-        let known = |is_compacted, max_age_ms, max_bytes| {
-            Some(Retention {
-                is_compacted,
-                max_age_ms,
-                max_bytes,
-            })
-        };
-        let settings = [
-            None,
-            known(false, None, None),
-            known(false, Some(HOUR), None),
-            known(false, None, Some(50)),
-            known(true, None, None),
-        ];
-        let verdicts = |log: &TopicLog| [0, -2 * HOUR].map(|ms| log.explain_absence(0, ms));
-        for retention in settings {
-            for start in [0, 10] {
-                let partial = read_from(retention, start, 100, 0);
-                let wholes = [0, 5].map(|gaps| read_from(retention, start, 0, gaps));
-                let differs = |whole| verdicts(whole) != verdicts(&partial);
-                assert_eq!(
-                    partial.has_unread_explanations(),
-                    wholes.iter().any(differs),
-                    "{partial:?}"
-                );
-                assert!(!wholes.iter().any(TopicLog::has_unread_explanations));
-            }
-        }
     }
 }

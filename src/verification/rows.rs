@@ -34,6 +34,7 @@ use crate::postgres::catalog::columns::read_columns;
 use crate::postgres::catalog::event::has_updates;
 use crate::postgres::encoding::Utf8Converter;
 use crate::postgres::page_ranges::PageRanges;
+use crate::postgres::xid::Xid;
 use crate::state::undelivered::unverified::Recheck;
 use decisions::TableChanges;
 use query::RowQuery;
@@ -44,12 +45,9 @@ pub(super) type RowCondition<'a> = &'a (dyn Fn(&StoredTable) -> String + Sync);
 /// The number of rows between two checks of the clock.
 const PROGRESS_EVERY: u64 = 256;
 
-/// Returns the number of rows so far, if the error is that they exceed [`RowScan::rows_max`].
-pub(super) fn too_many(error: &Error) -> Option<u64> {
-    match error.typed_cause()? {
-        Cause::TooManyRows(count) => Some(*count),
-        _ => None,
-    }
+/// Returns whether the error is that the rows exceed [`RowScan::rows_max`].
+pub(super) fn too_many(error: &Error) -> bool {
+    error.typed_cause() == Some(&Cause::TooManyRows)
 }
 
 #[derive(Default)]
@@ -179,7 +177,7 @@ impl RowScan<'_> {
             scanned.count += 1;
             if self.rows_max.is_some_and(|limit| scanned.count > limit) {
                 return Err(Error::transient("there are too many rows to compare")
-                    .with_cause(Cause::TooManyRows(scanned.count)));
+                    .with_cause(Cause::TooManyRows));
             }
             if count % PROGRESS_EVERY == 0 {
                 progress.update(count);
@@ -224,12 +222,15 @@ impl RowScan<'_> {
                 .as_ref()
                 .and_then(|record| record.value)
                 .filter(|_| table.payload_schema.is_some());
-            let name = scanned.names.add([
-                values[stored.id_at],
-                values[stored.key_at],
-                payload,
-                record_name.as_deref(),
-            ])?;
+            let name = scanned.names.add(
+                Xid(xid as u32),
+                [
+                    values[stored.id_at],
+                    values[stored.key_at],
+                    payload,
+                    record_name.as_deref(),
+                ],
+            )?;
             let Some(record) = record else {
                 if is_selected {
                     let verdict = decisions::if_unpublishable(if_absent);
@@ -370,7 +371,11 @@ impl RowScan<'_> {
                 let withheld = stored.standings.withheld(&event.id, None);
                 let verdict = withheld.map_or(Verdict::Unpublishable, Verdict::from);
                 let (id, key) = (event.id.as_bytes(), event.key.as_bytes());
-                let name = self.scanned.names.add([Some(id), Some(key), None, None])?;
+                // Such a row is always listed, so its age does not matter.
+                let name = self
+                    .scanned
+                    .names
+                    .add(Xid(0), [Some(id), Some(key), None, None])?;
                 self.scanned.decided.push([name, verdict as u64])?;
             }
             stored.exclude(event);

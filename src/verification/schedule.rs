@@ -12,18 +12,18 @@ const INTERVAL_AFTER_INCIDENT: Duration = Duration::from_secs(1800);
 /// Passes start at least this many times their scan time apart, but need not be further apart than `PERIOD_MAX`.
 const PERIOD_PER_SCAN: u32 = 20;
 const PERIOD_MAX: Duration = Duration::from_secs(1800);
-/// The interval of implicit verification is half the retention period, within these limits.
-const IMPLICIT_INTERVAL_MIN: Duration = Duration::from_secs(1);
-const IMPLICIT_INTERVAL_MAX: Duration = Duration::from_secs(600);
-/// An implicit pass starts early after this many events, so that it keeps up with a fast stream.
-pub(crate) const EVENTS_PER_PASS: u64 = pass::ROWS_MAX / 4;
+/// Without `verify.interval`, the interval is half the retention period, within these limits.
+const DEFAULT_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const DEFAULT_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// Without `verify.interval`, a pass starts early after this many events, so that it keeps up with a fast stream.
+pub(crate) const EVENTS_PER_PASS: u64 = pass::STEP_ROWS;
 
-/// Returns the interval of passes, if the worker verifies, explicitly or because it prunes.
+/// Returns the interval of passes, if the worker verifies.
 pub(crate) fn interval(config: &Config) -> Option<Duration> {
     match (config.verify, config.prune.retention) {
         (Some(verify), _) => Some(verify.interval),
-        (None, Some(retention)) if config.verifies_implicitly() => {
-            Some((retention / 2).clamp(IMPLICIT_INTERVAL_MIN, IMPLICIT_INTERVAL_MAX))
+        (None, Some(retention)) if config.verifies() => {
+            Some((retention / 2).clamp(DEFAULT_INTERVAL_MIN, DEFAULT_INTERVAL_MAX))
         }
         _ => None,
     }

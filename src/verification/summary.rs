@@ -17,6 +17,7 @@ use crate::core::quote;
 use crate::error::Result;
 use crate::outbox::selection::{SelectedValue, Selection};
 use crate::output::Report;
+use crate::postgres::xid::Xid;
 use crate::state::undelivered::unverified::UnverifiedEvent;
 
 /// The offsets that were read in each partition, by topic.
@@ -28,6 +29,7 @@ pub(crate) struct ComparedEvent {
     pub table_index: usize,
     pub id: String,
     pub key: Option<String>,
+    pub xmin: Xid,
     pub verdict: Verdict,
     /// The partition and offset of the record that it was compared with.
     pub record: Option<(i32, i64)>,
@@ -51,6 +53,7 @@ impl ComparedEvent {
             table_index,
             id: id.unwrap_or_default(),
             key,
+            xmin: names.xmin(name)?,
             verdict,
             record,
             has_newer,
@@ -114,10 +117,6 @@ pub(crate) struct Summary {
     pub similar_records: u64,
     pub tables: Vec<String>,
     pub topics: ReadOffsets,
-    /// Whether every record that the topics ever had was read.
-    pub is_read_from_origin: bool,
-    /// Whether earlier records than were read might explain an absence differently.
-    pub has_unread_explanations: bool,
     pub lsn: String,
     pub position: Option<String>,
     pub(super) names: EventNames,

@@ -175,7 +175,7 @@ impl Verdict {
             ),
             Verdict::Pollers => accounted_for(
                 "pollers",
-                "the pollers' events; their records count only if they equal the worker's, so this is no sign of a loss",
+                "the pollers' events; their records count only if they equal the worker's, so only a consumer can tell whether a poller has skipped one",
             ),
         }
     }

@@ -12,6 +12,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::outbox::reading::ScanTimer;
 use crate::output::{Throttle, seconds};
 use crate::postgres;
+use crate::state::rows::pruning::KeepReason;
 use crate::state::rows::verification;
 use crate::state::slot::position;
 use crate::state::tables::{self, Scope};
@@ -21,7 +22,7 @@ use crate::verification::schedule::{self, EVENTS_PER_PASS, Schedule};
 /// How often the verifier checks the worker's state.
 const TICK: Duration = Duration::from_millis(250);
 
-/// Starts the verifier if the worker verifies, explicitly or because it prunes. It has a thread of
+/// Starts the verifier if the worker verifies. It has a thread of
 /// its own, because hashing and sorting would delay the stream.
 pub(crate) fn start(config: &Config, status: &SharedStatus) -> Result<()> {
     let Some(interval) = schedule::interval(config) else {
@@ -111,6 +112,13 @@ async fn age_of_last_pass(config: &Config) -> Result<Option<Duration>> {
 
 fn log(report: &PassReport) {
     let compared = report.compared_events;
+    if report.incomparable_events > 0 {
+        tracing::warn!(
+            "prune keeps the rows of {}: {}",
+            counted(report.incomparable_events, "event"),
+            KeepReason::Incomparable.describe()
+        );
+    }
     match &report.first_unverified {
         Some(first) => tracing::error!(
             compared,

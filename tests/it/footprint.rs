@@ -225,8 +225,7 @@ impl Installation {
         self.env.log_in_as("postgres");
         let report = prune(&self.env, &["--json"]).json();
         self.env.log_in_as(&self.role);
-        let is_clean = report["unchecked"].is_null() && report["kept"] == json!({});
-        assert!(is_clean && report["without_record"] == 0, "{report:#}");
+        assert_eq!(report["kept"], json!({}), "{report:#}");
         report["rows"].as_u64().unwrap()
     }
 
@@ -290,20 +289,13 @@ impl Installation {
         let mut log = self.worker.log();
         log.retain(|line| line["level"] == "ERROR");
         assert!(log.is_empty(), "{log:#?}");
-        let alarms = [
-            "unverified_events",
-            "lost_topics",
-            "prune_failing",
-            "prune_unchecked",
-            "prune_skipped",
-        ];
+        let alarms = ["unverified_events", "lost_topics", "prune_failing"];
         for (name, value) in scrape(&mut self.worker) {
             let is_alarm = alarms.iter().any(|alarm| name.starts_with(alarm));
             assert!(!(is_alarm && value > 0.0), "{name} is {value}");
         }
         let status = self.env.status();
         assert_eq!(status["lost_topics"], json!([]), "{status:#}");
-        assert!(status["pruning"]["unchecked"].is_null(), "{status:#}");
     }
 
     /// Lets all rows grow old, and waits until they are pruned.

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use crate::support::cost::{beside_a_writer, measured};
 use crate::support::pruning::{
-    EAGER, calm, eager, partitioned, prune, refused, stored, watermark_after, watermark_passed,
+    EAGER, calm, eager, partitioned, prune, prune_leaving_unproven, refused, stored,
+    watermark_after, watermark_passed,
 };
 use crate::support::servers::{self, Postgres, is_at_least};
 use crate::support::settings::set;
@@ -143,6 +144,7 @@ fn a_dry_run_counts_and_deletes_nothing() {
 #[apply(test)]
 fn rows_that_were_never_streamed_are_kept_after_updates_and_rewrites() {
     let mut env = calm();
+    env.configure(set().worker(format!("{EAGER}\n[prune]\ncompare_values = false")));
     env.insert(7, 20);
     let before_the_slot = of_key(&mut env, 7);
     env.init_with(&["--from-now"]);
@@ -337,8 +339,8 @@ fn the_rows_with_which_a_partition_was_attached_are_kept() {
     env.wait_delivered();
     watermark_passed(&mut env);
     // The streamed rows are found in Kafka, and the attached one is not.
-    let report = prune(&env, &["--json"]).json();
-    assert_eq!(report["missing"], 1, "{report:#}");
+    let report = prune_leaving_unproven(&env, &["--json"]).json();
+    assert_eq!(report["kept"]["unverified"], 1, "{report:#}");
     assert_eq!(env.value::<i64>("SELECT count(*) FROM old"), 1);
     assert_eq!(stored(&mut env).len(), 1);
     worker.stop();
@@ -553,7 +555,8 @@ fn the_least_privileges_are_enough() {
     assert_eq!(denied.code, Some(2), "{}", denied.stderr);
     env.sql(&format!(
         "GRANT SELECT, DELETE ON outbox_event TO {name}; GRANT SELECT ON outbox_tailer.not_streamed TO {name};
-         GRANT INSERT ON outbox_tailer.audit TO {name}"
+         GRANT INSERT ON outbox_tailer.audit TO {name}; GRANT INSERT, UPDATE ON outbox_tailer.verification TO {name};
+         GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.unverified TO {name}"
     ));
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty());

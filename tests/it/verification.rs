@@ -1,7 +1,8 @@
 //! Compares stored rows with their records.
 
+mod advice;
 mod continuous;
-mod implicit;
 mod locate;
+mod proof;
 mod schedule;
 mod verify;

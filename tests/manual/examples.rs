@@ -14,7 +14,7 @@ use crate::pages::{pages, without_code_blocks, words};
 const NOT_LITERAL: [&str; 4] = [
     r"\.\.\.|[.:;] |  +|[()]",
     r"public\.\w+|\borders\b|\boutbox_tailer\b|\bcolumn id\b",
-    r"\d+ (recent rows? (does|do) not match|duplicate records?|large backlog|unverified event is|deleted row|old rows|of them (has|have))",
+    r"\d+ (recent rows? (does|do) not match|duplicate records?|unverified event is|deleted row|old rows)",
     r"\d[\d.]*( \w+)?( (is|are|was|were|has|have)\b)?",
 ];
 /// A single word would be found by chance.

@@ -12,9 +12,7 @@ use crate::postgres::catalog::{delayed, slot::database};
 use crate::predecessor::{self, PublishedTable};
 use crate::republish::existing_rows::faulty_table;
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
-use crate::setup::{
-    existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions, verification,
-};
+use crate::setup::{existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions};
 use crate::state::context::{Context, Lock};
 use crate::state::rows::ownership::POLLERS_COLUMN;
 use crate::state::schema::Shape;
@@ -67,7 +65,6 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
         check_columns(ctx.client(), &config.tables).await?;
         require_privileges(config, Purpose::Init).await?;
     }
-    verification::validate(&ctx).await?;
     let found = init::validate(&ctx, args).await?;
     // An `init` that has nothing to do also works with the worker's role.
     if !found.changes.is_empty() && !args.dry_run {
@@ -90,7 +87,6 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     let grants = grant_to_worker(&ctx, args).await?;
     let mut outcome = init::complete(&mut ctx, args, found).await?;
     outcome.left_out.append(&mut left_out);
-    verification::set_up(&ctx).await?;
     if args.accept_kafka {
         kafka::accept(&ctx).await?;
     }

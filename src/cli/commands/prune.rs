@@ -1,4 +1,4 @@
-//! `prune`: deletes outbox rows that Kafka has acknowledged and that are older than the retention
+//! `prune`: deletes outbox rows whose delivery is proven, and that are older than the retention
 //! period.
 
 use std::time::Duration;
@@ -10,17 +10,17 @@ use crate::error::Result;
 use crate::output::{Report, note};
 use crate::prune::floors::Floors;
 use crate::prune::limits::PruneLimits;
-use crate::prune::pass::{KafkaCheck, connect, pass};
+use crate::prune::pass::{Pruner, connect, pass};
 use crate::state::audit::{self, PruneDetail};
 
 /// The retention period if neither `--retention` nor `prune.retention` is set.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 
-/// Deletes the eligible rows and prints a report.
+/// Deletes the eligible rows and prints a report. Returns the exit code.
 ///
 /// Returns a refusal if it is uncertain which rows were published: the slot is missing, there is a
 /// gap, or the publication has changed.
-pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
+pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<u8> {
     config.require_table("prune")?;
     let limits = PruneLimits {
         retention: args
@@ -40,7 +40,7 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         config,
         &mut client.client,
         &limits,
-        KafkaCheck::Compare,
+        Pruner::Command,
         None,
         &mut Floors::default(),
     )
@@ -49,14 +49,13 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         note(&format!("warning: {warning}"));
     }
     let has_pruned = report.rows > 0 || !report.partitions.is_empty();
-    if !args.dry_run && (has_pruned || report.missing > 0) {
+    if !args.dry_run && has_pruned {
         let detail = PruneDetail {
             before: report.before.clone(),
             rows: report.rows,
             partitions: report.partitions.clone(),
-            missing: report.missing,
-            without_record: report.without_record,
-            unchecked: report.unchecked.clone(),
+            unchecked: (!config.prune.verify).then(|| "prune.verify is false".to_owned()),
+            ..PruneDetail::default()
         };
         audit::record(&client.client, &config.postgres.slot, &detail).await?;
     }
@@ -66,5 +65,11 @@ pub(crate) async fn prune(config: &Config, args: &PruneArgs) -> Result<()> {
         }
         return Err(failure);
     }
-    report.emit(args.json).map(drop)
+    let code = report.emit(args.json)?;
+    match report.waiting() {
+        Some(waiting) => note(&waiting),
+        None if code != 0 => note("some old rows are kept, because their delivery is not proven"),
+        None => {}
+    }
+    Ok(code)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::backfill::backfill;
 use crate::cli::args::RepairArgs;
 use crate::config::Config;
-use crate::core::{Step, plural::counted, quote::Command};
+use crate::core::{Diagnostic, Step, plural::counted, quote::Command};
 use crate::error::{Error, Refusal, Result};
 use crate::output::{outln, print};
 use crate::republish::backfill::rollback::{self, Destination};
@@ -17,7 +17,7 @@ use crate::republish::backfill::{args::BackfillArgs, plan::topics};
 use crate::state::undelivered::not_streamed;
 use crate::verification::after_repair::unlist_present;
 use crate::verification::verdict::{Verdict, VerdictClass};
-use crate::verification::{self, summary::ComparedEvent};
+use crate::verification::{self, advice, summary::ComparedEvent};
 
 /// The ids go into one SQL statement and one audit record, which limits their number.
 const EVENTS_MAX: usize = 100_000;
@@ -59,11 +59,10 @@ pub(crate) async fn repair(config: &Config, args: &RepairArgs) -> Result<()> {
         );
     }
     if let Some(listed) = summary.counts.get(&Verdict::NotStreamed) {
-        outln!(
-            "the topics lack {} that outbox_tailer.not_streamed lists; {}",
-            counted(listed, "event"),
-            not_streamed::remedy().text()
-        );
+        let events = counted(listed, "event");
+        let lack = format!("the topics lack {events} that outbox_tailer.not_streamed lists");
+        let lack = Diagnostic::new(lack).with_step(not_streamed::remedy());
+        outln!("{}", advice::revise_not_streamed(config, lack).await);
     }
     if let Some(polled) = summary.counts.get(&Verdict::Pollers) {
         outln!(

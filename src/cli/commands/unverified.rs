@@ -2,6 +2,7 @@
 //! for pruning.
 
 use serde_json::json;
+use tokio_postgres::Client;
 
 use crate::cli::args::UnverifiedArgs;
 use crate::config::Config;
@@ -16,7 +17,8 @@ use crate::state::audit::{self, ReleaseSelection, ReleaseUnverifiedDetail};
 use crate::state::rows::verification::{self, VerificationRow};
 use crate::state::schema::Shape;
 use crate::state::slot::position;
-use crate::state::undelivered::unverified::{UnverifiedEvent, UnverifiedFilter, recount};
+use crate::state::undelivered::unverified::{self, UnverifiedEvent, UnverifiedFilter, recount};
+use crate::verification::advice;
 
 /// The number of released events that the audit record names.
 const AUDITED_EVENTS: u32 = 1000;
@@ -26,6 +28,9 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
     let slot = &config.postgres.slot;
     // The list can outlast the position row.
     Shape::read(client).await?.require_current()?;
+    if args.incomparable {
+        return release_incomparable(client, slot, args).await;
+    }
     let mut tables = Vec::new();
     if args.table.is_some() {
         let row = position::require(client, slot).await?;
@@ -38,7 +43,7 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
     let Some(VerificationRow { name, status, .. }) = &verification::read(client, slot).await?
     else {
         return Err(Error::usage(format!(
-            "continuous verification is off for replication slot {slot}"
+            "no verification pass has run for replication slot {slot}"
         ))
         .with_step(
             Step::run(Command::tailer("verify"))
@@ -78,6 +83,7 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
                 table: args.table.clone(),
                 id: args.id.clone(),
                 verdict: args.verdict.clone(),
+                incomparable: false,
             },
         };
         audit::record(&transaction, slot, &detail).await?;
@@ -113,12 +119,42 @@ pub(crate) async fn unverified(config: &Config, args: &UnverifiedArgs) -> Result
         outln!("these rows cannot be published as they are, so correct them or the configuration");
     }
     // The counts lack the events of a pass that has not finished.
-    let uncounted = || (status.unverified_total() < count).then(verification::repair_step);
-    if let Some(step) = status.clearing_step().or_else(uncounted) {
-        outln!("{}", step.text());
+    let earlier = status.unverified_events.keys();
+    let verdicts = earlier.chain(events.iter().map(|event| &event.verdict));
+    if let Some(advice) = advice::for_listed(config, verdicts.collect()).await {
+        outln!("{advice}");
     }
     outln!(
         "to let `prune` delete the rows anyway, which might be the last copies, add --release and --reason"
+    );
+    Ok(())
+}
+
+/// Releases the rows that passes have found to be incomparable so far, and those of `cutover --after-id`.
+async fn release_incomparable(
+    client: &mut Client,
+    slot: &str,
+    args: &UnverifiedArgs,
+) -> Result<()> {
+    position::require(client, slot).await?;
+    let what = "release the rows";
+    let transaction = client.transaction().await.could_not(what)?;
+    disable_timeouts(&transaction).await?;
+    if let Some(row) = verification::read(&transaction, slot).await? {
+        unverified::release_incomparable(&transaction, &row.name).await?;
+    }
+    let detail = ReleaseUnverifiedDetail {
+        reason: args.reason.clone(),
+        selection: ReleaseSelection {
+            incomparable: true,
+            ..ReleaseSelection::default()
+        },
+        ..ReleaseUnverifiedDetail::default()
+    };
+    audit::record(&transaction, slot, &detail).await?;
+    transaction.commit().await.could_not(what)?;
+    outln!(
+        "released the rows that can no longer be compared for pruning; recorded in outbox_tailer.audit"
     );
     Ok(())
 }

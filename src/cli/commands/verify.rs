@@ -8,9 +8,8 @@ use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::{ErrorKind, Result};
 use crate::output::{Report, note, outln};
 use crate::postgres;
-use crate::state::rows::verification::repair_step;
 use crate::state::slot::{diagnosis::StartProblem, snapshot::StateSnapshot};
-use crate::verification::{self, verdict::Verdict};
+use crate::verification::{self, advice, verdict::Verdict};
 
 /// Returns the exit code.
 pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {
@@ -18,7 +17,7 @@ pub(crate) async fn verify(config: &Config, args: &VerifyArgs) -> Result<u8> {
     let summary = verification::verify(config, &args.selection, wait, args.limit as usize).await?;
     let exit_code = summary.emit(args.json)?;
     if !args.json && summary.has(Verdict::Missing) {
-        outln!("{}", repair_step().text());
+        outln!("{}", advice::for_missing(config, &summary).await);
     }
     if summary.has(Verdict::Pending)
         && let Some(cause) = halt_cause(config).await

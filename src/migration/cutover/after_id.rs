@@ -16,6 +16,7 @@ use crate::error::{Error, Result};
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable};
 use crate::output::{note, outln};
 use crate::postgres::catalog::{event::output, members::MemberSql, row_filters::RowFilters};
+use crate::postgres::xid::full_xid;
 use crate::postgres::{CouldNot, Query};
 use crate::predecessor::PublishedTable;
 use crate::recovery::{PollerBacklog, start_after_poller};
@@ -83,17 +84,19 @@ pub(super) async fn cutover(
     let backlog = format!("r.{quoted} > {}", escape_literal(id));
     let count = format!(
         "SELECT count(*) FILTER (WHERE {backlog}), count(*) FILTER (WHERE NOT {backlog}),
-                count(*) FILTER (WHERE pg_typeof(r.{quoted}) = 'uuid'::regtype AND substr(r.{quoted}::text, 15, 1) NOT IN ('6', '7'))
+                count(*) FILTER (WHERE pg_typeof(r.{quoted}) = 'uuid'::regtype AND substr(r.{quoted}::text, 15, 1) NOT IN ('6', '7')),
+                min({}) FILTER (WHERE NOT {backlog})
          FROM {}",
+        full_xid("r.xmin"),
         MemberSql::read(ctx.client(), table).await?.relation(&qualified(table), None),
     );
     let what = format!("compare column {column:?} with --after-id {id:?}");
     let counts = ctx
         .client()
-        .one::<(i64, i64, i64)>(&what, &count, &[])
+        .one::<(i64, i64, i64, _)>(&what, &count, &[])
         .await;
     // If the server rejects the query, the options are wrong.
-    let (left, before, random) = counts.map_err(|e| match e.sqlstate() {
+    let (left, before, random, oldest_xid) = counts.map_err(|e| match e.sqlstate() {
         Some(_) => Error::usage(e.diagnostic())
             .with_hint("give --after-id a value of that column, or name another with --id-column"),
         None => e,
@@ -143,6 +146,7 @@ pub(super) async fn cutover(
         let detail = CutoverDetail {
             rows_not_streamed: Some(unrecorded),
             after_id: Some(id.to_owned()),
+            oldest_xid,
             column: Some(column.to_owned()),
             ..CutoverDetail::default()
         };
@@ -152,7 +156,7 @@ pub(super) async fn cutover(
     outln!("{left} after id {id} to publish");
     if before > 0 {
         note(&format!(
-            "{} up to id {id} {} assumed to be delivered by the poller and can be deleted by `outbox-tailer prune`",
+            "{} up to id {id} {} assumed to be delivered by the poller, which nothing proves; prune keeps such rows until you release them, as it will explain",
             counted(before, "event"),
             if before == 1 { "is" } else { "are" }
         ));

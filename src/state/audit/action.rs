@@ -41,7 +41,6 @@ pub(crate) enum AuditAction {
     Prune,
     ReleaseUnverified,
     ReleaseNotStreamed,
-    StopVerifying,
     Backfill,
     Offsets,
     PublishExisting,
@@ -67,8 +66,9 @@ impl AuditAction {
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
             | CutoverForGood | Skip | RecoverStart | Fork | Seal | Unseal | Prune
-            | ReleaseUnverified | ReleaseNotStreamed | StopVerifying | Backfill | Offsets
-            | PublishExisting => false,
+            | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => {
+                false
+            }
         }
     }
 
@@ -79,8 +79,8 @@ impl AuditAction {
             Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
             | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying
-            | Backfill | Offsets | PublishExisting => false,
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
+            | Offsets | PublishExisting => false,
         }
     }
 
@@ -91,8 +91,8 @@ impl AuditAction {
             StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | CutoverForGood | Handback
             | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal | Handover
-            | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying | Backfill
-            | Offsets | PublishExisting => false,
+            | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets
+            | PublishExisting => false,
         }
     }
 
@@ -104,7 +104,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | StopVerifying | Backfill | Offsets | PublishExisting => false,
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -116,7 +116,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
             | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart
             | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | StopVerifying | Backfill | Offsets | PublishExisting => false,
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -128,7 +128,7 @@ impl AuditAction {
             InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | Cutover | CutoverForGood
             | Handback | Skip | RecoverStart | Fork | Prune | ReleaseUnverified
-            | ReleaseNotStreamed | StopVerifying | Backfill | Offsets | PublishExisting => false,
+            | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -140,7 +140,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt
             | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | StopVerifying | Backfill | Offsets | PublishExisting => false,
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -152,7 +152,7 @@ impl AuditAction {
             StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood | Handback | Skip
             | AcceptGap | Seal | Unseal | Handover | Drop | ReleaseUnverified
-            | ReleaseNotStreamed | StopVerifying | Backfill | Offsets | PublishExisting => false,
+            | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -163,8 +163,8 @@ impl AuditAction {
             InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Fork | Seal
-            | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying
-            | Backfill | Offsets | PublishExisting => false,
+            | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
+            | Offsets | PublishExisting => false,
         }
     }
 
@@ -175,8 +175,8 @@ impl AuditAction {
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying
-            | Backfill | Offsets | PublishExisting => false,
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
+            | Offsets | PublishExisting => false,
         }
     }
 
@@ -187,8 +187,8 @@ impl AuditAction {
             Init | InitDone | StartOver | AddTable | AddPrefix | AcceptKafka | Partitioner
             | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood
             | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying
-            | Backfill | Offsets | PublishExisting => false,
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
+            | Offsets | PublishExisting => false,
         }
     }
 
@@ -199,8 +199,9 @@ impl AuditAction {
             Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
             | Partitioner | Destinations | Adopt | AdoptSlot | Cutover | CutoverForGood | Skip
             | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal | Handover | Prune
-            | ReleaseUnverified | ReleaseNotStreamed | StopVerifying | Backfill | Offsets
-            | PublishExisting => false,
+            | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => {
+                false
+            }
         }
     }
 
@@ -212,7 +213,7 @@ impl AuditAction {
             | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
             | Cutover | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | StopVerifying | Backfill | Offsets | PublishExisting => false,
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -223,8 +224,8 @@ impl AuditAction {
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
             | CutoverForGood | Handback | Skip | RecoverStart | Fork | Unseal | Handover | Drop
-            | Prune | ReleaseUnverified | ReleaseNotStreamed | StopVerifying | Backfill
-            | Offsets | PublishExisting => false,
+            | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets
+            | PublishExisting => false,
         }
     }
 }

@@ -147,12 +147,12 @@ mod tests {
             check::<SealDetail>(),
             check::<SkipDetail>(),
             check::<StartOverDetail>(),
-            check::<StopVerifyingDetail>(),
             check::<UnsealDetail>(),
         ]);
-        assert_eq!(checked.len(), 32);
+        assert_eq!(checked.len(), 31);
+        // Nothing has ever read a record of `stop-verifying`.
         assert_eq!(
-            recorded(|action| !checked.contains(action)),
+            recorded(|action| !checked.contains(action) && action != "stop-verifying"),
             [Value::Null; 0]
         );
     }

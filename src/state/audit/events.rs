@@ -94,7 +94,7 @@ pub(crate) struct BackfillProgress {
 }
 
 #[apply(detail_of)]
-/// Written by the command `prune` if it has deleted rows or found missing events. The worker's own
+/// Written by the command `prune` if it has deleted rows. The worker's own
 /// pruning keeps a note instead.
 #[action(Prune)]
 pub(crate) struct PruneDetail {
@@ -102,9 +102,12 @@ pub(crate) struct PruneDetail {
     pub before: Option<String>,
     pub rows: u64,
     pub partitions: Vec<String>,
-    pub missing: u64,
-    pub without_record: u64,
-    /// Why rows may have been deleted that nothing has compared with Kafka.
+    /// Only earlier releases have written these two, because they deleted rows without proof.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub missing: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub without_record: Option<u64>,
+    /// Why the rows were deleted without proof.
     pub unchecked: Option<String>,
 }
 
@@ -126,6 +129,9 @@ pub(crate) struct ReleaseSelection {
     pub table: Option<String>,
     pub id: Vec<String>,
     pub verdict: Vec<String>,
+    /// Whether it releases the rows that can no longer be compared, instead of listed events.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub incomparable: bool,
 }
 
 #[apply(detail_of)]

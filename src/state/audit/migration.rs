@@ -51,6 +51,9 @@ pub(crate) struct CutoverDetail {
     /// The last id that the poller has published. Queries test whether the key exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub after_id: Option<String>,
+    /// The lowest transaction id that a row up to `after_id` appeared to have.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub oldest_xid: Option<i64>,
     /// The number of rows up to `after_id` that the comparison has found without a record.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rows_not_streamed: Option<u64>,

@@ -140,13 +140,6 @@ pub(crate) struct AcceptedChange {
 }
 
 #[apply(detail_of)]
-/// Written by `init` when it turns continuous verification off.
-#[action(StopVerifying)]
-pub(crate) struct StopVerifyingDetail {
-    pub compared_events: u64,
-}
-
-#[apply(detail_of)]
 /// Written by `drop`, before it drops the slot.
 #[action(Drop)]
 pub(crate) struct DropDetail {

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::ops::Not;
 
+use crate::postgres::xid::{FullXid, is_older};
+
 /// An SQL condition that can be an operand of any operator. Constants are folded, so a rule that
 /// applies to no row equals [`Condition::FALSE`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,6 +17,20 @@ enum Form {
 }
 
 impl Condition {
+    /// Returns the condition that the transaction id of row `r` is below `xid`.
+    pub(crate) fn precedes(xid: FullXid) -> Self {
+        Self::new(is_older("r", xid))
+    }
+
+    /// Returns the condition that row `r` is in one of some of its table's heaps.
+    pub(crate) fn is_in_heaps(some: &[u32], all: &[u32]) -> Self {
+        let oids = Vec::from_iter(some.iter().map(u32::to_string)).join(",");
+        match all.iter().all(|oid| some.contains(oid)) {
+            true => Self::TRUE,
+            false => Self::new(format!("r.tableoid = ANY ('{{{oids}}}'::oid[])")),
+        }
+    }
+
     pub(crate) const TRUE: Self = Self(Form::Constant(true));
     pub(crate) const FALSE: Self = Self(Form::Constant(false));
 

@@ -8,7 +8,7 @@ use serde_json::json;
 use strum::{IntoStaticStr, VariantArray};
 use tokio_postgres::{Client, error::SqlState};
 
-use super::watermark;
+use super::{verification::release_step, watermark};
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Result;
 use crate::postgres::{Query, encoding::storable_json, time::now_ms};
@@ -17,10 +17,8 @@ use crate::state::notes::NoteKind;
 
 const RESULT: &str = "result";
 const HAS_DELETED: &str = "has_deleted";
-const WITHOUT_RECORD: &str = "without_record";
-const SKIPPED_BACKLOGS: &str = "skipped_backlogs";
 /// A reason is truncated to this length, because a note must fit into an index entry.
-const REASON_CHARACTERS: usize = 300;
+const REASON_CHARACTERS: usize = 450;
 
 /// Why a row is kept although it is older than the retention period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, VariantArray)]
@@ -34,7 +32,7 @@ pub(crate) enum KeepReason {
     Undelivered,
     RepeatedId,
     Unverified,
-    UnmatchedEntry,
+    Incomparable,
     AwaitingVerification,
     Partition,
     RowFilter,
@@ -66,10 +64,10 @@ impl KeepReason {
             Self::Undelivered => "left to the pollers, or without an id",
             Self::RepeatedId => "possibly the row of a skipped, parked or never streamed event",
             Self::Unverified => "not found in Kafka",
-            Self::UnmatchedEntry => {
-                "no row has the id and the key of an event that is missing from Kafka, so any might be its row"
+            Self::Incomparable => {
+                "can no longer be compared with Kafka, because their records might have expired, or they precede a change or a takeover"
             }
-            Self::AwaitingVerification => "newer than the last verification pass",
+            Self::AwaitingVerification => "no verification pass has compared them yet",
             Self::Partition => {
                 "cannot determine which rows were delivered, because the partition already held rows when the worker first saw it, and their records were not found"
             }
@@ -94,13 +92,8 @@ impl KeepReason {
             Self::Parked => list("parked"),
             Self::RepeatedId => Step::run(Command::tailer("verify")),
             Self::Unverified => list("unverified"),
-            Self::UnmatchedEntry => {
-                let release = Command::tailer("unverified --release --table TABLE --id EVENT_ID");
-                Step::with(
-                    "once consumers have every unverified event with that id, or do not need it, run",
-                    release.option("--reason", "resolved"),
-                )
-                .giving_up("lets prune delete what might be its last copy")
+            Self::Incomparable => {
+                release_step(Command::tailer("unverified --release --incomparable"))
             }
             _ => return None,
         })
@@ -111,15 +104,8 @@ impl KeepReason {
 #[serde(default)]
 pub(crate) struct PruningStatus {
     pub kept: KeptRows,
-    /// Why the last attempt has failed, for at least one table or partition.
+    /// Why the last attempt has failed for a table or partition, or why passes do not prove its rows.
     pub failure: Option<String>,
-    /// Why it may have deleted rows that implicit verification had not compared.
-    pub unchecked: Option<String>,
-    /// The number of events for which passes have found no matching record, without being
-    /// able to call them missing.
-    pub without_record: u64,
-    /// How often an implicit pass has left its rows unchecked, because they were too many.
-    pub skipped_backlogs: u64,
     /// The time until the oldest watermark is older than the retention period, unless it is already.
     /// Only [`Self::read_with_beginning`] sets it.
     pub begins_in_seconds: Option<u64>,
@@ -134,24 +120,7 @@ impl PruningStatus {
         }
         let result = notes.get(RESULT);
         let result = result.and_then(|note| serde_json::from_str(note).ok());
-        Ok(Some(PruningStatus {
-            without_record: count(&notes, WITHOUT_RECORD),
-            skipped_backlogs: count(&notes, SKIPPED_BACKLOGS),
-            ..result.unwrap_or_default()
-        }))
-    }
-
-    /// Returns only [`Self::without_record`], unless it is zero. Without `prune.retention`, the rest is
-    /// out of date, but passes still count the rows that the command would delete.
-    pub(crate) async fn read_without_retention(
-        client: &impl Query,
-        slot: &str,
-    ) -> Result<Option<Self>> {
-        let without_record = count(&NoteKind::Pruning.read(client, slot).await?, WITHOUT_RECORD);
-        Ok((without_record > 0).then(|| PruningStatus {
-            without_record,
-            ..Self::default()
-        }))
+        Ok(Some(result.unwrap_or_default()))
     }
 
     /// Works like [`Self::read`], and determines when pruning can begin.
@@ -170,12 +139,10 @@ impl PruningStatus {
         }))
     }
 
-    /// Replaces the stored result, except for the counts that verification adds to.
+    /// Replaces the stored result.
     pub(crate) async fn store(&self, client: &Client, slot: &str) -> Result<()> {
         let shorten = |text: &String| String::from_iter(text.chars().take(REASON_CHARACTERS));
-        let [failure, unchecked] =
-            [&self.failure, &self.unchecked].map(|why| why.as_ref().map(shorten));
-        let result = json!({ "kept": self.kept, "failure": failure, "unchecked": unchecked });
+        let result = json!({ "kept": self.kept, "failure": self.failure.as_ref().map(shorten) });
         let result = storable_json(client, result).await?;
         NoteKind::Pruning
             .write(client, slot, [(RESULT, result)])
@@ -208,28 +175,4 @@ pub(crate) async fn is_known_to_have_pruned(client: &Client, slot: &str) -> Resu
     );
     let by_command = client.one("read the records of prune", sql, &[&slot]).await;
     Ok(if_allowed(by_command)? || if_allowed(has_deleted(client, slot).await)?)
-}
-
-/// Adds to [`PruningStatus::without_record`].
-pub(crate) async fn add_without_record(client: &impl Query, slot: &str, events: u64) -> Result<()> {
-    add(client, slot, WITHOUT_RECORD, events).await
-}
-
-/// Adds one to [`PruningStatus::skipped_backlogs`].
-pub(crate) async fn add_skipped_backlog(client: &impl Query, slot: &str) -> Result<()> {
-    add(client, slot, SKIPPED_BACKLOGS, 1).await
-}
-
-async fn add(client: &impl Query, slot: &str, name: &str, number: u64) -> Result<()> {
-    if number == 0 {
-        return Ok(());
-    }
-    let notes = NoteKind::Pruning.read(client, slot).await?;
-    let sum = count(&notes, name) + number;
-    NoteKind::Pruning.write(client, slot, [(name, sum)]).await
-}
-
-fn count(notes: &BTreeMap<String, String>, name: &str) -> u64 {
-    let count = notes.get(name).and_then(|count| count.parse().ok());
-    count.unwrap_or(0)
 }

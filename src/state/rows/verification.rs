@@ -1,177 +1,29 @@
 //! Table `outbox_tailer.verification`: how far verification has come, and its result.
 //!
-//! Implicit verification has its rows under the name `<slot>/implicit`, in this table and in
-//! `outbox_tailer.unverified`.
+//! A slot has one row. An earlier release can have named it `<slot>/implicit`, in this table and in
+//! `outbox_tailer.unverified`, and passes continue under that name.
 //!
 //! The cursor consists of transaction ids, so it does not count once logical replication or a dump
 //! has copied the row. The first element of `tables` has the id of the row's last writer, which is
 //! then no longer its `xmin`.
 
-use std::{collections::BTreeMap, ops::Range, time::SystemTime};
+mod table;
 
-use postgres_protocol::escape::escape_literal;
+use std::{collections::BTreeMap, time::SystemTime};
+
 use serde::{Deserialize, Serialize};
 use tokio_postgres::types::Json;
 
-use crate::config::{Config, TableConfig};
+pub(crate) use self::table::VerifiedTable;
+use crate::config::Config;
 use crate::core::{Diagnostic, Step, plural::counted_as, quote::Command};
 use crate::error::{Error, Result};
+use crate::postgres::Query;
 use crate::postgres::xid::{FullXid, full_xid};
-use crate::postgres::{Query, catalog::columns::read_columns};
+use crate::state::audit::{ReleaseSelection, ReleaseUnverifiedDetail, with_keys};
 
+const READ: &str = "read outbox_tailer.verification";
 const WRITE: &str = "write to outbox_tailer.verification";
-
-/// The limit for [`VerifiedHeap::earlier`].
-const EARLIER_RANGES_MAX: usize = 16;
-
-/// Why a slot's events are verified.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum VerificationMode {
-    /// `verify.interval` is set, and `prune` deletes only verified rows.
-    #[default]
-    Explicit,
-    /// Rows are pruned, and `prune` keeps those that are missing from Kafka.
-    Implicit,
-}
-
-impl VerificationMode {
-    /// Returns the value of the column `slot` for this mode's rows.
-    pub(crate) fn name(self, slot: &str) -> String {
-        match self {
-            Self::Explicit => slot.to_owned(),
-            Self::Implicit => format!("{slot}/implicit"),
-        }
-    }
-}
-
-/// A table that passes have covered.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct VerifiedTable {
-    pub oid: u32,
-    id_column: Option<String>,
-    /// Whether a pass has ever seen the server count an UPDATE. A crash resets that counter.
-    #[serde(default)]
-    pub has_updates: bool,
-    /// Whether the server's present statistics count an UPDATE, or cannot.
-    #[serde(skip)]
-    is_update_counted: bool,
-    /// The number of updates, and when the statistics were reset. It changes if a row might have been updated.
-    #[serde(default)]
-    update_counter: String,
-    /// Whether old rows might have got new transaction ids before the last pass: they were updated,
-    /// rewritten or copied. That transaction can be one that only the next pass covers.
-    #[serde(default)]
-    pub has_changed_xids: bool,
-    /// The table itself, or its leaf partitions.
-    #[serde(default)]
-    pub heaps: Vec<VerifiedHeap>,
-}
-
-/// A relation that stores rows of a [`VerifiedTable`].
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct VerifiedHeap {
-    pub oid: u32,
-    /// The `xmin` of a partition's row in `pg_inherits`, which changes when it is attached again.
-    attached_by: Option<String>,
-    /// The `relfilenode`, which changes when the relation is rewritten.
-    file: u32,
-    /// Passes have compared the rows from this transaction id on.
-    pub since: FullXid,
-    /// The transaction ids that passes had compared before they skipped a backlog.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub earlier: Vec<Range<FullXid>>,
-}
-
-impl VerifiedTable {
-    /// Reads the table's present state, in which no row has been compared.
-    pub(crate) async fn of(client: &impl Query, table: &TableConfig, oid: u32) -> Result<Self> {
-        let what = "read the partitions of the outbox table";
-        let sql = "WITH RECURSIVE tree (oid, attached_by) AS (
-                     SELECT $1::oid, NULL::text
-                     UNION ALL SELECT i.inhrelid, i.xmin::text FROM tree JOIN pg_inherits i ON i.inhparent = tree.oid AND NOT i.inhdetachpending)
-                   SELECT oid, attached_by, relfilenode FROM tree JOIN pg_class USING (oid) WHERE relkind = 'r' ORDER BY oid";
-        let heaps = client.rows(what, sql, &[&oid]).await?;
-        let heap = |(oid, attached_by, file)| VerifiedHeap {
-            oid,
-            attached_by,
-            file,
-            since: FullXid::MAX,
-            earlier: Vec::new(),
-        };
-        let heaps = Vec::from_iter(heaps.into_iter().map(heap));
-        // A crash resets all statistics, including those of the background writer.
-        let sql = "SELECT coalesce(sum(pg_stat_get_tuples_updated(t)), 0) > 0 OR NOT current_setting('track_counts')::boolean,
-                          concat_ws(' ', sum(pg_stat_get_tuples_updated(t)),
-                            (SELECT extract(epoch FROM stats_reset) FROM pg_stat_bgwriter),
-                            (SELECT extract(epoch FROM stats_reset) FROM pg_stat_database WHERE datname = current_database()),
-                            CASE WHEN NOT current_setting('track_counts')::boolean THEN now() END)
-                   FROM unnest($1::oid[]) t";
-        let oids = Vec::from_iter(heaps.iter().map(|heap| heap.oid));
-        let (has_updates, update_counter) = client.one(what, sql, &[&oids]).await?;
-        let columns = read_columns(client, table).await?;
-        let exists = |name: &&String| columns.iter().any(|column| column.name == **name);
-        let id_column = match table.member(&table.id) {
-            None => table.id.0.iter().find(exists).cloned(),
-            Some(member) => {
-                let mut names = member.column.iter().flat_map(|column| &column.0);
-                let path = |column| serde_json::json!([column, member.paths]).to_string();
-                names.find(exists).map(path)
-            }
-        };
-        Ok(VerifiedTable {
-            oid,
-            id_column,
-            has_updates,
-            is_update_counted: has_updates,
-            update_counter,
-            has_changed_xids: false,
-            heaps,
-        })
-    }
-
-    /// Takes over what passes have recorded of this table. The heaps that they have not seen count
-    /// as compared from transaction `since` on.
-    pub(crate) fn inherit(&mut self, recorded: Option<&Self>, since: FullXid) {
-        self.has_updates |= recorded.is_some_and(|table| table.has_updates);
-        for heap in &mut self.heaps {
-            let known = recorded.and_then(|table| table.heap(heap.oid));
-            let known = known.filter(|known| known.attached_by == heap.attached_by);
-            heap.since = known.map_or(since, |known| known.since);
-            heap.earlier = known.map_or_else(Vec::new, |known| known.earlier.clone());
-        }
-    }
-
-    /// Records that the rows of these transactions are not compared, although earlier ones were.
-    pub(crate) fn skip(&mut self, skipped: Range<FullXid>) {
-        for heap in &mut self.heaps {
-            if heap.since < skipped.start {
-                heap.earlier.push(heap.since..skipped.start);
-            }
-            let excess = heap.earlier.len().saturating_sub(EARLIER_RANGES_MAX);
-            heap.earlier.drain(..excess);
-            heap.since = skipped.end;
-        }
-    }
-
-    /// Returns whether an UPDATE or a rewrite might have given rows new transaction ids since `recorded`.
-    pub(crate) fn is_changed_since(&self, recorded: &Self) -> bool {
-        let is_rewritten = |heap: &VerifiedHeap| {
-            let known = recorded.heap(heap.oid);
-            known.is_some_and(|known| known.file != heap.file)
-        };
-        // A reset of the statistics can hide an UPDATE, but that is likely only if the last pass saw one.
-        let might_be_hidden = recorded.has_updates && recorded.has_changed_xids;
-        let is_updated = (self.is_update_counted || might_be_hidden)
-            && self.update_counter != recorded.update_counter;
-        is_updated || self.heaps.iter().any(is_rewritten)
-    }
-
-    pub(crate) fn heap(&self, oid: u32) -> Option<&VerifiedHeap> {
-        let at = self.heaps.binary_search_by_key(&oid, |heap| heap.oid);
-        self.heaps.get(at.ok()?)
-    }
-}
 
 /// The point up to which rows have been compared with their topics.
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -190,7 +42,7 @@ impl VerificationCursor {
     /// table, because the ids in `outbox_tailer.unverified` no longer identify its rows.
     pub(crate) fn table(&self, now: &VerifiedTable) -> Option<&VerifiedTable> {
         let mut tables = self.tables.iter();
-        tables.find(|table| table.oid == now.oid && table.id_column == now.id_column)
+        tables.find(|table| table.oid == now.oid && table.has_id_of(now))
     }
 }
 
@@ -198,7 +50,6 @@ impl VerificationCursor {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct VerificationStatus {
-    pub mode: VerificationMode,
     /// The Unix time before which all committed events have been compared. `None` before the first pass.
     pub verified_until: Option<f64>,
     pub compared_events: u64,
@@ -213,29 +64,14 @@ pub(crate) struct VerificationStatus {
 impl VerificationStatus {
     /// Returns whether the result is still of interest to a worker with this configuration.
     pub(crate) fn is_relevant(&self, config: &Config) -> bool {
-        self.mode == VerificationMode::Explicit
-            || config.verifies_implicitly()
-            || self.unverified_total() > 0
+        config.verifies() || self.unverified_total() > 0
     }
 
     pub(crate) fn unverified_total(&self) -> u64 {
         self.unverified_events.values().sum()
     }
 
-    /// Returns the step that unlists the events whose records Kafka has. Nothing clears a wrong order.
-    pub(crate) fn clearing_step(&self) -> Option<Step> {
-        let has = |verdict: &str| self.unverified_events.contains_key(verdict);
-        if has("missing") {
-            return Some(repair_step().followed_by("; it also clears the events that Kafka has"));
-        }
-        (has("different") || has("cannot_tell")).then(|| {
-            let lead = "to clear those that Kafka has, for example after correcting the configuration, run";
-            Step::with(lead, Command::tailer("repair"))
-                .giving_up("also publishes any missing events, after newer ones of their key")
-        })
-    }
-
-    /// Describes the events that need an operator, if there are any.
+    /// Describes the events that need an operator, if there are any, with the step that lists them.
     pub(crate) fn problem(&self) -> Option<Diagnostic> {
         let total = self.unverified_total();
         let by_verdict = self.unverified_events.iter();
@@ -248,8 +84,6 @@ impl VerificationStatus {
                 Vec::from_iter(by_verdict).join(", ")
             ))
             .with_step(list_step())
-            .with_steps(self.clearing_step())
-            .with_step(release_step(Command::tailer("unverified --release")))
         })
     }
 }
@@ -257,14 +91,6 @@ impl VerificationStatus {
 /// Returns the step that lists the events which need an operator.
 pub(crate) fn list_step() -> Step {
     Step::run(Command::tailer("unverified")).followed_by(" to list them")
-}
-
-/// Returns the step for missing events. Records that expired under an earlier retention setting cannot
-/// be distinguished from lost ones.
-pub(crate) fn repair_step() -> Step {
-    Step::run(Command::tailer("repair")).followed_by(
-        " to publish the missing events again, behind newer ones, unless their records expired before the topic's retention was raised",
-    ).lossy()
 }
 
 /// Returns the step that runs `release`, which is `unverified --release` with its selection.
@@ -280,7 +106,7 @@ pub(crate) fn release_step(release: Command) -> Step {
 /// A slot's row in `outbox_tailer.verification`.
 #[derive(Debug, Clone)]
 pub(crate) struct VerificationRow {
-    /// The value of the column `slot`: see [`VerificationMode::name`].
+    /// The value of the column `slot`, which the functions of this module take as `name`.
     pub name: String,
     pub cursor: VerificationCursor,
     pub status: VerificationStatus,
@@ -290,29 +116,70 @@ pub(crate) struct VerificationRow {
 
 /// A complete pass.
 pub(crate) struct FinishedPass {
-    pub cursor: VerificationCursor,
     pub started_at: SystemTime,
     pub compared_events: u64,
     /// Whether the worker is known to have published an event that the pass should have seen.
     pub had_events: bool,
 }
 
-/// Returns whether the role may store the results of implicit verification.
-pub(crate) async fn may_store(client: &impl Query) -> Result<bool> {
-    let sql = "SELECT bool_and(has_table_privilege('outbox_tailer.' || name, privilege))
+/// Fails unless the role may store the results of passes.
+pub(crate) async fn require_privileges(client: &impl Query) -> Result<()> {
+    let sql = "SELECT quote_ident(current_user)
                FROM (VALUES ('verification', '{INSERT,UPDATE}'::text[]), ('unverified', '{SELECT,INSERT,UPDATE,DELETE}')) t (name, privileges),
-                    unnest(privileges) privilege";
-    client.one("read the role's privileges", sql, &[]).await
+                    unnest(privileges) privilege
+               HAVING NOT bool_and(has_table_privilege('outbox_tailer.' || name, privilege))";
+    let what = "read the role's privileges";
+    let Some(role) = client.optional::<String>(what, sql, &[]).await? else {
+        return Ok(());
+    };
+    let grants = format!(
+        "GRANT INSERT, UPDATE ON outbox_tailer.verification TO {role}; GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.unverified TO {role};"
+    );
+    Err(Error::usage(format!(
+        "role {role} cannot record the results of verification"
+    ))
+    .with_step(Step::with("as the owner, run", Command::sql(&grants))))
 }
 
-/// Returns the error for a role that may not store the results of implicit verification.
-pub(crate) fn not_prepared() -> Error {
-    Error::usage("this role cannot record the results of verification")
-        .because("outbox_tailer.verification and outbox_tailer.unverified are not granted to it")
-        .with_step(
-            Step::run(Command::tailer("init --worker-role ROLE"))
-                .followed_by(" as the owner, with prune.retention set"),
-        )
+/// Returns the first other slot that streams one of the slot's tables, and has had no pass for a day.
+pub(crate) async fn slot_without_passes(client: &impl Query, slot: &str) -> Result<Option<String>> {
+    let sql = "SELECT min(other.slot) FROM outbox_tailer.position own, outbox_tailer.position other
+               WHERE own.slot = $1 AND other.slot <> $1
+                 AND EXISTS (SELECT FROM jsonb_each(own.descriptor->'tables') a, jsonb_each(other.descriptor->'tables') b
+                             WHERE a.value->'oid' = b.value->'oid')
+                 AND NOT EXISTS (SELECT FROM outbox_tailer.verification v
+                                 WHERE split_part(v.slot, '/', 1) = other.slot AND finished_at > now() - interval '1 day')";
+    client.one(READ, sql, &[&slot]).await
+}
+
+/// Describes a slot that [`slot_without_passes`] has returned.
+pub(crate) fn describe_slot_without_passes(slot: &str) -> Diagnostic {
+    Diagnostic::new(format!("replication slot {slot} streams the same table, and has no recent pass"))
+        .with_hint("set verify.interval in its configuration, run init --worker-role with that, and restart its worker")
+}
+
+/// Adds the second remedy to the reason why passes do not prove rows.
+pub(crate) fn or_prune_without_proof(cause: Diagnostic) -> Diagnostic {
+    let first = cause
+        .steps()
+        .is_empty()
+        .then(|| Step::new("remove the cause"));
+    let way_out = Step::new("or set prune.verify = false, which can delete an event's only copy");
+    cause.with_steps(first).with_step(way_out.lossy())
+}
+
+/// Returns the id of the slot's last audit record of `unverified --release --incomparable`, or 0.
+pub(crate) async fn last_release(client: &impl Query, slot: &str) -> Result<i64> {
+    let sql = format!("SELECT {}", last_release_sql());
+    client.one("read outbox_tailer.audit", &sql, &[&slot]).await
+}
+
+/// Returns an SQL expression for the [`last_release`] of slot `$1`.
+pub(in crate::state) fn last_release_sql() -> String {
+    with_keys!(ReleaseUnverifiedDetail { selection }, ReleaseSelection { incomparable } =>
+        "(SELECT coalesce(max(id), 0) FROM outbox_tailer.audit
+          WHERE slot = $1 AND action = 'release-unverified' AND detail->'{selection}'->'{incomparable}' = 'true')"
+    )
 }
 
 /// Returns SQL for a row's `system_identifier`, which is empty in a copy. Earlier releases did not
@@ -335,82 +202,48 @@ pub(in crate::state) fn keep_origin_sql() -> String {
     format!("system_identifier = {origin}, tables = {tables}")
 }
 
-/// Returns the state of explicit verification, or else that of implicit verification, if there is any.
+/// Returns the slot's row, if a pass has ever begun.
 pub(crate) async fn read(client: &impl Query, slot: &str) -> Result<Option<VerificationRow>> {
     // The fields of the cursor and of the status are named like their columns.
     let sql = format!(
-        "SELECT to_jsonb(v) || jsonb_build_object('system_identifier', {}),
-                to_jsonb(v) || jsonb_build_object('mode', CASE slot WHEN $1 THEN 'explicit' ELSE 'implicit' END),
-                extract(epoch FROM started_at)::float8, finished_at
-         FROM outbox_tailer.verification v WHERE slot IN ($1, $2) ORDER BY slot = $2 LIMIT 1",
+        "SELECT slot, to_jsonb(v) || jsonb_build_object('system_identifier', {}),
+                to_jsonb(v) || jsonb_build_object('verified_until', extract(epoch FROM started_at)::float8), finished_at
+         FROM outbox_tailer.verification v WHERE slot IN ($1, $1 || '/implicit') ORDER BY slot <> $1 LIMIT 1",
         origin_sql()
     );
-    let implicit = VerificationMode::Implicit.name(slot);
-    let found = client
-        .optional("read outbox_tailer.verification", &sql, &[&slot, &implicit])
-        .await?;
-    let Some((Json(cursor), Json(status), verified_until, finished_at)) = found else {
+    let found = client.optional(READ, &sql, &[&slot]).await?;
+    let Some((name, Json(cursor), Json(status), finished_at)) = found else {
         return Ok(None);
     };
-    let status = VerificationStatus {
-        verified_until,
-        ..status
-    };
     Ok(Some(VerificationRow {
-        name: status.mode.name(slot),
+        name,
         cursor,
         status,
         finished_at,
     }))
 }
 
-/// Returns the statement that turns verification on. `name` is a [`VerificationMode::name`], as in
-/// the functions below.
-pub(crate) fn insert_sql(name: &str) -> String {
-    format!(
-        "INSERT INTO outbox_tailer.verification (slot) VALUES ({}) ON CONFLICT DO NOTHING",
-        escape_literal(name)
-    )
+/// Inserts the slot's row, unless it has one.
+pub(crate) async fn insert(client: &impl Query, slot: &str) -> Result<()> {
+    let sql = "INSERT INTO outbox_tailer.verification (slot) SELECT $1::text
+               WHERE NOT EXISTS (SELECT FROM outbox_tailer.verification WHERE split_part(slot, '/', 1) = $1)";
+    client.write(WRITE, sql, &[&slot]).await
 }
 
-pub(crate) async fn insert(client: &impl Query, name: &str) -> Result<()> {
-    client.script(WRITE, &insert_sql(name)).await
-}
-
-/// Returns the statements that turn verification off, and forget the unverified events.
-pub(crate) fn delete_sql(name: &str) -> String {
-    let name = escape_literal(name);
-    format!(
-        "DELETE FROM outbox_tailer.unverified WHERE slot = {name};\nDELETE FROM outbox_tailer.verification WHERE slot = {name}"
-    )
-}
-
-/// Forgets the results of implicit verification, once an explicit pass has compared all rows again.
-pub(crate) async fn reset_implicit(client: &impl Query, slot: &str) -> Result<()> {
-    let sql = "WITH forgotten AS (DELETE FROM outbox_tailer.unverified WHERE slot = $1)
-               UPDATE outbox_tailer.verification SET system_identifier = '', unverified_events = '{}' WHERE slot = $1";
-    let name = VerificationMode::Implicit.name(slot);
-    client.write(WRITE, sql, &[&name]).await
-}
-
-/// Advances the cursor. The pass's unverified rows must be stored first, because `prune` may then
+/// Advances the cursor. The unverified rows before it must be stored first, because `prune` may then
 /// delete all others.
-pub(crate) async fn finish_pass(
+pub(crate) async fn advance(
     client: &impl Query,
     name: &str,
-    pass: &FinishedPass,
+    cursor: &VerificationCursor,
 ) -> Result<()> {
     let sql = format!(
         "UPDATE outbox_tailer.verification
-         SET system_identifier = $2, timeline = $3, tables = {}, verified_before = $5, offsets = $6, started_at = $7,
-             finished_at = now(), compared_events = compared_events + $8, last_pass_events = $8,
-             nothing_to_compare = $8 = 0::bigint AND ($9 OR nothing_to_compare), failure = NULL
+         SET system_identifier = $2, timeline = $3, tables = {}, verified_before = $5, offsets = $6, failure = NULL
          WHERE slot = $1",
         with_writer_sql("$4::jsonb")
     );
-    let cursor = &pass.cursor;
     let timeline = i64::from(cursor.timeline);
-    let compared = pass.compared_events.cast_signed();
     client
         .write(
             WRITE,
@@ -422,10 +255,31 @@ pub(crate) async fn finish_pass(
                 &Json(&cursor.tables),
                 &cursor.verified_before.0,
                 &Json(&cursor.offsets),
-                &pass.started_at,
-                &compared,
-                &pass.had_events,
             ],
+        )
+        .await
+}
+
+/// Records the times and counts of a pass that has advanced the cursor.
+pub(crate) async fn finish_pass(
+    client: &impl Query,
+    name: &str,
+    pass: &FinishedPass,
+) -> Result<()> {
+    let sql = format!(
+        "UPDATE outbox_tailer.verification
+         SET {}, started_at = greatest(started_at, $2), finished_at = now(),
+             compared_events = compared_events + $3, last_pass_events = $3,
+             nothing_to_compare = $3 = 0::bigint AND ($4 OR nothing_to_compare)
+         WHERE slot = $1",
+        keep_origin_sql()
+    );
+    let compared = pass.compared_events.cast_signed();
+    client
+        .write(
+            WRITE,
+            &sql,
+            &[&name, &pass.started_at, &compared, &pass.had_events],
         )
         .await
 }
@@ -437,42 +291,4 @@ pub(crate) async fn record_failure(client: &impl Query, name: &str, failure: &st
         keep_origin_sql()
     );
     client.write(WRITE, &sql, &[&name, &failure]).await
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn repair_is_advised_before_a_release_if_it_can_clear_the_events() {
-        let second_command = |verdict: &str| {
-            let status = VerificationStatus {
-                unverified_events: [(verdict.to_owned(), 1)].into(),
-                ..VerificationStatus::default()
-            };
-            status.problem().unwrap().steps()[1].command().cloned()
-        };
-        let repair = Some(Command::tailer("repair"));
-        for verdict in ["missing", "different", "cannot_tell"] {
-            assert_eq!(second_command(verdict), repair);
-        }
-        assert_ne!(second_command("out_of_order"), repair);
-    }
-
-    #[test]
-    fn a_skipped_backlog_keeps_the_rows_that_were_compared_before_it() {
-        let stored = json!({ "oid": 1, "heaps": [{ "oid": 1, "file": 1, "since": 10 }] });
-        let mut table: VerifiedTable = serde_json::from_value(stored).unwrap();
-        let mut next = table.clone();
-        for (start, end) in [(20, 30), (30, 40), (50, 60)] {
-            table.skip(FullXid(start)..FullXid(end));
-        }
-        next.inherit(Some(&table), FullXid(70));
-        let stored = json!(next.heaps[0]);
-        let earlier = json!([{ "start": 10, "end": 20 }, { "start": 40, "end": 50 }]);
-        assert_eq!(stored["earlier"], earlier);
-        assert_eq!(stored["since"], 60);
-    }
 }

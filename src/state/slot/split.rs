@@ -15,7 +15,7 @@ use crate::kafka::reading::offsets::UnstoredOffsets;
 use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
 use crate::state::audit::writer::WRITER_KEY_SQL;
-use crate::state::audit::{AdoptSlotDetail, SkipDetail, with_keys};
+use crate::state::audit::{self, AdoptSlotDetail, SkipDetail, with_keys};
 use crate::state::rows::verification;
 use crate::state::undelivered::lost_topics::{self, NoteAccess, TopicNotes};
 use crate::state::undelivered::owed::is_readable;
@@ -161,6 +161,11 @@ impl Split<'_> {
         }
         let sql = "SELECT has_table_privilege('outbox_tailer.verification', 'INSERT')";
         let may_insert: bool = client.one(CARRY, sql, &[]).await?;
+        // The origin's passes have left out the rows of `cutover --after-id`, which the copy does not know.
+        let system_identifier = match audit::last_cutover(client, origin).await?.after_id {
+            Some(_) => "''".to_owned(),
+            None => verification::origin_sql(),
+        };
         let sql = "SELECT slot, unverified_events <> '{}' FROM outbox_tailer.verification WHERE split_part(slot, '/', 1) = $1";
         for (name, has_problems) in client
             .rows::<(String, bool)>(CARRY, sql, &[&origin])
@@ -172,9 +177,8 @@ impl Split<'_> {
             let renamed = name.replacen(origin, copy, 1);
             let sql = format!(
                 "INSERT INTO outbox_tailer.verification
-                 SELECT (jsonb_populate_record(v, jsonb_build_object('slot', $2::text, 'system_identifier', {}, 'tables', {}))).*
+                 SELECT (jsonb_populate_record(v, jsonb_build_object('slot', $2::text, 'system_identifier', {system_identifier}, 'tables', {}))).*
                  FROM outbox_tailer.verification v WHERE slot = $1 ON CONFLICT DO NOTHING",
-                verification::origin_sql(),
                 verification::with_writer_sql("tables")
             );
             client.write(CARRY, &sql, &[&name, &renamed]).await?;

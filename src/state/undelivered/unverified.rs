@@ -4,20 +4,14 @@
 //! An event that is parked or was not streamed is listed too, so that it is verified once it has
 //! been published. It needs no operator meanwhile.
 //!
-//! The argument `slot` is a [`VerificationMode::name`](crate::state::rows::verification::VerificationMode::name).
+//! The argument `slot` is a [`VerificationRow::name`](verification::VerificationRow::name).
 
-pub(crate) mod polled;
-
-use std::collections::HashSet;
 use std::time::SystemTime;
 
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Row;
 
-use crate::config::{TableConfig, qualified};
 use crate::error::Result;
-use crate::postgres::catalog::event::EventSql;
-use crate::postgres::page_ranges::PageRanges;
 use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{CouldNot, FromRow, Query, SqlResult, apply, from_row};
 use crate::state::rows::verification;
@@ -30,7 +24,7 @@ pub(crate) const BATCH: usize = 5_000;
 /// The entries that need an operator.
 const IS_PROBLEM: &str = "u.verdict IN ('missing', 'different', 'out_of_order', 'cannot_tell')";
 
-/// The verdict of a row whose record an implicit pass has neither found nor shown to be missing.
+/// The verdict of a listed row that can no longer be compared. It needs no operator until it expires.
 pub(crate) const NOT_FOUND: &str = "not_found";
 
 #[apply(from_row)]
@@ -98,7 +92,7 @@ impl Recheck {
 }
 
 /// Returns the SQL expression for the `id_hash` or `key_hash` of a column.
-fn hash(column: &str) -> String {
+pub(crate) fn hash(column: &str) -> String {
     format!("hashtextextended(format('%s', {column}) COLLATE \"default\", 0)")
 }
 
@@ -107,114 +101,52 @@ fn hash(column: &str) -> String {
 pub(crate) enum Listed {
     /// Those that need an operator.
     Problem,
-    /// Those, and the ones that a later pass will compare.
-    Unsettled,
-    Any,
+    /// Those that a later pass will compare.
+    Postponed,
+    Incomparable,
 }
 
 impl Listed {
     /// Returns an SQL condition that a row has such an entry. `id` and `key` are SQL expressions.
-    /// Without a key, any matches.
-    pub(crate) fn rows(self, slot: &str, table: u32, id: &str, key: Option<&str>) -> String {
-        let key = key.map_or("u.key_hash".to_owned(), hash);
+    ///
+    /// A problem also keeps the rows of other keys with its id, because the key's column or text can have changed.
+    pub(crate) fn rows(self, slot: &str, table: u32, id: &str, key: &str) -> String {
+        let has_key = format!("u.key_hash = {}", hash(key));
         let condition = match self {
             Listed::Problem => IS_PROBLEM,
-            Listed::Unsettled => &format!("u.verdict <> '{NOT_FOUND}'"),
-            Listed::Any => "true",
+            Listed::Postponed => &format!("{has_key} AND u.verdict IN ('accounted_for', 'due')"),
+            Listed::Incomparable => &format!("u.verdict = '{NOT_FOUND}'"),
         };
         format!(
             "EXISTS (SELECT FROM outbox_tailer.unverified u
-                     WHERE u.slot = {} AND u.table_oid = {table}::oid AND u.id_hash = {} AND u.key_hash = {key} AND {condition})",
+                     WHERE u.slot = {} AND u.table_oid = {table}::oid AND u.id_hash = {} AND {condition})",
             escape_literal(slot),
             hash(id)
         )
     }
 }
 
-/// Returns whether an event of the table needs an operator, but no row has its id and key. Its row
-/// might still exist, under another id column or with another type.
-pub(crate) async fn has_orphan(
-    client: &impl Query,
-    slot: &str,
-    table: &TableConfig,
-    event: &EventSql,
-) -> Result<bool> {
-    let entries = format!(
-        "u.slot = $1 AND u.table_oid = {}::oid AND {IS_PROBLEM}",
-        event.table
-    );
-    let (id, key) = (hash(&event.id), hash(&event.key));
-    let is_its_row = format!("u.id_hash = {id} AND u.key_hash = {key}");
-    let orphans = without_row(client, slot, table, event.table, &entries, &is_its_row).await?;
-    // A pass can have unlisted them, and `prune` deleted their rows, during the scan.
-    let sql = format!(
-        "SELECT EXISTS (SELECT FROM outbox_tailer.unverified u WHERE {entries} AND {ENTRY} = ANY ($2))"
-    );
-    client.one(ACCESS, &sql, &[&slot, &orphans]).await
+/// Returns whether a table has an entry.
+pub(crate) async fn has_entries(client: &impl Query, slot: &str, table: u32) -> Result<bool> {
+    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.unverified WHERE slot = $1 AND table_oid = $2::oid)";
+    client.one(ACCESS, sql, &[&slot, &table]).await
 }
 
-/// An SQL expression that distinguishes the entries of one table.
-const ENTRY: &str = "(u.id_hash # (u.key_hash >> 1))";
-
-/// Returns the [`ENTRY`] of those `entries` that have no row. `entries` is an SQL condition with the
-/// slot as `$1`, and `is_its_row` one on `u` and `r`. A row that is updated meanwhile can be overlooked.
-async fn without_row(
-    client: &impl Query,
-    slot: &str,
-    table: &TableConfig,
-    oid: u32,
-    entries: &str,
-    is_its_row: &str,
-) -> Result<Vec<i64>> {
-    let all = format!(
-        "SELECT coalesce(array_agg({ENTRY}), '{{}}') FROM outbox_tailer.unverified u WHERE {entries}"
-    );
-    let all_entries: Vec<i64> = client.one(ACCESS, &all, &[&slot]).await?;
-    let mut left = HashSet::<i64>::from_iter(all_entries);
-    let ranges = PageRanges::read(client, oid).await?;
-    for range in &ranges.conditions {
-        if left.is_empty() {
-            return Ok(Vec::new());
-        }
-        let sql = format!(
-            "{all} AND EXISTS (SELECT FROM {} r WHERE {range} AND {is_its_row})",
-            qualified(table)
-        );
-        for entry in client.one::<Vec<i64>>(ACCESS, &sql, &[&slot]).await? {
-            left.remove(&entry);
-        }
-    }
-    ranges.check_not_rewritten(client).await?;
-    Ok(Vec::from_iter(left))
-}
-
-/// Deletes the [`NOT_FOUND`] entries whose rows are gone. The next pass compares an updated row again.
-pub(crate) async fn delete_stale(
-    client: &impl Query,
-    slot: &str,
-    table: &TableConfig,
-    oid: u32,
-) -> Result<()> {
-    let entries = format!("u.slot = $1 AND u.table_oid = {oid}::oid AND u.verdict = '{NOT_FOUND}'");
-    let has_any = format!("SELECT EXISTS (SELECT FROM outbox_tailer.unverified u WHERE {entries})");
-    if !client.one::<bool>(ACCESS, &has_any, &[&slot]).await? {
-        return Ok(());
-    }
-    let event = EventSql::read(client, table, oid).await?;
-    let is_its_row = format!("u.id_hash = {}", hash(&event.id));
-    let stale = without_row(client, slot, table, oid, &entries, &is_its_row).await?;
-    let sql = format!(
-        "DELETE FROM outbox_tailer.unverified u WHERE {entries} AND {ENTRY} IN (SELECT unnest($2::bigint[]))"
-    );
-    client.write(ACCESS, &sql, &[&slot, &stale]).await
+/// Deletes the [`NOT_FOUND`] entries, so that `prune` may delete their rows.
+pub(crate) async fn release_incomparable(client: &impl Query, slot: &str) -> Result<()> {
+    let sql =
+        format!("DELETE FROM outbox_tailer.unverified WHERE slot = $1 AND verdict = '{NOT_FOUND}'");
+    client.write(ACCESS, &sql, &[&slot]).await
 }
 
 /// Marks the events that are no longer parked or recorded as not streamed.
 pub(crate) async fn mark_due(client: &impl Query, slot: &str) -> Result<()> {
-    let sources = [
-        ("not_streamed", "not_streamed", "true"),
-        ("parked", "set_aside", "t.way = 'parked'"),
-    ];
+    let mut sources = vec![("not_streamed", "not_streamed", "true")];
+    // A role needs no privilege on `set_aside` until that has rows.
+    let sql = "SELECT EXISTS (SELECT FROM outbox_tailer.unverified WHERE slot = $1 AND reason = 'parked')";
+    if client.one(ACCESS, sql, &[&slot]).await? {
+        sources.push(("parked", "set_aside", "t.way = 'parked'"));
+    }
     for (reason, table, condition) in sources {
         let sql = format!(
             "UPDATE outbox_tailer.unverified u SET verdict = 'due'
@@ -242,7 +174,7 @@ fn identities(events: &[UnverifiedEvent]) -> (Vec<u32>, Vec<&str>, Vec<&str>) {
     )
 }
 
-/// Lists the events, or replaces their verdicts. A search that was inconclusive does not overrule `missing`.
+/// Lists the events, or replaces their verdicts.
 pub(crate) async fn store(
     client: &impl Query,
     slot: &str,
@@ -256,8 +188,7 @@ pub(crate) async fn store(
                SELECT DISTINCT ON (e.table_oid, e.id, e.key) $1::text, e.*
                FROM unnest($2::oid[], $3::text[], $4::text[], $5::text[], $6::text[]) e (table_oid, id, key, verdict, reason)
                ORDER BY e.table_oid, e.id, e.key, e.verdict DESC
-               ON CONFLICT (slot, table_oid, id_hash, key_hash) DO UPDATE SET verdict = excluded.verdict, reason = excluded.reason
-                 WHERE unverified.verdict <> 'missing' OR excluded.verdict <> 'not_found'";
+               ON CONFLICT (slot, table_oid, id_hash, key_hash) DO UPDATE SET verdict = excluded.verdict, reason = excluded.reason";
     let (tables, ids, keys) = identities(events);
     let verdicts = Vec::from_iter(events.iter().map(|event| &*event.verdict));
     let reasons = Vec::from_iter(events.iter().map(|event| event.reason.as_deref()));

@@ -138,9 +138,7 @@ async fn read(config: &Config) -> Result<PostgresStatus> {
             Some(retention) => PruningStatus::read_with_beginning(client, name, retention)
                 .await
                 .unwrap_or(None),
-            None => PruningStatus::read_without_retention(client, name)
-                .await
-                .unwrap_or(None),
+            None => None,
         },
         retention_too_long: wraparound::check_configured(client, config)
             .await

@@ -140,13 +140,6 @@ fn show_pruning(status: &PruningStatus, screen: &mut Screen) {
             screen.line("prune", format!("keeps {rows}: {why}"));
         }
     }
-    if status.without_record > 0 {
-        let events = counted(status.without_record, "event");
-        screen.line(
-            "prune",
-            format!("no record was found for {events}, which retention, compaction or a later change can explain"),
-        );
-    }
 }
 
 fn show_verification(status: &VerificationStatus, now: SystemTime, screen: &mut Screen) {

@@ -2,9 +2,8 @@
 
 use super::screen::Screen;
 use crate::check::worker::WorkerStatus;
-use crate::core::plural::{counted, counted_as};
+use crate::core::plural::counted_as;
 use crate::output::{bytes, seconds};
-use crate::state::rows::pruning::PruningStatus;
 use crate::state::undelivered::owed::Owed;
 use crate::status::facts::Facts;
 use crate::status::facts::postgres::{PostgresStatus, duration};
@@ -71,9 +70,6 @@ pub(super) fn show(facts: &Facts<'_>, verdict: &Verdict, screen: &mut Screen) {
             screen.line("prune", format!("the last attempt has failed: {why}"));
         }
     }
-    if let Some(status) = &server.pruning {
-        show_unchecked_pruning(status, screen);
-    }
     if let Some(worker) = facts.worker() {
         show_warnings(worker, screen);
     }
@@ -128,22 +124,6 @@ fn show_owed(owed: &Owed, screen: &mut Screen) {
     if owed.kept_dead_letters > 0 {
         screen.more(
             "a kept dead letter was too large for its topic; `outbox-tailer parked` lists it",
-        );
-    }
-}
-
-fn show_unchecked_pruning(status: &PruningStatus, screen: &mut Screen) {
-    if let Some(why) = &status.unchecked {
-        screen.line(
-            "prune",
-            format!("rows are deleted without comparing them with Kafka: {why}"),
-        );
-    }
-    if status.skipped_backlogs > 0 {
-        let backlogs = counted(status.skipped_backlogs, "large backlog");
-        screen.line(
-            "prune",
-            format!("verification has skipped {backlogs}, whose rows are deleted without comparing them with Kafka"),
         );
     }
 }

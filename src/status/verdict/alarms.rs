@@ -7,9 +7,8 @@ use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Destructive;
 use crate::state::rows::ownership;
 use crate::state::rows::ownership::OwnershipPhase::{Returned, Returning};
-use crate::state::rows::verification::{list_step, release_step};
 use crate::state::tables;
-use crate::status::facts::{Facts, Unrepairable};
+use crate::status::facts::Facts;
 
 pub(crate) struct Alarm {
     /// The name under `problems` in JSON.
@@ -88,15 +87,12 @@ pub(super) fn find(facts: &Facts<'_>) -> Vec<Alarm> {
             Some(advice::LOST_TOPIC),
         );
     }
-    if let Some(problem) = server.verification.as_ref().and_then(|it| it.problem()) {
+    if let Some(problem) = &facts.unverified {
         add(
             "unverified",
             Incomplete,
             Some(problem.message().to_owned()),
-            match &facts.unrepairable {
-                Some(reason) => unrepairable(reason, &problem),
-                None => problem,
-            },
+            problem.clone(),
             Some(advice::UNVERIFIED),
         );
     }
@@ -173,25 +169,4 @@ fn parked(count: u64, has_pollers: bool) -> Diagnostic {
         .with_steps(has_pollers.then(ownership::after_bypass))
         .with_step(Step::with(lead, Command::tailer("parked --retry")))
         .with_step(Destructive::GiveUpParked.step("as a last resort"))
-}
-
-/// Adds the reason to the message of the unverified events, and replaces their steps.
-fn unrepairable(reason: &Unrepairable, unverified: &Diagnostic) -> Diagnostic {
-    let (reason, new_event) = match reason {
-        Unrepairable::Compacted(topic) => (
-            format!("topic {topic} is compacted, so a late event would roll its key back"),
-            "if consumers lack the state of a key, let the application write a new event for it",
-        ),
-        Unrepairable::WithoutRows => (
-            "no row has the id and the key of a listed event, so repair cannot clear it".to_owned(),
-            "if consumers need an event whose row is gone, let the application send its key's current state",
-        ),
-    };
-    let dry_run = Command::tailer("repair --dry-run");
-    Diagnostic::new(unverified.message())
-        .with_detail(reason)
-        .with_step(list_step())
-        .with_step(Step::with("to see what a repair would do, run", dry_run))
-        .with_hint(new_event)
-        .with_step(release_step(Command::tailer("unverified --release")))
 }

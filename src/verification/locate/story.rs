@@ -21,6 +21,8 @@ use crate::verification::verdict::Verdict;
 
 /// The number of holes that the text lists.
 const HOLES_SHOWN: usize = 20;
+/// On a compacted topic, a late event would roll its key back.
+const UNLESS_COMPACTED: &str = "unless its topic is compacted";
 
 /// Returns the name of an event's state, that of its reason, and a description for people.
 fn state(event: &LocatedEvent) -> (&str, Option<&str>, &str) {
@@ -282,12 +284,15 @@ impl Story {
                 undo = undo.option("--key", key);
             }
             let undo = undo.option("--table", table).flag(flag);
-            writeln!(f, "  to publish it {when}, run `{undo}`")?;
+            writeln!(
+                f,
+                "  to publish it {when}, run `{undo}`, {UNLESS_COMPACTED}"
+            )?;
         }
         if event.verdict == Some(Verdict::Missing) {
             let repair = quote::Command::tailer("repair").option("--id", id);
             let repair = repair.option("--table", table);
-            writeln!(f, "  to publish it, run `{repair}`")?;
+            writeln!(f, "  to publish it, run `{repair}`, {UNLESS_COMPACTED}")?;
         }
         for (index, record) in records.iter().enumerate() {
             let RecordPlace {

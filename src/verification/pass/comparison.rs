@@ -1,34 +1,38 @@
-//! Compares the rows of one pass, and lists those that `prune` must keep.
+//! Compares the rows of one pass, and records those that `prune` must keep.
 //!
 //! An UPDATE or a rewrite gives a row a new transaction id, so its record can precede the new ones.
-//! Before an explicit pass reports an event, it therefore searches the whole topic. An implicit pass
-//! looks back only a little, and calls a row missing only if the server has counted no such change.
-//! The server counts late and can forget, so a search of the whole topic precedes the alarm even
-//! then. In both kinds of pass, that search has a time limit.
+//! If a row lacks a record, a pass therefore looks back a little, which finds a row that was updated
+//! soon after its INSERT. Only then does it search the whole topics.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_postgres::Client;
 
+use super::backlog::{BacklogStep, RowCounts, STEP_ROWS};
+use super::outcome::{Outcome, RowFacts, shows_record};
 use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::outbox::catch_up::wait_until_published;
 use crate::outbox::reading::ScanTimer;
 use crate::outbox::rows::StoredTable;
+use crate::outbox::topic::Offsets;
+use crate::postgres::time::now_ms;
 use crate::postgres::xid::FullXid;
 use crate::state::audit::Destinations;
-use crate::state::rows::verification::VerificationMode::{self, Explicit, Implicit};
-use crate::state::rows::verification::VerifiedTable;
+use crate::state::milestones;
+use crate::state::rows::condition::Condition;
+use crate::state::rows::standing::Standing;
+use crate::state::rows::verification::{self, VerificationCursor, VerifiedTable};
 use crate::state::rows::watermark;
 use crate::state::slot::position;
-use crate::state::undelivered::unverified::{
-    self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent, UnverifiedFilter,
-};
-use crate::verification::records::{RecordScope, RecordSpan};
-use crate::verification::rows::RowCondition;
+use crate::state::undelivered::lost_topics;
+use crate::state::undelivered::unverified::{self, BATCH, NOT_FOUND, Recheck, UnverifiedEvent};
+use crate::verification::records::{CLOCK_MARGIN_MS, RecordScope, RecordSpan};
+use crate::verification::rows::{RowCondition, too_many};
 use crate::verification::summary::{ComparedEvent, Summary};
 use crate::verification::verdict::Verdict;
 use crate::verification::{Scope, TRANSACTION_WAIT, compare};
@@ -39,8 +43,10 @@ const WORKER_WAIT: Duration = Duration::from_secs(60);
 const RECHECK_BEFORE: Duration = Duration::from_secs(2 * 3600);
 /// How long a pass searches whole topics for the records of rows that are new.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(600);
-/// An implicit pass reads at least this many records per second in that search.
+/// Without `verify.interval`, a pass reads at least this many old records per second.
 const SEARCH_RATE: u32 = 50_000;
+/// More new rows than this become backlog, which bounds the temporary files.
+const NEW_ROWS_MAX: u64 = 4 * STEP_ROWS;
 
 /// The result of a pass.
 #[derive(Default)]
@@ -49,16 +55,17 @@ pub(crate) struct PassReport {
     /// The number of events that this pass could not verify, and the first of them.
     pub unverified_events: u64,
     pub first_unverified: Option<UnverifiedEvent>,
-    /// The number of events that have no matching record, and are not known to be missing either.
-    pub without_record: u64,
+    /// The number of events that can no longer be compared.
+    pub incomparable_events: u64,
 }
 
 pub(super) struct PassTable {
     /// The table as the pass will record it.
     pub verified: VerifiedTable,
-    pub compares_all_rows: bool,
-    /// Whether `prune` might delete a row only because its record was found.
-    pub needs_records: bool,
+    /// The transactions of the incomparable rows that `verified` does not have yet.
+    pub incomparable: Option<Range<FullXid>>,
+    /// See [`RowFacts::might_be_unstreamed`].
+    pub might_be_unstreamed: bool,
     /// Whether each new row has the id of the transaction that published it.
     pub has_original_xids: bool,
 }
@@ -66,55 +73,85 @@ pub(super) struct PassTable {
 pub(super) struct Pass<'a> {
     pub config: &'a Config,
     pub client: &'a Client,
-    pub mode: VerificationMode,
-    /// The [`VerificationMode::name`] of the slot.
+    /// The slot's [`verification::VerificationRow::name`].
     pub name: &'a str,
     pub rate: u32,
-    /// The limit for each comparison of rows.
-    pub rows_max: Option<u64>,
     pub timer: &'a ScanTimer,
     pub committed_before: Lsn,
     /// When the server's statistics include every UPDATE of the pass's rows.
     pub counted_at: Instant,
-    pub tables: &'a [PassTable],
-    /// The records that the previous pass has not covered.
-    pub new_records: RecordSpan,
-    /// The topics that might have been recreated or truncated, so that new records precede `new_records`.
-    pub recreated_topics: BTreeSet<String>,
+    pub tables: Vec<PassTable>,
+    /// Where the records begin that the previous pass has not covered.
+    pub previous_offsets: Offsets,
+    /// The cursor after this pass. [`Self::advance`] adds the tables.
+    pub cursor: VerificationCursor,
     pub report: PassReport,
 }
 
+/// Why a pass compares rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Occasion {
+    /// They were written since the previous pass.
+    New,
+    /// They were postponed, and have been published since.
+    Due,
+    Backlog,
+}
+
+/// The records that one comparison reads.
+enum Search {
+    Span(RecordSpan),
+    /// The new records, and some before them.
+    LookBack,
+    /// The whole topics. Only in the topics without such offsets can an old record have been removed.
+    Whole(Offsets),
+}
+
 impl Pass<'_> {
-    /// Compares the events again that earlier passes could not verify.
-    pub(super) async fn recheck(&mut self, searches_old_records: bool) -> Result<()> {
+    /// Compares the events again that the passes before transaction `since` could not verify.
+    pub(super) async fn recheck(
+        &mut self,
+        since: FullXid,
+        searches_old_records: bool,
+    ) -> Result<()> {
         let Pass { client, name, .. } = *self;
         let listed = |recheck: Recheck| {
             move |table: &StoredTable| recheck.rows(name, table.oid, &table.id, &table.key)
         };
         if let Some(oldest) = Recheck::Repairable.oldest(client, name).await? {
-            let mut spans = vec![self.new_records.clone()];
-            spans.extend(searches_old_records.then(|| old_records(oldest)));
+            // In a topic that was recreated or truncated, new records can precede the offsets.
+            let mut offsets = self.previous_offsets.clone();
+            let (slot, topics) = (
+                &self.config.postgres.slot,
+                offsets.keys().cloned().collect(),
+            );
+            let outdated = lost_topics::with_outdated_offsets(client, slot, topics, since).await?;
+            offsets.retain(|topic, _| !outdated.contains(topic));
+            let mut searches = vec![Search::Span(RecordSpan::From(offsets))];
+            searches.extend(searches_old_records.then(|| Search::Span(old_records(oldest))));
             let rows = listed(Recheck::Repairable);
-            for span in spans {
-                let summary = self.compare(&rows, span, false, |_| true).await?;
-                self.unlist(summary, Verdict::is_found).await?;
-            }
-            if let Some(summary) = self.search_recreated_topics(&rows, |_| true).await {
-                self.unlist(summary, Verdict::is_found).await?;
+            for search in searches {
+                let summary = compare(self.config, self.scope(&rows, &search, |_| true)).await?;
+                let found = summary.into_cleared(shows_record(self.config.prune.compare_values))?;
+                let entries = found.map(|event| Ok(self.entry(event?)));
+                unverified::delete_all(client, name, entries).await?;
             }
             self.recheck_rerouted().await?;
         }
         unverified::mark_due(client, name).await?;
         if Recheck::Due.oldest(client, name).await?.is_some() {
-            self.verify(&listed(Recheck::Due), false).await?;
+            let summary = self
+                .search_backwards(&listed(Recheck::Due), Occasion::Due)
+                .await?;
+            self.store(summary, Occasion::Due).await?;
             unverified::delete_due(client, name).await?;
         }
         Ok(())
     }
 
-    /// Unlists the events that were missing only because a worker used a new topic or format before
-    /// `init` recorded it. Those that were missing before that stay listed.
-    async fn recheck_rerouted(&mut self) -> Result<()> {
+    /// Calls the events incomparable that were missing only because a worker used a new topic or format
+    /// before `init` recorded it. Those that were missing before that stay missing.
+    async fn recheck_rerouted(&self) -> Result<()> {
         let Pass {
             config,
             client,
@@ -144,121 +181,167 @@ impl Pass<'_> {
             };
             let is_rerouted =
                 |verdict| matches!(verdict, Verdict::EarlierTopic | Verdict::EarlierFormat);
-            let span = self.new_records.clone();
-            let summary = self.compare(&rows, span, false, |_| true).await?;
-            self.unlist(summary, is_rerouted).await?;
+            let summary = compare(config, self.scope(&rows, &self.new_records(), |_| true)).await?;
+            let mut rerouted = summary.into_cleared(is_rerouted)?.peekable();
+            while rerouted.peek().is_some() {
+                let batch = rerouted.by_ref().take(BATCH);
+                let batch = batch.map(|event| Ok(self.incomparable_entry(event?)));
+                unverified::store(client, name, &batch.collect::<Result<Vec<_>>>()?).await?;
+            }
         }
         Ok(())
     }
 
-    /// Deletes the entries whose rows are all cleared, and returns the number of those rows.
-    async fn unlist(&self, summary: Summary, is_cleared: fn(Verdict) -> bool) -> Result<u64> {
-        let events = summary.into_cleared(is_cleared)?;
-        let entries = events.map(|event| Ok(self.entry(event?)));
-        unverified::delete_all(self.client, self.name, entries).await
+    /// Compares the rows that were written since the previous pass. Fails if they are [`too_many`].
+    pub(super) async fn verify_new(&mut self, rows: RowCondition<'_>) -> Result<()> {
+        let rows = |table: &StoredTable| without_polled(table, rows(table));
+        let summary = self.search_backwards(&rows, Occasion::New).await?;
+        self.store(summary, Occasion::New).await
     }
 
-    /// Compares rows, and stores those that `prune` must keep. `are_new` says that they were
-    /// written since the previous pass.
-    pub(super) async fn verify(&mut self, rows: RowCondition<'_>, are_new: bool) -> Result<()> {
-        let summary = self.compare_until_final(rows, are_new).await?;
-        self.report.compared_events += summary.count(|_| true);
-        if self.mode == Explicit {
-            self.report.without_record +=
-                summary.count(|verdict| verdict.precedes_change() && verdict.lacks_record());
+    /// Leaves the rows from transaction `since` on to [`Self::work_off_backlog`].
+    pub(super) fn add_to_backlog(&mut self, since: FullXid) {
+        for table in &mut self.tables {
+            table.verified.skip(since..self.cursor.verified_before);
         }
-        let is_complete = summary.is_read_from_origin;
-        // Whether a row without a record is missing, by table. It is determined when needed.
-        let mut is_conclusive = vec![is_complete.then_some(true); self.tables.len()];
-        let (listed_since, _) = watermark::observe(self.client).await?;
+    }
+
+    /// Compares the rows of the backlog, which were committed before `until_ms`.
+    pub(super) async fn work_off_backlog(&mut self, until_ms: i64) -> Result<()> {
+        let Pass { config, client, .. } = *self;
+        if !self.tables.iter().any(|table| table.verified.has_backlog()) {
+            return Ok(());
+        }
+        let until = self.cursor.verified_before;
+        match self
+            .verify_step(&BacklogStep { until, parts: 1 }, until_ms)
+            .await
+        {
+            Err(error) if too_many(&error) => {}
+            done => return done,
+        }
+        let mut counts = RowCounts::default();
+        for (table, PassTable { verified, .. }) in config.tables.iter().zip(&self.tables) {
+            let rows = backlog_of(verified, until);
+            counts.add(client, table, verified.oid, &rows).await?;
+        }
+        let watermarks = watermark::times(client, &config.postgres.slot).await?;
+        for step in counts.steps(until) {
+            let next = watermarks.iter().find(|(xmax, _)| *xmax >= step.until);
+            self.verify_step(&step, next.map_or(until_ms, |(_, at_ms)| *at_ms))
+                .await?;
+            self.advance().await?;
+        }
+        Ok(())
+    }
+
+    /// Compares rows that were probably committed before `until_ms`.
+    ///
+    /// The first search begins at the oldest row, and the second at the start of the topics. Newer
+    /// records are read only if a row is then missing, so rows whose records have expired cost no read.
+    async fn verify_step(&mut self, step: &BacklogStep, until_ms: i64) -> Result<()> {
+        let backlog = self.tables.iter().map(|table| &table.verified);
+        let backlog = BTreeMap::from_iter(backlog.map(|it| (it.oid, backlog_of(it, step.until))));
+        let until_ms = until_ms.saturating_add(CLOCK_MARGIN_MS);
+        for part in 0..step.parts {
+            let rows = |table: &StoredTable| {
+                let mut rows = backlog
+                    .get(&table.oid)
+                    .unwrap_or(&Condition::FALSE)
+                    .to_string();
+                if step.parts > 1 {
+                    let hash = unverified::hash(&table.id);
+                    rows += &format!(" AND abs({hash} % {}) = {part}", step.parts);
+                }
+                without_polled(table, rows)
+            };
+            let likely = Search::Span(RecordSpan::FromOldestRow { until_ms });
+            let mut summary = self.compare_published(&rows, &likely, true).await?;
+            if summary.count(Verdict::lacks_record) > 0 {
+                drop(summary);
+                let older = Search::Span(RecordSpan::Until(until_ms));
+                summary = self.compare_published(&rows, &older, false).await?;
+                if summary.has(Verdict::Missing) && until_ms < now_ms() {
+                    drop(summary);
+                    let whole = Search::Span(RecordSpan::Whole);
+                    summary = self.compare_published(&rows, &whole, false).await?;
+                }
+            }
+            self.store(summary, Occasion::Backlog).await?;
+        }
+        for table in &mut self.tables {
+            table.verified.cover(step.until);
+        }
+        Ok(())
+    }
+
+    /// Stores the cursor, with the incomparable rows so far.
+    pub(super) async fn advance(&mut self) -> Result<()> {
+        let Pass { client, name, .. } = *self;
+        for table in &mut self.tables {
+            if let Some(xids) = table.incomparable.take() {
+                let release =
+                    verification::last_release(client, &self.config.postgres.slot).await?;
+                table.verified.incomparable.add(xids, release);
+            }
+        }
+        self.cursor.tables = self
+            .tables
+            .iter()
+            .map(|table| table.verified.clone())
+            .collect();
+        unverified::recount(client, name).await?;
+        verification::advance(client, name, &self.cursor).await
+    }
+
+    /// Records the rows that `prune` must keep.
+    async fn store(&mut self, summary: Summary, occasion: Occasion) -> Result<()> {
+        let Pass {
+            config,
+            client,
+            name,
+            ..
+        } = *self;
+        self.report.compared_events += summary.count(|_| true);
+        let takeover = match occasion {
+            Occasion::Backlog => milestones::takeover(client, &config.postgres.slot).await?,
+            _ => None,
+        };
         let mut entries = Vec::new();
         for event in summary.into_kept()? {
             let event = event?;
-            let (verdict, table) = (event.verdict, &self.tables[event.table_index]);
-            let needs_operator = match (self.mode, &mut is_conclusive[event.table_index]) {
-                (Explicit, _) => verdict.needs_operator(),
-                (Implicit, _) if verdict != Verdict::Missing => false,
-                (Implicit, Some(known)) => *known,
-                (Implicit, unknown) => {
-                    *unknown.insert(are_new && self.has_original_xids(event.table_index).await?)
-                }
+            let table = &mut self.tables[event.table_index];
+            let xid = event.xmin.before(self.cursor.verified_before);
+            let facts = RowFacts {
+                can_be_old: occasion != Occasion::New || !table.has_original_xids,
+                precedes_takeover: Some(xid) <= takeover && event.verdict != Verdict::Unpublishable,
+                might_be_unstreamed: table.might_be_unstreamed,
             };
-            let mut entry = self.entry(event);
-            if needs_operator {
-                self.report.unverified_events += 1;
-                self.report.first_unverified.get_or_insert(entry.clone());
-            } else if !matches!(verdict, Verdict::Parked | Verdict::NotStreamed) {
-                if verdict.is_found() {
-                    continue;
+            match Outcome::of(event.verdict, facts, config.prune.compare_values) {
+                Outcome::Settled => {}
+                Outcome::Postponed => entries.push(self.entry(event)),
+                // The cursor has passed such a row already, so only its entry keeps it.
+                Outcome::Incomparable if occasion == Occasion::Due => {
+                    self.report.incomparable_events += 1;
+                    entries.push(self.incomparable_entry(event));
                 }
-                self.report.without_record +=
-                    u64::from(self.mode == Implicit && verdict.lacks_record());
-                if !table.needs_records {
-                    continue;
+                Outcome::Incomparable => {
+                    self.report.incomparable_events += 1;
+                    let known = table.incomparable.get_or_insert(xid..xid + 1);
+                    *known = known.start.min(xid)..known.end.max(xid + 1);
                 }
-                entry.verdict = NOT_FOUND.into();
+                Outcome::Unverified => {
+                    let entry = self.entry(event);
+                    self.report.unverified_events += 1;
+                    self.report.first_unverified.get_or_insert(entry.clone());
+                    entries.push(entry);
+                }
             }
-            entries.push(entry);
             if entries.len() == BATCH {
-                unverified::store(self.client, self.name, &entries).await?;
-                entries.clear();
+                unverified::store(client, name, &std::mem::take(&mut entries)).await?;
             }
         }
-        unverified::store(self.client, self.name, &entries).await?;
-        if self.mode == Implicit && !is_complete && self.report.unverified_events > 0 {
-            self.search_whole_topics(listed_since).await?;
-        }
-        Ok(())
-    }
-
-    /// Unlists those of the events that transactions from `xid` on have listed as missing whose records
-    /// are anywhere in their topics. If the search fails or takes too long, they all stay missing.
-    async fn search_whole_topics(&mut self, xid: FullXid) -> Result<()> {
-        let Pass { client, name, .. } = *self;
-        let listed = Recheck::MissingSince(xid);
-        let rows = |table: &StoredTable| listed.rows(name, table.oid, &table.id, &table.key);
-        let scope = self.scope(&rows, RecordSpan::Whole, false, |_| true);
-        let Some(summary) = self.search_in_time(scope).await else {
-            return Ok(());
-        };
-        let found = self.unlist(summary, Verdict::is_found).await?;
-        let report = &mut self.report;
-        report.unverified_events = report.unverified_events.saturating_sub(found);
-        let (_, mut first) = UnverifiedFilter::default()
-            .select(client, name, 1, false)
-            .await?;
-        report.first_unverified = first.pop().filter(|_| report.unverified_events > 0);
-        Ok(())
-    }
-
-    /// Compares rows with all records of the recreated topics, and the recent ones of the others.
-    /// Returns `None` if there is no such topic, or as [`Self::search_in_time`] does.
-    async fn search_recreated_topics(
-        &self,
-        rows: RowCondition<'_>,
-        keep: fn(Verdict) -> bool,
-    ) -> Option<Summary> {
-        if self.recreated_topics.is_empty() {
-            return None;
-        }
-        let mut scope = self.scope(rows, self.new_records.clone(), true, keep);
-        scope.records.whole_topics = self.recreated_topics.clone();
-        self.search_in_time(scope).await
-    }
-
-    /// Runs a comparison that reads whole topics. Warns and returns `None` if it fails or takes too long.
-    async fn search_in_time(&self, mut scope: Scope<'_>) -> Option<Summary> {
-        if self.mode == Implicit {
-            scope.records.rate = Some(self.rate.max(SEARCH_RATE));
-        }
-        let late = |_| Err(Error::transient("the topics are too long"));
-        let search = Box::pin(compare(self.config, scope));
-        let searched = timeout(SEARCH_TIMEOUT, search).await.unwrap_or_else(late);
-        if let Err(e) = &searched {
-            let why = e.line();
-            tracing::warn!("could not search the whole topics for missing events: {why}");
-        }
-        searched.ok()
+        unverified::store(client, name, &entries).await
     }
 
     /// Confirms [`PassTable::has_original_xids`] once the statistics have caught up.
@@ -276,71 +359,65 @@ impl Pass<'_> {
         Ok(!now.is_changed_since(verified))
     }
 
-    /// Compares rows until each has a final verdict.
-    async fn compare_until_final(&self, rows: RowCondition<'_>, are_new: bool) -> Result<Summary> {
-        let new_records = &self.new_records;
-        let summary = self.compare_published(rows, new_records, false).await?;
-        if summary.count(Verdict::needs_operator) == 0 || matches!(new_records, RecordSpan::Whole) {
+    /// Compares rows with the new records, and with ever older ones while a row lacks its record.
+    async fn search_backwards(
+        &mut self,
+        rows: RowCondition<'_>,
+        occasion: Occasion,
+    ) -> Result<Summary> {
+        let is_new = occasion == Occasion::New;
+        let is_found = shows_record(self.config.prune.compare_values);
+        let summary = self
+            .compare_published(rows, &self.new_records(), is_new)
+            .await?;
+        if summary.count(|verdict| verdict.lacks_record() && !is_found(verdict)) == 0 {
             return Ok(summary);
         }
-        if self.mode == Implicit {
-            drop(summary);
-            let is_provisional = |verdict| {
-                matches!(
-                    verdict,
-                    Verdict::OpenTransaction | Verdict::NotSetUp | Verdict::Pending
-                )
-            };
-            if let Some(summary) = self.search_recreated_topics(rows, might_be_listed).await
-                && summary.count(is_provisional) == 0
-            {
-                return Ok(summary);
-            }
-            return self.compare_published(rows, new_records, true).await;
-        }
-        let mut search = Box::pin(self.compare_published(rows, &RecordSpan::Whole, false));
-        // The search may be abandoned only if, without finding a record, it would give the same verdicts.
-        if are_new && !summary.has_unread_explanations {
-            if let Ok(searched) = timeout(SEARCH_TIMEOUT, &mut search).await {
-                return searched;
-            }
-            // The search must continue meanwhile: it can hold a lock that a migration waits for.
-            let are_original = tokio::select! {
-                searched = &mut search => return searched,
-                are_original = self.have_all_original_xids() => are_original?,
-            };
-            if are_original {
-                tracing::warn!(
-                    "stopped searching the whole topics for unverified events after ten minutes"
-                );
-                return Ok(summary);
-            }
-        }
         drop(summary);
-        search.await
-    }
-
-    async fn have_all_original_xids(&self) -> Result<bool> {
-        for index in 0..self.tables.len() {
-            if !self.has_original_xids(index).await? {
-                return Ok(false);
+        let summary = self
+            .compare_published(rows, &Search::LookBack, false)
+            .await?;
+        if !summary.has(Verdict::Missing) && !summary.has(Verdict::Retention) {
+            return Ok(summary);
+        }
+        let mut offsets = self.previous_offsets.clone();
+        for (index, table) in self.config.tables.iter().enumerate() {
+            self.tables[index].has_original_xids = self.has_original_xids(index).await?;
+            if !is_new || !self.tables[index].has_original_xids {
+                offsets.retain(|topic, _| !table.topic.may_route_to(topic));
             }
         }
-        Ok(true)
+        let are_all_new = is_new && self.tables.iter().all(|table| table.has_original_xids);
+        let whole = Search::Whole(offsets);
+        let search = self.compare_published(rows, &whole, false);
+        if !are_all_new {
+            drop(summary);
+            return search.await;
+        }
+        // The server counts updates late, and can forget them. Otherwise this search finds nothing.
+        timeout(SEARCH_TIMEOUT, search).await.unwrap_or_else(|_| {
+            tracing::warn!(
+                "stopped searching the whole topics for missing events after ten minutes"
+            );
+            Ok(summary)
+        })
     }
 
-    /// Compares rows, and again if the worker had yet to publish some of them.
+    /// Compares rows, and again if the worker had yet to publish some of them. With `is_limited`, it
+    /// fails if they are [`too_many`].
     async fn compare_published(
         &self,
         rows: RowCondition<'_>,
-        span: &RecordSpan,
-        looks_back: bool,
+        search: &Search,
+        is_limited: bool,
     ) -> Result<Summary> {
         let mut has_waited = false;
         loop {
-            let summary = self
-                .compare(rows, span.clone(), looks_back, might_be_listed)
-                .await?;
+            let scope = Scope {
+                rows_max: is_limited.then_some(NEW_ROWS_MAX),
+                ..self.scope(rows, search, might_be_kept)
+            };
+            let summary = Box::pin(compare(self.config, scope)).await?;
             if summary.has(Verdict::OpenTransaction) {
                 return Err(Error::transient(
                     "an open Kafka transaction hides the end of a topic",
@@ -360,33 +437,35 @@ impl Pass<'_> {
         }
     }
 
-    async fn compare(
-        &self,
-        rows: RowCondition<'_>,
-        span: RecordSpan,
-        looks_back: bool,
-        keep: fn(Verdict) -> bool,
-    ) -> Result<Summary> {
-        compare(self.config, self.scope(rows, span, looks_back, keep)).await
+    fn new_records(&self) -> Search {
+        Search::Span(RecordSpan::From(self.previous_offsets.clone()))
     }
 
     fn scope<'s>(
         &'s self,
         rows: RowCondition<'s>,
-        span: RecordSpan,
-        looks_back: bool,
+        search: &Search,
         keep: fn(Verdict) -> bool,
     ) -> Scope<'s> {
+        let span = match search {
+            Search::Span(span) => span.clone(),
+            Search::LookBack => RecordSpan::From(self.previous_offsets.clone()),
+            Search::Whole(offsets) => RecordSpan::From(offsets.clone()),
+        };
+        let is_recent = matches!(search, Search::Span(RecordSpan::From(_)) | Search::LookBack);
+        let rate = match is_recent || self.config.verify.is_some() {
+            true => self.rate,
+            false => self.rate.max(SEARCH_RATE),
+        };
         Scope {
             condition: Some(rows),
-            rows_max: self.rows_max,
             timer: Some(self.timer),
             committed_before: Some(self.committed_before),
             records: RecordScope {
                 span,
-                looks_back,
-                judges_whole_topics: self.mode == Explicit,
-                rate: Some(self.rate),
+                looks_back: matches!(search, Search::LookBack),
+                reads_whole_topics: matches!(search, Search::Whole(_)),
+                rate: Some(rate),
                 ..RecordScope::default()
             },
             wait: TRANSACTION_WAIT,
@@ -399,13 +478,37 @@ impl Pass<'_> {
         let oid = self.tables[event.table_index].verified.oid;
         event.into_entry(oid)
     }
+
+    fn incomparable_entry(&self, event: ComparedEvent) -> UnverifiedEvent {
+        UnverifiedEvent {
+            verdict: NOT_FOUND.into(),
+            ..self.entry(event)
+        }
+    }
 }
 
-fn might_be_listed(verdict: Verdict) -> bool {
-    match verdict {
-        Verdict::Pollers | Verdict::DeadLetter => false,
-        _ => verdict.needs_operator() || !verdict.is_found(),
+/// Returns the condition for the rows of a table's backlog below a transaction id.
+fn backlog_of(table: &VerifiedTable, until: FullXid) -> Condition {
+    let heaps = Vec::from_iter(table.heaps.iter().map(|heap| heap.oid));
+    Condition::precedes(until).and(&!table.is_outside_backlog(&heaps))
+}
+
+/// Narrows an SQL condition. Whether `prune` deletes a poller's row does not depend on its record.
+fn without_polled(table: &StoredTable, rows: String) -> String {
+    if !table.standings.had_pollers() {
+        return rows;
     }
+    let is_compared = |standing| standing != Standing::Polled;
+    format!("{rows} AND {}", table.standings.any("true", is_compared))
+}
+
+/// Returns whether a verdict can have another outcome than [`Outcome::Settled`].
+fn might_be_kept(verdict: Verdict) -> bool {
+    let worst = RowFacts {
+        might_be_unstreamed: true,
+        ..RowFacts::default()
+    };
+    Outcome::of(verdict, worst, true) != Outcome::Settled
 }
 
 /// Returns where to search again for the events that were listed at `listed_at` or later. `repair`

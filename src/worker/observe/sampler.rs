@@ -297,13 +297,6 @@ impl Sampler {
                 {
                     self.state.lock().pruning = Some(pruning.unwrap_or_default());
                 }
-                if config.prune.retention.is_none()
-                    && config.verify.is_some()
-                    && let Some(pruning) =
-                        answer(PruningStatus::read_without_retention(client, slot)).await
-                {
-                    self.state.lock().pruning = pruning;
-                }
             }
             sleep(INTERVAL).await;
         }

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use crate::support::monitoring::wait_until_owed;
 use crate::support::oracle::Topic;
 use crate::support::outboxes::by_revision;
-use crate::support::pruning::{EAGER, calm, eager, prune, watermark_passed};
+use crate::support::pruning::{EAGER, calm, eager, prune_what_is_proven, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::topics::recreate;
@@ -181,7 +181,7 @@ fn write(env: &mut TestEnv, payload: &str) {
 /// Prunes all that was delivered until now, and returns the beginnings of the other payloads.
 fn kept(env: &mut TestEnv) -> Vec<String> {
     watermark_passed(env);
-    prune(env, &[]);
+    prune_what_is_proven(env);
     env.texts("SELECT left(payload, 5) FROM outbox_event ORDER BY 1")
 }
 
@@ -223,8 +223,9 @@ fn a_never_streamed_row_is_kept_after_the_type_of_the_key_has_changed() {
     env.sql("ALTER TABLE outbox_event ADD noise float8 DEFAULT random()");
     assert_eq!(kept(&mut env), ["old"]);
 
+    // The entry no longer matches, so a pass lists the old row, which keeps all rows with its id.
     env.sql("ALTER TABLE outbox_event ALTER order_id TYPE uuid USING order_id::uuid");
-    env.sql("INSERT INTO outbox_event (order_id, payload) VALUES (gen_random_uuid(), 'new')");
+    env.sql("INSERT INTO outbox_event (order_id, revision, payload) VALUES (gen_random_uuid(), 2, 'new')");
     assert_eq!(kept(&mut env), ["old"]);
     worker.stop();
 }

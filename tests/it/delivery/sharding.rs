@@ -34,7 +34,11 @@ impl Share {
                 &format!("publication = {name:?}"),
             );
         let config = env.config.with_file_name(format!("{number}.toml"));
-        std::fs::write(&config, text).unwrap();
+        let verify = match text.contains("[verify]") {
+            true => "",
+            false => "\n[verify]\ninterval = '1s'\n",
+        };
+        std::fs::write(&config, text + verify).unwrap();
         Share { slot: name, config }
     }
 
@@ -80,7 +84,14 @@ fn insert(env: &mut TestEnv) {
 }
 
 fn prune(share: &Share) {
-    share.run(&["prune", "--retention", "0s", "--pause-ms", "0"]);
+    eventually("the other slot's passes have caught up", || {
+        let ended = worker::run(
+            &share.config,
+            &["prune", "--retention", "0s", "--pause-ms", "0"],
+        );
+        assert!(matches!(ended.code, Some(0 | 4)), "{ended:#?}");
+        (ended.code == Some(0)).then_some(())
+    });
 }
 
 /// Follows the manual until the copies are adopted.
@@ -296,7 +307,7 @@ fn a_row_filter_is_accepted_only_if_configured_and_every_event_has_a_key() {
 
 #[apply(test)]
 #[unless(no_row_filters)]
-fn pruning_the_rows_of_a_slot_that_does_not_verify_is_reported() {
+fn one_worker_prunes_the_rows_that_all_shares_have_verified() {
     let mut env = calm();
     env.exempt(EVENTS, "the slot is replaced");
     env.exempt(POSITIONS, "the slot is replaced");
@@ -305,38 +316,16 @@ fn pruning_the_rows_of_a_slot_that_does_not_verify_is_reported() {
     let shares = split(&mut env, alone);
     env.run_ok(&["drop", "--give-up-undelivered", &env.slot]);
     let mut workers = shares.each_ref().map(Share::streaming);
-    let dry_run = || {
-        shares[0]
-            .run(&["prune", "--retention", "0s", "--dry-run", "--json"])
-            .json()
-    };
     env.slot.clone_from(&shares[0].slot);
-    watermark_passed(&mut env);
-    assert!(dry_run()["unchecked"].is_null());
     insert(&mut env);
-    let report = eventually("the rows can be deleted", || {
-        watermark_passed(&mut env);
-        Some(dry_run()).filter(|report| report["rows"] == 40)
-    });
-    let why = report["unchecked"].as_str().unwrap();
-    assert!(
-        why.contains(&shares[1].slot) && why.contains("the same prune.retention"),
-        "{why}"
-    );
 
-    // The first worker prunes the whole table, and warns until the second one verifies.
     env.configure(set().worker(format!("{EAGER}\n[prune]\nretention = '1s'")));
-    for (number, is_unchecked) in [(0, true), (1, false)] {
-        let share = Share::new(&env, number);
-        workers[number].stop();
-        share.run(&["init"]);
-        workers[number] = share.streaming();
-        eventually("the worker has pruned and reported", || {
-            watermark_passed(&mut env);
-            let status = worker::run(&shares[0].config, &["status", "--json"]).json();
-            let pruning = status["pruning"].as_object()?;
-            (stored(&mut env).is_empty() && pruning["unchecked"].is_string() == is_unchecked)
-                .then_some(())
-        });
-    }
+    let pruning = Share::new(&env, 0);
+    workers[0].stop();
+    pruning.run(&["init"]);
+    workers[0] = pruning.streaming();
+    eventually("the whole table is pruned", || {
+        watermark_passed(&mut env);
+        stored(&mut env).is_empty().then_some(())
+    });
 }

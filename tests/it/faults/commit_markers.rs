@@ -8,7 +8,7 @@ use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, END_TXN, KafkaProxy};
 use crate::support::oracle::{self, EndOffsets, Topic};
 use crate::support::proxied::{Flag, behind_proxy};
-use crate::support::pruning::{eager, prune, stored, watermark_passed};
+use crate::support::pruning::{eager, prune_leaving_unproven, stored, watermark_passed};
 use crate::support::servers::{self, Kafka, LONG_SESSION, free_port};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
@@ -151,7 +151,7 @@ fn an_event_without_its_commit_marker_is_kept_found_and_repaired() {
     let mut worker = env.start_streaming();
     assert!(env.run(&["check"]).stdout.contains("KAFKA-20734"));
     watermark_passed(&mut env);
-    prune(&env, &[]);
+    prune_leaving_unproven(&env, &[]);
     assert!(stored(&mut env).contains(&lost));
     assert_eq!(verify(&env, &[], 3)["verdicts"]["missing"], 1);
     env.run_ok(&["repair"]);

@@ -13,7 +13,9 @@ use crate::support::findings::{findings, names};
 use crate::support::kafka_proxy::{Action, KafkaProxy, LIST_OFFSETS};
 use crate::support::monitoring::assert_incomplete;
 use crate::support::oracle::Topic;
-use crate::support::pruning::{calm, prune, stored, watermark_passed};
+use crate::support::pruning::{
+    calm, prune, prune_leaving_unproven, release_incomparable, stored, watermark_passed,
+};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv, unique};
 use crate::support::topics::{delete, recreate};
@@ -189,6 +191,8 @@ fn a_loss_that_is_accepted_before_the_worker_notices_it_stays_accepted() {
     env.topic.wait_for_count(20);
     watermark_passed(&mut env);
     assert_eq!(status(&env)["lost_topics"], json!([]));
+    prune_leaving_unproven(&env, &[]);
+    release_incomparable(&env);
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty());
 
@@ -392,9 +396,9 @@ fn an_open_transaction_of_another_producer_is_not_a_loss() {
     let mut worker = env.start_streaming(); // polls the offsets at once
     watermark_passed(&mut env);
     assert_eq!(status(&env)["lost_topics"], json!([]));
+    other.abort_transaction(limit).unwrap();
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty() && worker.logged(LOST).is_empty());
-    other.abort_transaction(limit).unwrap();
     worker.stop();
 }
 

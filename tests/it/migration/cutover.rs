@@ -577,7 +577,7 @@ fn bypassing_trigger(env: &mut TestEnv, write: impl Fn(&mut TestEnv)) {
 #[apply(test)]
 fn new_rows_are_stream_owned_whatever_the_application_writes() {
     let mut env = shop(poller::TABLES);
-    env.configure(set().worker("watermark_interval_ms = 1"));
+    env.configure(set().worker("watermark_interval_ms = 1\n[prune]\ncompare_values = false"));
     (0..3).for_each(|_| pay_all(&mut env, 1..11));
     let before = env.inventory();
     let plan = env.run_ok(&["cutover", "--dry-run"]);

@@ -55,8 +55,7 @@ fn missing_grants_for_pruning_are_shown_and_logged_while_events_flow() {
         problems[0]["name"] == "setup" && grant.contains("DELETE"),
         "{problems:#}"
     );
-    // With the grant alone, the worker would prune rows that it has not verified.
-    assert!(grant.contains("init --worker-role"), "{grant}");
+    assert!(grant.contains("outbox_tailer.verification"), "{grant}");
     worker.stop();
 }
 

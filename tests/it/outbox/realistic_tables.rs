@@ -64,6 +64,7 @@ fn events_that_other_tables_reference_are_kept_and_the_others_are_pruned() {
          GRANT SELECT, UPDATE ON outbox_tailer.position, outbox_tailer.ownership TO {name};
          GRANT SELECT ON outbox_tailer.schema_version, outbox_tailer.audit, outbox_tailer.not_streamed TO {name};
          GRANT SELECT, INSERT, DELETE ON outbox_tailer.watermark TO {name}; GRANT INSERT ON outbox_tailer.audit TO {name};
+         GRANT SELECT, INSERT, UPDATE, DELETE ON outbox_tailer.verification, outbox_tailer.unverified TO {name};
          GRANT SELECT, DELETE ON outbox_event TO {name}"
     ));
     let url = env.settings.url.clone();

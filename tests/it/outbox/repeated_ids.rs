@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::support::oracle::Topic;
 use crate::support::outboxes::{REVISIONS, by_revision};
-use crate::support::pruning::{EAGER, prune, watermark_passed};
+use crate::support::pruning::{EAGER, prune, prune_what_is_proven, watermark_passed};
 use crate::support::recovery::drop_slot;
 use crate::support::servers::{self, no_row_filters};
 use crate::support::settings::set;
@@ -44,7 +44,7 @@ fn published(env: &TestEnv) -> Vec<String> {
 /// Prunes all that was delivered until now, and returns the beginnings of the other payloads.
 fn kept(env: &mut TestEnv) -> Vec<String> {
     watermark_passed(env);
-    prune(env, &[]);
+    prune_what_is_proven(env);
     env.value("SELECT array(SELECT left(payload, 20) FROM outbox_event ORDER BY 1)")
 }
 

@@ -83,7 +83,7 @@ impl History {
         let mut env = TestEnv::with(server, servers::shared_kafka(), &table, &[]);
         env.exempt(EVENTS, "gaps are accepted, and events skipped");
         env.exempt(POSITIONS, "the slot is moved manually");
-        env.settings.worker = EAGER.to_owned();
+        env.settings.worker = format!("{EAGER}\n[prune]\ncompare_values = false"); // rows are updated
         env.settings.witness = "kind = 'none'".to_owned(); // halves the worker's startup time
         env.write_config();
         let mut history = History {
@@ -579,7 +579,12 @@ impl History {
         let ended = self
             .env
             .run(&["prune", "--retention", "0s", "--pause-ms", "0"]);
-        assert_eq!(ended.code, Some(0), "{ended:#?}");
+        // A row that was inserted into a detached partition has no record.
+        let has_listed = self.present.intersection(&known).next().is_some();
+        assert!(
+            ended.code == Some(0) || (ended.code == Some(3) && has_listed),
+            "{ended:#?}"
+        );
         self.check_deleted_rows();
         let idle: Vec<&String> = self.present.difference(&known).collect();
         assert!(

@@ -25,7 +25,7 @@ const DELIVERED: Row = Row {
 /// A slot that keeps only the rows that it has recorded.
 const CAUGHT_UP: Slot = Slot {
     confirmed_batches: BATCH_AGE_HOURS.len(),
-    passes: Passes::ImplicitDone,
+    passes: Passes::Done,
     has_lost_topic: false,
 };
 
@@ -69,7 +69,7 @@ fn every_standing() -> Vec<Row> {
 
 fn every_row(filter: Filter, partitions: &[Option<Partition>], slots: usize) -> Vec<Row> {
     use Verdict::*;
-    let verdicts = [Present, Missing, CannotTell, Excused, Postponed];
+    let verdicts = [Present, Missing, CannotTell, Incomparable, Postponed];
     let all: u8 = (1 << slots) - 1;
     let fewest = if filter == Filter::None { all } else { 0 };
     let rows = vary(&every_standing(), verdicts, |row, it| row.verdict = *it);
@@ -82,11 +82,12 @@ fn every_row(filter: Filter, partitions: &[Option<Partition>], slots: usize) -> 
 fn every_verification(confirmed_batches: &[usize]) -> Vec<Vec<Slot>> {
     let kinds = [
         Passes::None,
-        Passes::ImplicitBehind,
-        Passes::ImplicitDone,
-        Passes::ImplicitBegunLater,
-        Passes::ExplicitBehind,
-        Passes::ExplicitDone,
+        Passes::Behind,
+        Passes::BegunLater,
+        Passes::Done,
+        Passes::DoneImplicitly,
+        Passes::Incomparable,
+        Passes::Released,
     ];
     let mut all: Vec<Vec<Slot>> = vec![Vec::new()];
     for &confirmed_batches in confirmed_batches {
@@ -114,19 +115,15 @@ fn assert_agrees(outbox: &mut Outbox, rows: &[Row], situation: &Situation) {
     }
 }
 
-/// Returns the pruners that can differ. One slot suffices to show that explicit verification binds all alike.
+/// Returns the pruners to compare. One slot suffices to show what `prune.verify = false` ignores.
 fn pruners(slots: &[Slot]) -> &'static [Pruner] {
-    let has = |kinds: &[Passes]| slots.iter().any(|slot| kinds.contains(&slot.passes));
-    if slots.len() > 1 && has(&[Passes::ExplicitBehind, Passes::ExplicitDone]) {
-        &[Pruner::Command]
-    } else if has(&[Passes::None, Passes::ImplicitBehind, Passes::ExplicitBehind]) {
-        &[Pruner::Command, Pruner::Worker, Pruner::WorkerAfterAnHour]
-    } else {
-        &[Pruner::Command, Pruner::Worker]
+    match slots.len() {
+        1 => &[Pruner::Worker, Pruner::WithoutProof],
+        _ => &[Pruner::Worker],
     }
 }
 
-/// Compares every row under every kind of verification. Each slot has confirmed so many batches.
+/// Compares every row under every state of verification. Each slot has confirmed so many batches.
 fn compare(filter: Filter, partitions: &[Option<Partition>], confirmed_batches: &[usize]) {
     let rows = every_row(filter, partitions, confirmed_batches.len());
     let mut outbox = Outbox::create(&rows, filter, confirmed_batches);
@@ -168,7 +165,7 @@ fn two_slots_prune_what_the_manual_says() {
 
 #[apply(test)]
 fn a_slot_that_has_lost_its_topic_or_confirmed_nothing_keeps_every_row() {
-    let (rows, filter, pruner) = ([DELIVERED], Filter::None, Pruner::Command);
+    let (rows, filter, pruner) = ([DELIVERED], Filter::None, Pruner::Worker);
     for confirmed_batches in [3, 0] {
         let mut outbox = Outbox::create(&rows, filter, &[3, confirmed_batches]);
         for lost in [None, Some(0), Some(1)] {
@@ -208,9 +205,10 @@ fn partitions_are_dropped_as_the_manual_says() {
     }));
     let mut outbox = Outbox::create(&rows, Filter::None, &[3]);
     for passes in [
-        Passes::ExplicitBehind,
-        Passes::ImplicitBegunLater,
-        Passes::ImplicitDone,
+        Passes::Behind,
+        Passes::BegunLater,
+        Passes::Incomparable,
+        Passes::Done,
     ] {
         let situation = Situation {
             slots: vec![Slot {
@@ -218,7 +216,7 @@ fn partitions_are_dropped_as_the_manual_says() {
                 ..CAUGHT_UP
             }],
             filter: Filter::None,
-            pruner: Pruner::Command,
+            pruner: Pruner::Worker,
         };
         outbox.prune(&situation);
         for row in &rows {

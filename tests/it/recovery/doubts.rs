@@ -9,7 +9,7 @@ use super::recovers;
 use crate::support::failovers::restored;
 use crate::support::findings::{apply_fixes, findings};
 use crate::support::proxied::hide_describe_configs;
-use crate::support::pruning::{EAGER, prune, watermark_passed};
+use crate::support::pruning::{EAGER, prune, release_incomparable, watermark_passed};
 use crate::support::recovery::{declines, drop_slot, log_in_as_worker, turn_on};
 use crate::support::servers::{self, Postgres};
 use crate::support::settings::set;
@@ -87,6 +87,10 @@ fn rows_after_pruning(env: &mut TestEnv) -> i64 {
     worker.stop();
     // Retention explains absent records only if the stream is old enough.
     env.sql("UPDATE outbox_tailer.audit SET at = at - interval '1 year'");
+    let kept = env.run_retrying_timeouts(&["prune", "--retention", "0s", "--json"]);
+    if kept.json()["kept"]["incomparable"].is_number() {
+        release_incomparable(env);
+    }
     prune(env, &[]);
     env.value("SELECT count(*) FROM outbox_event")
 }

@@ -15,7 +15,7 @@ use crate::support::eventually;
 use crate::support::failovers::restore_into;
 use crate::support::findings::report_with_kafka;
 use crate::support::oracle::Topic;
-use crate::support::pruning::{EAGER, prune, watermark_passed};
+use crate::support::pruning::{EAGER, prune, prune_leaving_unproven, watermark_passed};
 use crate::support::servers::{self, Postgres, is_at_least};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
@@ -319,7 +319,7 @@ impl Installation {
         ]);
         assert_eq!(named(&verify(&self.env, &[], 3)), expected, "{setup:?}");
 
-        prune(&self.env, &[]);
+        prune_leaving_unproven(&self.env, &[]);
         let kept: BTreeSet<String> = self.env.texts("SELECT id::text FROM events");
         let expected = [SKIPPED, NOT_STREAMED, DEAD_LETTER, MISSED].map(|id| id.to_string());
         assert_eq!(kept, BTreeSet::from(expected), "{setup:?}");
@@ -418,7 +418,7 @@ fn an_old_change_to_a_partition_excuses_no_missing_event() {
         let (env, count) = (&mut installation.env, "SELECT count(*) FROM events");
         let missed: i64 = env.value(count);
         assert_eq!(verify(env, &[], 3)["verdicts"]["missing"], missed);
-        prune(env, &[]);
+        prune_leaving_unproven(env, &[]);
         assert_eq!(env.value::<i64>(count), missed);
     });
 }

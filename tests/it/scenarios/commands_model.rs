@@ -73,10 +73,10 @@ fn pruning_keeps_the_rows_that_the_stream_has_missed() {
 
 #[apply(test)]
 #[before_release]
-fn pruning_keeps_or_counts_the_missed_rows_of_a_trimmed_topic() {
+fn pruning_keeps_the_missed_rows_of_a_trimmed_topic() {
     let plans = [
         format!("WorkerPrunes / InitFromNow Write AwaitPruning Expire {MISS} AwaitPruning"),
-        // Retention can explain the absence, so the rows are deleted, but counted.
+        // Retention can explain the absence, so the rows are incomparable.
         format!("/ InitFromNow Write CatchUp {MISS} CatchUp Expire Prune"),
     ];
     check_plans(&plans.map(|plan| Plan::parse(&plan)), 2);

@@ -6,7 +6,7 @@ mod worker_role;
 
 use std::io::{BufRead, BufReader};
 
-use crate::support::findings::{apply_fixes, findings, fix_of, names};
+use crate::support::findings::{apply_fixes, findings, fix_of, grant_passes, names};
 use crate::support::pruning::{EAGER, prune, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, OUTBOX, POSITIONS, TestEnv};
@@ -108,6 +108,7 @@ fn the_suggested_grants_suffice_to_set_up_publish_and_clean_up() {
     env.topic.wait_for_count(201);
 
     role_granted_for(&mut env, "prunes", "prune");
+    grant_passes(&mut env);
     assert!(prune(&env, &[]).stdout.starts_with("deleted 10"));
 
     let large = "INSERT INTO outbox_event (order_id, revision, event_type, payload)

@@ -11,7 +11,9 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer as _};
 use serde_json::Value;
 
 use crate::support::eventually;
-use crate::support::findings::{LATE, apply_fixes, assert_findings, findings, fix_of, names};
+use crate::support::findings::{
+    LATE, apply_fixes, assert_findings, findings, fix_of, grant_passes, names,
+};
 use crate::support::oracle::Topic;
 use crate::support::servers::{self, Kafka, Postgres, before_postgres_18, is_at_least};
 use crate::support::settings::set;
@@ -535,6 +537,9 @@ fn missing_privileges_are_reported_for_each_command() {
             &[&always[..], &["privileges"]].concat(),
         );
         apply_fixes(&superuser, &found, &["privileges"]);
+        if command == "prune" {
+            grant_passes(&mut env);
+        }
         assert_findings(&env, &["--for", command], &always);
     }
     let mut worker = env.start_streaming();

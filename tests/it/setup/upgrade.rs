@@ -148,7 +148,9 @@ fn roles_that_were_granted_by_hand_keep_working_and_only_workers_read_set_aside(
     env.sql(&format!(
         "CREATE ROLE {pruner} LOGIN; GRANT USAGE ON SCHEMA outbox_tailer TO {pruner};
          GRANT SELECT ON ALL TABLES IN SCHEMA outbox_tailer TO {pruner};
-         GRANT INSERT ON outbox_tailer.audit TO {pruner}; GRANT SELECT, DELETE ON outbox_event TO {pruner}"
+         GRANT INSERT ON outbox_tailer.audit TO {pruner}; GRANT SELECT, DELETE ON outbox_event TO {pruner};
+         GRANT INSERT, UPDATE ON outbox_tailer.verification TO {pruner};
+         GRANT INSERT, UPDATE, DELETE ON outbox_tailer.unverified TO {pruner}"
     ));
     env.assert_usage_error(&["init"], &["could not upgrade", "as role postgres"]);
     env.log_in_as("postgres");

@@ -65,6 +65,12 @@ pub fn fix_of(finding: &Value) -> String {
     Vec::from_iter(steps.iter().map(|step| step["text"].as_str().unwrap())).join("; ")
 }
 
+/// Runs the `GRANT` that `check` suggests for a role whose `prune` runs passes.
+pub fn grant_passes(env: &mut TestEnv) {
+    let fix = fix_of(&finding(env, "prune", "verification_delayed").unwrap());
+    env.sql(fix.split('`').nth(1).unwrap());
+}
+
 pub fn names(findings: &[Value]) -> BTreeSet<&str> {
     findings
         .iter()

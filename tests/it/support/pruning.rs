@@ -72,22 +72,54 @@ pub fn watermark_passed(env: &mut TestEnv) {
     );
 }
 
-pub fn prune(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
-    let output = env.run_retrying_timeouts(
-        &[
-            &["prune", "--retention", "0s", "--pause-ms", "0"],
-            arguments,
-        ]
-        .concat(),
-    );
+fn run_prune(env: &TestEnv, arguments: &[&str], code: i32) -> CommandOutput {
+    let all = [
+        &["prune", "--retention", "0s", "--pause-ms", "0"],
+        arguments,
+    ]
+    .concat();
+    let output = env.run_retrying_timeouts(&all);
     assert_eq!(
         output.code,
-        Some(0),
+        Some(code),
         "{arguments:?}: {}{}",
         output.stdout,
         output.stderr
     );
     output
+}
+
+pub fn prune(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
+    run_prune(env, arguments, 0)
+}
+
+/// Runs a `prune` that must keep unverified or incomparable rows.
+pub fn prune_leaving_unproven(env: &TestEnv, arguments: &[&str]) -> CommandOutput {
+    let output = run_prune(env, arguments, 3);
+    assert!(output.stderr.contains("old rows"), "{output:#?}");
+    output
+}
+
+/// Runs a `prune` for the rows that it leaves, which can include unverified ones.
+pub fn prune_what_is_proven(env: &TestEnv) {
+    let output =
+        env.run_retrying_timeouts(&["prune", "--retention", "0s", "--pause-ms", "0", "--json"]);
+    let has_unverified = output.json()["kept"]["unverified"].is_number();
+    assert_eq!(
+        output.code,
+        Some(if has_unverified { 3 } else { 0 }),
+        "{output:#?}"
+    );
+}
+
+pub fn release_incomparable(env: &TestEnv) {
+    env.run_ok(&[
+        "unverified",
+        "--release",
+        "--incomparable",
+        "--reason",
+        "test",
+    ]);
 }
 
 pub fn refused(env: &TestEnv, expected: &str) {

@@ -214,19 +214,6 @@ groups:
           summary: Pruning fails, so an outbox table grows
           runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerprunefailing'
 
-      # A skipped backlog counts for a day. The count is stored, so it survives a change of workers.
-      - alert: OutboxTailerPruneUnchecked
-        expr: |
-          max by (job) (outbox_tailer_prune_unchecked > 0)
-          or
-            max by (job) (outbox_tailer_prune_skipped_backlogs > 0)
-            > min by (job) (min_over_time(outbox_tailer_prune_skipped_backlogs[1d]))
-        for: 1h
-        labels: { severity: warning }
-        annotations:
-          summary: Rows are pruned without comparing them with Kafka
-          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerpruneunchecked'
-
       - alert: OutboxTailerSlotUnseen
         expr: time() - max by (job) (outbox_tailer_slot_sampled_timestamp_seconds) > 300
         for: 2m

@@ -1,4 +1,4 @@
-//! Finds the rows that a poller had delivered before `cutover --after-id`. No column marks them, so
+//! Finds the rows that a poller is assumed to have delivered before `cutover --after-id`. No column marks them, so
 //! they are known by their id, and by being older than the cutover.
 
 use postgres_protocol::escape::escape_literal;
@@ -9,7 +9,7 @@ use crate::core::outbox_event::ColumnName;
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::catalog::members::MemberSql;
-use crate::postgres::xid::is_older;
+use crate::postgres::xid::{CYCLE, full_xid, is_older};
 use crate::state::audit::CutoverDetail;
 use crate::state::milestones;
 
@@ -25,6 +25,7 @@ pub(super) async fn condition(
         CutoverDetail {
             column: Some(column),
             after_id: Some(last_id),
+            oldest_xid,
             ..
         },
         xid,
@@ -40,9 +41,13 @@ pub(super) async fn condition(
     // so it does no harm if the id is converted only for an older row. `concat` keeps the planner from
     // converting it, because it is not immutable.
     let last_id = format!("(SELECT concat({})::{sql_type})", escape_literal(&last_id));
+    // A row looks new once the counter has passed its transaction id again.
+    let mut existed = is_older("r", xid);
+    if let Some(oldest) = oldest_xid {
+        existed += &format!(" OR {} >= {}", full_xid("r.xmin"), oldest + CYCLE);
+    }
     Ok(Some(format!(
-        "CASE WHEN {} AND {value} IS NOT NULL THEN ({value})::{sql_type} <= {last_id} END",
-        is_older("r", xid)
+        "CASE WHEN ({existed}) AND {value} IS NOT NULL THEN ({value})::{sql_type} <= {last_id} END"
     )))
 }
 

@@ -303,25 +303,6 @@ impl Destinations {
         }
         Ok(earlier)
     }
-
-    /// Works like [`Self::earlier`], but a route that a worker uses counts even if it is not accepted.
-    pub(crate) async fn earlier_than_used(
-        &self,
-        client: &impl Query,
-        config: &Config,
-        row: &PositionRow,
-    ) -> Result<EarlierDestinations> {
-        let mut earlier = self.earlier(client, config, row).await?;
-        let notes = NoteKind::Route.read(client, &config.postgres.slot).await?;
-        let changed = self.changed(client, config, row).await?;
-        for (entry, route) in changed.into_iter().map(|table| Setting::Route.of(table)) {
-            let noted = notes.get(&note_name(&entry, &route));
-            if let Some((before, _)) = noted.and_then(|note| parse_note(note)) {
-                earlier.by_entry.insert((Setting::Route, entry), before);
-            }
-        }
-        Ok(earlier)
-    }
 }
 
 /// Infers the changed entries from the topics whose partition counts workers have recorded.

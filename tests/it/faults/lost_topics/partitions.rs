@@ -6,7 +6,7 @@ use super::{LOST, assert_rows_are_kept, status};
 use crate::support::eventually;
 use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::Message;
-use crate::support::pruning::{calm, prune, stored, watermark_passed};
+use crate::support::pruning::{calm, prune, prune_leaving_unproven, stored, watermark_passed};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
 use crate::support::topics::{produce, recreate};
@@ -188,6 +188,9 @@ fn a_role_without_access_to_the_notes_stores_its_offsets_and_the_worker_watches_
     env.run_ok(&["init", "--accept-lost-topic", &name]);
     wait_for_metric(&mut worker, "lost_topics", |lost| lost == 0.0);
     assert_eq!(status(&env)["lost_topics"], json!([]));
+    // A pass has listed the lost events before the loss was accepted.
+    prune_leaving_unproven(&env, &[]);
+    env.run_ok(&["unverified", "--release", "--reason", "test"]);
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty());
     worker.stop();

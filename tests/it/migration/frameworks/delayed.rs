@@ -4,7 +4,9 @@ use super::{findings, with_tables};
 use crate::support::eventually;
 use crate::support::findings::finding;
 use crate::support::frameworks::TABLES;
-use crate::support::pruning::{prune, watermark_passed};
+use crate::support::pruning::{
+    prune, prune_leaving_unproven, release_incomparable, watermark_passed,
+};
 use crate::support::servers::free_port;
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
@@ -271,6 +273,8 @@ fn prune_keeps_a_delayed_row_that_an_earlier_configuration_called_delivered() {
     let mut worker = env.start_streaming();
     insert(&mut env, 3, "Scheduled");
     watermark_passed(&mut env);
+    prune_leaving_unproven(&env, &[]);
+    release_incomparable(&env);
     let pruned = prune(&env, &[]).stdout;
     assert!(pruned.contains("1 event: marked as delayed"), "{pruned}");
     assert_eq!(rows(&mut env), "2 Delayed", "{pruned}");

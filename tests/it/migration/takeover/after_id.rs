@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 
 use super::{WITH_MESSAGE_ID, insert, librdkafka, poll, shop};
 use crate::support::failovers::restored_in_one_transaction;
-use crate::support::pruning::{EAGER, prune, watermark_passed};
+use crate::support::pruning::{
+    EAGER, prune_leaving_unproven, release_incomparable, watermark_passed,
+};
 use crate::support::settings::set;
 use crate::support::test_env::{POSITIONS, TestEnv};
 use crate::support::verification::{named, next_pass, unverified_ids, verify};
@@ -77,49 +79,55 @@ fn rows_up_to_the_last_id_are_the_pollers_unless_they_lack_a_record_or_are_later
     let status = env.run(&["status"]).stdout;
     assert!(status.contains("backfill --not-streamed"), "{status}");
 
-    list_as_earlier_release(&mut env, "/implicit");
-    let pruned = prune(&env, &[]).stderr;
-    assert!(pruned.contains("cleared 11 unverified events"), "{pruned}");
+    // Nothing proves the poller's rows, so only the worker's are deleted before a release.
+    let kept = |env: &TestEnv| prune_leaving_unproven(env, &["--json"]).json()["kept"].take();
+    assert_eq!(
+        kept(&env),
+        json!({ "incomparable": 49, "not_streamed": 1, "unverified": 1 })
+    );
+    release_incomparable(&env);
+    assert_eq!(kept(&env), json!({ "not_streamed": 1, "unverified": 1 }));
     let left: Vec<String> = env.texts("SELECT event_id::text FROM outbox_event ORDER BY 1");
     assert_eq!(left, ["0", "45"]);
     worker.stop();
 }
 
 #[apply(test)]
-fn the_pollers_rows_that_an_earlier_release_has_listed_are_cleared_and_no_others() {
+fn no_upgrade_releases_a_pollers_row_that_an_earlier_release_has_listed() {
     let mut env = after_cutover();
     env.configure(set().worker(format!("{EAGER}\n[verify]\ninterval = '1s'")));
+    list_as_earlier_release(&mut env, "/implicit");
     env.run_ok(&["init"]);
-    // One of the worker's rows shares its entry with a poller's, and another one is deleted.
-    env.sql("ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_pkey");
-    miss_rows(&mut env, "(-1, 98), (0, 99), (2, 1001 % 20)");
-    list_as_earlier_release(&mut env, "");
-    env.sql("DELETE FROM outbox_event WHERE event_id = -1");
-    let (cleared, workers) = ("cleared 10 unverified events", ["-1", "0", "2"]);
-
     let mut worker = env.start_streaming();
+    next_pass(&mut env);
+    watermark_passed(&mut env);
+    // This event is in Kafka, so nothing is republished.
+    env.run_ok(&["repair", "--id", "55"]);
+    release_incomparable(&env);
+    prune_leaving_unproven(&env, &[]);
+    let expired = "SELECT count(*) FROM outbox_event WHERE event_id <= 10";
     assert_eq!(
-        next_pass(&mut env)["unverified_events"],
-        json!({ "missing": 3 })
+        (env.value::<i64>(expired), unverified_ids(&env).len()),
+        (10, 10)
     );
     worker.stop();
-    assert_eq!(worker.logged(cleared).len(), 1);
-    assert_eq!(unverified_ids(&env), workers);
-    assert_eq!(env.status()["pruning"]["without_record"], 10);
+}
 
-    // This event is in Kafka, so nothing is republished.
-    let repair = ["repair", "--id", "55"];
-    list_as_earlier_release(&mut env, "");
-    let repaired = env.run_ok(&repair).stderr;
-    assert!(repaired.contains(cleared), "{repaired}");
-    assert_eq!(unverified_ids(&env), workers);
-
-    // A restore can write the outbox before the audit records, so that every row seems to precede the cutover.
-    env.sql("UPDATE outbox_event SET revision = revision");
-    env.sql("UPDATE outbox_tailer.audit SET detail = detail - 'writer'");
-    list_as_earlier_release(&mut env, "");
-    env.run_ok(&repair);
-    assert_eq!(unverified_ids(&env).len(), 13);
+#[apply(test)]
+fn a_row_up_to_the_last_id_is_not_missing_once_the_counter_has_passed_it_again() {
+    let mut env = after_cutover();
+    miss_rows(&mut env, "(0, 99)");
+    assert_eq!(named(&verify(&env, &["--id", "0"], 3)), ["missing - 0"]);
+    // The cutover would have recorded this for a row that is one cycle older than it looks.
+    env.sql(
+        "UPDATE outbox_tailer.audit SET detail = detail || jsonb_build_object(
+           'oldest_xid', (detail->>'oldest_xid')::bigint - 4294967296,
+           'writer', detail->'writer' || jsonb_build_object('xid', pg_current_xact_id()::text))
+         WHERE action = 'cutover'",
+    );
+    miss_rows(&mut env, "(-1, 98)");
+    let report = verify(&env, &["--id=-1"], 0);
+    assert_eq!(report["reasons"]["accounted_for"], json!({ "pollers": 1 }));
 }
 
 #[apply(test)]

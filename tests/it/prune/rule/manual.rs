@@ -30,22 +30,26 @@ pub enum Verdict {
     Present,
     Missing,
     CannotTell,
-    /// There is no record, for a reason that needs no action, such as `earlier_topic`.
-    Excused,
+    /// It was listed, and can no longer be compared.
+    Incomparable,
     /// The event was still parked or not streamed, and a later pass will compare it.
     Postponed,
 }
 
-/// The kind of a slot's verification, and how far its passes have come.
+/// How far a slot's passes have come.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Passes {
     None,
-    ImplicitBehind,
-    ImplicitDone,
-    /// The rows are older than the first pass.
-    ImplicitBegunLater,
-    ExplicitBehind,
-    ExplicitDone,
+    Behind,
+    /// The rows are in the backlog.
+    BegunLater,
+    Done,
+    /// An earlier release has stored them under `SLOT/implicit`.
+    DoneImplicitly,
+    /// The rows can no longer be compared.
+    Incomparable,
+    /// An operator has released those.
+    Released,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -60,11 +64,9 @@ pub enum Filter {
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Pruner {
-    /// The command, with its own comparison turned off.
-    Command,
     Worker,
-    /// A worker that no longer waits for implicit passes that are behind.
-    WorkerAfterAnHour,
+    /// The command, with `prune.verify = false`.
+    WithoutProof,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -119,25 +121,22 @@ pub fn may_delete(row: &Row, situation: &Situation) -> bool {
 }
 
 fn slot_allows(index: usize, row: &Row, situation: &Situation) -> bool {
-    use Passes::{ExplicitBehind, ExplicitDone, ImplicitBehind, ImplicitDone};
-    use Verdict::{Excused, Missing, Postponed, Present};
+    use Verdict::{CannotTell, Missing, Present};
 
     let slot = situation.slots[index];
     let verdict = match row.slot == index && slot.passes != Passes::None {
         true => row.verdict,
         false => Present,
     };
-    let is_explicit =
-        (situation.slots.iter()).any(|slot| matches!(slot.passes, ExplicitBehind | ExplicitDone));
-    let awaits_pass = match (situation.pruner, slot.passes) {
-        (Pruner::Command, _) => false,
-        (pruner, Passes::None) => pruner == Pruner::Worker && index == 0,
-        (pruner, ImplicitBehind) => pruner == Pruner::Worker,
-        _ => verdict == Postponed,
-    };
-    let passes_verification = match is_explicit {
-        true => slot.passes == ExplicitDone && matches!(verdict, Present | Excused),
-        false => verdict != Missing && !awaits_pass,
+    let is_proven = verdict == Present
+        && match slot.passes {
+            Passes::None | Passes::Behind | Passes::BegunLater => false,
+            Passes::Incomparable => row.standing == Standing::Polled,
+            Passes::Done | Passes::DoneImplicitly | Passes::Released => true,
+        };
+    let passes_verification = match situation.pruner {
+        Pruner::Worker => is_proven,
+        Pruner::WithoutProof => !matches!(verdict, Missing | CannotTell),
     };
     let might_match_by_update = matches!(
         situation.filter,
@@ -145,9 +144,7 @@ fn slot_allows(index: usize, row: &Row, situation: &Situation) -> bool {
     );
     let needs_record =
         row.partition.is_some_and(|partition| partition.had_rows) || might_match_by_update;
-    let has_record = matches!(slot.passes, ImplicitDone | ExplicitDone)
-        && verdict == Present
-        && row.standing != Standing::Polled;
+    let has_record = is_proven && row.standing != Standing::Polled;
     row.batch < slot.confirmed_batches
         && !slot.has_lost_topic
         && passes_verification

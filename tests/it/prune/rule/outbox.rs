@@ -93,7 +93,8 @@ impl Outbox {
     fn run(&self, config: &str, arguments: &[&str]) {
         std::fs::write(&self.file, config).unwrap();
         let output = worker::retry_timeouts(arguments, || worker::run(&self.file, arguments));
-        assert_eq!(output.code, Some(0), "{output:#?}");
+        let has_kept_rows = output.stderr.contains("old rows are kept");
+        assert!(output.code == Some(0) || has_kept_rows, "{output:#?}");
     }
 
     fn init(&mut self, slot: usize) {
@@ -154,18 +155,22 @@ impl Outbox {
     }
 
     fn record(&mut self, name: &str, slot: Slot) {
-        let passes = match slot.passes {
-            Passes::None => None,
-            Passes::ImplicitBehind => Some(("/implicit", "0", "first_xid()")),
-            Passes::ImplicitDone => Some(("/implicit", "first_xid()", "txid_current()")),
-            Passes::ImplicitBegunLater => Some(("/implicit", "txid_current()", "txid_current()")),
-            Passes::ExplicitBehind => Some(("", "0", "first_xid()")),
-            Passes::ExplicitDone => Some(("", "0", "txid_current()")),
+        let (suffix, since, until, incomparable_until) = match slot.passes {
+            Passes::DoneImplicitly => ("/implicit", "first_xid()", "txid_current()", "0"),
+            Passes::None | Passes::Behind => ("", "0", "first_xid()", "0"),
+            Passes::BegunLater => ("", "txid_current()", "txid_current()", "0"),
+            Passes::Done => ("", "0", "txid_current()", "0"),
+            Passes::Incomparable | Passes::Released => {
+                ("", "0", "txid_current()", "txid_current()")
+            }
         };
-        if let Some((kind, since, until)) = passes {
+        if slot.passes != Passes::None {
             self.sql(&format!(
-                "CALL record_passes('{name}{kind}', {since}, {until})"
+                "CALL record_passes('{name}{suffix}', {since}, {until}, {incomparable_until})"
             ));
+        }
+        if slot.passes == Passes::Released {
+            self.sql(&format!("CALL record_release('{name}')"));
         }
         if slot.has_lost_topic {
             self.sql(&format!("CALL record_lost_topic('{name}')"));
@@ -178,7 +183,7 @@ impl Outbox {
         for (name, &slot) in self.slots.clone().iter().zip(&situation.slots) {
             self.record(name, slot);
         }
-        if situation.pruner == Pruner::Command {
+        if situation.pruner == Pruner::WithoutProof {
             self.run(&self.config(0, false), &["prune"]);
         } else {
             let (file, overrides) = (self.config(0, true), Overrides::default());
@@ -190,7 +195,7 @@ impl Outbox {
             );
             let config = config.unwrap();
             let retention = Duration::from_secs(3600) * RETENTION_HOURS.unsigned_abs();
-            let attempt = prune_as_worker(&config, retention, situation.pruner == Pruner::Worker);
+            let attempt = prune_as_worker(&config, retention);
             let mut runtime = tokio::runtime::Builder::new_current_thread();
             let runtime = runtime.enable_all().build().unwrap();
             runtime.block_on(attempt).unwrap();

@@ -59,24 +59,30 @@ CREATE PROCEDURE record_standings(of_namesakes boolean) LANGUAGE sql AS $$
     FROM events WHERE standing IN ('Parked', 'DeadLetter', 'DeadLetterWithoutValue');
 $$;
 
--- Fills the lists of both kinds of verification. `record_passes` determines which one counts.
+-- Fills the list under both names. `record_passes` determines which one counts.
 CREATE PROCEDURE record_verdicts() LANGUAGE sql AS $$
     INSERT INTO outbox_tailer.unverified (slot, table_oid, event_id, key, verdict)
     SELECT DISTINCT slot || suffix, 'outbox'::regclass, id::text, key::text,
-           CASE verdict WHEN 'Missing' THEN 'missing' WHEN 'CannotTell' THEN cannot_tell WHEN 'Excused' THEN 'not_found' ELSE 'due' END
-    FROM planned, (VALUES ('', 'cannot_tell'), ('/implicit', 'not_found')) lists (suffix, cannot_tell)
+           CASE verdict WHEN 'Missing' THEN 'missing' WHEN 'CannotTell' THEN 'cannot_tell' WHEN 'Incomparable' THEN 'not_found' ELSE 'due' END
+    FROM planned, (VALUES (''), ('/implicit')) lists (suffix)
     WHERE verdict <> 'Present';
 $$;
 
-CREATE PROCEDURE record_passes(list text, since_xid bigint, until_xid bigint) LANGUAGE sql AS $$
+CREATE PROCEDURE record_passes(list text, since_xid bigint, until_xid bigint, incomparable_until bigint) LANGUAGE sql AS $$
     INSERT INTO outbox_tailer.verification (slot, system_identifier, verified_before, tables)
     SELECT list, (SELECT min(system_identifier) FROM outbox_tailer.position), until_xid,
            jsonb_build_array(jsonb_build_object(
                'oid', 'outbox'::regclass::bigint, 'id_column', 'id', 'written_by', pg_current_xact_id()::xid::text,
+               'incomparable', jsonb_build_object(
+                   'after_release', 0, 'ranges', jsonb_build_array(jsonb_build_object('start', 0, 'end', incomparable_until))),
                'heaps', jsonb_agg(jsonb_build_object(
                    'oid', c.oid::bigint, 'file', relfilenode::bigint, 'attached_by', i.xmin::text, 'since', since_xid) ORDER BY c.oid)))
     FROM pg_class c LEFT JOIN pg_inherits i ON inhrelid = c.oid
     WHERE relkind = 'r' AND 'outbox'::regclass IN (c.oid, inhparent);
+$$;
+
+CREATE PROCEDURE record_release(slot_name text) LANGUAGE sql AS $$
+    INSERT INTO outbox_tailer.audit (slot, action, detail) VALUES (slot_name, 'release-unverified', '{"selection": {"incomparable": true}}');
 $$;
 
 -- A slot's topic has the slot's name.
@@ -87,5 +93,6 @@ $$;
 CREATE PROCEDURE reset_situation() LANGUAGE sql AS $$
     TRUNCATE deleted;
     DELETE FROM outbox_tailer.verification;
+    DELETE FROM outbox_tailer.audit WHERE action = 'release-unverified';
     DELETE FROM outbox_tailer.watermark WHERE slot LIKE '%/lost/%';
 $$;

@@ -16,8 +16,7 @@ use crate::support::verification::next_pass;
 
 const AS_EARLIER_RELEASE: &str = "DELETE FROM outbox_tailer.watermark WHERE slot LIKE '%/origin/%';
     UPDATE outbox_tailer.verification SET tables = tables #- '{0,written_by}'";
-const EXPLICIT: &str = "[verify]\ninterval = '1s'";
-const IMPLICIT: &str = "[prune]\nretention = '2s'";
+const VERIFIES: &str = "[verify]\ninterval = '1s'";
 
 /// Returns an environment whose worker has published five events and is stopped.
 fn delivered(settings: &str) -> TestEnv {
@@ -127,50 +126,31 @@ fn a_clone_whose_transaction_ids_are_ahead_does_not_trust_copied_watermarks() {
     assert!(doubts.contains("has copied the watermarks"), "{doubts}");
 }
 
-/// Returns the transaction id from which passes claim to have compared all rows, and their last count.
-fn coverage(env: &mut TestEnv) -> (i64, i64) {
-    let since = "SELECT (tables->0->'heaps'->0->>'since')::bigint FROM outbox_tailer.verification";
-    let compared = "SELECT compared_events FROM outbox_tailer.verification";
-    (env.value(since), env.value(compared))
-}
-
-/// Returns the coverage before a switchover and after the first pass on the clone.
-fn coverage_around_switchover(settings: &str) -> [(i64, i64); 2] {
-    let mut env = delivered(settings);
+#[apply(test)]
+fn verification_compares_all_rows_of_a_clone() {
+    let compared = "SELECT coalesce(max(compared_events), 0) FROM outbox_tailer.verification";
+    let mut env = delivered(VERIFIES);
     let (green, _) = follower(&mut env);
     use_transaction_ids(&mut env.client, 2000);
     let mut worker = env.start_streaming();
     next_pass(&mut env);
     worker.stop();
     switch_over(&mut env, green);
-    let before = coverage(&mut env);
+    let before: i64 = env.value(compared);
     env.insert(2, 3);
     report(&env, &["--accept-identity"]);
     use_transaction_ids(&mut env.client, 4000);
     let mut worker = env.start_streaming();
     next_pass(&mut env);
     worker.stop();
-    [before, coverage(&mut env)]
-}
-
-#[apply(test)]
-fn explicit_verification_compares_all_rows_of_a_clone() {
-    let [(_, before), (_, after)] = coverage_around_switchover(EXPLICIT);
-    assert_eq!(after - before, 8);
-}
-
-#[apply(test)]
-#[before_release]
-fn implicit_verification_starts_again_on_a_clone() {
-    let [(before, _), (after, _)] = coverage_around_switchover(IMPLICIT);
-    assert!(after > before + 4000, "{before} {after}");
+    assert_eq!(env.value::<i64>(compared) - before, 8);
 }
 
 #[apply(test)]
 #[before_release]
 fn watermarks_and_verification_survive_a_failover() {
     for edit in ["", AS_EARLIER_RELEASE] {
-        let mut env = delivered(EXPLICIT);
+        let mut env = delivered(VERIFIES);
         let mut worker = env.start_streaming();
         next_pass(&mut env);
         worker.stop();

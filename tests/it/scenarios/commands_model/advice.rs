@@ -84,7 +84,8 @@ impl History<'_> {
                 "unverified" if has_cause || has_missed => has_cause && is_late,
                 "parked" => false,
                 // `status` has no step for rows that predate the stream, but pruning keeps them.
-                "not_streamed" if problem.steps.is_empty() => {
+                // On a compacted topic it has a dry run, and the refusal is judged instead.
+                "not_streamed" if problem.steps.iter().all(|step| !step.gives_up) => {
                     let of_the_manual = Advice {
                         text: "publish them, which repeats those that Kafka has".into(),
                         command: Some("outbox-tailer backfill --not-streamed".into()),
@@ -261,13 +262,13 @@ impl History<'_> {
     }
 
     /// Checks that no event has become the last record of a key that had a newer one. The manual
-    /// excuses that if the rows of the newer ones are gone, or if a poller has overtaken the stream.
+    /// excuses that if the application has deleted the rows of the newer ones, or if a poller has overtaken the stream.
     fn judge_rollbacks(&mut self, before: &[Event]) -> Verdict {
         let rolls_back = |at: usize| {
             let event = &self.events[at];
             let mut committed_later = before[at..].iter().zip(&self.events[at..]);
             let had_newer = committed_later.any(|(then, now)| {
-                let is_excused = now.row != Row::Stored || now.has_escaped && before[at].is_due();
+                let is_excused = now.row == Row::Deleted || now.has_escaped && before[at].is_due();
                 now.follows(event) && then.record == Record::Present && !is_excused
             });
             let mut newer = self.events.iter().filter(|it| it.follows(event));

@@ -11,7 +11,7 @@ use postgres::types::PgLsn;
 use serde_json::Value;
 
 use super::application::Transaction;
-use super::ledger::{Event, FIRST_SERIAL, UNCHECKED_PRUNING, Verdict, Violation};
+use super::ledger::{Event, FIRST_SERIAL, Verdict, Violation};
 use super::maintenance::Maintenance;
 use super::operator::{Command, FinishedCommand};
 use super::plan::Action::{self, *};
@@ -89,8 +89,6 @@ pub struct History<'a> {
     pub caught_up: u64,
     /// Kafka has lost or deleted records, so verification can have a reason to fail.
     pub may_raise_alarm: bool,
-    /// The number of rows that `prune` has reported as deleted without a record.
-    pub without_record: usize,
     /// The number of events that recoveries have reported as unproven.
     pub unproven: usize,
 }
@@ -163,7 +161,6 @@ impl<'a> History<'a> {
             offsets_since: 0,
             caught_up: 0,
             may_raise_alarm: false,
-            without_record: 0,
             unproven: 0,
         };
         if schema.has(Trait::Compacted) {
@@ -324,9 +321,6 @@ impl<'a> History<'a> {
         };
         worker.signal(if how == Stop { "TERM" } else { "KILL" });
         worker.wait();
-        if !worker.logged(UNCHECKED_PRUNING).is_empty() {
-            self.excuse_unchecked_pruning();
-        }
         let active =
             "SELECT FROM pg_replication_slots WHERE slot_name = current_database() AND active";
         eventually("the slot is released", || {
@@ -334,18 +328,6 @@ impl<'a> History<'a> {
             (is_released || self.command.is_some()).then_some(())
         });
         true
-    }
-
-    /// Returns whether the worker has logged `text`, or does so within [`PATIENCE`].
-    pub fn worker_logs(&self, text: &str) -> bool {
-        let Some(worker) = &self.worker else {
-            return false;
-        };
-        let began = Instant::now();
-        while worker.logged(text).is_empty() && began.elapsed() < PATIENCE {
-            poll(began);
-        }
-        !worker.logged(text).is_empty()
     }
 
     pub fn restart_worker(&mut self) {

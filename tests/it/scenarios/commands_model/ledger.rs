@@ -13,8 +13,6 @@ use super::topics::{LIMIT_BYTES, serial_in};
 pub const FIRST_SERIAL: usize = 10_000;
 /// The number of spaces after the serial in an oversized payload.
 pub const PADDING_BYTES: usize = 2 * LIMIT_BYTES;
-/// What a worker logs after it has pruned although its passes have kept failing.
-pub const UNCHECKED_PRUNING: &str = "pruning without comparing the rows with Kafka";
 
 /// What the manual promises for an event, beyond keeping its row while it is not in Kafka.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -216,32 +214,20 @@ impl History<'_> {
         self.judge_duplicates()
     }
 
+    /// Checks that a row is deleted only with proof. Retention does not excuse an event that Kafka never had.
     fn judge_pruning(&mut self) -> Verdict {
-        let rule = "a row was deleted although its event is not in Kafka";
-        let is_gone = |e: &Event| {
-            let is_absent = e.record == Record::Never || e.is_lost();
-            let has_copy = e.is_parked || e.is_dead_letter;
-            e.row == Row::Pruned && is_absent && e.promise != Promise::GivenUp && !has_copy
-        };
-        if self.forbid(rule, is_gone).is_err() && self.worker_logs(UNCHECKED_PRUNING) {
-            self.excuse_unchecked_pruning();
-        }
-        self.forbid(rule, is_gone)
-    }
-
-    /// Excuses the deleted rows that only a comparison with Kafka would have kept. The worker must
-    /// have logged [`UNCHECKED_PRUNING`].
-    pub fn excuse_unchecked_pruning(&mut self) {
-        self.log("  the worker has pruned without a comparison, as its log admits");
-        self.read_rows();
-        self.change(
-            |e| e.row == Row::Pruned && e.record == Record::Unnoticed,
-            |e| e.record = Record::Forgotten,
-        );
-        self.change(
-            |e| e.row == Row::Pruned && e.promise == Promise::Missed && e.is_unpublished(),
-            |e| e.promise = Promise::GivenUp,
-        );
+        self.forbid(
+            "a row was deleted although its event is not in Kafka",
+            |e| {
+                let has_arrived = e.last_arrival.is_some();
+                let is_absent = match e.record {
+                    Record::Expired => !has_arrived,
+                    record => record == Record::Never || e.is_lost(),
+                };
+                let has_copy = e.is_parked || e.is_dead_letter;
+                e.row == Row::Pruned && is_absent && e.promise != Promise::GivenUp && !has_copy
+            },
+        )
     }
 
     /// Checks that only oversized events, and the others of their keys, are set aside.

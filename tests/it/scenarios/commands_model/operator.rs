@@ -649,18 +649,6 @@ impl History<'_> {
             Verify => self.forbid("verify passed although an event is missing", |e| {
                 is_missing(e, Promise::Delivery) && !e.is_marked
             })?,
-            Prune => {
-                self.without_record += report["without_record"].as_u64().unwrap_or(0) as usize;
-                self.allow(
-                    self.without_record,
-                    "prune did not count a row without a record",
-                    |e| {
-                        e.promise == Promise::Missed
-                            && e.record == Record::Expired
-                            && e.row == Row::Pruned
-                    },
-                )?;
-            }
             _ => {}
         }
         Ok(())

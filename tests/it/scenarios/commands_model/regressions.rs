@@ -72,7 +72,6 @@ fn a_crash_does_not_hide_from_prune_that_a_row_was_updated_into_the_filter() {
 #[apply(test)]
 #[before_release]
 fn a_bypassed_row_overtakes_parked_events_only_through_a_poller() {
-    // `prune` keeps the bypassed row in a partition. Without that row, any rollback is excused.
     let start = "Pollers Partitions ParkKey Compacted / Cutover AddPartitions WriteOversized Bypass CatchUp";
     let plans =
         ["Cutover", "CutoverDrain Recover"].map(|end| Plan::parse(&format!("{start} {end}")));

@@ -114,7 +114,7 @@ impl Schema {
 
     /// Returns the second slot's schema. If one slot verifies a table continuously, each must.
     pub fn of_second_slot(&self) -> Self {
-        Schema(&self.0 & &[Trait::ContinuousVerification].into())
+        Schema([Trait::ContinuousVerification].into())
     }
 
     pub fn first_tables(&self) -> BTreeSet<usize> {

@@ -53,6 +53,20 @@ impl History<'_> {
         Some(worker)
     }
 
+    /// Releases the rows that the second slot cannot compare, which only its lost topic may cause.
+    pub fn release_in_second_slot(&self) {
+        if let Some(second) = self.second.as_ref().filter(|it| it.has_lost_records) {
+            let release = [
+                "unverified",
+                "--release",
+                "--incomparable",
+                "--reason",
+                "test",
+            ];
+            succeed(&second.config, &release);
+        }
+    }
+
     pub fn recreate_second_topic(&mut self) -> Verdict {
         let was_running = self.stop_worker(Stop);
         self.judge()?;

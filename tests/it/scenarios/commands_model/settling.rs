@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use super::history::History;
 use super::ledger::{Event, Promise, Record, Row, Verdict, Violation};
 use super::plan::Action::*;
+use super::plan::Step;
 use super::schema::Trait;
 use super::topics::LIMIT_BYTES;
 use crate::support::{poll, worker};
@@ -35,6 +36,7 @@ impl History<'_> {
             if !history.schema.has(Trait::WorkerPrunes) || rounds > 10 {
                 history.take_plain(Prune)?;
             }
+            history.release_incomparable()?;
             Ok(history.judge_progress(tables))
         };
         // A slot that lags holds back only the table that it streams.
@@ -98,6 +100,19 @@ impl History<'_> {
             }
         }
         self.resolve_alarms(is_late)
+    }
+
+    /// Releases the rows that can no longer be compared, if a fault or a takeover explains them.
+    fn release_incomparable(&mut self) -> Verdict {
+        const RELEASE: &str = "unverified --release --incomparable";
+        let kept = worker::run(&self.config, &["prune", "--retention", "0s", "--dry-run"]).stdout;
+        if kept.contains("release those with its configuration") {
+            self.release_in_second_slot();
+        }
+        if kept.contains(RELEASE) && (self.may_raise_alarm || self.schema.has(Trait::Pollers)) {
+            self.start_command(Step::plain(Release), Some(RELEASE))?;
+        }
+        Ok(())
     }
 
     /// Checks that nothing is left to do for the rows of these tables.

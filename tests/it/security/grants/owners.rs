@@ -1,6 +1,7 @@
 //! The advice after `init` was run by the wrong role, or in the wrong database.
 
 use crate::support::findings::{apply_fixes, findings, names};
+use crate::support::outboxes;
 use crate::support::security::with_roles;
 use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
@@ -48,7 +49,12 @@ fn after_init_by_a_superuser_each_command_shows_the_owner_how_to_take_over() {
     transfer(&env);
     env.insert(2, 3);
     env.wait_delivered();
-    env.configure(set().worker("[verify]\ninterval = '1h'"));
+    env.sql(&format!(
+        "CREATE TABLE added (LIKE outbox_event INCLUDING ALL); ALTER TABLE added OWNER TO owner_{}",
+        env.database
+    ));
+    env.sql(&format!("GRANT SELECT ON added TO \"{role}\""));
+    outboxes::configure(&mut env, &["outbox_event", "added"]);
     let init = env.run_ok(&["init", "--json", "--worker-role", &role]);
     assert_eq!(init.json()["worker_role"]["missing"], serde_json::json!([]));
 
@@ -142,9 +148,14 @@ fn the_workers_role_is_sent_to_the_owner_and_offered_no_privileges() {
     env.log_in_as(&format!("owner_{}", env.database));
     env.init();
     env.log_in_as(&role);
-    env.configure(set().worker("[verify]\ninterval = '1h'"));
+    env.sql(&format!(
+        "CREATE TABLE added (LIKE outbox_event INCLUDING ALL); ALTER TABLE added OWNER TO owner_{};
+         GRANT SELECT ON added TO \"{role}\"",
+        env.database
+    ));
+    outboxes::configure(&mut env, &["outbox_event", "added"]);
     let later = env.assert_usage_error(&["init"], &[&log_in]).stderr;
-    env.configure(set().worker(""));
+    env.configure(set().outbox(""));
     env.sql(r#"UPDATE outbox_tailer.position SET refusal = '{"kind": "poison", "detail": {"event_id": "1"}}'"#);
     let skip = env.assert_usage_error(&["skip", "1"], &[&log_in]).stderr;
     for text in [cutover, unnamed, named, later, skip, format!("{faults:?}")] {

@@ -119,7 +119,7 @@ fn a_later_init_grants_what_new_settings_need() {
     assert_may_run(&mut env, &role);
     let mut worker = env.start_streaming();
     env.insert(1, 5);
-    let compared = "SELECT compared_events FROM outbox_tailer.verification";
+    let compared = "SELECT coalesce(max(compared_events), 0) FROM outbox_tailer.verification";
     eventually("the events are verified", || {
         (env.value::<i64>(compared) >= 5).then_some(())
     });

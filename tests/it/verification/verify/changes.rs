@@ -5,9 +5,10 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use super::edited_env;
-use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::Topic;
-use crate::support::pruning::{EAGER, calm, prune, watermark_passed};
+use crate::support::pruning::{
+    EAGER, calm, prune, prune_leaving_unproven, release_incomparable, stored, watermark_passed,
+};
 use crate::support::servers::Kafka;
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
@@ -272,7 +273,7 @@ fn retyped_headers_keys_and_ids_find_their_records_and_explain_no_other_fault() 
 }
 
 #[apply(test)]
-fn continuous_verification_lets_prune_delete_the_rows_from_before_the_changes() {
+fn the_rows_from_before_the_changes_raise_no_alarm_and_are_pruned_after_a_release() {
     let mut env = calm();
     env.exempt(EVENTS, "they are in two topics");
     env.exempt(POSITIONS, "they are in two topics");
@@ -298,6 +299,8 @@ fn continuous_verification_lets_prune_delete_the_rows_from_before_the_changes() 
     assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
     assert!(env.run_ok(&["status"]).stdout.starts_with("FINE"));
     watermark_passed(&mut env);
+    prune_leaving_unproven(&env, &[]);
+    release_incomparable(&env);
     prune(&env, &[]);
     assert_eq!(env.value::<i64>("SELECT count(*) FROM outbox_event"), 0);
     worker.stop();
@@ -384,7 +387,7 @@ fn expired_events_of_a_replaced_table_are_not_missing_with_a_publication_of_all_
 }
 
 #[apply(test)]
-fn an_event_that_a_change_excuses_before_any_explicit_pass_is_counted() {
+fn the_row_of_an_event_that_precedes_a_new_topic_is_kept_without_an_alarm() {
     let mut env = calm();
     env.exempt(EVENTS, "the stream misses an event");
     env.exempt(POSITIONS, "the test advances the position");
@@ -394,8 +397,7 @@ fn an_event_that_a_change_excuses_before_any_explicit_pass_is_counted() {
     publish(&mut env, 1, 2);
     next_pass(&mut env);
     worker.stop();
-    assert!(env.status()["pruning"].is_null());
-    miss_event(&mut env);
+    let missed = miss_event(&mut env);
     switch_topic(&mut env, "v2");
     assert!(
         env.run_ok(&["init"])
@@ -403,9 +405,9 @@ fn an_event_that_a_change_excuses_before_any_explicit_pass_is_counted() {
             .contains("under the old configuration")
     );
     let mut worker = env.start_streaming();
-    wait_for_metric(&mut worker, "prune_events_without_record", |events| {
-        events >= 1.0
-    });
+    worker.wait_for_log("prune keeps the rows of 1 event");
     assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
-    assert_eq!(env.status()["pruning"]["without_record"], 1);
+    watermark_passed(&mut env);
+    prune_leaving_unproven(&env, &[]);
+    assert_eq!(Vec::from_iter(stored(&mut env)), [missed]);
 }

@@ -61,7 +61,7 @@ fn a_migration_waits_for_one_range_of_a_pass_which_then_starts_again() {
     let mut migration = env.connect();
     migration.batch_execute(LOCK).unwrap();
     let mut worker = env.start();
-    let compared = "SELECT compared_events FROM outbox_tailer.verification";
+    let compared = "SELECT coalesce(max(compared_events), 0) FROM outbox_tailer.verification";
     while !env.postgres.log().contains("$2 = '(1024,0)'") {
         assert_eq!(env.value::<i64>(compared), 0, "the scan had no ranges");
         migration = admit_one_read(&mut env, migration);
@@ -112,8 +112,7 @@ fn the_command_prune_begins_to_read_at_its_oldest_row() {
     env.write_config();
     env.insert_many(1, 60);
     watermark_passed(&mut env);
-    let report = prune(&env, &["--json"]).json();
-    assert!(report["without_record"] == 0 && report["unchecked"].is_null());
+    prune(&env, &[]);
     assert!(stored(&mut env).is_empty());
     let fetched = fetched.load(Ordering::Relaxed);
     assert!((1..OLD_BYTES).contains(&fetched), "{fetched} bytes");
@@ -124,9 +123,9 @@ fn the_command_prune_begins_to_read_at_its_oldest_row() {
 fn a_pass_that_may_not_read_the_topic_scans_no_table() {
     let broker = SecuredKafka::start(&["writer"], &[]);
     let mut env = TestEnv::on(logging_server(), Arc::clone(&broker.kafka));
-    let pruning = format!("{EAGER}\n[prune]\nretention = '2s'");
+    let verifying = format!("{EAGER}\n[verify]\ninterval = '1s'");
     env.settings.witness = "kind = 'none'".to_owned();
-    env.configure(set().worker(&pruning));
+    env.configure(set().worker(&verifying));
     broker.allow(
         "writer",
         &env.topic.name,
@@ -137,11 +136,15 @@ fn a_pass_that_may_not_read_the_topic_scans_no_table() {
     env.start_and_deliver(5).stop();
     env.wait_slot_released();
 
-    env.configure(set().worker(pruning));
+    let start = env.postgres.log().len();
+    env.configure(set().worker(verifying));
     broker.log_in(&mut env, "writer");
     let mut worker = env.start_streaming();
     worker.wait_for_log("not authorized to read topic");
-    let has_scanned = |env: &TestEnv| env.postgres.log().contains("age(r.xmin) > (SELECT");
+    let has_scanned = |env: &TestEnv| {
+        let is_scan = |sql: &str| sql.contains("r.xmin") && sql.contains("payload");
+        env.postgres.log()[start..].split("LOG:").any(is_scan)
+    };
     assert!(!has_scanned(&env));
     broker.allow("writer", &env.topic.name, &[READ]);
     assert!(next_pass(&mut env)["failure"].is_null());

@@ -1,4 +1,4 @@
-//! Wherever rows are pruned, they are compared with Kafka first, even without `[verify]`.
+//! A row is deleted only with proof, by the worker and by the command, without `verify.interval`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,11 @@ use crate::support::findings::finding;
 use crate::support::monitoring::{assert_incomplete, wait_for_metric};
 use crate::support::oracle::Topic;
 use crate::support::proxied::hide_describe_configs;
-use crate::support::pruning::{EAGER, calm, partitioned, prune, stored, watermark_passed};
+use crate::support::pruning::{
+    EAGER, calm, partitioned, prune, prune_leaving_unproven, release_incomparable, stored,
+    watermark_passed,
+};
+use crate::support::recovery::audited;
 use crate::support::servers::{self, Postgres, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
@@ -58,6 +62,11 @@ fn wait_until_updates_are_counted(env: &mut TestEnv) {
 
 fn prune_report(env: &TestEnv, arguments: &[&str]) -> Value {
     prune(env, &[&["--json"], arguments].concat()).json()
+}
+
+/// Returns the numbers of rows that a `prune` keeps which cannot prove some.
+fn kept_unproven(env: &TestEnv) -> Value {
+    prune_leaving_unproven(env, &["--json"]).json()["kept"].take()
 }
 
 #[apply(test)]
@@ -113,11 +122,18 @@ fn the_command_compares_the_rows_that_no_pass_has_covered() {
     worker.stop();
     let recorded = "SELECT count(*) FROM outbox_tailer.unverified";
 
-    let dry = prune_report(&env, &["--dry-run"]);
-    assert_eq!((&dry["rows"], &dry["missing"]), (&json!(5), &json!(1)));
-    assert_eq!(env.value::<i64>(recorded), 0);
+    assert!(
+        prune(&env, &["--dry-run"])
+            .stdout
+            .contains("a real run first compares")
+    );
+    let passes = "SELECT count(*) FROM outbox_tailer.verification";
+    assert_eq!(
+        (env.value::<i64>(passes), env.value::<i64>(recorded)),
+        (0, 0)
+    );
 
-    // A role that has only the privileges of earlier releases cannot record the event, but keeps it.
+    // A role that cannot record a pass deletes nothing, and is told how to change that.
     let owner = env.settings.url.clone();
     let role = env.log_in_as_tailer();
     let pruner = env.settings.url.clone();
@@ -125,25 +141,27 @@ fn the_command_compares_the_rows_that_no_pass_has_covered() {
         "GRANT SELECT, DELETE ON outbox_event TO {role}; GRANT SELECT ON outbox_tailer.not_streamed TO {role};
          GRANT INSERT ON outbox_tailer.audit TO {role}"
     ));
-    let output = prune(&env, &[]);
-    for text in ["missing from Kafka", "retention was raised", "--release"] {
-        assert!(output.stderr.contains(text), "{output:#?}");
-    }
+    let output = env.run(&["prune", "--retention", "0s"]);
+    assert_eq!((output.code, stored(&mut env).len()), (Some(4), 6));
+    assert!(
+        output.stderr.contains("prune.verify = false"),
+        "{output:#?}"
+    );
+    assert!(finding(&env, "prune", "verification_delayed").is_some());
+    env.sql(output.stderr.split('`').nth(1).unwrap());
+    assert_eq!(kept_unproven(&env), json!({ "unverified": 1 }));
     assert_eq!(Vec::from_iter(stored(&mut env)), [&*missed]);
-
-    env.configure(set().url(&owner));
-    assert_eq!(prune_report(&env, &[])["kept"], json!({ "unverified": 1 }));
     assert_eq!(unverified_ids(&env), [&*missed]);
 
     // The record keeps the row when nothing is compared, and when the id no longer matches.
     let unchecked = format!("{EAGER}\n[prune]\nverify = false");
     env.configure(set().url(pruner).worker(unchecked));
-    prune(&env, &[]);
+    prune_leaving_unproven(&env, &[]);
     let topic = &env.topic.name;
     let other_id =
         format!("[[outbox]]\ntable = 'outbox_event'\ntopic = '{topic}'\nid = 'revision'\n");
     env.configure(set().outbox(other_id));
-    prune(&env, &[]);
+    prune_leaving_unproven(&env, &[]);
     assert_eq!(stored(&mut env).len(), 1);
 
     env.configure(set().url(owner).worker(EAGER).outbox(""));
@@ -158,24 +176,91 @@ fn the_command_compares_the_rows_that_no_pass_has_covered() {
 }
 
 #[apply(test)]
-fn rows_whose_records_might_have_expired_are_deleted_and_counted() {
+fn rows_whose_records_expired_before_the_first_pass_are_kept_until_they_are_released() {
     let mut env = unjudged(calm());
     env.init();
     let mut worker = env.start_streaming();
-    env.insert(1, 5);
+    (1..=50).for_each(|key| env.insert(key, 1));
     watermark_passed(&mut env);
     worker.stop();
     delete_records(&env, 0);
     env.topic.set("retention.ms", "1000");
     eventually("the new retention applies", || {
-        (prune_report(&env, &["--dry-run"])["without_record"] == 5).then_some(())
+        env.run(&["verify"])
+            .stdout
+            .contains("50 cannot tell")
+            .then_some(())
     });
-    let output = prune(&env, &[]);
-    assert!(
-        output.stdout.contains("5 of them have no record"),
-        "{output:#?}"
+    env.insert(51, 5);
+    prune_in_worker(&mut env);
+    env.topic.set("retention.ms", "59000");
+    let mut worker = env.start_streaming();
+    wait_pruned_to(&mut env, 50);
+    let kept = "prune_kept_rows{reason=\"incomparable\"}";
+    wait_for_metric(&mut worker, kept, |rows| rows == 50.0);
+    assert_eq!(
+        env.value::<i64>("SELECT count(*) FROM outbox_tailer.unverified"),
+        0
     );
-    assert!(stored(&mut env).is_empty());
+    assert_eq!(kept_unproven(&env), json!({ "incomparable": 50 }));
+
+    let screen = env.run_ok(&["status"]).stdout;
+    assert!(screen.starts_with("FINE"), "{screen}");
+    let (_, advice) = screen.split_once("keeps 50 old rows").expect(&screen);
+    let advised = advice.split('`').nth(1).expect(&screen);
+    assert!(
+        advised.contains("unverified --release --incomparable"),
+        "{screen}"
+    );
+    release_incomparable(&env);
+    assert_eq!(audited(&mut env, "release-unverified"), 1);
+    wait_pruned_to(&mut env, 0);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_row_that_differs_from_its_record_is_kept_unless_the_id_is_declared_to_be_proof() {
+    let mut env = unjudged(calm());
+    prune_in_worker(&mut env);
+    env.init();
+    let blank = "UPDATE outbox_event SET payload = '\"sent\"' WHERE order_id = 1";
+    env.insert(1, 3);
+    env.sql(blank);
+    env.insert(2, 5);
+    let mut worker = env.start_streaming();
+    wait_pruned_to(&mut env, 3);
+    assert_incomplete(&env, "3 events could not be verified");
+    worker.stop();
+
+    env.settings.worker += "\ncompare_values = false";
+    env.write_config();
+    let missed = miss_event(&mut env);
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    env.sql(blank);
+    wait_pruned_to(&mut env, 1);
+    assert_eq!(Vec::from_iter(stored(&mut env)), [missed]);
+    worker.stop();
+}
+
+#[apply(test)]
+fn the_command_deletes_only_proven_rows_while_kafka_is_down() {
+    let mut env = unjudged(calm());
+    env.init();
+    let mut worker = env.start_streaming();
+    env.insert(1, 3);
+    watermark_passed(&mut env);
+    assert_eq!(prune_report(&env, &["--max-rows", "1"])["rows"], 1);
+    env.insert(2, 5);
+    watermark_passed(&mut env);
+    worker.stop();
+    // No broker listens on PostgreSQL's port.
+    env.brokers = format!("127.0.0.1:{}", env.postgres.port);
+    env.write_config();
+    let output = env.run(&["prune", "--retention", "0s", "--json"]);
+    assert_eq!(output.code, Some(4), "{output:#?}");
+    assert_eq!(output.json()["kept"], json!({ "awaiting_verification": 5 }));
+    assert_eq!(stored(&mut env).len(), 5);
 }
 
 /// Starts a worker whose table has five rows, with records further back than a pass looks.
@@ -253,7 +338,7 @@ fn a_grant_does_not_let_retention_explain_the_absence_of_a_young_row() {
     env.sql("GRANT SELECT ON outbox_event TO pg_monitor");
     let mut worker = env.start_streaming();
     watermark_passed(&mut env);
-    prune(&env, &[]);
+    assert_eq!(kept_unproven(&env), json!({ "unverified": 1 }));
     assert_eq!(Vec::from_iter(stored(&mut env)), [missed]);
     worker.stop();
 }
@@ -269,11 +354,13 @@ fn without_the_topic_settings_compaction_explains_an_absence_only_if_the_key_has
     // Transaction markers leave a gap in every partition.
     env.insert_many(1, 60);
     watermark_passed(&mut env);
-    assert_eq!(prune_report(&env, &["--dry-run"])["missing"], 1);
+    let reason = || env.run(&["verify", "--json"]).json()["events"].to_string();
+    assert!(reason().contains("\"missing\""), "{}", reason());
 
     env.insert(-1, 1);
     watermark_passed(&mut env);
-    assert_eq!(prune_report(&env, &["--dry-run"])["without_record"], 1);
+    prune(&env, &[]);
+    assert!(stored(&mut env).is_empty());
     let warning = finding(&env, "run", "topic_settings_unsupported").unwrap();
     assert!(warning.to_string().contains("busy key"), "{warning:#}");
     worker.stop();
@@ -299,66 +386,97 @@ fn updates_and_rewrites_of_rows_with_old_records_raise_no_alarm() {
 }
 
 #[apply(test)]
-fn a_worker_that_cannot_verify_prunes_and_says_so() {
+fn pruning_waits_while_passes_lack_a_privilege_or_fail_and_says_so() {
     let mut env = unjudged(calm());
     prune_in_worker(&mut env);
     let role = init_worker_role(&mut env);
     env.sql(&format!(
-        "REVOKE ALL ON outbox_tailer.verification FROM {role}"
+        "REVOKE ALL ON outbox_tailer.verification FROM {role};
+         ALTER TABLE outbox_tailer.verification ADD CONSTRAINT fails CHECK (verified_before = 0)"
     ));
     env.log_in_as(&role);
-    let note = finding(&env, "run", "verification_off").unwrap();
-    assert_eq!(note["severity"], "note");
-    assert!(finding(&env, "run", "privileges").is_none());
-    let mut worker = env.start_streaming();
-    env.insert(1, 5);
+    assert!(finding(&env, "run", "privileges").is_some());
+    let mut worker = env.start_and_deliver(5);
+    let waits_for = |env: &mut TestEnv, cause: &str| {
+        eventually("status names the cause and the way out", || {
+            watermark_passed(env);
+            let status = env.run(&["status"]).stdout;
+            let (_, waiting) = status.split_once("old rows wait for verification")?;
+            let says_both = waiting.contains(cause) && waiting.contains("prune.verify = false");
+            (status.starts_with("FINE") && says_both).then_some(())
+        });
+        assert_eq!(stored(env).len(), 5);
+    };
+    waits_for(
+        &mut env,
+        "GRANT INSERT, UPDATE ON outbox_tailer.verification",
+    );
+    wait_for_metric(&mut worker, "prune_failing", |is_set| is_set == 1.0);
+    env.sql(&format!(
+        "GRANT INSERT, UPDATE ON outbox_tailer.verification TO {role}"
+    ));
+    waits_for(&mut env, "violates check constraint");
+    env.sql("ALTER TABLE outbox_tailer.verification DROP CONSTRAINT fails");
     wait_pruned_to(&mut env, 0);
-    worker.wait_for_log("pruning without comparing the rows with Kafka");
-    wait_for_metric(&mut worker, "prune_unchecked", |is_set| is_set == 1.0);
-    eventually("status says so", || {
-        let status = env.run(&["status"]).stdout;
-        (status.starts_with("FINE") && status.contains("without comparing")).then_some(())
-    });
+    wait_for_metric(&mut worker, "prune_failing", |is_set| is_set == 0.0);
     worker.stop();
 }
 
 #[apply(test)]
-#[before_release]
-fn the_worker_prunes_when_its_passes_keep_failing() {
+fn rows_that_earlier_passes_have_skipped_are_compared_and_the_others_count() {
     let mut env = unjudged(calm());
-    prune_in_worker(&mut env);
     env.init();
-    env.sql("ALTER TABLE outbox_tailer.verification ADD CHECK (compared_events = 0)");
+    let missed = miss_event(&mut env);
     let mut worker = env.start_streaming();
-    env.insert(1, 5);
-    wait_pruned_to(&mut env, 0);
-    worker.wait_for_log("makes no progress");
+    env.insert(1, 3);
+    let since: i64 = env.value("SELECT txid_current()");
+    // No pass would accept these rows.
+    env.insert(2, 3);
+    env.sql("UPDATE outbox_event SET payload = '0' WHERE order_id = 2");
+    watermark_passed(&mut env);
+    worker.stop();
+    env.sql(&format!(
+        "INSERT INTO outbox_tailer.verification (slot, system_identifier, verified_before, tables)
+         SELECT slot || '/implicit', system_identifier, txid_current(), jsonb_build_array(jsonb_build_object(
+                  'oid', c.oid::bigint, 'id_column', 'event_id', 'written_by', pg_current_xact_id()::xid::text,
+                  'heaps', jsonb_build_array(jsonb_build_object('oid', c.oid::bigint, 'file', relfilenode::bigint, 'since', {since}))))
+         FROM outbox_tailer.position, pg_class c WHERE relname = 'outbox_event'"
+    ));
+    prune_in_worker(&mut env);
+    let mut worker = env.start_streaming();
+    wait_pruned_to(&mut env, 1);
+    assert_eq!(unverified_ids(&env), [missed]);
     worker.stop();
 }
 
 #[apply(test)]
 #[before_release]
-fn a_backlog_beyond_the_limit_is_left_out_and_the_passes_go_on() {
+fn a_backlog_beyond_the_limit_is_compared_in_steps() {
+    const ROWS: i64 = 4_000_001;
     let postgres = Arc::new(Postgres::start(&[]));
     let mut env = unjudged(TestEnv::on(postgres, servers::shared_kafka()));
     prune_in_worker(&mut env);
     env.sql("ALTER TABLE outbox_event DROP CONSTRAINT outbox_event_pkey");
     env.init();
-    // The stream misses these rows, which is much faster than publishing them.
-    env.sql(
-        "INSERT INTO outbox_event SELECT gen_random_uuid(), 1, n, 'T', '1' FROM generate_series(1, 4000000) n",
-    );
-    miss_event(&mut env);
+    // Every partition needs a record, so that it can be trimmed.
     let mut worker = env.start_streaming();
-    // A pass counts the rows while it builds their records, which takes minutes without optimization.
-    let skipped = "4000001 new rows and 0 new records are too many for one pass";
-    within(Duration::from_secs(1800), skipped, &mut || {
-        worker.logged(skipped).pop()
+    env.insert_many(1, 60);
+    wait_pruned_to(&mut env, 0);
+    worker.stop();
+    env.sql("TRUNCATE outbox_tailer.verification");
+    // The stream misses these rows, which is much faster than publishing them. Retention explains that.
+    env.sql(&format!(
+        "INSERT INTO outbox_event SELECT gen_random_uuid(), 1, n, 'T', '1' FROM generate_series(2, {ROWS}) n"
+    ));
+    miss_event(&mut env);
+    env.topic.set("retention.ms", "59000");
+    delete_records(&env, 0);
+    let mut worker = env.start_streaming();
+    // A pass builds the rows' records, which takes minutes without optimization.
+    let logged = within(Duration::from_secs(1800), "the pass ends", &mut || {
+        worker.logged("prune keeps the rows of").pop()
     });
-    assert_eq!(next_pass(&mut env)["unverified_events"], json!({}));
-    eventually("status counts the backlog", || {
-        (env.status()["pruning"]["skipped_backlogs"] == 1).then_some(())
-    });
+    assert!(logged.to_string().contains(&ROWS.to_string()), "{logged}");
     worker.stop();
 }
 
@@ -384,7 +502,7 @@ fn the_worker_prunes_partitions_that_it_has_no_privileges_on_and_has_not_seen_em
     env.sql("ALTER TABLE outbox_event ATTACH PARTITION attached FOR VALUES FROM ('2018-01-01') TO ('2019-01-01')");
     env.insert(1, 3);
     wait_pruned_to(&mut env, 3);
-    let kept = "prune_kept_rows{reason=\"partition\"}";
+    let kept = "prune_kept_rows{reason=\"unverified\"}";
     wait_for_metric(&mut worker, kept, |rows| rows == 3.0);
     assert_eq!(env.value::<i64>("SELECT count(*) FROM attached"), 3);
 
@@ -432,7 +550,7 @@ fn with_a_row_filter_only_updated_rows_that_have_a_record_are_pruned() {
     env.sql(
         "SELECT pg_stat_reset(); TRUNCATE outbox_tailer.verification, outbox_tailer.unverified",
     );
-    prune(&env, &[]);
+    prune_leaving_unproven(&env, &[]);
     assert_eq!(Vec::from_iter(stored(&mut env)), [draft]);
 }
 
@@ -481,6 +599,13 @@ fn another_slot_keeps_only_the_rows_of_the_table_that_it_shares() {
 
     // The loss can be accepted even if the other slot has moved to another topic.
     env.run_ok(&[&["init", "--accept-lost-topic", &other], &as_other[..]].concat());
+
+    // That slot has never verified its rows.
+    let waiting = env.run(&["prune", "--retention", "0s"]);
+    assert_eq!(waiting.code, Some(4), "{waiting:#?}");
+    assert!(waiting.stderr.contains(&other), "{waiting:#?}");
+    assert!(finding(&env, "prune", "verification_delayed").is_some());
+    env.configure(set().worker(format!("{EAGER}\n[prune]\nverify = false")));
     assert_eq!(prune_report(&env, &[])["rows"], 3);
 
     // A slot that is lost is still a refusal.
@@ -499,7 +624,7 @@ fn a_new_topic_raises_no_alarm_and_repair_clears_an_earlier_one() {
     let missed = miss_event(&mut env);
     let mut worker = env.start_streaming();
     watermark_passed(&mut env);
-    prune(&env, &[]);
+    prune_leaving_unproven(&env, &[]);
     env.insert(1, 3);
     watermark_passed(&mut env);
     worker.stop();
@@ -507,20 +632,23 @@ fn a_new_topic_raises_no_alarm_and_repair_clears_an_earlier_one() {
 
     env.topic = Topic::create(&env.brokers, &format!("{}_new", env.slot), 1, &[]);
     env.write_config();
+    env.run_ok(&["init"]);
     let mut worker = env.start_streaming();
-    let report = prune_report(&env, &[]);
-    assert_eq!(report["without_record"], 3, "{report:#}");
+    assert_eq!(
+        kept_unproven(&env),
+        json!({ "incomparable": 3, "unverified": 1 })
+    );
     assert_eq!(unverified_ids(&env), [&*missed]);
 
-    env.run_ok(&["init"]);
     env.run_ok(&["repair"]);
+    release_incomparable(&env);
     prune(&env, &[]);
     assert!(stored(&mut env).is_empty() && unverified_ids(&env).is_empty());
     worker.stop();
 }
 
 #[apply(test)]
-fn a_missing_event_keeps_no_row_of_another_key_with_its_id() {
+fn a_missing_event_keeps_only_the_rows_with_its_id() {
     let mut env = unjudged(calm());
     let topic = &env.topic.name;
     let outbox =
@@ -528,27 +656,11 @@ fn a_missing_event_keeps_no_row_of_another_key_with_its_id() {
     env.configure(set().outbox(outbox));
     prune_in_worker(&mut env);
     env.init();
-    let missed = miss_event(&mut env);
-    env.insert(1, 2);
+    miss_event(&mut env);
+    env.insert(1, 3);
     let mut worker = env.start_streaming();
-    wait_pruned_to(&mut env, 1);
-    assert_eq!(Vec::from_iter(stored(&mut env)), [missed]);
-
-    // Once its row is gone, the entry might belong to any other.
-    env.sql("DELETE FROM outbox_event");
-    env.insert(2, 2);
-    watermark_passed(&mut env);
-    eventually("status says why", || {
-        (env.status()["pruning"]["kept"]["unmatched_entry"] == 2).then_some(())
-    });
-    let screen = env.run(&["status"]).stdout;
-    let (_, advice) = screen.split_once("any might be its row").expect(&screen);
-    let advised = advice.split('`').nth(1).expect(&screen);
-    let release = |id: &str| {
-        let command = advised.replace("TABLE", "outbox_event");
-        let command = command.replace("EVENT_ID", id);
-        env.run(&Vec::from_iter(command.split_whitespace().skip(1)))
-    };
+    wait_pruned_to(&mut env, 2);
+    let release = |id| env.run(&["unverified", "--release", "--id", id, "--reason", "test"]);
     let other = release("2");
     assert!(other.stderr.contains("nothing was released"), "{other:#?}");
     assert_eq!(release("1").code, Some(0));
