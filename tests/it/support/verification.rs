@@ -87,8 +87,14 @@ pub fn next_pass(env: &mut TestEnv) -> Value {
     env.status()["verification"].take()
 }
 
+/// Returns the ids of the listed events. The list exists once the first pass has begun.
 pub fn unverified_ids(env: &TestEnv) -> Vec<String> {
-    let list = env.run_ok(&["unverified", "--json"]).json();
+    let output = eventually("the first pass has begun", || {
+        let output = env.run_retrying_timeouts(&["unverified", "--json"]);
+        Some(output).filter(|it| !it.stderr.contains("no verification pass has run"))
+    });
+    assert_eq!(output.code, Some(0), "{output:#?}");
+    let list = output.json();
     let events = list["events"].as_array().unwrap().iter();
     let mut ids = Vec::from_iter(events.map(|event| event["id"].as_str().unwrap().to_owned()));
     ids.sort();

@@ -105,10 +105,10 @@ fn no_upgrade_releases_a_pollers_row_that_an_earlier_release_has_listed() {
     env.run_ok(&["repair", "--id", "55"]);
     release_incomparable(&env);
     prune_leaving_unproven(&env, &[]);
-    let expired = "SELECT count(*) FROM outbox_event WHERE event_id <= 10";
+    let listed = "SELECT count(*) FROM outbox_event WHERE event_id <= 11";
     assert_eq!(
-        (env.value::<i64>(expired), unverified_ids(&env).len()),
-        (10, 10)
+        (env.value::<i64>(listed), unverified_ids(&env).len()),
+        (11, 11)
     );
     worker.stop();
 }
@@ -117,6 +117,10 @@ fn no_upgrade_releases_a_pollers_row_that_an_earlier_release_has_listed() {
 fn a_row_up_to_the_last_id_is_not_missing_once_the_counter_has_passed_it_again() {
     let mut env = after_cutover();
     miss_rows(&mut env, "(0, 99)");
+    let mut worker = env.start_streaming();
+    watermark_passed(&mut env);
+    worker.stop();
+    env.wait_slot_released();
     assert_eq!(named(&verify(&env, &["--id", "0"], 3)), ["missing - 0"]);
     // The cutover would have recorded this for a row that is one cycle older than it looks.
     env.sql(

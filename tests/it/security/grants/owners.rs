@@ -49,12 +49,7 @@ fn after_init_by_a_superuser_each_command_shows_the_owner_how_to_take_over() {
     transfer(&env);
     env.insert(2, 3);
     env.wait_delivered();
-    env.sql(&format!(
-        "CREATE TABLE added (LIKE outbox_event INCLUDING ALL); ALTER TABLE added OWNER TO owner_{}",
-        env.database
-    ));
-    env.sql(&format!("GRANT SELECT ON added TO \"{role}\""));
-    outboxes::configure(&mut env, &["outbox_event", "added"]);
+    env.configure(set().worker("[verify]\ninterval = '1h'"));
     let init = env.run_ok(&["init", "--json", "--worker-role", &role]);
     assert_eq!(init.json()["worker_role"]["missing"], serde_json::json!([]));
 
