@@ -274,7 +274,7 @@ async fn try_postgres(
     tables::prefixes(server).await?;
     tables::columns(server, now).await?;
     tables::partitions(server, now);
-    publication::replica_identity(server).await?;
+    publication::updates(server, now).await?;
     if let Some(name) = publication::subscription(client, now).await? {
         findings.add(
             Warning::Subscription,

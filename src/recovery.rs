@@ -42,6 +42,7 @@ use crate::state::context::Context;
 use crate::state::rows::ownership;
 use crate::state::slot::position;
 use crate::state::slot::recovery::{delete_foreign_watermarks, move_not_streamed};
+use crate::state::slot::updates;
 use crate::state::undelivered::not_streamed;
 use crate::state::undelivered::quarantine;
 
@@ -253,7 +254,7 @@ async fn replace_slot(
 
     progress.enter(RecoveryPhase::Slot);
     if now.publication.is_none() {
-        publication::create(ctx).await?;
+        publication::create(ctx, updates::are_wanted(ctx.client(), config).await?).await?;
     }
     let mut temporary = TemporarySlot::create(ctx).await?;
     let transaction = temporary

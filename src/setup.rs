@@ -20,3 +20,4 @@ pub(crate) mod publication;
 mod sources;
 mod split;
 pub(crate) mod trigger;
+mod updates;

@@ -191,6 +191,8 @@ pub(crate) enum Warning {
     KeySchema,
     /// The events of one key can have different key schemas.
     KeySubject,
+    /// An update came too late for the earlier rows of its transaction.
+    LateUpdate,
     /// Rows wait for a poller although the cutover is complete.
     LeftToPollers,
     /// A topic's `min.insync.replicas` is 1, or is not below its replication factor.
@@ -387,6 +389,8 @@ pub(crate) enum Note {
     TraceSettings,
     /// The role cannot see how long some transactions have been open.
     TransactionsHidden,
+    /// A row is published as it was inserted, without its transaction's updates.
+    UpdatesOff,
     /// Verification passes read more than 50 GB a day from the outbox tables.
     VerificationCost,
     /// `prune` deletes rows without proof.

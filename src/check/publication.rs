@@ -6,20 +6,19 @@ use tokio_postgres::Client;
 use super::kinds::{Fault, Note, Warning};
 use super::{finding::Finding, grants::Purpose, server::Server};
 use crate::config::{PostgresConfig, TableConfig, qualified};
-use crate::core::{Step, plural::counted, quote};
+use crate::core::{Diagnostic, Step, plural::counted, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::postgres::catalog::descriptor::{
-    Defect, Descriptor, PublicationProblem, table_parameters,
-};
+use crate::postgres::catalog::descriptor::{Defect, Descriptor, PublicationProblem};
 use crate::postgres::catalog::row_filters::RowFilters;
+use crate::postgres::catalog::updates::failing_tables;
 use crate::setup::{
     existing_rows::{has_rows, is_matched},
     publication::publication_may_be_newer,
 };
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
-use crate::state::slot::diagnosis;
 use crate::state::slot::position::{self, PositionRow};
+use crate::state::slot::{diagnosis, updates};
 
 /// Checks the publication and each outbox table in it.
 pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Option<&PositionRow>) {
@@ -65,7 +64,7 @@ pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Opti
         server.report(
             Warning::PublicationExcess,
             format!("publication {name}: {excess}; the extra changes are decoded and sent to the worker, which ignores them"),
-            "a publication of only the inserts into the outbox tables",
+            "a publication of only the inserts and updates of the outbox tables",
             fix,
         );
     }
@@ -141,42 +140,28 @@ fn table_fault(
     Some(Finding::new(kind, what, needed, fix))
 }
 
-/// Reports tables on which UPDATE and DELETE fail because they are published without a replica
-/// identity. Covers the tables of the worker's publication, and the outbox tables in any
-/// publication.
-pub(super) async fn replica_identity(server: &Server) -> Result<()> {
-    let sql = "WITH published AS (
-                 SELECT t.pubname, c.oid, n.nspname::text AS schema, c.relname::text AS name
-                 FROM pg_publication p JOIN pg_publication_tables t ON t.pubname = p.pubname
-                 JOIN pg_namespace n ON n.nspname = t.schemaname
-                 JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
-                 WHERE p.pubupdate OR p.pubdelete)
-               SELECT DISTINCT leaf.oid::regclass::text, published.pubname::text
-               FROM published
-               CROSS JOIN LATERAL (SELECT published.oid AS relid
-                                   UNION SELECT relid::oid FROM pg_partition_tree(published.oid)) tree
-               JOIN pg_class leaf ON leaf.oid = tree.relid AND leaf.relkind = 'r'
-               WHERE (published.pubname = $1 OR (published.schema, published.name) IN (SELECT * FROM unnest($2::text[], $3::text[])))
-                 AND NOT (leaf.relreplident = 'f' OR EXISTS (
-                   SELECT FROM pg_index i WHERE i.indrelid = leaf.oid AND i.indimmediate AND i.indisvalid
-                     AND CASE leaf.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END))
-               ORDER BY 1 LIMIT 20";
-    let (schemas, tables) = table_parameters(&server.config.tables);
-    let publication = &server.config.postgres.publication;
-    let what = "read the tables' replica identities";
-    for (table, publication) in server
-        .sql
-        .client
-        .rows::<(String, String)>(what, sql, &[publication, &schemas, &tables])
-        .await?
+/// Reports the tables on which UPDATE fails because they are published without a replica identity,
+/// and why the stream has no updates.
+pub(super) async fn updates(server: &Server, now: &Descriptor) -> Result<()> {
+    let (client, config) = (&server.sql.client, &server.config);
+    for table in failing_tables(client, config).await? {
+        let needed = "a primary key that is the replica identity";
+        (server.findings).explain(Fault::ReplicaIdentity, &table, needed);
+    }
+    // The role might not be allowed to read the worker's tables, which another check reports.
+    if !config.tables.is_empty()
+        && let Ok(Some(why)) = updates::why_off(client, config, now).await
     {
-        let table = quote::sql(&table); // quoted by the server
-        server.report(
-            Fault::ReplicaIdentity,
-            format!("table {table} has no replica identity, and publication {publication} publishes updates or deletes: the application's UPDATE and DELETE statements on it fail"),
-            "a primary key, or another replica identity",
-            format!("ALTER TABLE {table} REPLICA IDENTITY FULL;"),
+        let found = format!(
+            "a row is published as it was inserted, without its transaction's updates: {}",
+            why.message()
         );
+        let fix = Step::new("none if each INSERT has the final values");
+        let found = Diagnostic::new(found)
+            .with_step(fix)
+            .with_steps(why.steps());
+        let needed = "an application that does not update a row before its commit";
+        server.findings.explain(Note::UpdatesOff, &found, needed);
     }
     Ok(())
 }

@@ -220,6 +220,7 @@ pub(crate) fn is_setup_fault(name: &str) -> bool {
         Fault::HandbackUnfinished,
         Fault::NotChecked,
         Fault::PostgresUnreachable,
+        Fault::ReplicaIdentity,
         Fault::SlotUnreserved,
     ];
     !passing.map(<&str>::from).contains(&name)

@@ -44,6 +44,7 @@ window_events = 10_000
 window_bytes = 16_777_216
 streaming = true
 streaming_buffer_bytes = 8_388_608
+update_buffer_bytes = 16_777_216
 position_interval_ms = 100
 idle_interval_ms = 10_000
 shutdown_timeout_ms = 10_000
@@ -76,7 +77,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     (
         "postgres",
         "url url_file user_file password password_file tls_mode tls_ca_file tls_certificate_file tls_key_file slot publication worker_role",
-        "password_command row_filter failover connect_timeout_ms silence_timeout_ms receive_buffer_bytes",
+        "password_command row_filter updates failover connect_timeout_ms silence_timeout_ms receive_buffer_bytes",
     ),
     (
         "schema_registry",
@@ -88,7 +89,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     (
         "worker",
         "instance",
-        "window_events window_bytes streaming streaming_buffer_bytes position_interval_ms idle_interval_ms shutdown_timeout_ms reconnect_max_ms exit_on_refusal watermark_interval_ms row_bytes_max set_aside_max_events set_aside_max_bytes",
+        "window_events window_bytes streaming streaming_buffer_bytes update_buffer_bytes position_interval_ms idle_interval_ms shutdown_timeout_ms reconnect_max_ms exit_on_refusal watermark_interval_ms row_bytes_max set_aside_max_events set_aside_max_bytes",
     ),
     (
         "observe",

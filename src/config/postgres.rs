@@ -39,6 +39,8 @@ pub struct PostgresConfig {
     pub worker_role: Option<String>,
     /// Whether the publication has a row filter, so that other slots stream the remaining events.
     pub row_filter: bool,
+    /// Whether a row is published with the updates that its own transaction has made.
+    pub updates: Option<bool>,
     pub failover: Option<bool>,
     connect_timeout_ms: Option<u64>,
     /// The time after which a connection that does not respond is closed.

@@ -30,6 +30,8 @@ pub struct WorkerConfig {
     pub streaming: bool,
     /// The maximum memory for the outbox rows of those transactions.
     pub streaming_buffer_bytes: usize,
+    /// The size of the rows that wait for the updates of their transaction.
+    pub update_buffer_bytes: usize,
     /// The minimum time between two writes of the position row.
     #[serde(rename = "position_interval_ms", deserialize_with = "millis")]
     pub position_interval: Duration,
@@ -60,6 +62,7 @@ impl WorkerConfig {
         reject_zero(self.window_events, "worker.window_events")?;
         reject_zero(self.window_bytes, "worker.window_bytes")?;
         reject_zero(self.streaming_buffer_bytes, "worker.streaming_buffer_bytes")?;
+        reject_zero(self.update_buffer_bytes, "worker.update_buffer_bytes")?;
         reject_zero(self.reconnect_max, "worker.reconnect_max_ms")?;
         reject_if(
             self.row_bytes_max == Some(0),

@@ -3,6 +3,7 @@
 //! - `pgoutput` decodes its messages, and `logical` turns a logical decoding message into a row.
 //! - `streaming` holds the rows of streamed transactions until they commit, and `fallback` decides
 //!   how long to do without streaming.
+//! - `updates` gives each row the values with which it was committed.
 //! - `event_position` identifies an event by its place in the WAL, and `full_xid` a transaction.
 
 pub mod event_position;
@@ -11,3 +12,4 @@ pub mod full_xid;
 pub mod logical;
 pub mod pgoutput;
 pub mod streaming;
+pub mod updates;

@@ -248,7 +248,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     kafka::validate_new_topics(ctx).await?;
     let epoch = init::create_topics_and_schema(ctx, &options).await?;
     grant_to_worker(ctx, &options).await?;
-    publication::create(ctx).await?;
+    publication::create(ctx, config.postgres.updates == Some(true)).await?;
     if args.dry_run {
         outln!(
             "-- wait until Debezium has confirmed all WAL written up to this point, then until it is stopped"

@@ -1,9 +1,13 @@
 //! Compares a sample of the streamed rows with the stored ones, to find an application that updates
-//! a row in the transaction that inserts it. Only the INSERT is published.
+//! a row in the transaction that inserts it. Without [updates](crate::core::updates), only the INSERT is
+//! published.
 //!
 //! A row whose `xmin` is the event's transaction id was last written by that transaction. If its
 //! text differs from the INSERT's, that transaction has updated it, unless an ALTER explains the
 //! difference. Whatever is in doubt is no finding.
+//!
+//! A savepoint has an id of its own, and no query tells it from that of a later transaction. So for
+//! any other `xmin`, the WAL must show that the event's transaction has updated the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,6 +62,14 @@ SELECT attname::text, atttypid, age(a.xmin) NOT BETWEEN 0 AND age($2::text::xid)
     OR typnamespace = 'pg_catalog'::regnamespace AND typname ~ '^(reg.*|aclitem|money)$'
     OR EXISTS (SELECT FROM pg_enum e WHERE enumtypid = t.oid AND age(e.xmin) BETWEEN 0 AND age($2::text::xid))))
 FROM pg_attribute a WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
+
+/// Whether slot `$1`, which decodes with `test_decoding`, has an update of table `$2` in transaction `$3`.
+const HAS_UPDATE: &str = "
+SELECT EXISTS (
+  SELECT FROM pg_logical_slot_peek_changes($1::text::name, NULL, NULL, 'skip-empty-xacts', '1') change
+  JOIN pg_class c ON c.oid = $2 OR c.oid IN (SELECT relid FROM pg_partition_tree($2::oid))
+  JOIN pg_namespace n ON n.oid = c.relnamespace
+  WHERE change.xid = $3::text::xid AND starts_with(data, format('table %I.%I: UPDATE:', nspname, relname)))";
 
 /// Picks rows from the pgoutput messages of committed transactions: the first of each outbox table,
 /// and another one after each [`Sampler::renew`].
@@ -198,8 +210,15 @@ impl Sample {
 
     /// Returns the columns of the record that the inserting transaction has changed. Fails if the
     /// table is locked against readers.
-    pub(crate) async fn read_back(&self, client: &Client) -> Result<ChangedColumns> {
-        let mut changed = self.differing_columns(client).await?;
+    ///
+    /// Returns `None` if only the WAL can tell, and there is no `slot_copy`. That must be from
+    /// [`with_slot_copy`](crate::postgres::catalog::slot::with_slot_copy), and precede the event.
+    pub(crate) async fn read_back(
+        &self,
+        client: &Client,
+        slot_copy: Option<&str>,
+    ) -> Result<Option<ChangedColumns>> {
+        let (mut changed, has_same_xid) = self.differing_columns(client).await?;
         if !changed.is_empty() {
             // An ALTER can have committed just before the row was read.
             changed = &changed & &self.comparable_columns(client).await?;
@@ -208,28 +227,42 @@ impl Sample {
         if self.table.id.is_some_and(|id| changed.contains(&id)) {
             changed.clear();
         }
+        if !changed.is_empty() && !has_same_xid {
+            let Some(copy) = slot_copy else {
+                return Ok(None);
+            };
+            let (table, xid) = (self.table_oid(), self.xid.to_string());
+            if !client
+                .one::<bool>("inspect the WAL", HAS_UPDATE, &[&copy, &table, &xid])
+                .await?
+            {
+                changed.clear();
+            }
+        }
         let relation = &self.table.relation;
         let table = format!("{}.{}", relation.schema, relation.name);
         let named = |at: usize| (table.clone(), relation.columns[at].name.clone());
-        Ok(ChangedColumns(changed.into_iter().map(named).collect()))
+        Ok(Some(ChangedColumns(
+            changed.into_iter().map(named).collect(),
+        )))
     }
 
-    /// Returns the columns of the record whose stored text differs, if a unique index finds the row
-    /// and its `xmin` is the event's transaction id.
-    async fn differing_columns(&self, client: &Client) -> Result<BTreeSet<usize>> {
+    /// Returns the columns of the record whose stored text differs, if a unique index finds the row,
+    /// and whether its `xmin` is the event's transaction id.
+    async fn differing_columns(&self, client: &Client) -> Result<(BTreeSet<usize>, bool)> {
         let what = "read the unique indexes of the outbox table";
         let indexes: Vec<(String, Vec<String>)> = client
             .rows(what, UNIQUE_INDEXES, &[&self.table_oid()])
             .await?;
         if indexes.is_empty() {
-            return Ok(BTreeSet::new());
+            return Ok(Default::default());
         }
         let comparable = self.comparable_columns(client).await?;
         let lookup = indexes
             .iter()
             .find_map(|(table, key)| Some((table, self.has_key(key, &comparable)?)));
         let Some((table, has_key)) = lookup else {
-            return Ok(BTreeSet::new());
+            return Ok(Default::default());
         };
         let compared = &self.table.record & &comparable;
         // Only digests are fetched, because the final values can have any size.
@@ -239,18 +272,16 @@ impl Sample {
             format!("CASE WHEN {column} IS NOT NULL THEN sha256({text}) END")
         }));
         let select = format!(
-            "SELECT ARRAY[{}]::bytea[] FROM {table} r WHERE {has_key} AND r.xmin = '{}'::xid",
+            "SELECT ARRAY[{}]::bytea[], r.xmin = '{}'::xid FROM {table} r WHERE {has_key}",
             digests.join(", "),
             self.xid
         );
-        let stored: Option<Vec<Option<Vec<u8>>>> =
-            client.optional(READ_TABLE, &select, &[]).await?;
+        let (stored, has_same_xid): (Vec<Option<Vec<u8>>>, bool) =
+            (client.optional(READ_TABLE, &select, &[]).await?).unwrap_or_default();
         let inserted = |at: usize| Some(Sha256::digest(self.values[at].as_ref()?).to_vec());
-        let pairs = compared.into_iter().zip(stored.unwrap_or_default());
-        Ok(pairs
-            .filter(|(at, digest)| inserted(*at) != *digest)
-            .map(|(at, _)| at)
-            .collect())
+        let pairs = compared.into_iter().zip(stored);
+        let differing = pairs.filter(|(at, digest)| inserted(*at) != *digest);
+        Ok((differing.map(|(at, _)| at).collect(), has_same_xid))
     }
 
     /// Returns the columns whose text only an UPDATE can have changed since the event.
@@ -329,7 +360,7 @@ impl ChangedColumns {
         );
         Some(self.cause()?.with_steps([
             Step::new("turn pruning off: remove prune.retention, restart the workers, and stop any job that deletes outbox rows"),
-            Step::new("fix the application, so that its INSERT has the final values"),
+            Step::new("turn updates on as `outbox-tailer check` describes, or give the INSERT the final values"),
             Step::new("copy the outbox rows to another table, because only they have those values"),
             repair,
         ]))

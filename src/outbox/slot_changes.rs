@@ -23,7 +23,7 @@ use crate::postgres::{CouldNot, Query};
 use crate::state::rows::acknowledged::{DeliveryProof, Heap};
 use crate::state::rows::standing::{Standing, Standings};
 use crate::state::schema;
-use crate::state::slot::{consistent_point, position};
+use crate::state::slot::{consistent_point, position, updates};
 use crate::state::undelivered::not_streamed;
 
 /// The number of pgoutput messages that are fetched at a time.
@@ -103,6 +103,9 @@ async fn decoded_events(
         Some(_) => position::flush_wal(client, slot).await, // the worker's role may do only this
         None => schema::flush_wal(client).await,
     }?;
+    let dropped = config.matches.dropped.iter().map(|dropped| dropped.oid);
+    let oids = descriptor.table_oids().into_iter().chain(dropped);
+    let mut held = (updates::held_rows(client, config, oids).await?).unwrap_or_default();
     let transaction = client.transaction().await.could_not(what)?;
     disable_timeouts(&transaction).await?;
     transaction.script(what, AS_STORED_SQL).await?;
@@ -142,8 +145,8 @@ async fn decoded_events(
             .await
             .could_not(what)?;
         let mut events = Vec::new();
-        for row in &rows {
-            let bytes: &[u8] = row.get(0);
+        for bytes in held.pass(rows.iter().map(|row| row.get(0))) {
+            let bytes = &*bytes;
             if let [b'M', body @ ..] = bytes {
                 let message = LogicalMessage::decode(body).map_err(undecodable)?;
                 if is_in_range

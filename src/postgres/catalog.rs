@@ -11,3 +11,4 @@ pub(crate) mod row_filters;
 pub(crate) mod slot;
 pub(crate) mod synchronous_standby;
 pub(crate) mod tables;
+pub(crate) mod updates;

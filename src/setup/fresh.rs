@@ -36,7 +36,8 @@ pub(super) async fn create(
     args: &InitOptions,
     epoch: i64,
 ) -> Result<RowCounts> {
-    let is_new_publication = publication::create(ctx).await?;
+    let is_new_publication =
+        publication::create(ctx, ctx.config.postgres.updates != Some(false)).await?;
     if ctx.dry_run {
         print_plan(ctx, args).await?;
         return Ok(RowCounts::default());

@@ -17,7 +17,7 @@ use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::options::{InitOptions, SetupOutcome};
 use crate::setup::publication::publication_may_be_newer;
 use crate::setup::sources::{self, SourceChanges};
-use crate::setup::{fresh, kafka, migrations, new_slot, new_tables, preconditions};
+use crate::setup::{fresh, kafka, migrations, new_slot, new_tables, preconditions, updates};
 use crate::signals::interruptible;
 use crate::state::audit::{self, InitDoneDetail, StartOverDetail};
 use crate::state::context::Context;
@@ -148,6 +148,7 @@ pub(crate) async fn complete(
                     "note: publication {publication} might have been created or altered after the position of replication slot {name}; rows committed in between will not be streamed"
                 );
             }
+            updates::adjust(ctx).await?;
         }
         (row, None) => {
             if row.is_some() {
@@ -189,6 +190,7 @@ async fn keep(
         outcome.removed.push(source.name());
     }
     new_tables::add(ctx, args, changes.added, &mut outcome).await?;
+    updates::adjust(ctx).await?;
     let prefixes = sources::add_prefixes(ctx, row).await?;
     if is_unchanged && prefixes.is_empty() {
         outln!(

@@ -28,6 +28,7 @@ use crate::setup::existing_rows::{self, is_matched, restricted};
 use crate::setup::locks::{COMPATIBLE_WITH_LOCK, LockRetry, lock_command, names};
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
 use crate::setup::publication::describe_suitable;
+use crate::setup::updates::Switch;
 use crate::state::audit::{self, AddTableDetail};
 use crate::state::context::Context;
 use crate::state::slot::position;
@@ -269,6 +270,11 @@ async fn add_under_lock(
             rows_published: published,
             expired_events: expired,
         };
+        // Updates go off as an unsuitable table joins, or else its UPDATE statements would fail.
+        let switch = Switch::for_tables(&transaction, config).await?;
+        if let Some(switch) = &switch {
+            switch.record(&transaction, config).await?;
+        }
         // The entries of the other tables stay as they are, so that the worker still checks every
         // change to them.
         let mut recorded = position::lock_descriptor(&transaction, slot).await?;
@@ -278,6 +284,7 @@ async fn add_under_lock(
         position::accept(&transaction, slot, &recorded).await?;
         audit::record(&transaction, slot, &detail).await?;
         transaction.commit().await.could_not(ADD)?;
+        switch.inspect(|switch| switch.announce(config));
         return Ok(skipped.recorded);
     }
 }

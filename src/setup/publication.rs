@@ -15,8 +15,10 @@ use crate::postgres::xid::long_age;
 use crate::postgres::{
     Query,
     catalog::descriptor::{Descriptor, table_parameters},
+    catalog::updates::obstacle,
 };
 use crate::setup::locks::{lock_command, lock_out_writers, names};
+use crate::setup::updates::{Switch, operations};
 use crate::state::audit::{PublicationVersion, SlotOrigin};
 use crate::state::context::Context;
 use crate::state::slot::position;
@@ -35,13 +37,23 @@ pub(crate) async fn describe_suitable(client: &impl Query, config: &Config) -> R
     require_suitable(&now, config).map(|()| now)
 }
 
-/// Creates the publication unless a suitable one exists. Returns whether it was created.
-pub(crate) async fn create(ctx: &Context<'_>) -> Result<bool> {
+/// Creates the publication unless a suitable one exists. Returns whether it was created. It includes
+/// updates if the caller `wants_updates` and the tables allow that.
+pub(crate) async fn create(ctx: &Context<'_>, wants_updates: bool) -> Result<bool> {
     let (name, tables) = (ctx.publication(), &ctx.config.tables);
     let now = ctx.describe().await?;
     if now.publication.is_some() || now.filtered {
         require_suitable(&now, ctx.config)?;
         outln!("kept publication {name}");
+        if let Some(switch @ Switch::On) =
+            Switch::find(ctx.client(), ctx.config, wants_updates).await?
+        {
+            let what = format!("turn updates on in publication {name}");
+            ctx.execute(&what, &switch.statement(ctx.config)).await?;
+            if !ctx.dry_run {
+                switch.announce(ctx.config);
+            }
+        }
         if let Some(excess) = now.excess() {
             outln!(
                 "note: {excess}; the worker ignores and counts the changes that it does not need"
@@ -56,9 +68,11 @@ pub(crate) async fn create(ctx: &Context<'_>) -> Result<bool> {
         list if list.is_empty() => (list, "no table yet".to_owned()),
         list => (format!(" FOR TABLE {list}"), list),
     };
+    let obstacle = obstacle(ctx.client(), ctx.config).await?;
     let create = format!(
-        "CREATE PUBLICATION {}{clause} WITH (publish = 'insert', publish_via_partition_root = true)",
-        escape_identifier(name)
+        "CREATE PUBLICATION {}{clause} WITH (publish = '{}', publish_via_partition_root = true)",
+        escape_identifier(name),
+        operations(wants_updates && obstacle.is_none())
     );
     if ctx.dry_run {
         out_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(tables));
@@ -71,6 +85,11 @@ pub(crate) async fn create(ctx: &Context<'_>) -> Result<bool> {
     )
     .await?;
     outln!("created publication {name} for {members}");
+    if let Some(why) = obstacle.filter(|_| wants_updates) {
+        outln!(
+            "note: a row is published as it was inserted, without its transaction's updates: {why}"
+        );
+    }
     Ok(true)
 }
 

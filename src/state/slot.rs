@@ -9,3 +9,4 @@ pub(crate) mod refusal;
 pub(crate) mod snapshot;
 pub(crate) mod split;
 pub(crate) mod twins;
+pub(crate) mod updates;

@@ -366,7 +366,9 @@ impl Session {
             }
         }
         pipeline.counters.tick(state);
-        pipeline.read_back.tick();
+        if let Some(read_back) = &mut pipeline.read_back {
+            read_back.tick();
+        }
         health.tick(state, pipeline, carry);
         Ok(())
     }

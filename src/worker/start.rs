@@ -35,6 +35,7 @@ use crate::kafka::{self, Producer};
 use crate::output::Throttle;
 use crate::postgres;
 use crate::state::slot::position::destinations::note_start;
+use crate::state::slot::updates;
 use crate::state::tables::{self, Scope};
 use crate::state::undelivered::lost_topics::TopicNotes;
 use steps::Steps;
@@ -144,6 +145,15 @@ pub(super) async fn start(
     destination.producer.spread(&leaders);
     let counters = Counters::new(config, carry);
     let host = sql.endpoint.to_string();
+    let held_rows = in_time(updates::held_rows(
+        &sql.client,
+        config,
+        accepted.table_oids(),
+    ))
+    .await?;
+    let lacks_updates = in_time(updates::why_off(&sql.client, config, &accepted))
+        .await?
+        .is_some();
     let stored = in_time(TopicNotes::read(&sql.client, config, slot)).await?;
     let notes = NoteWriter::new(
         config,
@@ -175,6 +185,7 @@ pub(super) async fn start(
     let limits = limits(config, &producer, sender_timeout, carry.silences);
     let mut state = carry.startup.session_state(relay, claim, limits);
     state.streams = StreamedTransactions::new(stream_mode);
+    state.rows = held_rows.unwrap_or_default();
     for (topic, &bytes) in size_limits.iter().chain(&carry.batch_limits) {
         producer.limit_batches(topic, bytes);
         state.limit_batches(topic, bytes);
@@ -183,7 +194,8 @@ pub(super) async fn start(
         state.publish_in_transactions(TRANSACTION_MAX);
     }
     let pipeline = Pipeline {
-        read_back: ReadBack::start(config, stream.walsender, carry.status.clone()),
+        read_back: lacks_updates
+            .then(|| ReadBack::start(config, stream.walsender, carry.status.clone())),
         source: Source {
             stream,
             encoding,

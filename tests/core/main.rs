@@ -13,4 +13,5 @@ mod rejections;
 mod sender;
 mod session_state;
 mod topics;
+mod updates;
 mod wire;

@@ -57,6 +57,41 @@ pub fn insert(oid: u32, values: &[Option<&str>]) -> Vec<u8> {
     bytes
 }
 
+/// Makes the first column of a Relation message the table's primary key.
+#[allow(dead_code)] // not every test program needs it
+pub fn with_key(mut relation: Vec<u8>) -> Vec<u8> {
+    let identity = 6 + relation[5..]
+        .windows(2)
+        .position(|it| it == b"\0d")
+        .unwrap();
+    relation[identity + 3] = 1;
+    relation
+}
+
+/// Stands for a TOASTed value that an update keeps.
+pub const UNCHANGED: &str = "(unchanged)";
+
+/// Encodes an Update message. It has the `old` key only if that has changed.
+#[allow(dead_code)] // not every test program needs it
+pub fn update(oid: u32, old: Option<&[Option<&str>]>, new: &[Option<&str>]) -> Vec<u8> {
+    let mut bytes = [&b"U"[..], &oid.to_be_bytes()].concat();
+    for (kind, values) in old.map(|old| (b'K', old)).into_iter().chain([(b'N', new)]) {
+        bytes.extend([kind, 0, values.len() as u8]);
+        for value in values {
+            match *value {
+                None => bytes.push(b'n'),
+                Some(UNCHANGED) => bytes.push(b'u'),
+                Some(text) => {
+                    bytes.push(b't');
+                    bytes.extend((text.len() as u32).to_be_bytes());
+                    bytes.extend(text.as_bytes());
+                }
+            }
+        }
+    }
+    bytes
+}
+
 /// Encodes a message that the core only decodes.
 #[allow(dead_code)] // not every test program needs it
 pub trait Encode {

@@ -120,8 +120,9 @@ impl Client {
             return self.relay(message);
         }
         while self.streams.is_readable() {
-            match self.streams.replay(&mut self.relay)? {
+            match self.streams.replay() {
                 None => return Ok(true),
+                Some(Replay::Ignored(changes)) => self.relay.ignore(changes)?,
                 Some(Replay::Message(_, message)) if self.relay(&message)? => {}
                 Some(Replay::Message(..)) => break,
                 Some(Replay::Verify(xids)) => {

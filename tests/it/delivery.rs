@@ -24,3 +24,4 @@ pub mod senders;
 pub mod sharding;
 pub mod topics;
 pub mod transactions;
+pub mod updates;

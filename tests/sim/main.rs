@@ -2,8 +2,8 @@
 //! with injected faults. Each seed determines one history.
 //!
 //! - [`server`]: PostgreSQL with its slot, walsender and position row.
-//! - [`streaming`]: subtransactions, logical decoding messages, and a walsender that streams open
-//!   transactions.
+//! - [`streaming`]: subtransactions, updates, logical decoding messages, and a walsender that
+//!   streams open transactions.
 //! - [`broker`]: partitions, idempotent producers and delivery reports.
 //! - [`transactions`]: Kafka transactions, which only the `exactly_once` histories use.
 //! - [`worker`]: a process that follows the real `Startup` and `SessionState`.
@@ -88,6 +88,7 @@ enum Variant {
     Plain,
     Streaming,
     Messages,
+    Updates,
     Recovery,
     Pool,
     Rejections,
@@ -104,6 +105,7 @@ fn history(
         Variant::Plain => {}
         Variant::Streaming => world.enable_streaming(),
         Variant::Messages => world.enable_messages(),
+        Variant::Updates => world.enable_updates(),
         Variant::Recovery => world.enable_recovery(),
         Variant::Pool => world.enable_pool(),
         Variant::Rejections => world.enable_rejections(),
@@ -186,6 +188,15 @@ fn every_history_with_messages_satisfies_the_invariants() {
     for exactly_once in [false, true] {
         let seeds = variable("SEEDS", 5_000).div_ceil(10);
         run_histories(seeds, exactly_once, Variant::Messages);
+    }
+}
+
+/// The application updates its rows before they commit, in streamed transactions and savepoints too.
+#[test]
+fn every_history_with_updates_satisfies_the_invariants() {
+    for exactly_once in [false, true] {
+        let seeds = variable("SEEDS", 5_000).div_ceil(10);
+        run_histories(seeds, exactly_once, Variant::Updates);
     }
 }
 

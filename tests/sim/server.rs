@@ -12,7 +12,7 @@ use outbox_tailer::core::start_check::{self, Persisted, System};
 
 use crate::quarantine::{Parked, RejectedEvent};
 use crate::recovery::Counters;
-use crate::streaming::{Decoder, Record, Wal};
+use crate::streaming::{Change, Decoder, Record, Wal};
 use crate::wire::{self, OTHER_OID, OUTBOX_OID};
 use crate::world::automatic::Records;
 
@@ -52,7 +52,7 @@ pub struct OpenTransaction {
 #[derive(Debug, Clone)]
 struct Savepoint {
     xid: u32,
-    rows_before: usize,
+    rows_before: Vec<(u64, Option<Event>)>,
     /// The subtransactions that were released into this one.
     children: Vec<u32>,
 }
@@ -181,7 +181,7 @@ impl Server {
         let xid = self.assign_xid();
         let open = &mut self.open[transaction];
         let Some(mut last) = open.savepoints.pop_if(|_| rng.u8(..3) > 0) else {
-            let rows_before = open.rows.len();
+            let rows_before = open.rows.clone();
             return open.savepoints.push(Savepoint {
                 xid,
                 rows_before,
@@ -189,7 +189,7 @@ impl Server {
             });
         };
         if rng.u8(..3) > 0 {
-            open.rows.truncate(last.rows_before);
+            open.rows = last.rows_before;
             last.children.push(last.xid);
             let top = open.xid;
             self.write(top, Record::RollBackTo(last.children));
@@ -201,11 +201,38 @@ impl Server {
     }
 
     pub fn insert(&mut self, transaction: usize, event: Option<Event>) {
-        let open = &mut self.open[transaction];
-        open.rows.push((self.end, event));
+        self.open[transaction].rows.push((self.end, event));
+        self.change(transaction, Change::Insert(event));
+    }
+
+    /// Updates one of the transaction's own rows, or sometimes a committed one, as a poller does.
+    pub fn update(
+        &mut self,
+        transaction: usize,
+        rng: &mut Rng,
+        change: impl FnOnce(Event) -> Event,
+    ) {
+        let committed = self
+            .committed
+            .iter()
+            .rev()
+            .flat_map(|it| it.events())
+            .next();
+        let mut committed = committed.filter(|_| rng.u8(..4) == 0);
+        let own = self.open[transaction].rows.iter_mut();
+        let own = rng.choice(Vec::from_iter(own.filter_map(|(_, row)| row.as_mut())));
+        if let Some(row) = committed.as_mut().or(own) {
+            let (old, new) = (*row, change(*row));
+            *row = new;
+            self.change(transaction, Change::Update { old, new });
+        }
+    }
+
+    fn change(&mut self, transaction: usize, change: Change) {
+        let open = &self.open[transaction];
         let xid = open.xid;
         let subxid = open.savepoints.last().map_or(xid, |last| last.xid);
-        self.write(xid, Record::Insert { subxid, event });
+        self.write(xid, Record::Change { subxid, change });
         self.end += 50;
     }
 
@@ -564,7 +591,11 @@ fn messages(transaction: &Transaction, describe: bool) -> VecDeque<Message> {
 /// Returns the Relation messages of both tables.
 pub fn descriptions() -> [Vec<u8>; 2] {
     [
-        wire::relation(OUTBOX_OID, "outbox", &["id", "key", "payload"]),
+        wire::with_key(wire::relation(
+            OUTBOX_OID,
+            "outbox",
+            &["id", "key", "payload"],
+        )),
         wire::relation(OTHER_OID, "other", &["id", "key"]),
     ]
 }
@@ -582,4 +613,13 @@ pub fn insert_message(event: Option<Event>) -> Vec<u8> {
             payload.as_deref(),
         ],
     )
+}
+
+/// Encodes an update that keeps the payload, which is TOASTed unless it is NULL.
+pub fn update_message(old: Event, new: Event) -> Vec<u8> {
+    let (old_id, id, key) = (old.id.to_string(), new.id.to_string(), new.key.to_string());
+    let old_key = [Some(&*old_id), None, None];
+    let payload = (new.bytes > 0).then_some(wire::UNCHANGED);
+    let old_key = (old.id != new.id).then_some(&old_key[..]);
+    wire::update(OUTBOX_OID, old_key, &[Some(&id), Some(&key), payload])
 }

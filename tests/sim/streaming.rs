@@ -1,6 +1,6 @@
 //! Models what streamed transactions add to the server: subtransactions, a WAL with the records of
 //! open transactions, and a walsender that sends them in blocks. In some histories the application
-//! emits a part of its events as logical decoding messages.
+//! emits a part of its events as logical decoding messages, or updates its rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +10,26 @@ use outbox_tailer::core::pgoutput::logical::LogicalMessage;
 use outbox_tailer::core::pgoutput::stream::Control;
 use outbox_tailer::core::pgoutput::{Begin, Commit};
 
-use crate::server::{Event, Message, descriptions, insert_message};
+use crate::server::{Event, Message, descriptions, insert_message, update_message};
 use crate::wire::{self, Encode, with_xid};
 
 pub const PREFIX: &str = "orders";
 
+#[derive(Debug, Clone, Copy)]
+pub enum Change {
+    /// `None` is a row of another table.
+    Insert(Option<Event>),
+    Update {
+        old: Event,
+        new: Event,
+    },
+}
+
 #[derive(Debug, Clone)]
 pub enum Record {
-    Insert {
+    Change {
         subxid: u32,
-        event: Option<Event>,
+        change: Change,
     },
     /// A rollback of these subtransactions: the children, and then their parent.
     RollBackTo(Vec<u32>),
@@ -64,7 +74,11 @@ impl Wal {
 
     /// Returns the pgoutput message of the change at `lsn`. Among messages, half of the changes that
     /// are no event have another prefix.
-    fn encode(&self, lsn: u64, event: Option<Event>) -> Vec<u8> {
+    fn encode(&self, lsn: u64, change: Change) -> Vec<u8> {
+        let event = match change {
+            Change::Insert(event) => event,
+            Change::Update { old, new } => return update_message(old, new),
+        };
         let (prefix, content) = match (self.is_message, event) {
             (Some(is_message), Some(event @ Event { id, key, bytes })) if is_message(&event) => {
                 let payload = match bytes {
@@ -107,7 +121,7 @@ pub struct Decoder {
 #[derive(Default)]
 struct Reordered {
     /// The rows that are not sent yet, each with its LSN and its subtransaction.
-    rows: Vec<(u64, u32, Option<Event>)>,
+    rows: Vec<(u64, u32, Change)>,
     /// The transaction and the subtransactions of which a block was sent.
     streamed: BTreeSet<u32>,
     is_described: bool,
@@ -138,8 +152,8 @@ impl Decoder {
         let mut messages = vec![];
         let mut end = None;
         match record {
-            Record::Insert { subxid, event } => {
-                open.rows.push((lsn, *subxid, *event));
+            Record::Change { subxid, change } => {
+                open.rows.push((lsn, *subxid, *change));
                 // The WAL before the start is only spilled.
                 if self.streams && lsn >= start && rng.u8(..3) == 0 {
                     messages = open.block(wal, xid, rng);
@@ -204,8 +218,8 @@ impl Decoder {
         if !std::mem::replace(&mut self.is_described, true) {
             messages.extend(descriptions().map(|bytes| message(*first, bytes)));
         }
-        let insert = |(lsn, _, event): &(u64, u32, _)| message(*lsn, wal.encode(*lsn, *event));
-        messages.extend(open.rows.iter().map(insert));
+        let encode = |(lsn, _, change): &(u64, u32, _)| message(*lsn, wal.encode(*lsn, *change));
+        messages.extend(open.rows.iter().map(encode));
         messages.push(message(end_lsn, wire::commit(lsn, end_lsn)));
         messages
     }
@@ -217,9 +231,9 @@ impl Reordered {
         let first = self.rows[0].0;
         let mut messages = vec![message(first, Control::Start { xid, is_first }.encode())];
         self.is_described &= rng.u8(..8) > 0; // a cache invalidation
-        for (lsn, subxid, event) in self.rows.drain(..) {
+        for (lsn, subxid, change) in self.rows.drain(..) {
             self.streamed.insert(subxid);
-            let plain = wal.encode(lsn, event);
+            let plain = wal.encode(lsn, change);
             if plain[0] == b'M' {
                 // A message carries the id of the top-level transaction even inside a savepoint.
                 messages.push(message(lsn, with_xid(&plain, xid)));

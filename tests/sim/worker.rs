@@ -23,6 +23,7 @@ use outbox_tailer::core::start_check::{Checkpoint, Server, StartError};
 use outbox_tailer::core::startup::{Claim, Startup, Step};
 use outbox_tailer::core::streaming::{Replay, StreamMode, StreamedTransactions};
 use outbox_tailer::core::topics::TopicPattern;
+use outbox_tailer::core::updates::HeldRows;
 use outbox_tailer::core::{Lsn, Outbox, Relay, RelayError, Source, Sources, UnpublishableEvent};
 
 use crate::broker::PARTITIONS;
@@ -507,6 +508,9 @@ impl Start {
         let position = taken.record.lsn.into();
         let mut line = opening.session_state(relay, taken, env.settings.bounds);
         line.streams = StreamedTransactions::new(self.mode(env));
+        if env.settings.has_updates {
+            line.rows = HeldRows::new([crate::wire::OUTBOX_OID], 1 << 20, usize::MAX);
+        }
         if self.producer.is_some() {
             line.publish_in_transactions(Duration::from_millis(50));
         }
@@ -711,16 +715,17 @@ impl Session {
     /// else from the server. Returns `None` if there is none, or if the session may read no more.
     fn next_message(&mut self, env: &mut Env) -> Result<Option<Message>, RelayError> {
         while self.state.streams.is_readable() {
-            match self.state.replay()? {
+            match self.state.replay() {
                 Some(Replay::Message(lsn, bytes)) => {
                     return Ok(Some(Message::Wal {
                         lsn: lsn.into(),
                         bytes,
                     }));
                 }
+                Some(Replay::Ignored(changes)) => self.state.relay.ignore(changes)?,
                 Some(Replay::Verify(xids)) => self.unverified = Some(xids),
                 None => match self.buffer.pop_front() {
-                    Some(Message::Wal { bytes, .. }) if self.state.hold(&bytes)? => {
+                    Some(Message::Wal { lsn, bytes }) if self.state.hold(lsn.into(), &bytes)? => {
                         env.stream_commits += u64::from(bytes[0] == b'c');
                     }
                     other => return Ok(other),

@@ -75,6 +75,8 @@ pub struct Settings {
     pub exactly_once: bool,
     /// The memory for streamed transactions, if the server streams them.
     pub streaming_bytes: Option<usize>,
+    /// Whether the application updates rows, and the workers apply that.
+    pub has_updates: bool,
     /// Whether the server counts the worker as a synchronous standby.
     standby: bool,
     foreign: Option<ExternalChange>,
@@ -140,6 +142,7 @@ impl Settings {
             witness: (rng.u8(..) < 200) | exactly_once,
             exactly_once,
             streaming_bytes: None,
+            has_updates: false,
             standby,
             foreign,
             steps: rng.usize(200..1500),
@@ -210,7 +213,7 @@ pub struct Env {
 /// The true state of the history, which only the invariant checks may use.
 #[derive(Default)]
 struct Oracle {
-    committed: HashSet<u32>,
+    committed: HashMap<u32, Event>,
     acked: HashSet<u32>,
     visible: HashSet<u32>,
     /// The events that may be dead-lettered, so that later events of their keys need not wait for
@@ -545,9 +548,11 @@ impl Env {
                 }
                 *checked_offsets = at + 1;
                 let event @ Event { id, key, .. } = &partition.log[at];
+                let committed = self.oracle.committed.get(id);
+                assert!(committed.is_some(), "event {id} was never committed");
                 assert!(
-                    self.oracle.committed.contains(id),
-                    "event {id} was never committed"
+                    committed == Some(event) || event.is_dead_letter(),
+                    "{event:?} was committed as {committed:?}"
                 );
                 note!(self, "event {id} of key {key} is in Kafka");
                 let is_new = self.oracle.visible.insert(*id);
@@ -588,6 +593,22 @@ impl Env {
         if server.wal.is_some() && !server.open.is_empty() && self.rng.u8(..3) == 0 {
             server.use_savepoint(self.rng.usize(..server.open.len()), &mut self.rng);
         }
+        if self.settings.has_updates && !server.open.is_empty() && self.rng.bool() {
+            let transaction = self.rng.usize(..server.open.len());
+            let key = self.rng.u8(..KEYS);
+            let id = self.rng.bool().then(|| {
+                self.events += 1;
+                self.issued.insert(self.events, (key, server.nextval()));
+                self.events
+            });
+            server.update(transaction, &mut self.rng, |old| {
+                let id = id.unwrap_or(old.id);
+                if self.oracle.letters.contains(&old.id) {
+                    self.oracle.letters.insert(id);
+                }
+                Event { id, key, ..old }
+            });
+        }
         match self.rng.u8(..16) {
             0..3 if server.open.len() < 3 => server.begin(),
             3..9 if !server.open.is_empty() => {
@@ -614,7 +635,7 @@ impl Env {
                 server.commit(transaction);
                 let committed = server.committed.last().expect("just committed");
                 for event in committed.events() {
-                    self.oracle.committed.insert(event.id);
+                    self.oracle.committed.insert(event.id, event);
                     if at == 0 {
                         self.oracle
                             .order
@@ -903,6 +924,17 @@ impl World {
             None => |event| event.id % 3 == 0,
         };
         self.env.servers[0].wal.as_mut().unwrap().is_message = Some(is_message);
+    }
+
+    /// Works like [`Self::enable_streaming`], but not every worker streams, and the application
+    /// updates the ids and keys of rows.
+    pub fn enable_updates(&mut self) {
+        self.enable_streaming();
+        let env = &mut self.env;
+        env.settings.has_updates = true;
+        env.settings
+            .streaming_bytes
+            .take_if(|_| env.rng.u8(..4) == 0);
     }
 
     pub fn enable_pool(&mut self) {

@@ -48,6 +48,22 @@ fn event(is_message: bool, more: &str) -> String {
     }
 }
 
+/// Returns a transaction that inserts an event with a wrong payload, and corrects that before it
+/// commits.
+fn updated_event(order: i64, fill: &str) -> String {
+    let set_revision = |revision| {
+        format!(
+            "UPDATE outbox_event e SET payload = jsonb_build_object('order', e.order_id, 'revision', {revision})
+             FROM sales_order o WHERE (e.order_id, e.revision) = (o.order_id, o.revision) AND o.order_id = {order}"
+        )
+    };
+    let insert = event(false, ", 'revision', 0").replace("$1", &order.to_string());
+    let (right, wrong) = (set_revision("e.revision"), set_revision("0"));
+    format!(
+        "BEGIN; {insert}; {fill}; {right}; SAVEPOINT undone; {wrong}; ROLLBACK TO undone; COMMIT"
+    )
+}
+
 /// Only orders up to this id get unpublishable events, so that the others keep flowing.
 const POISONED: i64 = 10;
 /// A member that makes the payload exceed the topic's limit.
@@ -171,7 +187,7 @@ fn write(url: &str, mix: Mix, mut random: fastrand::Rng, stop: &AtomicBool) {
     }
 }
 
-/// Runs one random transaction. Nine out of ten write a single event. `statements` write a row and
+/// Runs one random transaction. Most write a single event. `statements` write a row and
 /// a message, respectively.
 fn transaction(
     client: &mut Client,
@@ -184,6 +200,11 @@ fn transaction(
     let mut event = |order| &statements[usize::from(mix.is_message(order, &mut sources))];
     let order = random.i64(1..=ORDERS);
     let shape = random.u8(0..40);
+    // An order that can be parked keeps to one outbox, which can be that of the messages.
+    if (4..8).contains(&shape) && order > POISONED {
+        let fill = if is_streamed && shape == 4 { FILL } else { "" };
+        return client.batch_execute(&updated_event(order, fill));
+    }
     if shape > 3 {
         return client.execute(event(order), &[&order]).map(drop);
     }

@@ -14,8 +14,7 @@ mod replay;
 use std::time::Duration;
 
 pub use error::RelayError;
-pub use ignored::Ignored;
-pub(crate) use ignored::IgnoredChanges;
+pub use ignored::{Ignored, IgnoredChanges};
 pub use pending::Wait;
 use pending::{PendingEvent, PendingState, event_in};
 use relations::Relations;
@@ -90,6 +89,10 @@ use crate::core::wal::pgoutput::{self, Begin, Commit, Message, Relation, Tuple};
 /// ```
 pub struct Relay {
     pub driver: Driver,
+    /// The original of the next Insert message, if [updates](crate::core::updates) were applied to
+    /// it. The witness record has its id, so that any session can recognize the row. It also shows
+    /// to whom the cutover trigger has given the row.
+    pub inserted: Option<Vec<u8>>,
     relations: Relations,
     pub(in crate::core) messages: MessageSource,
     replay: ReplayState,
@@ -167,6 +170,7 @@ impl Relay {
             messages: MessageSource::new(&router),
             non_transactional: 0,
             driver: Driver::new(router, None),
+            inserted: None,
             relations: Relations::default(),
             replay: ReplayState::default(),
             transaction: None,
@@ -355,7 +359,7 @@ impl Relay {
 
     /// Has the same effect as reading the messages that `changes` counts. An insert into another
     /// table still takes a row number, which the witness record uses.
-    pub(crate) fn ignore(&mut self, changes: IgnoredChanges) -> Result<(), RelayError> {
+    pub fn ignore(&mut self, changes: IgnoredChanges) -> Result<(), RelayError> {
         self.assert_settled();
         let transaction = self
             .transaction
@@ -423,12 +427,18 @@ impl Relay {
         transaction.rows += 1;
         let mut origin = transaction.origin(None);
         transaction.events += u64::from(is_outbox);
+        let original = self.inserted.take();
+        let inserted = match original.as_deref().map(pgoutput::decode) {
+            Some(Ok(Message::Insert { new, .. })) => new,
+            _ => row,
+        };
 
         if self.replay.filter.is_some() {
             // An earlier session has handled this row, so a current problem with its table is
             // ignored.
             let format = described.format(begin.commit_lsn).ok().flatten();
-            let event = format.and_then(|format| Event::new(format, RawRow::Tuple(row), origin));
+            let event =
+                format.and_then(|format| Event::new(format, RawRow::Tuple(inserted), origin));
             let earlier = self
                 .replay
                 .classify(begin, origin.row_position(), event.as_ref())?;
@@ -450,7 +460,7 @@ impl Relay {
             .ok_or_else(|| protocol("Insert and Relation messages have different column counts"))?;
         let table = self.driver.router.plan(format.table);
         if let Some(shared) = &table.mapping.shared {
-            let owner = format.binding.owner(&row);
+            let owner = format.binding.owner(&inserted);
             if owner == Owner::Pollers && begin.commit_lsn >= shared.fence {
                 let at = begin.commit_lsn;
                 return Err(RelayError::Unfenced {
@@ -465,6 +475,10 @@ impl Relay {
                 self.held_rows += u64::from(owner == Owner::Held);
                 return Ok(Outcome::Ignored(IgnoreReason::Pollers));
             }
+        }
+        if original.is_some() {
+            self.replay
+                .note_inserted(Event::new(format, RawRow::Tuple(inserted), origin));
         }
         let outcome = self.driver.submit(&event, now);
         if let Some(state) = settle(&outcome, begin, &event, &mut self.replay, &mut self.ignored) {

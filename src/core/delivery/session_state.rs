@@ -14,6 +14,7 @@ use crate::core::start::start_check::Checkpoint;
 use crate::core::wal::event_position::{EventPosition, Lsn};
 use crate::core::wal::fallback::ReadProgress;
 use crate::core::wal::streaming::{Replay, StreamedTransactions};
+use crate::core::wal::updates::{Held, HeldRows};
 
 /// WAL without events advances the position only past this size, unless a commit waits for it.
 pub(crate) const IDLE_ADVANCE_BYTES: u64 = 64 << 10;
@@ -165,6 +166,7 @@ pub struct SessionState {
     /// The broker rejected a record for a reason outside the event, such as a missing ACL.
     pub untaken: bool,
     pub streams: StreamedTransactions,
+    pub rows: HeldRows,
     /// Whether the caller has asked for a session with another protocol version.
     is_switch_requested: bool,
     /// The checkpoint that was last requested for the witness.
@@ -214,6 +216,7 @@ impl SessionState {
             flush,
             untaken: false,
             streams: StreamedTransactions::default(),
+            rows: HeldRows::default(),
             is_switch_requested: false,
             record: Checkpoint::empty(),
             limits,
@@ -424,18 +427,35 @@ impl SessionState {
         }
     }
 
-    /// Takes an XLogData message if it belongs to a streamed transaction. Otherwise returns
+    /// Takes an XLogData message if it has to wait for its transaction's commit. Otherwise returns
     /// `false`, and the caller must pass it to [`SessionState::read`].
     #[inline]
-    pub fn hold(&mut self, data: &[u8]) -> Result<bool, RelayError> {
-        self.streams.hold(data, &self.relay)
+    pub fn hold(&mut self, lsn: Lsn, data: &[u8]) -> Result<bool, RelayError> {
+        Ok(self.streams.hold(data, &self.relay)? || self.rows.hold(lsn, data))
     }
 
-    /// Returns the next step of a streamed transaction that has committed. It precedes any further
-    /// message from the server, including keepalives.
+    /// Returns the next step for the held messages. It precedes any further message from the server,
+    /// including keepalives. The relay must have no pending event.
     #[inline]
-    pub fn replay(&mut self) -> Result<Option<Replay>, RelayError> {
-        self.streams.replay(&mut self.relay)
+    pub fn replay(&mut self) -> Option<Replay> {
+        loop {
+            match self.rows.release() {
+                Some(Held::Message {
+                    lsn,
+                    bytes,
+                    inserted,
+                }) => {
+                    self.relay.inserted = inserted;
+                    return Some(Replay::Message(lsn, bytes));
+                }
+                Some(Held::Ignored(changes)) => return Some(Replay::Ignored(changes)),
+                None => match self.streams.replay()? {
+                    Replay::Message(lsn, bytes) if self.rows.hold(lsn, &bytes) => {}
+                    Replay::Ignored(changes) if self.rows.hold_ignored(changes) => {}
+                    step => return Some(step),
+                },
+            }
+        }
     }
 
     /// Returns whether to read the replication stream. If not, it resets the silence timer.

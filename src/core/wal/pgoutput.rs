@@ -9,6 +9,7 @@ pub mod encode;
 pub mod logical;
 pub mod stream;
 pub mod texts;
+pub(in crate::core) mod update;
 
 use crate::core::text::plural::counted;
 use crate::core::wal::event_position::Lsn;
@@ -152,15 +153,9 @@ pub fn decode(bytes: &[u8]) -> Decoded<Message<'_>> {
             let new = tuple(&mut r, Unchanged::Forbidden)?;
             Message::Insert { relation, new }
         }
-        b'U' => {
-            let relation = r.u32()?;
-            if expect_tuple(&mut r, b"KON")? != b'N' {
-                tuple(&mut r, Unchanged::Allowed)?;
-                expect_tuple(&mut r, b"N")?;
-            }
-            tuple(&mut r, Unchanged::Allowed)?;
-            Message::Update { relation }
-        }
+        b'U' => Message::Update {
+            relation: update::Update::read(&mut r)?.relation,
+        },
         b'D' => {
             let relation = r.u32()?;
             expect_tuple(&mut r, b"KO")?;

@@ -2,10 +2,11 @@
 //!
 //! Once the changes that a walsender has decoded exceed `logical_decoding_work_mem`, it sends those
 //! of the largest open transaction in a block, instead of spilling them to disk. This module holds
-//! the outbox rows of such transactions. At Stream Commit it replays them between a Begin and a
-//! Commit message, so the [`Relay`] sees what protocol version 1 would have sent, and gives each
-//! event the same position and ordinal. In any [`Doubt`] it stops, and the caller must
-//! [fall back](crate::core::wal::fallback) to protocol version 1.
+//! the outbox rows of such transactions, and the updates that follow them. At Stream Commit it
+//! replays them between a Begin and a Commit message, so the [`Relay`] sees what protocol version 1
+//! would have sent, and gives each event the same position and ordinal.
+//! In any [`Doubt`] it stops, and the caller must [fall back](crate::core::wal::fallback) to
+//! protocol version 1.
 //!
 //! The position may advance while a transaction is held. A slot skips only the transactions that
 //! *commit* before the start position, and sends all others again from their first change
@@ -51,6 +52,8 @@ pub enum Replay {
     Verify(Vec<u32>),
     /// Read this message like one from the server. The LSN is 0 except for the Commit message.
     Message(Lsn, Vec<u8>),
+    /// Count these changes with [`Relay::ignore`].
+    Ignored(IgnoredChanges),
 }
 
 /// Holds the open streamed transactions of one replication stream.
@@ -240,13 +243,23 @@ impl StreamedTransactions {
                     self.give_up(top, FallbackReason::Memory);
                     return Ok(());
                 }
-                Some(true) => entry = Some(Entry::Insert(change.to_plain().into())),
+                Some(true) => entry = Some(Entry::Change(change.to_plain().into())),
                 Some(false) => ignored.inserts = 1,
                 None => {
                     self.give_up(top, FallbackReason::Unexpected);
                     return Ok(());
                 }
             },
+            // Without a held row, an update is of an older one, such as a poller's.
+            b'U' if held.has_rows
+                && held.is_outbox.get(&relation_oid(change.body)?) != Some(&false) =>
+            {
+                if bytes.len() > limit {
+                    self.give_up(top, FallbackReason::Memory);
+                    return Ok(());
+                }
+                entry = Some(Entry::Change(change.to_plain().into()));
+            }
             b'U' => ignored.updates = 1,
             b'D' => ignored.deletes = 1,
             b'T' => ignored.truncates = 1,
@@ -331,19 +344,16 @@ impl StreamedTransactions {
     }
 
     /// Returns the next step in the replay of a committed transaction, or `None` if there is none.
-    /// The relay must have no pending event.
     #[inline]
-    pub fn replay(&mut self, relay: &mut Relay) -> Result<Option<Replay>, RelayError> {
-        let Some(committed) = &mut self.committed else {
-            return Ok(None);
-        };
-        let message = |bytes| Ok(Some(Replay::Message(Lsn::from(0), bytes)));
+    pub fn replay(&mut self) -> Option<Replay> {
+        let committed = self.committed.as_mut()?;
+        let message = |bytes| Some(Replay::Message(Lsn::from(0), bytes));
         let commit = committed.commit;
         match &mut committed.stage {
             Stage::Unverified(xids) => {
                 let xids = std::mem::take(xids);
                 committed.stage = Stage::Verifying;
-                return Ok(Some(Replay::Verify(xids)));
+                return Some(Replay::Verify(xids));
             }
             Stage::Verifying => panic!("a replay was continued before its verification"),
             Stage::Begin => {
@@ -357,16 +367,16 @@ impl StreamedTransactions {
             }
             Stage::Changes => {}
         }
-        while let Some((_, entry)) = committed.entries.pop_front() {
-            match entry {
-                Entry::Relation { message: bytes, .. } | Entry::Insert(bytes) => {
-                    return message(bytes.into());
-                }
-                Entry::Ignored(changes) => relay.ignore(changes)?,
+        match committed.entries.pop_front() {
+            Some((_, Entry::Relation { message: bytes, .. } | Entry::Change(bytes))) => {
+                message(bytes.into())
+            }
+            Some((_, Entry::Ignored(changes))) => Some(Replay::Ignored(changes)),
+            None => {
+                self.committed = None;
+                Some(Replay::Message(commit.end_lsn, commit.encode()))
             }
         }
-        self.committed = None;
-        Ok(Some(Replay::Message(commit.end_lsn, commit.encode())))
     }
 
     /// Takes the answer to [`Replay::Verify`]: whether it is certain that none of the
@@ -407,7 +417,8 @@ impl StreamedTransactions {
     /// held. The relay reports a malformed message.
     fn measure(&mut self, bytes: &[u8], limit: usize, relay: &Relay) {
         match (bytes, &mut self.measured) {
-            ([b'I', body @ ..], Some((commit_lsn, size))) => {
+            ([b'U', ..], Some((_, 0))) => {}
+            ([b'I' | b'U', body @ ..], Some((commit_lsn, size))) => {
                 if let Ok(oid) = relation_oid(body)
                     && self
                         .relations

@@ -12,9 +12,11 @@ use crate::core::{Step, quote::Command};
 use crate::error::Result;
 use crate::outbox::read_back::{self, ChangedColumns, ROW_BYTES_MAX, Sample, Sampler};
 use crate::output::note;
+use crate::postgres::catalog::{descriptor::describe, slot::with_slot_copy};
 use crate::postgres::{CouldNot, Query};
 use crate::state::context::Context;
 use crate::state::rows::ownership::{Ownership, OwnershipPhase};
+use crate::state::slot::updates;
 
 /// Decoding stops after the transaction that reaches this number of messages.
 const MESSAGES_MAX: i32 = 100_000;
@@ -60,8 +62,20 @@ pub(super) async fn warn(ctx: &Context<'_>) -> Result<bool> {
 async fn changed_columns(config: &Config) -> Result<ChangedColumns> {
     let sql = read_back::connect(config).await?;
     let mut changed = ChangedColumns::default();
-    for sample in latest_samples(&sql.client, config).await? {
-        changed.add(sample.read_back(&sql.client).await?);
+    let (client, slot) = (&sql.client, &config.postgres.slot);
+    if updates::why_off(client, config, &describe(client, config).await?)
+        .await?
+        .is_none()
+    {
+        return Ok(changed);
+    }
+    for sample in &latest_samples(client, config).await? {
+        let with_copy = |copy: String| async move { sample.read_back(client, Some(&copy)).await };
+        let found = match sample.read_back(client, None).await? {
+            None => with_slot_copy(client, "inspect the WAL", slot, with_copy).await?,
+            found => found,
+        };
+        changed.add(found.unwrap_or_default());
     }
     Ok(changed)
 }

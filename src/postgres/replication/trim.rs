@@ -18,7 +18,8 @@ pub(super) struct Trimmer {
     /// The offset of the first part that is not parsed yet. It can be beyond the buffer's end.
     at: usize,
     next: NextPart,
-    /// How many more bytes of values to keep.
+    limit: usize,
+    /// How many more bytes of values to keep in this tuple.
     budget: usize,
     /// How many bytes to drop at `at`, as they arrive.
     excess: usize,
@@ -52,6 +53,7 @@ impl Trimmer {
             bytes,
             at: HEADER_BYTES + 1 + 4 * usize::from(has_xid) + fixed_bytes,
             next,
+            limit,
             budget: limit.saturating_add(1),
             excess: 0,
         })
@@ -85,6 +87,7 @@ impl Trimmer {
         Some(match self.next {
             NextPart::Tuple => {
                 let [_, high, low] = *rest.first_chunk()?;
+                self.budget = self.limit.saturating_add(1); // an Update's new row must exceed it alone
                 (3, NextPart::Column(u16::from_be_bytes([high, low])))
             }
             NextPart::Column(0) => (0, NextPart::Tuple),

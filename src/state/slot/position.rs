@@ -473,7 +473,7 @@ pub(crate) async fn confirmed(client: &Client, slot: &str) -> Result<Option<Lsn>
 }
 
 /// Returns whether another slot uses this publication.
-pub(crate) async fn is_shared(client: &Client, slot: &str, publication: &str) -> Result<bool> {
+pub(crate) async fn is_shared(client: &impl Query, slot: &str, publication: &str) -> Result<bool> {
     let sql =
         "SELECT EXISTS (SELECT FROM outbox_tailer.position WHERE publication = $1 AND slot <> $2)";
     client.one(READ, sql, &[&publication, &slot]).await

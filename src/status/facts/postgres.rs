@@ -30,6 +30,8 @@ pub(crate) struct PostgresStatus {
     /// The number of dead letters that were not released. `None` if reading it failed.
     pub dead_letters: Option<u64>,
     pub not_streamed: Option<Diagnostic>,
+    /// The tables on which a publication makes the application's UPDATE fail.
+    pub failing_tables: Vec<Diagnostic>,
     /// The tables that match a pattern and that `init` has not added.
     pub unstreamed_tables: Vec<String>,
     /// The dropped tables that the worker has not forgotten yet.
@@ -188,6 +190,7 @@ pub(crate) mod tests {
             owed: None,
             dead_letters: None,
             not_streamed: None,
+            failing_tables: Vec::new(),
             unstreamed_tables: Vec::new(),
             topic_change: None,
             dropped_tables: Vec::new(),

@@ -7,6 +7,7 @@ use super::timeouts::{CONNECT_LIMIT, TIME_LIMIT};
 use crate::check::with_real_owner;
 use crate::config::Config;
 use crate::error::{Error, ErrorKind, Result};
+use crate::postgres::catalog::updates::failing_tables;
 use crate::postgres::{self, Query, replication::ReplicationSession};
 use crate::prune::wraparound;
 use crate::recovery::{RecoveryPhase, running_recovery};
@@ -127,6 +128,7 @@ async fn read(config: &Config) -> Result<PostgresStatus> {
         owed,
         dead_letters: dead_letters::count(client, name).await.ok(),
         not_streamed: not_streamed::describe(client, &config.postgres, left_out).await,
+        failing_tables: failing_tables(client, config).await.unwrap_or_default(),
         unstreamed_tables: config.matches.unstreamed_names(),
         dropped_tables: config.matches.dropped_names(),
         verification: verification::read(client, name)

@@ -4,6 +4,7 @@ use crate::config::Config;
 use crate::core::{Step, quote::Command, step::Role};
 use crate::setup::open_transactions::OpenTransaction;
 
+pub(super) const UPDATES_FAIL: &str = "docs/operations.md#outboxtailerupdatesfail";
 pub(super) const CHANGED_BEFORE_COMMIT: &str = "docs/operations.md#outboxtailerchangedbeforecommit";
 pub(super) const CONFIGURATION: &str = "docs/configuration.md";
 pub(super) const FAULTS: &str = "docs/reference.md#faults";

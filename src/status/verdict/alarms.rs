@@ -42,6 +42,16 @@ pub(super) fn find(facts: &Facts<'_>) -> Vec<Alarm> {
         // The summary begins with it.
         add("handback", Fine, None, ownership::held_back(), None);
     }
+    if let Some(table) = server.failing_tables.first() {
+        let remark = Some(table.message().to_owned());
+        add(
+            "updates_fail",
+            Waiting,
+            remark,
+            table.clone(),
+            Some(advice::UPDATES_FAIL),
+        );
+    }
     if let Some(unstreamed) = tables::describe_unstreamed(&server.unstreamed_tables) {
         add(
             "unstreamed_tables",

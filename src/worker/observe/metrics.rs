@@ -133,6 +133,8 @@ fn table(status: &Status, sampled: &SamplerState) -> Table {
             "Events that a likely configuration error can keep from the consumers."),
         ("columns_changed_before_commit", Gauge(status.changed_columns.count() as f64),
             "Columns of the records that the application was found to update between an INSERT and its commit."),
+        ("tables_without_replica_identity", known(sampled.failing_tables),
+            "Published tables on which the application's UPDATE statements fail, up to 20."),
         ("commit_to_acknowledgement_seconds", Value::Histogram(Box::new(counts.latency)),
             "Time from an event's commit in PostgreSQL to its acknowledgement by Kafka."),
 

@@ -17,6 +17,7 @@ use crate::check::{
 };
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::postgres::catalog::updates::failing_tables;
 use crate::postgres::{self, Query, SqlSession};
 use crate::state::rows::pruning::PruningStatus;
 use crate::state::rows::verification::{self, VerificationStatus};
@@ -70,6 +71,8 @@ pub(super) struct SamplerState {
     pub not_streamed_events: Option<u64>,
     /// The number of tables that match a pattern and that `init` has not added.
     pub unstreamed_tables: Option<u64>,
+    /// The number of tables on which a publication makes the application's UPDATE fail.
+    pub failing_tables: Option<u64>,
     /// The stored result of continuous verification.
     pub verification: Option<VerificationStatus>,
     pub verification_interval_seconds: Option<u64>,
@@ -263,7 +266,7 @@ impl Sampler {
         let (config, slot) = (&self.config, &self.config.postgres.slot);
         let mut session = None;
         let mut was_silent = false;
-        let [mut next_count, mut next_match] = [Instant::now(); 2];
+        let [mut next_count, mut next_match, mut next_identities] = [Instant::now(); 3];
         loop {
             let sample = self.take_sample(&mut session).await;
             was_silent = self.record(sample, was_silent);
@@ -281,6 +284,11 @@ impl Sampler {
                     self.state.lock().unstreamed_tables =
                         expanded.map(|config| config.matches.unstreamed.len() as u64);
                     next_match = began + (began.elapsed() * REMATCH_FACTOR).min(RECHECK_MAX);
+                }
+                if Instant::now() >= next_identities {
+                    let failing = answer(failing_tables(client, config)).await;
+                    self.state.lock().failing_tables = failing.map(|tables| tables.len() as u64);
+                    next_identities = Instant::now() + RECHECK_MAX;
                 }
                 if let Some(row) = answer(verification::read(client, slot)).await {
                     let mut state = self.state.lock();

@@ -38,7 +38,8 @@ pub(crate) struct Pipeline {
     pub topics: TopicResolver,
     pub schemas: SchemaResolver,
     pub counters: Counters,
-    pub read_back: ReadBack,
+    /// `None` if the stream has the updates that it would look for.
+    pub read_back: Option<ReadBack>,
     pub outcome: SessionOutcome,
     /// The configured outbox tables, for the hints in errors about their columns.
     pub tables: Vec<TableConfig>,
@@ -127,10 +128,17 @@ impl Pipeline {
                     Some(encoding) if data.len() <= limit => encoding.utf8(data).await?,
                     _ => data,
                 };
+                if let Some(encoding) = &self.source.encoding
+                    && let Some(inserted) = state.relay.inserted.take()
+                {
+                    state.relay.inserted = Some(encoding.utf8(inserted.into()).await?.into());
+                }
                 let read = state.read(lsn, &message, now);
                 let read = read.map_err(|e| stream_error(&self.tables, e))?;
-                if !matches!(read, Some(Outcome::Ignored(_))) {
-                    self.read_back.observe(&message);
+                if let Some(read_back) = &mut self.read_back
+                    && !matches!(read, Some(Outcome::Ignored(_)))
+                {
+                    read_back.observe(&message);
                 }
                 let Some(outcome) = read else {
                     continue;

@@ -1,5 +1,5 @@
-//! Reads the replication stream, holds the rows of streamed transactions until their commit, and
-//! falls back to reading them afterwards if that is not possible.
+//! Reads the replication stream, and holds rows until their commit. If a streamed transaction
+//! cannot be held, it falls back to reading it afterwards.
 
 use bytes::Bytes;
 use tokio_postgres::error::SqlState;
@@ -46,9 +46,12 @@ impl Source {
         state: &mut SessionState,
         writer: &PositionWriter,
     ) -> Result<Input> {
-        match state.replay().map_err(from_relay_error)? {
+        match state.replay() {
             Some(Replay::Message(lsn, data)) => return Ok(Input::Message(lsn, data.into())),
             Some(Replay::Verify(xids)) => writer.request(Request::Subtransactions(xids)),
+            Some(Replay::Ignored(changes)) => {
+                state.relay.ignore(changes).map_err(from_relay_error)?
+            }
             None => match self.stream.take()?.or_else(|| self.take_foreign(state)) {
                 None => {
                     let limit = state.relay.driver.router.row_bytes_max;
@@ -56,7 +59,7 @@ impl Source {
                     return Ok(Input::Empty);
                 }
                 Some(StreamMessage::Wal { lsn, data }) => {
-                    if !state.hold(&data).map_err(from_relay_error)? {
+                    if !state.hold(lsn, &data).map_err(from_relay_error)? {
                         return Ok(Input::Message(lsn, data));
                     }
                 }

@@ -1,4 +1,4 @@
-//! The worker and `cutover` report an application that updates a row before its INSERT commits,
+//! On a stream without updates, the worker and `cutover` report an application that updates a row before its INSERT commits,
 //! and nothing else.
 
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::worker::{self, Worker};
 
 const FINDING: &str = "between an INSERT and its commit";
+const NO_UPDATES: &str = "updates = false";
 const METRIC: &str = "columns_changed_before_commit";
 
 /// In these statements, `$T` is the table.
@@ -43,7 +44,7 @@ fn with_tables(postgres: Arc<Postgres>, cases: &[Case]) -> TestEnv {
         );
     }
     let listen = format!("listen = '127.0.0.1:{}'", servers::free_port());
-    env.configure(set().outbox(outboxes).observe(listen));
+    env.configure(set().postgres(NO_UPDATES).outbox(outboxes).observe(listen));
     env.init();
     env
 }
@@ -133,6 +134,26 @@ fn a_later_event_of_a_session_is_read_back_too() {
         ));
         worker.logged(FINDING).pop()
     });
+    worker.stop();
+}
+
+#[apply(test)]
+fn an_update_under_a_savepoint_is_told_from_that_of_a_later_transaction() {
+    const CASES: &[Case] = &[
+        ("later", "", "$INSERT; COMMIT; BEGIN; $UPDATE"),
+        ("nested", "", "$INSERT; SAVEPOINT s; $UPDATE"),
+    ];
+    let mut env = with_tables(servers::shared_postgres(), CASES);
+    let mut worker = start(&env);
+    eventually("the worker reports a column", || {
+        write_events(&mut env, CASES);
+        worker.logged(FINDING).pop()
+    });
+    let found = worker.logged(FINDING);
+    assert!(
+        found.len() == 1 && found[0].to_string().contains("public.nested.payload"),
+        "{found:#?}"
+    );
     worker.stop();
 }
 
@@ -250,6 +271,7 @@ fn neither_an_invisible_row_nor_a_locked_table_is_a_finding_or_delays_the_stream
 fn cutover_advises_a_handback_that_returns_the_final_rows_to_the_pollers() {
     let (postgres, kafka) = (servers::shared_postgres(), servers::shared_kafka());
     let mut env = TestEnv::with(postgres, kafka, poller::TABLES, &[]);
+    env.configure(set().postgres(NO_UPDATES));
     let insert = |revision: u8| {
         format!(
             "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, {revision}, 'T', '{{}}')"
@@ -305,10 +327,14 @@ fn a_cutover_after_an_id_warns_without_advising_a_handback() {
     let create = for_table(CREATE, "outbox_event");
     let (postgres, kafka) = (servers::shared_postgres(), servers::shared_kafka());
     let mut env = TestEnv::with(postgres, kafka, &create, &[]);
+    env.configure(set().postgres(NO_UPDATES));
     let cutover = ["cutover", "--after-id", "0", "--wait", "100"];
     let output = env.run_ok(&cutover);
     assert!(!output.stderr.contains(FINDING), "{output:#?}");
-    env.sql(&for_table("$INSERT; $UPDATE", "outbox_event"));
+    env.sql(&for_table(
+        "BEGIN; $INSERT; SAVEPOINT s; $UPDATE; COMMIT",
+        "outbox_event",
+    ));
     let output = env.run_ok(&cutover);
     assert!(
         output.stderr.contains(FINDING)

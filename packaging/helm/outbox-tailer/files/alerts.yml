@@ -157,8 +157,15 @@ groups:
           summary: "Unpublishable events were parked or dead-lettered; other events are still being published"
           runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailersetaside'
 
+      - alert: OutboxTailerUpdatesFail
+        expr: max by (job) (outbox_tailer_tables_without_replica_identity) > 0
+        labels: { severity: page }
+        annotations:
+          summary: A published table has no usable replica identity, so the application's UPDATE statements on it fail
+          runbook: '{{ or $externalLabels.outbox_runbook_url "docs/operations.md" }}#outboxtailerupdatesfail'
+
       - alert: OutboxTailerChangedBeforeCommit
-        expr: max by (job) (outbox_tailer_columns_changed_before_commit) > 0
+        expr: max by (job) (outbox_tailer_columns_changed_before_commit) > 0 or sum by (job) (outbox_tailer_hazards_total{kind="late_update"}) > 0
         labels: { severity: warning }
         annotations:
           summary: The application updates a row before its INSERT commits, so records lack the final values

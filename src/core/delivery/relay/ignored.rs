@@ -36,8 +36,8 @@ impl std::ops::Add for Ignored {
 
 /// Counts consecutive changes of a streamed transaction that were not held, because they produce no
 /// event.
-#[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct IgnoredChanges {
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub struct IgnoredChanges {
     /// Inserts into tables that are not configured.
     pub inserts: u64,
     pub updates: u64,

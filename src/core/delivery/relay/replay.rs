@@ -18,6 +18,8 @@ pub(super) struct ReplayState {
     set_aside: BTreeMap<RowPosition, Disposition>,
     /// The last event that was sent, which is only tracked if witness records name it.
     last: Option<LastSentEvent>,
+    /// The position of the last row that was updated, and the id with which it was inserted.
+    inserted: Option<(RowPosition, Vec<u8>)>,
 }
 
 /// The last event that was passed to the producer.
@@ -200,13 +202,23 @@ impl ReplayState {
                 *reached = at.max(*reached);
             }
         } else if let Some(last) = self.last.as_mut().filter(|_| is_sent) {
-            last.sent = Some((begin, event.origin.row_position()));
+            let at = event.origin.row_position();
+            last.sent = Some((begin, at));
             last.id.clear();
-            match event.id() {
-                Some(id) => last.id.extend_from_slice(&id),
-                None => last.id.extend_from_slice(event.name().as_bytes()),
+            match &self.inserted {
+                Some((updated, id)) if *updated == at => last.id.extend_from_slice(id),
+                _ => append_id(event, &mut last.id),
             }
         }
+    }
+
+    /// Takes the next event as its INSERT wrote it.
+    pub(super) fn note_inserted(&mut self, event: Option<Event<'_>>) {
+        self.inserted = event.filter(|_| self.last.is_some()).map(|event| {
+            let mut id = Vec::new();
+            append_id(&event, &mut id);
+            (event.origin.row_position(), id)
+        });
     }
 
     /// Notes that the stream has sent everything before `lsn`. Fails if that should have included
@@ -241,5 +253,13 @@ impl ReplayState {
             before.prefixes.extend(reached);
             last.before = Some(before);
         }
+    }
+}
+
+#[inline]
+fn append_id(event: &Event<'_>, out: &mut Vec<u8>) {
+    match event.id() {
+        Some(id) => out.extend_from_slice(&id),
+        None => out.extend_from_slice(event.name().as_bytes()),
     }
 }

@@ -16,8 +16,8 @@ pub(super) enum Entry {
         serial: u64,
         message: Box<[u8]>,
     },
-    /// An Insert message of an outbox table.
-    Insert(Box<[u8]>),
+    /// An Insert or Update message of an outbox table.
+    Change(Box<[u8]>),
     /// Consecutive changes that produce no event, of which only the number matters.
     Ignored(IgnoredChanges),
 }
@@ -25,7 +25,7 @@ pub(super) enum Entry {
 impl Entry {
     fn bytes(&self) -> usize {
         match self {
-            Entry::Relation { message, .. } | Entry::Insert(message) => ENTRY_BYTES + message.len(),
+            Entry::Relation { message, .. } | Entry::Change(message) => ENTRY_BYTES + message.len(),
             Entry::Ignored(_) => ENTRY_BYTES,
         }
     }
@@ -37,6 +37,8 @@ pub(super) struct HeldTransaction {
     pub entries: VecDeque<(u32, Entry)>,
     /// Whether each table that the server has described to this transaction is an outbox table.
     pub is_outbox: BTreeMap<u32, bool>,
+    /// Whether it has inserted an outbox row, which an update could change.
+    pub has_rows: bool,
     pub bytes: usize,
 }
 
@@ -51,6 +53,7 @@ impl HeldTransaction {
             return 0;
         }
         let bytes = entry.bytes();
+        self.has_rows |= matches!(entry, Entry::Change(_));
         self.entries.push_back((xid, entry));
         self.bytes += bytes;
         bytes

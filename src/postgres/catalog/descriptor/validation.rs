@@ -153,9 +153,10 @@ impl Descriptor {
         if p.all_tables {
             return Some("the publication includes every table of the database".to_owned());
         }
-        (p.update || p.delete || p.truncate).then(|| {
+        (p.delete || p.truncate || (p.update && self.filtered)).then(|| {
             format!(
-                "only inserts are needed, but the publish option includes {}",
+                "only inserts{} are needed, but the publish option includes {}",
+                if self.filtered { "" } else { " and updates" },
                 p.operations().trim_start_matches("insert, ")
             )
         })
