@@ -9,7 +9,9 @@ use crate::config::{PostgresConfig, TableConfig, qualified};
 use crate::core::{Diagnostic, Step, plural::counted, quote};
 use crate::error::Result;
 use crate::postgres::Query;
-use crate::postgres::catalog::descriptor::{Defect, Descriptor, PublicationProblem};
+use crate::postgres::catalog::descriptor::{
+    Defect, Descriptor, PublicationProblem, publish_option,
+};
 use crate::postgres::catalog::row_filters::RowFilters;
 use crate::postgres::catalog::updates::failing_tables;
 use crate::setup::{
@@ -25,7 +27,12 @@ pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Opti
     let config = &server.config;
     let name = &config.postgres.publication;
     let quoted = quote::quoted_identifier(name);
-    let publish_inserts = &format!("ALTER PUBLICATION {quoted} SET (publish = 'insert');");
+    let publish = |has_updates| {
+        format!(
+            "ALTER PUBLICATION {quoted} SET ({});",
+            publish_option(has_updates)
+        )
+    };
     // Another check reports a configured publication that differs from the recorded one.
     if has_slot && row.is_none_or(|row| row.publication == *name) {
         let missing = diagnosis::missing_publication(config, row.is_some(), now);
@@ -39,7 +46,7 @@ pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Opti
             Fault::PublicationWithoutInserts,
             format!("publication {name} does not publish inserts"),
             "publish = 'insert'",
-            publish_inserts,
+            publish(publication.update),
         );
         publication.insert = true; // so that the remaining checks do not repeat this finding
     }
@@ -59,7 +66,7 @@ pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Opti
             Some(publication) if publication.all_tables => &format!(
                 "DROP PUBLICATION {quoted}; -- `outbox-tailer init` recreates it for the outbox tables only"
             ),
-            _ => publish_inserts,
+            _ => &publish(false), // `init` adds the updates if they are harmless
         };
         server.report(
             Warning::PublicationExcess,

@@ -14,11 +14,11 @@ use crate::output::{out_sql, outln};
 use crate::postgres::xid::long_age;
 use crate::postgres::{
     Query,
-    catalog::descriptor::{Descriptor, table_parameters},
+    catalog::descriptor::{Descriptor, publish_option, table_parameters},
     catalog::updates::obstacle,
 };
 use crate::setup::locks::{lock_command, lock_out_writers, names};
-use crate::setup::updates::{Switch, operations};
+use crate::setup::updates::Switch;
 use crate::state::audit::{PublicationVersion, SlotOrigin};
 use crate::state::context::Context;
 use crate::state::slot::position;
@@ -70,9 +70,9 @@ pub(crate) async fn create(ctx: &Context<'_>, wants_updates: bool) -> Result<boo
     };
     let obstacle = obstacle(ctx.client(), ctx.config).await?;
     let create = format!(
-        "CREATE PUBLICATION {}{clause} WITH (publish = '{}', publish_via_partition_root = true)",
+        "CREATE PUBLICATION {}{clause} WITH ({}, publish_via_partition_root = true)",
         escape_identifier(name),
-        operations(wants_updates && obstacle.is_none())
+        publish_option(wants_updates && obstacle.is_none())
     );
     if ctx.dry_run {
         out_sql!("BEGIN;\n{};\n{create};\nCOMMIT;", lock_command(tables));

@@ -6,7 +6,7 @@ use crate::config::Config;
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
 use crate::output::{out_sql, outln};
-use crate::postgres::catalog::descriptor::describe;
+use crate::postgres::catalog::descriptor::{describe, publish_option};
 use crate::postgres::catalog::updates::{obstacle, unsuitable_table};
 use crate::postgres::{self, CouldNot, Query};
 use crate::state::context::Context;
@@ -19,15 +19,6 @@ const CHANGE: &str = "change whether the publication includes updates";
 /// has other operations, which show that it also serves somebody else.
 const HAS_UPDATES: &str = "SELECT pubupdate FROM pg_publication
     WHERE pubname = $1::text AND pubinsert AND NOT pubdelete AND NOT pubtruncate AND pg_has_role(pubowner, 'USAGE')";
-
-/// Returns the publication's `publish` option.
-pub(super) fn operations(has_updates: bool) -> &'static str {
-    if has_updates {
-        "insert, update"
-    } else {
-        "insert"
-    }
-}
 
 /// A change of the publication's `publish` option.
 pub(super) enum Switch {
@@ -69,9 +60,9 @@ impl Switch {
 
     pub(super) fn statement(&self, config: &Config) -> String {
         format!(
-            "ALTER PUBLICATION {} SET (publish = '{}')",
+            "ALTER PUBLICATION {} SET ({})",
             escape_identifier(&config.postgres.publication),
-            operations(matches!(self, Switch::On))
+            publish_option(matches!(self, Switch::On))
         )
     }
 

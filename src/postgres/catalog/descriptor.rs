@@ -321,6 +321,15 @@ impl PublicationDefinition {
     }
 }
 
+/// Returns the `publish` option of a publication that has only what the worker uses.
+pub(crate) fn publish_option(has_updates: bool) -> &'static str {
+    if has_updates {
+        "publish = 'insert, update'"
+    } else {
+        "publish = 'insert'"
+    }
+}
+
 impl PartitionDefinition {
     /// Returns whether `now` is the same partition and has not been detached in between.
     pub fn is_same(&self, now: &PartitionDefinition) -> bool {

@@ -501,7 +501,7 @@ fn updates_and_deletes_are_ignored_and_counted() {
         ),
         (300, 300)
     );
-    worker.wait_for_log("only inserts are needed");
+    worker.wait_for_log("only inserts and updates are needed");
     assert!(worker.log().len() < 20, "{:#?}", worker.log());
 }
 

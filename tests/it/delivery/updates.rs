@@ -11,7 +11,8 @@ use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::unpublishable::wait_for_parked;
 
-const COLUMNS: &str = "id text NOT NULL, aggregateid text DEFAULT 'k', type text, payload text, sent bool";
+const COLUMNS: &str =
+    "id text NOT NULL, aggregateid text DEFAULT 'k', type text, payload text, sent bool";
 /// A value that is stored out of line, because it does not compress.
 const TOASTED: &str = "(SELECT string_agg(md5(n::text), '') FROM generate_series(1, 300) n)";
 
@@ -160,7 +161,7 @@ fn a_recovery_finds_the_rows_of_the_old_slot_by_their_committed_values() {
     worker.wait_for_halt();
     env.wait_refusal_recorded();
     worker.kill();
-    env.run_ok(&["recover", "--any-order"]);
+    env.run_ok(&["recover"]);
     assert_eq!(records(&env, 2), ["1 k committed", "2 other excluded"]);
 }
 

@@ -153,7 +153,7 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
             "CREATE TABLE IF NOT EXISTS outbox_tailer.position",
             "LOCK TABLE \"public\".\"outbox_event\" IN SHARE ROW EXCLUSIVE MODE;",
             &format!(
-                "CREATE PUBLICATION \"{publication}\" FOR TABLE \"public\".\"outbox_event\" WITH (publish = 'insert', publish_via_partition_root = true);"
+                "CREATE PUBLICATION \"{publication}\" FOR TABLE \"public\".\"outbox_event\" WITH (publish = 'insert, update', publish_via_partition_root = true);"
             ),
             "CREATE_REPLICATION_SLOT \"<temporary>\" TEMPORARY LOGICAL pgoutput ",
             &format!("SELECT pg_copy_logical_replication_slot('<temporary>', '{slot}');"),
@@ -207,7 +207,7 @@ fn a_dry_run_prints_each_statement_and_changes_nothing() {
 fn an_equivalent_existing_publication_is_kept() {
     let mut env = TestEnv::new();
     let publication = env.publication.clone();
-    env.sql(&format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert', publish_via_partition_root = true)"));
+    env.sql(&format!("CREATE PUBLICATION {publication} FOR TABLE outbox_event WITH (publish = 'insert, update', publish_via_partition_root = true)"));
     let identity =
         format!("SELECT oid || ' ' || xmin FROM pg_publication WHERE pubname = '{publication}'");
     let before: String = env.value(&identity);

@@ -1,6 +1,6 @@
 //! Checks that the publication and its tables will stream every outbox row.
 
-use super::{Descriptor, TableDefinition};
+use super::{Descriptor, TableDefinition, publish_option};
 use crate::core::quote::{Command, quoted_identifier};
 use crate::core::{Diagnostic, Step};
 use crate::error::{Error, Result};
@@ -65,7 +65,11 @@ impl Descriptor {
                 "publication {publication} does not publish inserts (it publishes {})",
                 p.operations()
             );
-            return with_fix(Defect::Other, what, "SET (publish = 'insert')");
+            return with_fix(
+                Defect::Other,
+                what,
+                &format!("SET ({})", publish_option(p.update)),
+            );
         }
         for (name, table) in &self.tables {
             let Some(table) = table else {
