@@ -166,7 +166,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
             "mount a writable volume there, or set TMPDIR to one",
         ));
     }
-    findings.extend(security::ignored_by_kafka(config));
+    findings.extend(security::settings(config));
     findings.extend(traces::check(config, TraceSettings::check_tls));
     if config.uses_avro() {
         findings.extend(schemas::check(config, &routed, cluster).await);

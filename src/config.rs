@@ -627,7 +627,9 @@ pub(crate) mod tests {
     #[test]
     fn a_password_file_may_be_empty_but_not_missing() {
         let file = std::env::temp_dir().join(format!("outbox-tailer-empty-{}", std::process::id()));
-        let config = format!("{BASE}sasl_password_file = {file:?}\n");
+        let config = format!(
+            "{BASE}sasl_password_file = {file:?}\nproperties.security.protocol = 'SASL_SSL'\n"
+        );
         let message = || {
             with(&config, &[])
                 .unwrap()

@@ -1,6 +1,7 @@
 //! Creates, changes and removes the publication, the replication slot, the position row and the
 //! cutover trigger.
 
+pub(crate) mod emitters;
 pub(crate) mod errors;
 pub(crate) mod existing_rows;
 mod fresh;

@@ -15,6 +15,8 @@ pub(crate) enum Fault {
     Column,
     /// Two connections to one address reached different servers.
     DifferentServers,
+    /// An Avro schema has encryption rules, which the worker does not execute.
+    EncryptionRules,
     /// `postgres.failover` is true, but the server is older than PostgreSQL 17.
     FailoverUnsupported,
     /// The worker has halted at a row that the cutover trigger did not mark.
@@ -37,6 +39,8 @@ pub(crate) enum Fault {
     KafkaUnreachable,
     /// The Kafka user may not write to any topic.
     KafkaWrite,
+    /// A prefix cannot be added, because every role may call `pg_logical_emit_message`.
+    MessagesFromAnyRole,
     /// Kafka rejects the settings in `kafka.new_topics`.
     NewTopics,
     /// A query failed, so the remaining PostgreSQL checks were skipped.
@@ -339,8 +343,6 @@ pub(crate) enum Note {
     DelayedRows,
     /// The database encoding is not UTF-8.
     Encoding,
-    /// An Avro schema has encryption rules, which the worker does not execute.
-    EncryptionRules,
     /// Another replication slot is inactive, and retains more WAL than `max_wal_size`.
     InactiveSlot,
     /// `security.protocol` disables the configured Kafka login or TLS settings.
@@ -377,10 +379,10 @@ pub(crate) enum Note {
     SecondSlot,
     /// Some standby servers cannot be reached through `postgres.url`.
     StandbysNotAsked,
+    /// Other hosts can reach `observe.listen`, but do not get the status page.
+    StatusPageLocal,
     /// The worker's role is a superuser.
     Superuser,
-    /// Any certificate of a public CA is accepted for the server.
-    TlsVerifyCa,
     /// `topic` has changed, and `init` has not recorded that.
     TopicChanged,
     /// The role cannot read the columns that determine the topic.

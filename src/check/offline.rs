@@ -17,7 +17,7 @@ pub(crate) fn run(config: &Config, mut unchecked: Unchecked) -> Result<Vec<Findi
         }
         settings.check_tls()
     });
-    findings.extend(security::ignored_by_kafka(config));
+    findings.extend(security::settings(config));
     findings.extend(unchecked.0.into_iter().map(|found| {
         Finding::new(
             Note::NotChecked,

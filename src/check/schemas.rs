@@ -181,17 +181,10 @@ impl SchemaCheck<'_> {
         self.findings
             .list()
             .extend(warnings(name, &schema, deletion));
-        if let Ok(registry) = self.fetcher.registry()
-            && let Ok(true) = registry
-                .has_encryption_rules(&name.subject, schema.version)
-                .await
-        {
-            self.findings.add(
-                Note::EncryptionRules,
-                format!("{name} has encryption rules, which the worker does not execute: the fields are published as the table has them"),
-                "payloads that are already encrypted, or a schema without such rules",
-                "encrypt those fields in the application",
-            );
+        if let Err(error) = self.fetcher.check_encryption(name, &schema) {
+            let needed = "data that is already encrypted; the stream waits at the first event that needs this schema";
+            self.findings
+                .explain(Fault::EncryptionRules, &error.diagnostic, needed);
         }
         if let Some(recorded) = recorded {
             if let Some(change) = key_change(&name.subject, recorded, &schema) {

@@ -6,7 +6,7 @@ use super::finding::Finding;
 use super::kinds::Note;
 use super::owners::TABLES;
 use super::{grants::Purpose, server::Server};
-use crate::config::Config;
+use crate::config::{Config, is_listed};
 use crate::core::{Diagnostic, quote};
 use crate::error::Result;
 use crate::postgres::{Query, catalog::descriptor::table_parameters};
@@ -73,8 +73,29 @@ pub(crate) async fn worker_as_owner(
     }))
 }
 
+/// Returns the notes that need no server.
+pub(super) fn settings(config: &Config) -> impl Iterator<Item = Finding> {
+    ignored_by_kafka(config)
+        .into_iter()
+        .chain(local_status_page(config))
+}
+
+/// Notes that other hosts can reach `observe.listen`, but not the status page.
+fn local_status_page(config: &Config) -> Option<Finding> {
+    let listen = config.observe.listen.as_ref()?;
+    let is_loopback = is_listed("127.* localhost:* [::1]:*", listen);
+    (config.observe.status_page.is_none() && !is_loopback).then(|| {
+        Finding::new(
+            Note::StatusPageLocal,
+            format!("{listen} serves metrics and probes to other hosts, but the status page and its JSON only to 127.0.0.1 and ::1"),
+            "nothing, unless another host reads the status page",
+            "to show the ids and keys of events to anyone who can connect, set observe.status_page = true",
+        )
+    })
+}
+
 /// Notes a Kafka login or TLS settings that have no effect.
-pub(super) fn ignored_by_kafka(config: &Config) -> Option<Finding> {
+fn ignored_by_kafka(config: &Config) -> Option<Finding> {
     let ignored = config.kafka.ignored_security()?;
     let needed = "a security.protocol that uses these settings";
     Some(Finding::of(Note::KafkaSecurityIgnored, &ignored, needed))

@@ -8,13 +8,13 @@ use futures_util::future::join_all;
 use tokio_postgres::error::SqlState;
 
 use super::finding::{Findings, Kind, error_text};
-use super::kinds::{Fault, Note, Warning};
+use super::kinds::{Fault, Warning};
 use crate::config::{Config, PostgresConfig, TableConfig};
 use crate::core::Step;
 use crate::core::quote::quoted_identifier;
 use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::errors::allow_replication;
-use crate::postgres::{self, Endpoint, Query, SqlSession, login, tls};
+use crate::postgres::{self, Endpoint, Query, SqlSession, login};
 use crate::postgres::{catalog::descriptor::Descriptor, replication::ReplicationSession};
 use crate::state::slot::snapshot;
 use Platform::{Azure, CloudNativePg, CloudSql, Neon, Other, Patroni, Rds, SelfManaged, Supabase};
@@ -192,15 +192,6 @@ pub(super) async fn connect_to_all(
     settings: &PostgresConfig,
     findings: &Findings,
 ) -> Option<(SqlSession, Vec<SqlSession>)> {
-    if tls::accepts_any_public_certificate(&settings.tls) {
-        // A warning would change the exit code for a deployment that has not changed.
-        findings.add(
-            Note::TlsVerifyCa,
-            tls::ANY_PUBLIC_CERTIFICATE,
-            "verification that the certificate belongs to this server",
-            tls::ANY_PUBLIC_CERTIFICATE_HINT,
-        );
-    }
     let endpoints = postgres::endpoints(settings);
     let answers = join_all(
         endpoints

@@ -12,7 +12,7 @@ use crate::config::qualified;
 use crate::core::outbox_config::{NullKey, OnPoison};
 use crate::core::plural::{counted, counted_as};
 use crate::core::quote::{self, Command, quoted_identifier};
-use crate::core::{Diagnostic, Step, step::Role};
+use crate::core::{Diagnostic, Step};
 use crate::error::{ErrorKind, Result};
 use crate::outbox::order::order_of;
 use crate::outbox::reused_ids::numbered_tables;
@@ -21,12 +21,13 @@ use crate::postgres::catalog::columns::{
     ambiguous_lists, check_columns, read_all_columns, unsuitable_types,
 };
 use crate::postgres::catalog::{delayed, descriptor::Descriptor};
+use crate::setup::emitters;
 use crate::setup::trigger::{
     check_ownership_column, has_cutover_trigger, is_outdated, overwritten_delayed_values,
 };
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
 use crate::state::rows::ownership::{OwnerColumn, Ownership, POLLERS_COLUMN, held_back};
-use crate::state::tables;
+use crate::state::{schema, slot::position, tables};
 
 /// The time limit for counting the rows that wait for a poller, in all tables together.
 const HELD_ROWS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -73,14 +74,6 @@ pub(super) async fn prefixes(server: &Server) -> Result<()> {
     if prefixes.is_empty() {
         return Ok(());
     }
-    let sql = "SELECT string_agg(oid::regprocedure::text, ', ' ORDER BY oid) FROM pg_proc
-               WHERE proname = 'pg_logical_emit_message' AND pronamespace = 'pg_catalog'::regnamespace
-                 AND has_function_privilege('public', oid, 'EXECUTE')";
-    let public: Option<String> = server
-        .sql
-        .client
-        .one("read the system catalogs", sql, &[])
-        .await?;
     let names = Vec::from_iter(prefixes.iter().map(|entry| entry.name())).join(", ");
     server.report(
         Note::MessagesUnrecoverable,
@@ -88,13 +81,22 @@ pub(super) async fn prefixes(server: &Server) -> Result<()> {
         "a replication slot that is never invalidated, and that survives a failover",
         "docs/logical-messages.md#what-you-give-up",
     );
-    if let Some(functions) = public {
-        server.report(
-            Warning::MessagesFromAnyRole,
-            format!("every role that can connect to this database may call pg_logical_emit_message, and so publish events of {names}"),
-            "the EXECUTE privilege only for the application, and for the role that runs backfill, handback and handover",
-            Step::sql(&quote::sql(&format!("REVOKE EXECUTE ON FUNCTION {functions} FROM PUBLIC; -- as a superuser, after granting it to those roles"))).by(Role::Superuser),
-        );
+    let (client, config) = (&server.sql.client, &server.config);
+    if let Some(problem) = emitters::unrestricted(client, config).await? {
+        // Other checks report a position row that cannot be read.
+        let is_new = !schema::exists(client).await?
+            || (position::read(client, &config.postgres.slot).await)
+                .is_ok_and(|row| emitters::adds_prefix(config, row.as_ref()));
+        let needed = "the EXECUTE privilege only for the application and for outbox-tailer's roles";
+        if is_new {
+            server
+                .findings
+                .explain(Fault::MessagesFromAnyRole, &problem, needed);
+        } else {
+            server
+                .findings
+                .explain(Warning::MessagesFromAnyRole, &problem, needed);
+        }
     }
     let encoding = server.text("server_encoding");
     if !matches!(encoding, "UTF8" | "SQL_ASCII") {

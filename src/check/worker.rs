@@ -2,12 +2,14 @@
 //! read it.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr, VariantArray};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::{net::TcpStream, time::timeout};
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
+use tokio::time::timeout;
 
 use super::{finding::Finding, kinds::Fault};
 use crate::config::Config;
@@ -49,7 +51,7 @@ pub(crate) async fn fetch_status(config: &Config, is_frozen: &mut bool) -> Resul
             "the worker's status is unavailable because observe.listen is off",
         ));
     };
-    if !config.observe.status_page {
+    if config.observe.status_page == Some(false) {
         return Err(Error::transient(
             "the worker's status is unavailable because observe.status_page is false",
         ));
@@ -57,7 +59,7 @@ pub(crate) async fn fetch_status(config: &Config, is_frozen: &mut bool) -> Resul
     let no_worker =
         || Error::transient(format!("no worker responds at {address} (observe.listen)"));
     let failed = |e: std::io::Error| no_worker().with_source(e);
-    let connected = timeout(CONNECT_LIMIT, TcpStream::connect(address)).await;
+    let connected = timeout(CONNECT_LIMIT, connect(address)).await;
     let mut stream = connected.map_err(|_| no_worker())?.map_err(failed)?;
     // With HTTP/1.0 the body is not chunked, and ends when the connection closes.
     let request =
@@ -70,6 +72,11 @@ pub(crate) async fn fetch_status(config: &Config, is_frozen: &mut bool) -> Resul
     let answered = timeout(ANSWER_LIMIT, get).await;
     *is_frozen = answered.is_err();
     answered.map_err(|_| no_worker())?.map_err(failed)?;
+    if answer.split(|byte| *byte == b' ').nth(1) == Some(b"403") {
+        return Err(Error::transient(format!(
+            "the worker at {address} shows its status only on its own host, because observe.status_page is not set"
+        )));
+    }
     let head = answer
         .windows(4)
         .position(|four| four == b"\r\n\r\n")
@@ -83,6 +90,30 @@ pub(crate) async fn fetch_status(config: &Config, is_frozen: &mut bool) -> Resul
             "the worker at {address} uses another replication slot, {other}"
         ))),
     }
+}
+
+/// Connects to the first address that accepts. For an address of this machine, it connects from
+/// 127.0.0.1 or ::1, because by default the worker shows its status to no other peer.
+async fn connect(address: &str) -> std::io::Result<TcpStream> {
+    let mut result = Err(std::io::ErrorKind::AddrNotAvailable.into());
+    for target in lookup_host(address).await? {
+        let attempt = async {
+            let (socket, loopback): (_, IpAddr) = match target {
+                SocketAddr::V4(_) => (TcpSocket::new_v4()?, Ipv4Addr::LOCALHOST.into()),
+                SocketAddr::V6(_) => (TcpSocket::new_v6()?, Ipv6Addr::LOCALHOST.into()),
+            };
+            // Only an address of this machine can be bound.
+            if UdpSocket::bind((target.ip(), 0)).is_ok() {
+                socket.bind((loopback, 0).into())?;
+            }
+            socket.connect(target).await
+        };
+        result = attempt.await;
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
 }
 
 /// The current activity of a worker, as named in the metrics, `/readyz` and `/status.json`.

@@ -416,9 +416,22 @@ impl KafkaConfig {
                 ),
             ));
         }
-        if let Some(ignored) = self.ignored_security() {
-            tracing::warn!("{ignored}");
+        let Some(ignored) = self.ignored_security() else {
+            return Ok(());
+        };
+        if !self.properties.contains_key(PROTOCOL) {
+            return Err(Error::usage(format!(
+                "kafka.properties: {PROTOCOL} is missing, although there are SASL or TLS settings"
+            ))
+            .because("Kafka connections would be unauthenticated and unencrypted")
+            .with_hint(format!(
+                "set \"{PROTOCOL}\" in [kafka.properties] to SASL_SSL, SSL or SASL_PLAINTEXT"
+            ))
+            .with_hint(
+                "to connect without either, remove those settings, or set it to PLAINTEXT",
+            ));
         }
+        tracing::warn!("{ignored}");
         Ok(())
     }
 
@@ -436,7 +449,7 @@ impl KafkaConfig {
             || has("sasl.username sasl.oauthbearer.client.id");
         let (found, protocols) = match self.protocol().trim() {
             "PLAINTEXT" if has_login || has("sasl.* ssl.*") => (
-                "SASL or SSL settings are ignored because security.protocol is PLAINTEXT (the default), so Kafka connections are unauthenticated and unencrypted",
+                "SASL or SSL settings are ignored because security.protocol is PLAINTEXT, so Kafka connections are unauthenticated and unencrypted",
                 "SASL_SSL, SSL or SASL_PLAINTEXT",
             ),
             "SSL" if has_login => (
@@ -492,6 +505,11 @@ fn check_brokers(brokers: &str) -> Result<Vec<String>> {
 mod tests {
     use super::super::tests::{BASE, error_of, with};
 
+    const PLAINTEXT: (&str, &str) = (
+        "OUTBOX_TAILER_KAFKA_PROPERTIES",
+        "{ 'security.protocol' = 'PLAINTEXT' }",
+    );
+
     #[test]
     fn a_login_is_ignored_without_a_sasl_protocol() {
         for (protocol, setting, is_ignored) in [
@@ -506,6 +524,22 @@ mod tests {
             let file = format!("{BASE}properties.security.protocol = '{protocol}'\n{setting}");
             let found = with(&file, &[]).unwrap().kafka.ignored_security();
             assert_eq!(found.is_some(), is_ignored, "{file}");
+        }
+    }
+
+    #[test]
+    fn sasl_or_tls_settings_require_a_protocol() {
+        for setting in [
+            "sasl_password = 'p'",
+            "sasl_password_file = '/absent'",
+            "oauth_token_command = ['true']",
+            "properties.sasl.mechanism = 'PLAIN'",
+            "properties.ssl.ca.location = 'probe'",
+        ] {
+            let file = format!("{BASE}{setting}\n");
+            let error = error_of(&file, &[]);
+            assert!(error.contains("security.protocol is missing"), "{error}");
+            with(&file, &[PLAINTEXT]).unwrap();
         }
     }
 
@@ -585,7 +619,7 @@ mod tests {
 
     #[test]
     fn oauthbearer_has_one_source_of_tokens() {
-        let bearer = "[kafka.properties]\n\"sasl.mechanism\" = \"OAUTHBEARER\"\n";
+        let bearer = "[kafka.properties]\nsecurity.protocol = 'SASL_SSL'\n\"sasl.mechanism\" = \"OAUTHBEARER\"\n";
         let oidc = format!("{bearer}\"sasl.oauthbearer.method\" = \"oidc\"\n");
         assert!(
             error_of(&format!("{BASE}{bearer}"), &[])
@@ -607,7 +641,7 @@ mod tests {
             "['get-token', '--json']",
         );
         for given in [file, command] {
-            let kafka = with(BASE, &[given]).unwrap().kafka;
+            let kafka = with(BASE, &[given, PLAINTEXT]).unwrap().kafka;
             assert!(kafka.tokens.is_some() && kafka.properties["sasl.mechanism"] == "OAUTHBEARER");
         }
         assert!(error_of(BASE, &[file, command]).contains("both set"));

@@ -21,6 +21,7 @@ outbox = []
 slot = "outbox_tailer"
 publication = "outbox_tailer"
 row_filter = false
+messages_from_any_role = false
 silence_timeout_ms = 30_000
 
 [kafka]
@@ -35,6 +36,7 @@ topics_max = 1000
 url = ""
 timeout_ms = 10_000
 refresh_interval_ms = 60_000
+application_encrypts = false
 
 [witness]
 kind = "kafka"
@@ -56,7 +58,6 @@ set_aside_max_bytes = 1_073_741_824
 
 [observe]
 listen = "127.0.0.1:9464"
-status_page = true
 traces = false
 
 [prune]
@@ -77,12 +78,12 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     (
         "postgres",
         "url url_file user_file password password_file tls_mode tls_ca_file tls_certificate_file tls_key_file slot publication worker_role",
-        "password_command row_filter updates failover connect_timeout_ms silence_timeout_ms receive_buffer_bytes",
+        "password_command row_filter updates messages_from_any_role failover connect_timeout_ms silence_timeout_ms receive_buffer_bytes",
     ),
     (
         "schema_registry",
         "url user password password_file token token_file tls_ca_file tls_certificate_file tls_key_file",
-        "headers timeout_ms refresh_interval_ms key_length_prefix",
+        "headers timeout_ms refresh_interval_ms key_length_prefix application_encrypts",
     ),
     ("", "", "outbox"),
     ("witness", "kind topic file", ""),
@@ -504,7 +505,7 @@ mod tests {
     /// The configured password files do not exist, so reading one would fail.
     #[test]
     fn a_secret_in_a_higher_layer_overrides_every_source_in_lower_layers() {
-        let file = "[postgres]\nurl = 'postgres://u@localhost/db'\npassword_file = '/no/file'\n[kafka]\nbrokers = 'b:9092'\nsasl_password_file = '/no/file'\n";
+        let file = "[postgres]\nurl = 'postgres://u@localhost/db'\npassword_file = '/no/file'\n[kafka]\nbrokers = 'b:9092'\nsasl_password_file = '/no/file'\nproperties.security.protocol = 'SASL_SSL'\n";
         let postgres = |env: &[(&str, &str)], flags: &Overrides| {
             let env = env
                 .iter()

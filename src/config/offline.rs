@@ -36,7 +36,12 @@ pub(crate) fn load(
     if postgres.connection_string.is_none()
         && unchecked.remove_absent("postgres.url_file", &mut postgres.url_file)
     {
-        postgres.connection_string = Some(STAND_IN_URL.to_owned());
+        // The absent file might name the CA that this mode requires.
+        let ca_file = match postgres.tls_mode {
+            Some(tls::TlsMode::VerifyCa) => " sslrootcert=/absent",
+            _ => "",
+        };
+        postgres.connection_string = Some(format!("{STAND_IN_URL}{ca_file}"));
     }
     let mut config = sections.validate(file.is_some(), &merged.lines)?;
     let settings = effective::settings(&merged, &config)?;

@@ -29,7 +29,7 @@ pub struct PostgresConfig {
     password: Option<Secret>,
     pub(super) password_file: Option<PathBuf>,
     pub(super) password_command: Option<SecretCommand>,
-    tls_mode: Option<TlsMode>,
+    pub(super) tls_mode: Option<TlsMode>,
     tls_ca_file: Option<PathBuf>,
     tls_certificate_file: Option<PathBuf>,
     tls_key_file: Option<PathBuf>,
@@ -41,6 +41,8 @@ pub struct PostgresConfig {
     pub row_filter: bool,
     /// Whether a row is published with the updates that its own transaction has made.
     pub updates: Option<bool>,
+    /// Whether a prefix may be added although every role can emit logical decoding messages.
+    pub messages_from_any_role: bool,
     pub failover: Option<bool>,
     connect_timeout_ms: Option<u64>,
     /// The time after which a connection that does not respond is closed.
@@ -163,6 +165,11 @@ impl PostgresConfig {
             self.tls.certificate_file.is_some() != self.tls.key_file.is_some(),
             "postgres.tls_certificate_file and postgres.tls_key_file must be set together",
         )?;
+        if self.tls.mode == Some(TlsMode::VerifyCa) && self.tls.ca_file.is_none() {
+            return Err(Error::usage("postgres.tls_ca_file is missing, which the TLS mode verify-ca requires")
+                .because("that mode does not verify the host name, and anyone can obtain a certificate from a public CA")
+                .with_hint("set postgres.tls_ca_file to the server's CA, or postgres.tls_mode to verify-full"));
+        }
         let verifies_host_name = matches!(self.tls.mode, None | Some(TlsMode::VerifyFull));
         reject_if(
             self.tls.uses_system_cas() && !verifies_host_name,
@@ -319,6 +326,19 @@ mod tests {
     }
 
     #[test]
+    fn verify_ca_requires_a_ca_file() {
+        let url = "OUTBOX_TAILER_POSTGRES_URL";
+        for mode in [
+            (url, "host=h user=u sslmode=verify-ca"),
+            ("OUTBOX_TAILER_POSTGRES_TLS_MODE", "verify-ca"),
+        ] {
+            assert!(error_of(BASE, &[mode]).contains("tls_ca_file is missing"));
+            let ca_file = ("OUTBOX_TAILER_POSTGRES_TLS_CA_FILE", "/absent");
+            assert!(error_of(BASE, &[mode, ca_file]).contains("could not read /absent"));
+        }
+    }
+
+    #[test]
     fn libpq_tls_parameters_are_understood_in_both_forms() {
         for url in [
             "postgres://u@h/db?application_name=x&sslmode=verify-full&sslrootcert=%2Fca%20x.pem",
@@ -459,7 +479,7 @@ mod tests {
         );
         for (parameter, mode) in [
             ("ssl=true", TlsMode::Require),
-            ("ssl=true&sslmode=verify-ca", TlsMode::VerifyCa),
+            ("ssl=true&sslmode=require", TlsMode::Require),
             ("sslmode=VERIFY-FULL&ssl=true", TlsMode::VerifyFull),
             ("ssl=verify-full", TlsMode::VerifyFull),
             ("sslmode=no-verify", TlsMode::Require),

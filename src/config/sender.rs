@@ -81,7 +81,10 @@ mod tests {
     fn what_the_builtin_sender_would_ignore_is_an_error_that_names_the_other_one() {
         for (setting, name) in [
             ("producers = 2", "kafka.producers"),
-            ("properties.'ssl.providers' = 'fips'", "ssl.providers"),
+            (
+                "properties = { 'ssl.providers' = 'fips', 'security.protocol' = 'SSL' }",
+                "ssl.providers",
+            ),
             ("properties.'api.version.request' = false", "api.version"),
             (
                 "properties = { 'compression.codec' = 'LZ4', 'compression.level' = 9 }",
@@ -104,7 +107,7 @@ mod tests {
             "'broker.version.fallback' = '0.10.0.0'",
             "'api.version.fallback.ms' = 0",
             "'socket.max.fails' = 1",
-            "'sasl.kerberos.service.name' = 'kafka'",
+            "'sasl.kerberos.service.name' = 'kafka'\nproperties.'security.protocol' = 'SSL'",
         ] {
             with(&format!("{BASE}properties.{property}\n"), &BUILTIN).unwrap();
         }

@@ -1,6 +1,7 @@
 //! The sections about the worker itself: `[worker]`, `[witness]`, `[observe]`, `[prune]`, `[recover]`
 //! and `[verify]`.
 
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -159,8 +160,9 @@ pub struct ObserveConfig {
     pub listen: Option<String>,
     /// The address of `docs/operations.md`, to which the status page and the commands link.
     pub runbook_url: Option<RunbookUrl>,
-    /// Whether to serve more than metrics and probes, which can show the ids and keys of events.
-    pub status_page: bool,
+    /// Whether to serve more than metrics and probes, which can show the ids and keys of events. With
+    /// `None`, that depends on the peer.
+    pub status_page: Option<bool>,
     /// Whether to export a span for each event that has a sampled `traceparent` header.
     pub traces: bool,
     /// The amount of WAL that the slot is allowed to retain, for monitoring when the server sets no
@@ -169,6 +171,14 @@ pub struct ObserveConfig {
 }
 
 impl ObserveConfig {
+    /// Returns whether `peer` may see the ids and keys of events. The other loopback addresses do not
+    /// count as local, because Istio forwards remote connections from 127.0.0.6.
+    pub(crate) fn shows_events_to(&self, peer: IpAddr) -> bool {
+        let peer = peer.to_canonical();
+        let is_local = peer == Ipv4Addr::LOCALHOST || peer == Ipv6Addr::LOCALHOST;
+        self.status_page.unwrap_or(is_local)
+    }
+
     /// Returns the address of a section of the manual, if it is known.
     pub(crate) fn runbook_link(&self, section: Option<&str>) -> Option<String> {
         self.runbook_url.as_ref()?.link(section?)
@@ -278,6 +288,27 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 mod tests {
     use super::super::tests::{BASE, error_of, with};
     use super::*;
+
+    #[test]
+    fn only_local_peers_see_events_by_default() {
+        for (setting, expected) in [
+            ("", [true, true, true, false, false]),
+            ("status_page = true", [true; 5]),
+            ("status_page = false", [false; 5]),
+        ] {
+            let file = format!("{BASE}[observe]\n{setting}");
+            let observe = with(&file, &[]).unwrap().observe;
+            let peers = [
+                "127.0.0.1",
+                "::1",
+                "::ffff:127.0.0.1",
+                "127.0.0.6",
+                "192.0.2.1",
+            ];
+            let shown = peers.map(|peer| observe.shows_events_to(peer.parse().unwrap()));
+            assert_eq!(shown, expected, "{setting}");
+        }
+    }
 
     #[test]
     fn durations_have_a_number_and_a_unit() {

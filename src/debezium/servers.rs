@@ -36,6 +36,14 @@ pub(super) fn connection(tracker: &mut SettingTracker) {
     if let Some(mode) = tracker.becomes("database.sslmode", "postgres.tls_mode") {
         // `allow` differs from `prefer` only in trying without TLS first.
         tracker.write("tls_mode", &mode.to_lowercase().replace("allow", "prefer"));
+        // The connector's driver then reads a file in its own home directory.
+        if mode.eq_ignore_ascii_case("verify-ca") && !tracker.contains_key("database.sslrootcert") {
+            tracker.note(
+                "database.sslrootcert",
+                "not set, but verify-ca requires a CA; copy the connector's ~/.postgresql/root.crt, and set postgres.tls_ca_file to the copy",
+            );
+            tracker.file += "# tls_ca_file = \"/etc/outbox-tailer/root.crt\"\n";
+        }
     }
     for (theirs, ours) in [
         ("database.sslrootcert", "tls_ca_file"),
@@ -270,6 +278,14 @@ mod tests {
             tracker.file.trim_start().replace('\n', ";"),
             tracker.differences,
         )
+    }
+
+    #[test]
+    fn a_connector_with_verify_ca_and_the_default_ca_is_asked_for_the_file() {
+        let settings = [("database.sslmode".to_owned(), "verify-ca".to_owned())];
+        let mut tracker = SettingTracker::new(ConnectSettings(settings.into_iter().collect()));
+        connection(&mut tracker);
+        assert!(tracker.file.contains("# tls_ca_file"), "{}", tracker.file);
     }
 
     #[test]

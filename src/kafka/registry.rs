@@ -7,6 +7,7 @@ pub(crate) mod avro;
 mod client;
 mod error;
 mod http;
+mod rules;
 
 pub use client::RegistryClient;
 pub use error::{RegistryError, RegistryErrorKind};

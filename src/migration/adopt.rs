@@ -30,8 +30,8 @@ use crate::postgres::catalog::columns::{check_columns, unsuitable_types};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, check_table_kinds};
 use crate::postgres::catalog::slot::database;
 use crate::setup::open_transactions::{open_transactions, xid_after_open_transactions};
+use crate::setup::{emitters, kafka, position, preconditions, publication};
 use crate::setup::{init, migrations, options::InitOptions};
-use crate::setup::{kafka, position, preconditions, publication};
 use crate::signals::interruptible;
 use crate::state::audit::{self, AdoptDetail};
 use crate::state::context::{Context, Lock};
@@ -363,6 +363,7 @@ async fn check_preconditions(ctx: &Context<'_>, plan: &AdoptionPlan) -> Result<D
     }
     let now = ctx.describe().await?;
     check_table_kinds(&now)?;
+    emitters::refuse_new_prefix(client, ctx.config, None).await?;
     // Debezium has not published a table that its publication lacks, so the file might describe
     // a different connector.
     if let Some((table, _)) = publication::missing(client, &plan.publication, &now).await? {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio_postgres::Client;
+use tokio_postgres::{Client, error::SqlState};
 
 use crate::core::Diagnostic;
 use crate::core::Lsn;
@@ -30,6 +30,7 @@ pub(crate) async fn wait_until_published(
     announce("pg_advisory_lock_shared").await?;
     let waited = async {
     let mut waiting = Waiter::new(wait);
+    let mut may_emit = true;
     loop {
         let position = position::confirmed(client, slot).await?;
         if position >= Some(end) {
@@ -39,13 +40,20 @@ pub(crate) async fn wait_until_published(
             waiting.note_once("", || {
                 format!("waiting for the worker to publish the events committed before LSN {end}; `outbox-tailer status` shows whether it is blocked")
             });
-            nudge(client).await?;
+            // Where PUBLIC may not emit messages, other sessions' WAL can still move the position.
+            if may_emit && let Err(e) = nudge(client).await {
+                if e.sqlstate() != Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) {
+                    return Err(e);
+                }
+                may_emit = false;
+            }
         }
         let given_up = || {
             let position = position.map_or("missing".to_owned(), |lsn| lsn.to_string());
             Diagnostic::new(format!("the worker of replication slot {slot} has not published all events committed before LSN {end}"))
                 .with_detail(format!("its position is {position}"))
                 .with_step(Step::run(Command::tailer("status")).followed_by(" to see why"))
+                .with_steps((!may_emit).then(|| Step::new("grant this role EXECUTE on pg_logical_emit_message, with which it makes an idle worker advance")))
         };
         waiting.pause(Duration::from_millis(50), given_up).await?;
     }

@@ -8,7 +8,7 @@ use crate::config::{Config, PostgresConfig};
 use crate::core::schemas::{SchemaName, SchemaVersion};
 use crate::core::{Diagnostic, quote};
 use crate::error::{Cause, Error, Result};
-use crate::kafka::registry::RegistryErrorKind::{self, NotFound};
+use crate::kafka::registry::RegistryErrorKind::{self, NotFound, Unusable};
 use crate::kafka::registry::{RegistryClient, RegistryError};
 use crate::postgres;
 use crate::state::notes::{self, KeySchema};
@@ -71,6 +71,7 @@ pub(crate) struct SchemaFetcher {
     registry: Option<RegistryClient>,
     postgres: PostgresConfig,
     key_length_prefix: Option<bool>,
+    application_encrypts: bool,
 }
 
 impl SchemaFetcher {
@@ -80,6 +81,8 @@ impl SchemaFetcher {
             postgres: config.postgres.clone(),
             key_length_prefix: (config.schema_registry.as_ref())
                 .and_then(|registry| registry.key_length_prefix),
+            application_encrypts: (config.schema_registry.as_ref())
+                .is_some_and(|registry| registry.application_encrypts),
         }
     }
 
@@ -157,7 +160,31 @@ impl SchemaFetcher {
         ))
     }
 
-    /// Works like [`SchemaFetcher::fetch`], and records the schema of a key before it is used.
+    /// Fails if publishing with this schema would expose data that it wants encrypted.
+    pub(crate) fn check_encryption(
+        &self,
+        name: &SchemaName,
+        schema: &SchemaVersion,
+    ) -> Result<(), RegistryError> {
+        if !schema.avro.wants_encryption || self.application_encrypts {
+            return Ok(());
+        }
+        let diagnostic = Diagnostic::new(format!(
+            "version {} of subject {} has encryption rules, which outbox-tailer does not execute",
+            schema.version,
+            quote::value(&name.subject)
+        ))
+        .with_detail("the fields would be published as the outbox has them")
+        .with_hint("encrypt them in the application, also in the pending events, set schema_registry.application_encrypts = true, and restart the worker")
+        .with_hint("if they need no encryption, use a version without those rules");
+        Err(RegistryError {
+            kind: Unusable,
+            diagnostic: Box::new(diagnostic),
+        })
+    }
+
+    /// Works like [`SchemaFetcher::fetch`], but refuses a schema that wants encryption, and records the
+    /// schema of a key before it is used.
     pub(crate) async fn fetch_to_publish(
         &self,
         name: &SchemaName,
@@ -166,7 +193,9 @@ impl SchemaFetcher {
         let schema = if name.is_key {
             self.fetch_and_record(name, purpose).await?
         } else {
-            self.fetch(name).await?
+            let schema = self.fetch(name).await?;
+            self.check_encryption(name, &schema)?;
+            schema
         };
         // The worker logs these together with its other findings.
         if purpose == Purpose::StoredRows {
@@ -188,6 +217,7 @@ impl SchemaFetcher {
         loop {
             let recorded = notes::key_schema(&sql.client, slot, subject).await?;
             let schema = self.fetch_after(name, recorded).await?;
+            self.check_encryption(name, &schema)?;
             let used = KeySchema {
                 version: schema.version,
                 id: schema.id,

@@ -27,16 +27,6 @@ use crate::error::{Error, Result};
 /// manual).
 const SYSTEM: &str = "system";
 
-/// The warning for settings that [`accepts_any_public_certificate`] detects.
-pub(crate) const ANY_PUBLIC_CERTIFICATE: &str = "the TLS mode is verify-ca without a CA file, which accepts any certificate from any of the system's CAs, whatever host it was issued for";
-pub(crate) const ANY_PUBLIC_CERTIFICATE_HINT: &str =
-    "set postgres.tls_ca_file to the server's CA, or postgres.tls_mode to verify-full";
-
-/// Returns whether the settings seem to authenticate the server, but let anyone with a public certificate pass.
-pub(crate) fn accepts_any_public_certificate(tls: &TlsConfig) -> bool {
-    tls.mode == Some(TlsMode::VerifyCa) && tls.ca_file.is_none()
-}
-
 /// Builds a TLS connector. It reads the certificates at each call, so that the next connection uses
 /// rotated ones. An unreadable file, or one without a certificate, is a configuration error.
 pub(crate) fn connector(

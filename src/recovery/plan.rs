@@ -8,6 +8,7 @@ use crate::kafka::witness::WitnessRecord;
 use crate::outbox::order::TransactionOrder;
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
 use crate::recovery::omissions::UnprovenOptions;
+use crate::setup::emitters;
 use crate::state::context::Context;
 use crate::state::slot::consistent_point;
 use crate::state::slot::diagnosis::{self, StartProblem};
@@ -126,6 +127,10 @@ impl RecoveryPlan {
             return Err(seal.error());
         }
         let snapshot = snapshot.require_witness()?;
+        // A recovery records the configured prefixes. Without a row, the earlier ones are unknown.
+        if let Some(row) = &snapshot.row {
+            emitters::refuse_new_prefix(ctx.client(), ctx.config, Some(row)).await?;
+        }
         let start = snapshot.holder().map_or_else(|| snapshot.start(), Err);
         let is_slot_intact = start.is_ok();
         let refusal = snapshot.row.as_ref().and_then(|row| row.refusal.as_ref());

@@ -17,7 +17,7 @@ use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::options::{InitOptions, SetupOutcome};
 use crate::setup::publication::publication_may_be_newer;
 use crate::setup::sources::{self, SourceChanges};
-use crate::setup::{fresh, kafka, migrations, new_slot, new_tables, preconditions, updates};
+use crate::setup::{emitters, fresh, kafka, migrations, new_slot, new_tables, preconditions, updates};
 use crate::signals::interruptible;
 use crate::state::audit::{self, InitDoneDetail, StartOverDetail};
 use crate::state::context::Context;
@@ -60,6 +60,7 @@ pub(crate) async fn validate(ctx: &Context<'_>, args: &InitOptions) -> Result<Ex
     });
     check_new_tables(client, &new).await?;
     preconditions::check(ctx, args, row.as_ref(), slot.as_ref()).await?;
+    emitters::refuse_new_prefix(client, config, row.as_ref()).await?;
     let changes = match (&row, &slot) {
         (Some(row), Some(_)) if !args.start_over => SourceChanges::find(ctx, args, row).await?,
         _ => SourceChanges::default(),

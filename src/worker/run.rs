@@ -23,7 +23,7 @@ use crate::config::{Config, WitnessConfig};
 use crate::error::{Cause, Error, ErrorKind, Refusal, Result};
 use crate::kafka::client::certificate::ClientCertificate;
 use crate::output::Throttle;
-use crate::postgres::{self, tls};
+use crate::postgres;
 use crate::prune::background::keep_pruning;
 use crate::signals;
 use crate::traces::export::Traces;
@@ -227,13 +227,6 @@ fn announce(config: &Config) {
         kafka = config.kafka.brokers,
         "outbox-tailer is starting"
     );
-    if tls::accepts_any_public_certificate(&config.postgres.tls) {
-        tracing::warn!(
-            "{}: {}",
-            tls::ANY_PUBLIC_CERTIFICATE,
-            tls::ANY_PUBLIC_CERTIFICATE_HINT
-        );
-    }
     if config.witness == WitnessConfig::None {
         tracing::warn!(
             "witness.kind is none: if a failover or a restore loses events, the worker can detect that only if it is not restarted in between"

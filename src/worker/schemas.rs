@@ -74,8 +74,8 @@ pub(crate) async fn new_version_registered(config: &Config, refusal: &Error) {
 }
 
 /// A schema for the router, and the commit LSN in its request. That is `None` for a new version that
-/// polling has found.
-type FetchedSchema = (SchemaName, SchemaVersion, Option<Lsn>);
+/// polling has found. Without a schema, the router must stop using the one that it has.
+type FetchedSchema = (SchemaName, Option<SchemaVersion>, Option<Lsn>);
 
 /// The session's end of the task that talks to the registry.
 pub(crate) struct SchemaResolver {
@@ -160,7 +160,11 @@ impl SchemaResolver {
             )));
         };
         self.awaited.take_if(|_| requested_at.is_some());
-        schemas.add(name, schema, requested_at.unwrap_or(Lsn::from(0)));
+        if let Some(schema) = schema {
+            schemas.add(name, schema, requested_at.unwrap_or(Lsn::from(0)));
+        } else {
+            schemas.remove(&name);
+        }
         Some(Ok(()))
     }
 }
@@ -243,6 +247,10 @@ impl SchemaTask {
         if name.follows_latest() {
             match self.fetcher.fetch(name).await {
                 Err(error) if error.is(RegistryErrorKind::NotFound) => {}
+                Ok(latest) if self.fetcher.check_encryption(name, &latest).is_err() => {
+                    self.withdraw(name);
+                    return Ok(());
+                }
                 fetched => return fetched.map(|schema| self.deliver(name.clone(), schema, None)),
             }
         }
@@ -272,6 +280,15 @@ impl SchemaTask {
         error.into_error().diagnostic()
     }
 
+    /// Makes the next event of a subject wait, because its cached schema would bypass the new rules.
+    fn withdraw(&self, name: &SchemaName) {
+        tracing::warn!(
+            "the latest version of {name} has encryption rules; its next event will wait"
+        );
+        self.cache.lock().remove(name);
+        let _ = self.results.send((name.clone(), None, None));
+    }
+
     fn deliver(&self, name: SchemaName, schema: SchemaVersion, requested_at: Option<Lsn>) {
         let replaced = (self.cache.lock()).add(name.clone(), schema.clone(), Lsn::from(0));
         self.report(&name, &schema, None);
@@ -286,7 +303,7 @@ impl SchemaTask {
             );
         }
         if is_new || requested_at.is_some() {
-            let _ = self.results.send((name, schema, requested_at));
+            let _ = self.results.send((name, Some(schema), requested_at));
         }
     }
 }

@@ -117,6 +117,7 @@ impl Backlog {
             .unwrap();
         let mut client = server.connect(DATABASE);
         client.batch_execute(test_env::OUTBOX).unwrap();
+        client.batch_execute(test_env::RESTRICT_MESSAGES).unwrap();
         if workload.is_traced {
             client.batch_execute(ADD_TRACEPARENT).unwrap();
         }

@@ -103,17 +103,45 @@ fn finding(env: &TestEnv, name: &str) -> Option<String> {
 }
 
 #[apply(test)]
-fn encryption_rules_are_noted_and_a_value_that_does_not_fit_is_never_shown() {
+fn an_event_waits_while_its_schema_wants_encryption() {
+    const RULES: &str = "has encryption rules";
+    let outbox = "payload_format = 'avro'\non_poison = 'park_key'";
+    let (mut env, registry) = environment_with(Registry::start(), outbox);
+    configure(&mut env, &registry, "refresh_interval_ms = 100", outbox);
+    register(&env, &registry, "value", V1);
+    env.init();
+    assert_eq!(finding(&env, "encryption_rules"), None);
+    let mut worker = env.start_streaming();
+    publish(&mut env, 1, r#"{"n": 1}"#);
+
+    // The cached version still fits, and must not stay in use.
+    let tagged = V1.replace(r#""long""#, r#""long", "confluent:tags": ["PII"]"#);
+    let rules =
+        json!({ "domainRules": [{ "kind": "TRANSFORM", "type": "ENCRYPT", "tags": ["PII"] }] });
+    registry.register_with_rules(&format!("{}-value", env.topic.name), &tagged, rules);
+    worker.wait_for_log(RULES);
+    assert!(finding(&env, "encryption_rules").is_some());
+    let id = insert(&mut env, 1, "Paid", r#"{"n": 2}"#);
+    wait_until_blocked(&mut worker, RULES);
+    worker.kill();
+    let mut worker = env.start();
+    wait_until_blocked(&mut worker, RULES);
+    worker.kill();
+    assert!(env.topic.read().iter().all(|message| message.id() != id));
+
+    configure(&mut env, &registry, "application_encrypts = true", outbox);
+    assert_eq!(finding(&env, "encryption_rules"), None);
+    let mut worker = env.start_streaming();
+    record(&env.topic, &id);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_value_that_does_not_fit_is_never_shown() {
     const PRIVATE: &str = "4111 private note";
     let (mut env, registry) = environment_with(Registry::start(), "payload_format = 'avro'");
     register(&env, &registry, "value", V1);
     env.init();
-    assert_eq!(finding(&env, "encryption_rules"), None);
-    let rules =
-        json!({ "domainRules": [{ "kind": "TRANSFORM", "type": "ENCRYPT", "tags": ["PII"] }] });
-    registry.register_with_rules(&format!("{}-value", env.topic.name), V1, rules);
-    assert!(finding(&env, "encryption_rules").is_some());
-
     let mut worker = env.start_streaming();
     let id = insert(&mut env, 1, "Paid", &json!({ "n": PRIVATE }).to_string());
     let message = worker.wait_for_refusal("poison");

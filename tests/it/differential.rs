@@ -25,7 +25,7 @@ use records::{Difference, Record, RecordIndex};
 use crate::support::debezium::{self, Connect};
 use crate::support::eventually;
 use crate::support::servers::{self, Postgres};
-use crate::support::test_env::unique;
+use crate::support::test_env::{RESTRICT_MESSAGES, unique};
 use crate::support::timeouts::fail_timed_out;
 use crate::support::timeouts::run_parallel;
 use crate::support::worker;
@@ -221,6 +221,7 @@ impl<'a> Pair<'a> {
             .batch_execute(&format!("CREATE DATABASE {name}"))
             .unwrap();
         let mut client = self.postgres.connect(name);
+        client.batch_execute(RESTRICT_MESSAGES).unwrap();
         client.batch_execute(connectors::DOMAINS).unwrap();
         for table in tables {
             client

@@ -17,7 +17,7 @@ use crate::results::{Results, emitted, final_report};
 use crate::support::eventually;
 use crate::support::oracle::{self, Committed, Event, Message};
 use crate::support::servers::{self, Kafka, Postgres};
-use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::test_env::{EVENTS, POSITIONS, RESTRICT_MESSAGES, TestEnv};
 use crate::support::verification::ConcurrentRuns;
 use crate::support::worker::Worker;
 
@@ -73,6 +73,7 @@ pub fn run(
     if exactly_once {
         env.settings.kafka = "delivery = 'exactly_once'".to_owned();
     }
+    env.sql(RESTRICT_MESSAGES);
     env.settings.outbox = mix.outboxes(&env.topic.name);
     env.write_config();
     env.run_ok(&["init"]);

@@ -20,7 +20,7 @@ use crate::support::kafka_proxy::KafkaProxy;
 use crate::support::oracle::{self, Message};
 use crate::support::sender::is_builtin;
 use crate::support::servers::{Kafka, Postgres};
-use crate::support::test_env::{Invariant, TestEnv};
+use crate::support::test_env::{Invariant, RESTRICT_MESSAGES, TestEnv};
 use crate::support::verification::ConcurrentRuns;
 use crate::support::worker::Worker;
 use crate::watch::Watch;
@@ -167,6 +167,7 @@ impl<'a> TortureEnv<'a> {
         }
         env.write_config();
         if mix.has_messages {
+            env.sql(RESTRICT_MESSAGES);
             env.use_separate_publication();
             let publication = &env.observer_publication;
             env.sql(&format!(

@@ -48,8 +48,8 @@ defaults:
     fsGroup: 65532 # allows reading the Secrets
     seccompProfile: { type: RuntimeDefault }
 
-# Port 9464 has no authentication, and its status page shows the ids and keys of events. This admits only the peers in
-# `from`, such as your Prometheus, written as in a NetworkPolicy. Probes come from the node, and are always admitted.
+# Port 9464 has no authentication. This admits only the peers in `from`, such as your Prometheus, written as in a
+# NetworkPolicy. Probes come from the node, and are always admitted.
 networkPolicy:
   enabled: false
   from: []

@@ -7,7 +7,7 @@ use strum::VariantArray as _;
 
 use crate::check::{
     self, CheckArgs, Finding, Severity,
-    kinds::{Fault, Note, Warning},
+    kinds::{Fault, Warning},
 };
 use crate::config::{Config, Overrides, did_you_mean, effective::Setting, environment, offline};
 use crate::core::{plural::counted, quote};
@@ -88,18 +88,14 @@ fn report(
         let mut text = String::from_iter(settings.iter().map(|setting| format!("{setting}\n")));
         text.extend(args.offline.then_some('\n'));
         text.extend(all.iter().map(|finding| format!("{finding}\n")));
-        text + &summary(findings, notes, subject)
+        text + &summary(findings, subject)
     };
     print(&text)?;
     Ok(exit_code(findings))
 }
 
-fn summary(findings: &[Finding], notes: &[Finding], subject: &str) -> String {
+fn summary(findings: &[Finding], subject: &str) -> String {
     if findings.is_empty() {
-        // As a warning, this would change the exit code of a configuration that works.
-        if notes.iter().any(|note| note.is(Note::KafkaSecurityIgnored)) {
-            return "0 faults, 0 warnings, but Kafka security settings are ignored\n".to_owned();
-        }
         return format!("no problems found with {subject}\n");
     }
     let faults = findings.iter().filter(|finding| finding.is_fault()).count();

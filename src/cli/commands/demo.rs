@@ -77,7 +77,7 @@ pub(crate) async fn demo(
     );
     config.observe.listen = config.observe.listen.map(free_address);
     if let Some(address) = &config.observe.listen
-        && config.observe.status_page
+        && config.observe.status_page != Some(false)
     {
         outln!("status page: http://{address}/");
     }

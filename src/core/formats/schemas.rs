@@ -108,6 +108,13 @@ impl SchemaCache {
         None
     }
 
+    /// Removes a schema, so that the next event that needs it requests it.
+    pub fn remove(&mut self, name: &SchemaName) {
+        if let Some(cached) = self.by_subject.get_mut(name.subject.as_bytes()) {
+            cached.retain(|known| known.name != *name);
+        }
+    }
+
     pub(in crate::core) fn get(
         &self,
         subject: &[u8],

@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::avro::{MAX_SCHEMA_BYTES, compile};
 use super::error::RegistryErrorKind::{Denied, NotFound, Unavailable, Unusable};
-use super::{error::Result, http::HttpClient};
+use super::{error::Result, http::HttpClient, rules::wants_encryption};
 use crate::config::RegistryConfig;
 use crate::core::{
     Diagnostic, avro::AvroSchema, quote, schemas::SchemaVersion, subject::context_of,
@@ -42,6 +42,9 @@ struct SchemaResponse {
     /// Lists of rules by phase, such as `domainRules`.
     #[serde(default)]
     rule_set: serde_json::Value,
+    /// This can tag fields for those rules.
+    #[serde(default)]
+    metadata: serde_json::Value,
 }
 
 /// A version of a subject.
@@ -125,21 +128,6 @@ impl RegistryClient {
             .map_err(|error| error.within(format!("could not load {}", wanted.name())))
     }
 
-    /// Returns whether a version of a subject has rules by which Confluent's serializers encrypt.
-    pub(crate) async fn has_encryption_rules(&self, subject: &str, version: u32) -> Result<bool> {
-        let wanted = SchemaReference {
-            subject: subject.to_owned(),
-            version: version.into(),
-        };
-        let rule_set = self.get(&wanted.resource(), subject).await?.rule_set;
-        let phases = rule_set
-            .as_object()
-            .into_iter()
-            .flat_map(|set| set.values());
-        let mut rules = phases.filter_map(|rules| rules.as_array()).flatten();
-        Ok(rules.any(|rule| matches!(rule["type"].as_str(), Some("ENCRYPT" | "ENCRYPT_PAYLOAD"))))
-    }
-
     /// Fetches the schema that has this id in the context of `subject`. Each context has its own ids.
     pub async fn by_id(&self, id: u32, subject: &str) -> Result<Arc<AvroSchema>> {
         let query = match context_of(subject) {
@@ -159,7 +147,8 @@ impl RegistryClient {
     }
 
     /// Fetches the schemas that `root` refers to, depth first, and compiles it.
-    async fn compile(&self, root: SchemaResponse) -> Result<Arc<AvroSchema>> {
+    async fn compile(&self, mut root: SchemaResponse) -> Result<Arc<AvroSchema>> {
+        let (rule_set, metadata) = (root.rule_set.take(), root.metadata.to_string());
         let mut bytes = root.schema.len();
         let mut seen = HashSet::new();
         // Each schema in `complete` follows those that it refers to, so the root is last.
@@ -192,7 +181,15 @@ impl RegistryClient {
         }
         let (_, root) = complete.pop().unwrap_or_default();
         // A large schema takes long enough to delay the other tasks.
-        let compiled = tokio::task::spawn_blocking(move || compile(&root, &complete)).await;
+        let compiled = tokio::task::spawn_blocking(move || {
+            let references = complete.iter().map(|(_, text)| text.as_str());
+            let texts = Vec::from_iter(references.chain([&*root, &*metadata]));
+            compile(&root, &complete).map(|mut schema| {
+                schema.wants_encryption = wants_encryption(&rule_set, &texts);
+                schema
+            })
+        })
+        .await;
         let compiled = compiled.map_err(|e| Unusable.because(e.to_string()))?;
         compiled.map(Arc::new).map_err(|why| Unusable.because(why))
     }

@@ -1,7 +1,7 @@
 //! Serves `/metrics`, `/healthz`, `/readyz`, the status page and its two JSON documents.
 
 use std::collections::VecDeque;
-use std::net::TcpListener;
+use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -47,6 +47,9 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// this server.
 const PAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; \
      connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+/// The answer to a peer that may not see the status page.
+const LOCAL_ONLY: &str = "The status page shows the ids and keys of events, so it is served only to 127.0.0.1 and ::1.\n\
+     Use `kubectl port-forward` or an SSH tunnel. To serve it to anyone who can connect, set observe.status_page = true.\n";
 
 /// Serves HTTP and samples the slot until the process exits. Returns only if it cannot start.
 pub(super) fn run(
@@ -70,21 +73,35 @@ pub(super) fn run(
     let (requests, requested) = mpsc::channel(CONNECTIONS_MAX);
     let summary_json =
         move || async move { json_response(json!(summary::request(&requests).await)) };
-    let mut router = Router::new()
-        .route("/metrics", get(metrics))
-        .route("/healthz", get(healthz))
-        .route("/readyz", get(readyz));
-    if sampler.config.observe.status_page {
-        router = router
-            .route("/", get(page))
-            .route("/status.json", get(status_json))
-            .route("/summary.json", get(summary_json));
+    let probes = |with_reason| {
+        Router::new()
+            .route("/metrics", get(metrics))
+            .route("/healthz", get(healthz))
+            .route(
+                "/readyz",
+                get(move |sampler, query| readyz(sampler, query, with_reason)),
+            )
+    };
+    let full = probes(true)
+        .route("/", get(page))
+        .route("/status.json", get(status_json))
+        .route("/summary.json", get(summary_json));
+    let mut restricted = probes(false);
+    let observe = &sampler.config.observe;
+    if observe.status_page.is_none() {
+        for path in ["/", "/status.json", "/summary.json"] {
+            restricted = restricted.route(path, get((StatusCode::FORBIDDEN, LOCAL_ONLY)));
+        }
     }
-    let router = router.with_state(sampler.clone());
+    let [full, restricted] = [full, restricted].map(|router| router.with_state(sampler.clone()));
+    let router_for = |peer| match observe.shows_events_to(peer) {
+        true => full.clone(),
+        false => restricted.clone(),
+    };
     runtime.block_on(async {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         tokio::join!(
-            accept(listener, router),
+            accept(listener, router_for),
             sampler.run(),
             sampler.refresh_findings(),
             summary::serve(requested, summarize, &sampler.config, || document(&sampler))
@@ -94,10 +111,10 @@ pub(super) fn run(
 }
 
 /// Accepts connections, serves one request on each, and disconnects slow clients.
-async fn accept(listener: tokio::net::TcpListener, router: Router) {
+async fn accept(listener: tokio::net::TcpListener, router_for: impl Fn(IpAddr) -> Router) {
     let mut open = VecDeque::<JoinHandle<_>>::new();
     loop {
-        let Ok((stream, _)) = listener.accept().await else {
+        let Ok((stream, peer)) = listener.accept().await else {
             tokio::time::sleep(Duration::from_millis(100)).await; // probably out of file descriptors
             continue;
         };
@@ -107,7 +124,7 @@ async fn accept(listener: tokio::net::TcpListener, router: Router) {
             .keep_alive(false)
             .serve_connection(
                 TokioIo::new(stream),
-                TowerToHyperService::new(router.clone()),
+                TowerToHyperService::new(router_for(peer.ip())),
             );
         open.retain(|task| !task.is_finished());
         open.push_back(tokio::spawn(tokio::time::timeout(
@@ -153,7 +170,11 @@ async fn healthz(sampler: State<Arc<Sampler>>) -> impl IntoResponse {
     (StatusCode::SERVICE_UNAVAILABLE, problem)
 }
 
-async fn readyz(sampler: State<Arc<Sampler>>, RawQuery(query): RawQuery) -> impl IntoResponse {
+async fn readyz(
+    sampler: State<Arc<Sampler>>,
+    RawQuery(query): RawQuery,
+    with_reason: bool,
+) -> impl IntoResponse {
     let status = sampler.snapshot();
     let standby_is_ready =
         query.is_some_and(|query| query.split('&').any(|part| part == "standby=ok"));
@@ -165,7 +186,7 @@ async fn readyz(sampler: State<Arc<Sampler>>, RawQuery(query): RawQuery) -> impl
         };
     let state = <&str>::from(status.state);
     // The reason can name an event's id and key.
-    let text = if status.reason.message().is_empty() || !sampler.config.observe.status_page {
+    let text = if status.reason.message().is_empty() || !with_reason {
         format!("{state}\n")
     } else {
         format!("{state}: {}\n", quote::visible(&status.reason.to_string()))

@@ -16,6 +16,7 @@ use super::{BOTH, KEY_V1, configure, environment, insert, register};
 use crate::support::env_number;
 use crate::support::registry::Registry;
 use crate::support::servers::{self, ROOT, no_apicurio};
+use crate::support::test_env::RESTRICT_MESSAGES;
 use crate::support::verification::verify;
 
 /// A value as the application writes it, and as a reader must print it.
@@ -405,6 +406,7 @@ fn no_readers() -> Option<String> {
 fn read_back(first_seed: u64, count: u64) {
     let (mut env, registry) = environment("");
     let topic = env.topic.name.clone();
+    env.sql(RESTRICT_MESSAGES);
     let common = format!("{BOTH}\npayload_subject = '<topic>.{{event_type}}.root'");
     let messages = format!(
         "[[outbox]]\nprefix = 'events'\ntopic = '{topic}'\nkey = 'key'\n{common}\npayload_record = '{{record}}'"

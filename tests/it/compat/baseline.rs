@@ -11,7 +11,7 @@ use crate::support::oracle::Topic;
 use crate::support::pruning::watermark_passed;
 use crate::support::registry::Registry;
 use crate::support::settings::set;
-use crate::support::test_env::{POSITIONS, TestEnv};
+use crate::support::test_env::{POSITIONS, RESTRICT_MESSAGES, TestEnv};
 use crate::support::verification::{named, next_pass};
 use crate::support::{Defer, eventually};
 
@@ -166,6 +166,7 @@ fn cause_gap(env: &mut TestEnv, key: i64, id: &str) {
 fn record(release: &Release) {
     let file = &|name: &str| file(release.folders[0], name);
     let (mut env, _registry) = environment(release, TABLES);
+    env.sql(RESTRICT_MESSAGES);
     insert(&mut env, INVOICES, 10, "before-init", FITS);
     env.run_ok(&["init", "--from-now", "--wait", "100"]);
     let mut worker = env.start_streaming();

@@ -7,7 +7,7 @@ use crate::support::oracle::{Message, Topic};
 use crate::support::pruning::{prune, watermark_passed};
 use crate::support::servers::{no_row_filters, shared_kafka, shared_postgres};
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::test_env::{EVENTS, POSITIONS, RESTRICT_MESSAGES, TestEnv};
 use crate::support::topics::delete_records;
 use crate::support::verification::{sorted, verify};
 
@@ -318,6 +318,7 @@ fn a_row_filter_requires_each_column_of_the_key() {
 #[apply(test)]
 fn logical_messages_have_maps_and_templates_too() {
     let mut env = environment("CREATE TABLE unused ()");
+    env.sql(RESTRICT_MESSAGES);
     env.configure(set().outbox(format!(
         "[[outbox]]
         prefix = 'orders'

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 
 use crate::support::eventually;
-use crate::support::findings::{apply_fixes, findings, names};
+use crate::support::findings::{finding, findings, names};
 use crate::support::monitoring::scrape;
 use crate::support::oracle::{Message, Topic};
 use crate::support::servers::{self, Postgres, free_port, no_postgres_19};
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::test_env::{EVENTS, POSITIONS, RESTRICT_MESSAGES, TestEnv};
 use crate::support::worker::{CommandOutput, Worker};
 
 const TABLES: &str = "CREATE TABLE event (id text PRIMARY KEY, aggregateid text, payload text);
@@ -23,6 +23,7 @@ const FILL: &str = "INSERT INTO ledger SELECT repeat('x', 100) FROM generate_ser
 fn env_on(postgres: Arc<Postgres>, sections: &[&str]) -> TestEnv {
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), TABLES, &[]);
     env.exempt(EVENTS, "the observer slot shows only rows");
+    env.sql(RESTRICT_MESSAGES);
     env.settings.observe = format!("listen = '127.0.0.1:{}'", free_port());
     configure(&mut env, sections);
     env
@@ -153,6 +154,68 @@ fn committed_messages_are_published_in_order_with_rows() {
 }
 
 #[apply(test)]
+fn a_prefix_is_not_added_while_every_role_may_emit() {
+    const OPEN: &str = "messages_from_any_role";
+    let mut env = new_env(&[PREFIX]);
+    env.sql(
+        &RESTRICT_MESSAGES
+            .replace("REVOKE", "GRANT")
+            .replace("FROM PUBLIC", "TO PUBLIC"),
+    );
+    let severity = |env: &TestEnv| Some(finding(env, "run", OPEN)?["severity"].clone());
+    assert_eq!(severity(&env), Some(json!("fault")));
+    for arguments in [&["init"][..], &["init", "--dry-run"]] {
+        env.assert_usage_error(arguments, &["prefix:orders", "REVOKE", OPEN]);
+    }
+    assert!(env.value::<bool>("SELECT to_regnamespace('outbox_tailer') IS NULL"));
+
+    env.configure(set().postgres(format!("{OPEN} = true")));
+    init(&env);
+    assert_eq!(severity(&env), None);
+    env.configure(set().postgres(""));
+    init(&env);
+    assert_eq!(severity(&env), Some(json!("warning")));
+
+    configure(&mut env, &[PREFIX, "prefix = 'returns'"]);
+    for command in ["init", "recover"] {
+        env.assert_usage_error(&[command], &["REVOKE"]);
+    }
+    let fault = finding(&env, "run", OPEN).unwrap();
+    let remedy = fault["steps"][0]["command"].as_str().unwrap();
+    let application = env.database.clone();
+    env.sql(&format!("CREATE ROLE {application}"));
+    env.sql(&remedy.replace("APPLICATION_ROLE", &application));
+    assert!(init(&env).stdout.contains("added prefix \"returns\""));
+    assert_eq!(severity(&env), None);
+    let emit_as = |role: &str| {
+        let sql = format!("SET ROLE {role}; {}", emit("m1"));
+        env.connect().batch_execute(&sql)
+    };
+    emit_as(&application).unwrap();
+    emit_as("pg_monitor").unwrap_err();
+}
+
+#[apply(test)]
+fn a_role_that_may_not_emit_still_waits_for_the_worker() {
+    let mut env = new_env(&[TABLE]);
+    init(&env);
+    let mut worker = env.start_streaming();
+    worker.signal("STOP");
+    env.sql(&insert("r1"));
+    let role = env.database.clone();
+    env.sql(&format!(
+        "CREATE ROLE {role} LOGIN IN ROLE pg_read_all_data"
+    ));
+    env.log_in_as(&role);
+    let verified = env.run(&["verify", "--wait", "3"]);
+    assert!(
+        verified.stderr.contains("grant this role EXECUTE"),
+        "{verified:#?}"
+    );
+    worker.kill();
+}
+
+#[apply(test)]
 #[before_release]
 fn commands_say_what_they_cannot_do_for_a_prefix() {
     let mut env = new_env(&[TABLE, PREFIX]);
@@ -213,10 +276,6 @@ fn commands_say_what_they_cannot_do_for_a_prefix() {
         checked.contains("note  messages_unrecoverable"),
         "{checked}"
     );
-    let (found, open) = (findings(&env, &[]), "messages_from_any_role");
-    assert!(names(&found).contains(open), "{found:#?}");
-    apply_fixes(&env.postgres.url(&env.database), &found, &[open]);
-    assert!(!names(&findings(&env, &[])).contains(open));
 
     let second = ["--slot", "second_of_a_prefix", "init", "--from-now"];
     env.assert_usage_error(&second, &["is already published through replication slot"]);
@@ -484,6 +543,7 @@ fn an_event_can_be_parked_and_skipped_although_the_database_lacks_its_characters
     env.settings.url = env.postgres.url(&env.database);
     env.primary_url.clone_from(&env.settings.url);
     env.client = env.connect();
+    env.sql(RESTRICT_MESSAGES);
     env.write_config();
     init(&env);
     assert!(names(&findings(&env, &[])).contains("messages_encoding"));

@@ -230,7 +230,9 @@ fn the_worker_and_the_commands_report_the_same_connection_failure() {
             let mut env = TestEnv::on(servers::shared_postgres(), kafka);
             env.init(); // uses the working listener
             env.start_and_deliver(1).stop();
-            env.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
+            if !properties.is_empty() {
+                env.settings.kafka = "sasl_password = 'wr0ng'".to_owned();
+            }
             env.settings.properties = properties.to_owned();
             env.brokers = format!("127.0.0.1:{port}");
             env.write_config();

@@ -19,7 +19,7 @@ use crate::support::oracle::Message;
 use crate::support::pruning::{calm, eager};
 use crate::support::registry::Registry;
 use crate::support::servers::{self, Postgres, free_port};
-use crate::support::test_env::{EVENTS, Load, TestEnv};
+use crate::support::test_env::{EVENTS, Load, RESTRICT_MESSAGES, TestEnv};
 use crate::support::timeouts::fail_timed_out;
 use crate::support::worker::{self, CommandOutput};
 use crate::support::{debezium, eventually};
@@ -859,6 +859,7 @@ fn an_outbox_that_also_receives_heartbeats_is_not_left_out() {
 #[unless(missing)]
 fn debezium_is_taken_over_with_its_logical_messages() {
     let mut env = calm();
+    env.sql(RESTRICT_MESSAGES);
     env.exempt(EVENTS, "the observer slot does not decode messages");
     let connector = with_connector(&mut env);
     change_connector(

@@ -1,9 +1,12 @@
 //! Payloads and secrets reach neither the log nor the listener, and `check` notes what exposes them.
 
-use std::net::TcpStream;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::symlink;
 use std::process::Command;
 use std::sync::Arc;
+
+use socket2::{Domain, Socket, Type};
 
 use crate::support::findings::finding;
 use crate::support::monitoring::wait_for_readyz;
@@ -87,6 +90,50 @@ fn without_the_status_page_no_route_names_an_event() {
     assert!(answers.iter().all(|(_, body)| !body.contains(&id)));
     env.wait_refusal_recorded();
     assert!(env.run(&["status"]).stdout.contains(&id));
+    worker.stop();
+}
+
+/// Sends a GET request from the address from which Istio forwards, and returns the whole response.
+fn get_as_proxy(worker: &mut Worker, path: &str) -> String {
+    let address: SocketAddr = worker.address().parse().unwrap();
+    eventually("an answer over HTTP", || {
+        let mut socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        let source = SocketAddr::from(([127, 0, 0, 6], 0));
+        socket.bind(&source.into()).unwrap();
+        socket.connect(&address.into()).ok()?;
+        write!(socket, "GET {path} HTTP/1.0\r\n\r\n").ok()?;
+        let response = std::io::read_to_string(socket).ok();
+        response.filter(|response| !response.is_empty())
+    })
+}
+
+#[apply(test)]
+fn by_default_only_a_local_peer_sees_an_event() {
+    let mut env = small_limit("");
+    env.exempt(EVENTS, "the worker halts");
+    env.init();
+    let mut worker = env.start_streaming();
+    let id = insert_large(&mut env);
+    wait_for_readyz(&mut worker, 503, "refused");
+    assert!(worker.get("/status.json").1.contains(&id));
+    for (path, code) in [
+        ("/", "403"),
+        ("/status.json", "403"),
+        ("/summary.json", "403"),
+        ("/readyz", "503"),
+        ("/healthz", "200"),
+        ("/metrics", "200"),
+    ] {
+        let response = get_as_proxy(&mut worker, path);
+        assert_eq!(response.split(' ').nth(1), Some(code), "{path}");
+        assert!(!response.contains(&id), "{response}");
+    }
+    worker.stop();
+
+    env.configure(set().observe("listen = '127.0.0.1:0'\nstatus_page = true"));
+    let mut worker = env.start();
+    wait_for_readyz(&mut worker, 503, "refused");
+    assert!(get_as_proxy(&mut worker, "/status.json").contains(&id));
     worker.stop();
 }
 

@@ -479,25 +479,3 @@ fn the_replication_connection_enforces_channel_binding() {
     env.init();
     env.start_and_deliver(1).stop();
 }
-
-#[apply(test)]
-fn verify_ca_without_a_ca_file_is_reported() {
-    let mut env = TestEnv::new();
-    env.configure(set().postgres("tls_mode = 'verify-ca'"));
-    let checked = env.run(&["check"]);
-    assert!(
-        checked.stdout.contains("note  tls_verify_ca"),
-        "{checked:#?}"
-    );
-    let mut worker = worker::Worker::start(&env.config, &[]);
-    worker.wait_for_log("outbox-tailer is starting");
-    eventually("the worker has tried to connect", || {
-        (worker.try_wait().is_some() || !worker.logged("waiting: ").is_empty()).then_some(())
-    });
-    let warnings = worker.logged("verify-ca without a CA file");
-    assert!(
-        warnings.len() == 1 && warnings[0]["level"] == "WARN",
-        "{:#?}",
-        worker.log()
-    );
-}

@@ -7,7 +7,7 @@ use crate::support::oracle::Topic;
 use crate::support::pruning::{EAGER, watermark_passed};
 use crate::support::servers::{free_port, shared_kafka, shared_postgres};
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::test_env::{EVENTS, POSITIONS, RESTRICT_MESSAGES, TestEnv};
 use crate::support::worker::{CommandOutput, Worker};
 
 const TABLE: &str = "CREATE TABLE event (id serial PRIMARY KEY, aggregateid text DEFAULT 'k', kind text DEFAULT 'week',
@@ -177,6 +177,7 @@ fn a_missing_payload_member_and_ignored_prefixes_are_reported() {
          members.body = { column = 'payload', path = ['event', 'data'], type = 'json' }
          [[outbox]]\nprefix = 'app_*'\ntopic = '@'\nmissing_columns = 'ignore'",
     );
+    env.sql(RESTRICT_MESSAGES);
     // The last two rows are deliberate tombstones.
     let rows = r#"INSERT INTO event (payload) VALUES ('{"event": {"Data": 1}}'), ('{"event": 1}'), ('{"data": 1}'),
                     ('{"event": {"data": null}}'), (NULL);"#;

@@ -144,8 +144,21 @@ fn the_exit_code_says_whether_the_configuration_is_valid() {
             "topic.partitioner is ignored",
         ),
         ("kafka.properties = { a = 1, b = 2 }", 2, "cannot use a, b"),
-        ("kafka.sasl_password = 'p'", 0, "kafka_security_ignored"),
-        ("kafka.sasl_password = 'p'", 0, "0 warnings, but Kafka"),
+        (
+            "kafka.sasl_password = 'p'",
+            2,
+            "security.protocol is missing",
+        ),
+        (
+            "kafka.sasl_password = 'p'\nkafka.properties.security.protocol = 'SSL'",
+            0,
+            "kafka_security_ignored",
+        ),
+        (
+            "postgres.tls_mode = 'verify-ca'",
+            0,
+            "tls_ca_file was not checked",
+        ),
         (sasl, 2, "kafka.sasl_password"),
         (
             sasl.replace("PLAIN", "SCRAM-512").as_str(),
@@ -162,6 +175,7 @@ fn the_exit_code_says_whether_the_configuration_is_valid() {
             0,
             "not_checked",
         ),
+        ("observe.listen = '0.0.0.0:9464'", 0, "status_page_local"),
         ("observe.traces = true", 6, "trace_settings"),
     ] {
         let grpc = ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc");

@@ -883,11 +883,10 @@ fn tls_modes_mean_what_they_mean_in_libpq() {
         ("require", wrong, "127.0.0.1", false), // libpq: with a CA file it is verify-ca
         ("verify-ca", right, "127.0.0.1", true),
         ("verify-ca", wrong, "localhost", false),
-        ("verify-ca", None, "localhost", false), // the system's CAs do not include the test CA
         ("verify-full", right, "localhost", true),
         ("verify-full", right, "127.0.0.1", false),
         ("verify-full", wrong, "localhost", false),
-        ("verify-full", None, "localhost", false),
+        ("verify-full", None, "localhost", false), // the system's CAs do not include the test CA
     ];
     for (mode, ca, host, connects) in cases {
         set(&mut env, mode, ca, host);

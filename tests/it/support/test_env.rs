@@ -24,6 +24,11 @@ use super::worker::{self, CommandOutput, Worker};
 /// the worker.
 const OBSERVER: &str = "observer";
 
+/// Leaves `pg_logical_emit_message` to superusers, without which `init` refuses a new prefix.
+pub const RESTRICT_MESSAGES: &str = "DO $$ BEGIN EXECUTE (
+    SELECT format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', string_agg(oid::regprocedure::text, ', '))
+    FROM pg_proc WHERE proname = 'pg_logical_emit_message'); END $$";
+
 pub struct TestEnv {
     pub postgres: Arc<Postgres>,
     pub kafka: Arc<Kafka>,

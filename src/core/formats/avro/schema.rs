@@ -63,6 +63,8 @@ pub struct AvroSchema {
     nodes: Vec<TypeNode>,
     /// Whether the root is `bytes`, and is written without its length, as Confluent's serializers do.
     pub(crate) omits_length: bool,
+    /// Whether a rule in the registry requires encryption, which the encoder does not perform.
+    pub wants_encryption: bool,
 }
 
 impl AvroSchema {
@@ -82,6 +84,7 @@ impl AvroSchema {
         Ok(AvroSchema {
             nodes,
             omits_length: types[0].binary_size() == Some(None),
+            wants_encryption: false,
         })
     }
 
@@ -98,8 +101,8 @@ impl AvroSchema {
     #[must_use]
     pub fn with_length_prefix(&self) -> Self {
         AvroSchema {
-            nodes: self.nodes.clone(),
             omits_length: false,
+            ..self.clone()
         }
     }
 

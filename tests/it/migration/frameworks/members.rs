@@ -9,7 +9,7 @@ use crate::support::pruning::{prune, watermark_passed};
 use crate::support::registry::Registry;
 use crate::support::servers::{Postgres, shared_kafka};
 use crate::support::settings::set;
-use crate::support::test_env::{EVENTS, POSITIONS, TestEnv};
+use crate::support::test_env::{EVENTS, POSITIONS, RESTRICT_MESSAGES, TestEnv};
 use crate::support::verification::{sorted, verify};
 
 /// Returns documents in which `#` stands for a unique text, each with its member `e.id` if it has one.
@@ -290,6 +290,7 @@ fn members_work_in_logical_messages_and_as_avro() {
         "{}[[outbox]]\ntable = 'events'\n{mapping}\n",
         registry.config()
     );
+    env.sql(RESTRICT_MESSAGES);
     env.configure(set().outbox(format!(
         "{table}[[outbox]]\nprefix = 'p'\ndelayed = {{ column = 'due' }}\n{mapping}\n"
     )));

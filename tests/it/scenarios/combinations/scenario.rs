@@ -11,7 +11,7 @@ use super::events::{self, Event, EventKind, PREFIX, TABLE, TYPES};
 use super::options::Options;
 use crate::support::oracle::{self, Committed, Message, Reader, Topic};
 use crate::support::registry::Registry;
-use crate::support::test_env::TestEnv;
+use crate::support::test_env::{RESTRICT_MESSAGES, TestEnv};
 use crate::support::verification::{ConcurrentRuns, verify};
 use crate::support::worker::{self, CommandOutput, Worker};
 use crate::support::{eventually, poll, servers};
@@ -147,6 +147,7 @@ impl Scenario {
             env.settings.outbox += &format!("[[outbox]]\ntable = 'outbox_event'\n{mapping}");
         }
         if options.source != "rows" {
+            env.sql(RESTRICT_MESSAGES);
             env.settings.outbox += &format!("[[outbox]]\nprefix = '{PREFIX}'\n{mapping}");
         }
         env.write_config();

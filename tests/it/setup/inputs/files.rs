@@ -46,7 +46,7 @@ fn every_file_has_a_size_limit() {
         }
         errors.push(config_error(
             "",
-            &format!("[kafka.properties]\n'ssl.ca.location' = '{file}'\n{outbox}"),
+            &format!("[kafka.properties]\n'security.protocol' = 'SSL'\n'ssl.ca.location' = '{file}'\n{outbox}"),
             &["init"],
         ));
         for error in errors {

@@ -38,7 +38,8 @@ fn an_empty_password_file_is_mentioned_only_when_a_login_fails() {
     env.configure(
         set()
             .postgres(format!("password_file = {file:?}"))
-            .kafka(format!("sasl_password_file = {file:?}")),
+            .kafka(format!("sasl_password_file = {file:?}"))
+            .properties("'security.protocol' = 'PLAINTEXT'"),
     );
     for empty in ["", "\n", "\r\n"] {
         std::fs::write(&file, empty).unwrap();
