@@ -273,8 +273,8 @@ async fn try_postgres(
     tables::patterns(server).await?;
     tables::prefixes(server).await?;
     tables::columns(server, now).await?;
-    tables::partitions(server, now);
     publication::updates(server, now).await?;
+    tables::partitions(server, now).await;
     if let Some(name) = publication::subscription(client, now).await? {
         findings.add(
             Warning::Subscription,

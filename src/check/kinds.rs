@@ -51,6 +51,8 @@ pub(crate) enum Fault {
     OutboxTables,
     /// The role does not own a schema, table, publication or function that the command needs.
     Ownership,
+    /// A new outbox is partitioned, which can lose events on PostgreSQL 14.
+    PartitionedOutbox,
     /// `kafka.partitioner` differs from the recorded partitioner.
     PartitionerChanged,
     /// A topic has fewer partitions than recorded.
@@ -131,6 +133,8 @@ pub(crate) enum Fault {
     SubjectMissing,
     /// `synchronized_standby_slots` lists a slot that no standby server is using.
     SynchronizedStandby,
+    /// `synchronous_standby_names` also matches the worker's connection.
+    SynchronousStandby,
     /// An outbox table or one of its partitions is not an ordinary, WAL-logged table.
     TableKind,
     /// A configured outbox table does not exist.
@@ -273,8 +277,6 @@ pub(crate) enum Warning {
     StandbySlot,
     /// A subscription replicates rows into an outbox table.
     Subscription,
-    /// `synchronous_standby_names` also matches the worker's connection.
-    SynchronousStandby,
     /// No temporary file can be created for a large comparison.
     TemporaryDirectory,
     /// The server lacks its timeline history file.

@@ -64,8 +64,8 @@ pub(super) async fn settings(server: &Server) -> Result<()> {
     let names = server.text(setting);
     if matches_worker(names) {
         server.report(
-            Warning::SynchronousStandby,
-            format!("{setting} is {names}, which also matches the worker's replication connection: commits may wait for Kafka, or be considered replicated although no standby server has them"),
+            Fault::SynchronousStandby,
+            format!("{setting} is {names}, which also matches the worker's replication connection: the worker does not stream, because it would let commits succeed that no standby server has"),
             "a list that names only the real standby servers",
             server.platform.reload_with(&[(setting, "<the names of your standbys, or ''>")], ""),
         );

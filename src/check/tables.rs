@@ -22,12 +22,14 @@ use crate::postgres::catalog::columns::{
 };
 use crate::postgres::catalog::{delayed, descriptor::Descriptor};
 use crate::setup::emitters;
+use crate::setup::preconditions::{new_partitioned, refuses_partitions};
 use crate::setup::trigger::{
     check_ownership_column, has_cutover_trigger, is_outdated, overwritten_delayed_values,
 };
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
 use crate::state::rows::ownership::{OwnerColumn, Ownership, POLLERS_COLUMN, held_back};
 use crate::state::{schema, slot::position, tables};
+use crate::state::slot::position::read_to_migrate;
 
 /// The time limit for counting the rows that wait for a poller, in all tables together.
 const HELD_ROWS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -112,8 +114,15 @@ pub(super) async fn prefixes(server: &Server) -> Result<()> {
 
 /// Reports a limit of PostgreSQL 14. Its `pgoutput` remembers that a table is unpublished until a
 /// publication changes, even if the table becomes a partition of a published one.
-pub(super) fn partitions(server: &Server, now: &Descriptor) {
-    if server.number("server_version_num") < Some(150_000) && !now.leaves.is_empty() {
+pub(super) async fn partitions(server: &Server, now: &Descriptor) {
+    let (config, sql) = (&server.config, &server.sql);
+    if refuses_partitions(config, sql.version)
+        && let Ok(row) = read_to_migrate(&sql.client, &config.postgres.slot).await
+        && let Some(problem) = new_partitioned(row.as_ref(), now)
+    {
+        let needed = "PostgreSQL 15 or later, or postgres.accept_partitions_on_14";
+        (server.findings).explain(Fault::PartitionedOutbox, &problem, needed);
+    } else if server.number("server_version_num") < Some(150_000) && !now.leaves.is_empty() {
         server.report(
             Note::AttachedPartitions,
             "if a table is written to and then attached as a partition of the outbox, PostgreSQL 14 does not stream its later events either".to_owned(),

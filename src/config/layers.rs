@@ -22,6 +22,7 @@ slot = "outbox_tailer"
 publication = "outbox_tailer"
 row_filter = false
 messages_from_any_role = false
+accept_partitions_on_14 = false
 silence_timeout_ms = 30_000
 
 [kafka]
@@ -78,7 +79,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     (
         "postgres",
         "url url_file user_file password password_file tls_mode tls_ca_file tls_certificate_file tls_key_file slot publication worker_role",
-        "password_command row_filter updates messages_from_any_role failover connect_timeout_ms silence_timeout_ms receive_buffer_bytes",
+        "password_command row_filter updates messages_from_any_role accept_partitions_on_14 failover connect_timeout_ms silence_timeout_ms receive_buffer_bytes",
     ),
     (
         "schema_registry",

@@ -15,7 +15,7 @@ const MASK: &str = "***";
 const HARMLESS_KEYS: &str = "
     *_file *_ms *_bytes
     postgres.tls_mode postgres.slot postgres.publication postgres.worker_role postgres.row_filter postgres.failover
-    postgres.messages_from_any_role
+    postgres.updates postgres.messages_from_any_role postgres.accept_partitions_on_14
     kafka.brokers kafka.delivery kafka.sender kafka.partitioner kafka.transactional_id_prefix kafka.producers kafka.topics_max
     kafka.new_topics.partitions kafka.new_topics.replication_factor
     schema_registry.url schema_registry.key_length_prefix schema_registry.application_encrypts

@@ -43,6 +43,8 @@ pub struct PostgresConfig {
     pub updates: Option<bool>,
     /// Whether a prefix may be added although every role can emit logical decoding messages.
     pub messages_from_any_role: bool,
+    /// Whether a partitioned outbox may be set up on PostgreSQL 14.
+    pub accept_partitions_on_14: bool,
     pub failover: Option<bool>,
     connect_timeout_ms: Option<u64>,
     /// The time after which a connection that does not respond is closed.

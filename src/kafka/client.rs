@@ -12,6 +12,7 @@ pub(super) mod keystore;
 use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -33,6 +34,10 @@ use crate::error::{Error, Result};
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client waits before it repeats a rejected login.
 pub(super) const REJECTED_LOGIN_PAUSE: Duration = Duration::from_secs(8);
+
+/// Why a producer stops. The next session compares the cluster id with the recorded one, and halts.
+pub(super) const OTHER_CLUSTER: &str =
+    "a broker belongs to another Kafka cluster than at the start of the stream";
 
 /// The property that makes a client return to the bootstrap servers when all its brokers are down.
 pub(super) const RECOVERY_STRATEGY: &str = "metadata.recovery.strategy";
@@ -112,6 +117,14 @@ pub(crate) struct ClientState {
     pub(super) statistics: Mutex<ProducerStatistics>,
     /// The open connections, by the broker's id.
     pub(super) connected: Mutex<BTreeMap<i32, Connection>>,
+    is_other_cluster: AtomicBool,
+}
+
+impl ClientState {
+    /// Returns whether the cluster id in the client's metadata has ever changed.
+    pub(super) fn is_other_cluster(&self) -> bool {
+        self.is_other_cluster.load(Ordering::Relaxed)
+    }
 }
 
 /// The context of a Kafka client. `D` receives a producer's delivery reports.
@@ -147,6 +160,11 @@ impl<D: Send + Sync> ClientContext for ErrorContext<D> {
     const ENABLE_REFRESH_OAUTH_TOKEN: bool = true;
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
+        // librdkafka only warns of a new id (`rd_kafka_parse_Metadata0`). Polling for the id instead
+        // would leak it each time (`fetch_cluster_id` in the `rdkafka` crate).
+        if matches!((level, facility), (RDKafkaLogLevel::Warning, "CLUSTERID")) {
+            self.is_other_cluster.store(true, Ordering::Relaxed);
+        }
         self.broker_errors.log(level, facility, message);
     }
 

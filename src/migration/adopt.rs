@@ -211,6 +211,7 @@ async fn take_over(config: &Config, args: &AdoptArgs, plan: &AdoptionPlan) -> Re
     let name = ctx.slot_name();
     require_worker_role(ctx, &options).await?;
     preconditions::refuse_other_stream(ctx).await?;
+    preconditions::refuse_unsafe_server(ctx).await?;
     let slot = connector_slot(ctx).await?;
     if migrations::upgrade(ctx).await?.is_break() {
         return Ok(());

@@ -21,7 +21,7 @@ const PINNED_OPTIONS: &str = "-c DateStyle=ISO,MDY -c TimeZone=GMT -c IntervalSt
 
 /// Additional settings for SQL sessions. Position writes must succeed while
 /// `default_transaction_read_only` is on (some services turn it on when the disk fills), and must
-/// not wait for a synchronous standby that is the worker itself. A row security policy must raise
+/// not wait for a synchronous standby server, which can be down. A row security policy must raise
 /// an error, because hidden rows would count as published. Compiling our large expressions takes
 /// longer than evaluating them.
 pub(super) const SQL_OPTIONS: &str = "-c default_transaction_read_only=off -c synchronous_commit=local -c statement_timeout=30s \

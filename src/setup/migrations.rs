@@ -9,7 +9,7 @@ use crate::error::{Error, Result};
 use crate::output::{outln, print_lines};
 use crate::postgres::Query;
 use crate::postgres::catalog::columns::check_columns;
-use crate::setup::preconditions::refuse_other_stream;
+use crate::setup::preconditions::{refuse_other_stream, refuse_unsafe_server};
 use crate::state::context::Context;
 use crate::state::schema::{self, Shape, VERSION};
 
@@ -77,6 +77,7 @@ fn needs_owner(cause: String, owner: &str) -> Error {
 /// A streamed table that was dropped does not count, because `drop` needs the upgrade too.
 async fn check_configuration(ctx: &Context<'_>) -> Result<()> {
     refuse_other_stream(ctx).await?;
+    refuse_unsafe_server(ctx).await?;
     let mut tables = ctx.config.tables.clone();
     if let Some(row) = ctx.row().await? {
         let now = ctx.describe().await?;

@@ -2,9 +2,13 @@
 
 use tokio_postgres::types::Json;
 
-use crate::config::TableConfig;
-use crate::core::{Step, outbox_config::prefix_name, quote::Command, start_check::Slot};
-use crate::error::{Destructive, Error, Result};
+use crate::config::{Config, TableConfig};
+use crate::core::{
+    Diagnostic, Step, outbox_config::prefix_name, quote::Command, start_check::Slot,
+};
+use crate::error::{Destructive, Error, ErrorKind, Result};
+use crate::postgres::catalog::descriptor::Descriptor;
+use crate::postgres::catalog::synchronous_standby::require_no_match;
 use crate::postgres::{Query, catalog::slot::database};
 use crate::setup::errors::{handback_unfinished, slot_in_use};
 use crate::setup::{existing_rows, options::InitOptions};
@@ -81,6 +85,43 @@ pub(crate) async fn refuse_other_stream(ctx: &Context<'_>) -> Result<()> {
         .with_hint("to replace that outbox on purpose, add the new one in one run of init, and remove the old one in the next"))
 }
 
+/// Fails if streaming from this server could lose data.
+pub(crate) async fn refuse_unsafe_server(ctx: &Context<'_>) -> Result<()> {
+    require_no_match(ctx.client(), ErrorKind::Usage).await?;
+    if refuses_partitions(ctx.config, ctx.sql.version)
+        && let Some(problem) = new_partitioned(ctx.row().await?.as_ref(), &ctx.describe().await?)
+    {
+        return Err(Error::usage(problem));
+    }
+    Ok(())
+}
+
+/// Returns whether no partitioned outbox may be added on a server of this version.
+///
+/// The `pgoutput` of PostgreSQL 14 remembers that a table is unpublished, even after it has become a
+/// partition (`rel_sync_cache_relation_cb`). Reconnecting is no cure. The new walsender can decode the
+/// same earlier write, and later events of a key can be published before the worker sees the partition.
+pub(crate) fn refuses_partitions(config: &Config, version: i32) -> bool {
+    version < 150_000 && !config.postgres.accept_partitions_on_14
+}
+
+/// Describes the risk of the first partitioned table that the slot does not stream yet.
+pub(crate) fn new_partitioned(row: Option<&PositionRow>, now: &Descriptor) -> Option<Diagnostic> {
+    let (name, _) = now.tables.iter().find(|(name, table)| {
+        table.as_ref().is_some_and(|table| table.kind == "p")
+            && row.is_none_or(|row| !row.descriptor.tables.contains_key(*name))
+    })?;
+    let accept = Step::new(
+        "or set postgres.accept_partitions_on_14 = true, and add partitions only as in docs/changes.md#attaching-a-partition-on-postgresql-14",
+    );
+    Some(
+        Diagnostic::new(format!("outbox table {name} is partitioned, which is unsafe on PostgreSQL 14"))
+            .with_detail("if a table is written to and then attached as a partition, the server omits its later events from the stream")
+            .with_hint("upgrade to PostgreSQL 15 or later, or use a table without partitions")
+            .with_step(accept.giving_up("loses the events of a partition that is added otherwise")),
+    )
+}
+
 /// Checks the options against the existing slot, position row, publication and rows.
 pub(super) async fn check(
     ctx: &Context<'_>,
@@ -88,6 +129,7 @@ pub(super) async fn check(
     row: Option<&PositionRow>,
     slot: Option<&Slot>,
 ) -> Result<()> {
+    refuse_unsafe_server(ctx).await?;
     let (config, name) = (ctx.config, ctx.slot_name());
     let is_complete =
         slot.is_some() || (row.is_some() && audit::was_completed(ctx.client(), name).await?);

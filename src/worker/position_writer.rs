@@ -1,14 +1,14 @@
 //! The task that updates the position row and checks that the worker still owns it.
 //!
-//! Each update also checks the epoch and the publication definition. They are checked every few
-//! seconds as well, because on an idle server the position might not move for hours.
+//! Each update also checks the epoch, the publication definition and `synchronous_standby_names`.
+//! They are checked every few seconds as well, because on an idle server the position might not
+//! move for hours.
 
 mod advance;
 mod connection;
 pub(super) mod notes;
 mod observed_row;
 mod partitions;
-mod publication_change;
 mod staging;
 pub(super) mod tables;
 mod transaction_status;
@@ -144,7 +144,6 @@ impl PositionWriter {
                         task.store_offsets().await;
                         task.watermarks.record(&task.connection).await;
                     }
-                    task.store.waiters.record(&task.connection).await;
                 }
             }
         });

@@ -220,7 +220,7 @@ async fn missed(
 }
 
 /// Waits briefly for the outbox's current writers. Returns those that are still open, or are
-/// committed but wait for synchronous replication, possibly for this worker.
+/// committed but wait for synchronous replication.
 ///
 /// They matter because their rows are decoded with the old catalogs, whenever they commit.
 async fn wait_for_writers(client: &Client, heaps: &[u32]) -> Result<Vec<String>> {

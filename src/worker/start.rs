@@ -28,12 +28,12 @@ use crate::config::Config;
 use crate::core::session_state::SessionLimits;
 use crate::core::startup::Step;
 use crate::core::streaming::StreamedTransactions;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::kafka::producer::transactions::TRANSACTION_MAX;
 use crate::kafka::witness::{self, WitnessRecord, WitnessSink, WitnessWriter};
 use crate::kafka::{self, Producer};
 use crate::output::Throttle;
-use crate::postgres;
+use crate::postgres::{self, catalog::synchronous_standby::require_no_match};
 use crate::state::slot::position::destinations::note_start;
 use crate::state::slot::updates;
 use crate::state::tables::{self, Scope};
@@ -65,6 +65,7 @@ pub(super) async fn start(
     let is_early = !carry.is_checked_standby() && !config.kafka.exactly_once;
     let connecting = is_early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
+    in_time(require_no_match(&sql.client, ErrorKind::Transient)).await?;
     let config = &in_time(tables::expand(&sql.client, config, Scope::Streamed)).await?;
     let mut steps = Steps::begin(config, &sql, carry, connecting);
 

@@ -102,8 +102,8 @@ pub struct Server {
     /// The WAL record by record, which only the histories with streaming need.
     pub wal: Option<Wal>,
     pub committed: Vec<Rc<Transaction>>,
-    /// The end of the last commit other than a position update. If the worker counts as a
-    /// synchronous standby, that commit waits until the slot has confirmed this LSN.
+    /// The end of the last commit other than a position update. A waiting command needs the
+    /// slot to confirm this LSN.
     pub awaited: u64,
     pub slot: Option<Slot>,
     pub row: Row,

@@ -77,8 +77,8 @@ pub struct Settings {
     pub streaming_bytes: Option<usize>,
     /// Whether the application updates rows, and the workers apply that.
     pub has_updates: bool,
-    /// Whether the server counts the worker as a synchronous standby.
-    standby: bool,
+    /// Whether a command waits for the position to pass each commit.
+    has_waiters: bool,
     foreign: Option<ExternalChange>,
     steps: usize,
     workers: usize,
@@ -119,7 +119,7 @@ const FAULTS: [Fault; 11] = [
 ];
 
 impl Settings {
-    fn new(seed: u64, rng: &mut Rng, standby: bool, exactly_once: bool) -> Self {
+    fn new(seed: u64, rng: &mut Rng, has_waiters: bool, exactly_once: bool) -> Self {
         let foreign = if rng.u8(..) < 80 {
             rng.choice(EXTERNAL_CHANGES)
         } else {
@@ -143,7 +143,7 @@ impl Settings {
             exactly_once,
             streaming_bytes: None,
             has_updates: false,
-            standby,
+            has_waiters,
             foreign,
             steps: rng.usize(200..1500),
             workers: rng.usize(1..=2),
@@ -363,10 +363,10 @@ impl Env {
         );
     }
 
-    /// Returns whether a synchronous commit is waiting for an LSN beyond the position row.
+    /// Returns whether a command is waiting for an LSN beyond the position row.
     pub fn is_awaited(&self, connection: usize) -> bool {
         let server = &self.servers[self.connections[connection].server];
-        self.settings.standby && server.awaited > server.row.position
+        self.settings.has_waiters && server.awaited > server.row.position
     }
 
     /// Runs a position update, and checks that every event before the new position is acknowledged
@@ -1386,7 +1386,7 @@ impl World {
             && server.row.position >= end
             && server.slot.as_ref().is_some_and(|slot| {
                 slot.confirmed >= end
-                    && (!self.env.settings.standby || slot.confirmed >= server.awaited)
+                    && (!self.env.settings.has_waiters || slot.confirmed >= server.awaited)
             })
     }
 

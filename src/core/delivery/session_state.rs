@@ -16,9 +16,9 @@ use crate::core::wal::fallback::ReadProgress;
 use crate::core::wal::streaming::{Replay, StreamedTransactions};
 use crate::core::wal::updates::{Held, HeldRows};
 
-/// WAL without events advances the position only past this size, unless a commit waits for it.
+/// WAL without events advances the position only past this size, unless a command waits for it.
 pub(crate) const IDLE_ADVANCE_BYTES: u64 = 64 << 10;
-/// How often to check again whether a synchronous commit waits for the same WAL.
+/// How often to check again whether a command waits for the same WAL.
 const RECHECK_WAITERS_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum interval between identical status updates. A server that is shutting down requests
 /// them in a tight loop.
@@ -95,8 +95,8 @@ pub enum PositionWrite {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Advance {
     pub position: Position,
-    /// The advance covers only a little WAL without events, so skip it unless a synchronous commit
-    /// is waiting for this slot. Each position write creates WAL, and must not trigger the next
+    /// The advance covers only a little WAL without events, so skip it unless a command or a
+    /// dropped table waits for it. Each position write creates WAL, and must not trigger the next
     /// one.
     pub if_awaited: bool,
 }

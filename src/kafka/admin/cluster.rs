@@ -7,6 +7,7 @@ use std::time::Duration;
 use rdkafka::admin::{AdminOptions, ConfigResource, NewTopic, ResourceSpecifier, TopicResult};
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 
+use super::durability::{self, TopicDefaults};
 use super::metadata;
 use super::overview::Overview;
 use super::topics::{ClusterMetadata, Retention, TopicDescription};
@@ -281,8 +282,83 @@ impl Cluster {
         }
     }
 
-    /// Sends one CreateTopics request, and returns an answer for each topic, in the same order.
+    /// Requests the topics, and returns an answer for each, in the same order. If none specifies its
+    /// replication, that is [raised](TopicDefaults::raise), unless the brokers reject it.
     pub(in crate::kafka) async fn create(
+        &self,
+        topics: &[NewTopic<'_>],
+        mode: CreateMode,
+    ) -> Result<Vec<Answer>> {
+        use RDKafkaErrorCode::{
+            InvalidConfig, InvalidReplicationFactor, InvalidRequest, PolicyViolation,
+        };
+        let defaults = match topics {
+            [first, ..] if topics.iter().all(durability::uses_defaults) => {
+                self.topic_defaults(first.name).await?
+            }
+            _ => None,
+        };
+        let Some(defaults) = defaults else {
+            return self.request_creation(topics, mode).await;
+        };
+        let raised = Vec::from_iter(topics.iter().map(|topic| defaults.raise(topic)));
+        let mut answers = self.request_creation(&raised, mode).await?;
+        for (topic, answer) in topics.iter().zip(&mut answers) {
+            let warning = match *answer {
+                Err(code @ (InvalidConfig | InvalidReplicationFactor | InvalidRequest | PolicyViolation)) => {
+                    *answer = self.request_creation(std::slice::from_ref(topic), mode).await?[0];
+                    format!("Kafka rejects three replicas with min.insync.replicas=2 ({code}), so the new topic has the brokers' defaults")
+                }
+                _ if defaults.are_known() => continue,
+                _ => "the brokers do not report their defaults, which needs the DescribeConfigs ACL on the cluster, so the new topic might lack three replicas or min.insync.replicas=2".to_owned(),
+            };
+            if answer.is_ok() && mode == CreateMode::Create {
+                tracing::warn!(
+                    topic = topic.name,
+                    "{warning}; `outbox-tailer check` tests its replication"
+                );
+            }
+        }
+        Ok(answers)
+    }
+
+    /// Returns the cluster's defaults, or `None` if it has too few brokers to raise them. Naming a
+    /// `topic` keeps the metadata response small.
+    async fn topic_defaults(&self, topic: &str) -> Result<Option<TopicDefaults>> {
+        let client = get_or_create(&self.client, || metadata::connect(&self.kafka))?.clone();
+        let (topic, timeout) = (topic.to_owned(), self.timeout);
+        let brokers = blocking("lists the brokers", move || {
+            let found = metadata::fetch(&client, Some(&topic), timeout)
+                .map_err(|cause| metadata::no_answer(&client, cause))?;
+            // The broker that has just answered comes first, because another might be down.
+            let mut ids = Vec::from_iter(found.brokers().iter().map(|broker| broker.id()));
+            ids.sort_by_key(|id| *id != found.orig_broker_id());
+            Ok::<_, Error>(ids)
+        });
+        let brokers = brokers.await??;
+        if !durability::are_enough(brokers.len()) {
+            return Ok(None);
+        }
+        let options = AdminOptions::new().request_timeout(Some(timeout));
+        let broker = [ResourceSpecifier::Broker(brokers[0])];
+        let settings = match self
+            .admin()
+            .await?
+            .describe_configs(&broker, &options)
+            .await
+        {
+            Ok(mut described) => described.pop().and_then(|found| found.ok()),
+            Err(KafkaError::AdminOp(UNSUPPORTED)) => None,
+            Err(e) => {
+                let message = "no answer from Kafka to the request for the defaults of new topics";
+                return Err(Error::transient(message).with_source(e));
+            }
+        };
+        Ok(Some(TopicDefaults::new(brokers.len(), settings.as_ref())))
+    }
+
+    /// Sends one CreateTopics request.
+    async fn request_creation(
         &self,
         topics: &[NewTopic<'_>],
         mode: CreateMode,

@@ -32,7 +32,7 @@ const BATCH_TOPICS: i32 = 50;
 /// needs more than 10,000 metadata records, and each partition needs one.
 const BATCH_PARTITIONS: i32 = 1000;
 
-/// Returns the definition of a topic with one partition and the broker's default replication factor.
+/// Returns the definition of a topic with one partition, whose replication [`Cluster::create`] chooses.
 pub(in crate::kafka) fn single_partition_topic<'a>(
     name: &'a str,
     config: Vec<(&'a str, &'a str)>,

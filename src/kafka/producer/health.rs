@@ -18,7 +18,7 @@ use super::statistics::ProducerStatistics;
 use super::{connections, fenced};
 use crate::core::Diagnostic;
 use crate::error::{Error, Result};
-use crate::kafka::client::broker_errors::ConnectionFailure;
+use crate::kafka::client::{OTHER_CLUSTER, broker_errors::ConnectionFailure};
 use crate::output::Throttle;
 
 /// The interval between health probes.
@@ -82,8 +82,11 @@ impl Producer {
     }
 
     /// Returns a transient error if the producer must be replaced, as when a client that sends has
-    /// permanently lost its brokers.
+    /// permanently lost its brokers, or any client has reached another cluster.
     pub(crate) fn check(&self) -> Result<()> {
+        if self.clients().any(|it| it.context().is_other_cluster()) {
+            return Err(Error::transient(OTHER_CLUSTER));
+        }
         self.engine.check()
     }
 

@@ -19,7 +19,7 @@ use crate::config::KafkaConfig;
 use crate::core::batches::is_acknowledgement;
 use crate::core::session_state::{DeliveryError, Report};
 use crate::error::{Error, Result};
-use crate::kafka::client::{Detached, ErrorContext};
+use crate::kafka::client::{Detached, ErrorContext, OTHER_CLUSTER};
 
 /// The opaque value of a record that is not an event, such as the witness record. It produces no
 /// delivery report.
@@ -190,6 +190,10 @@ impl ProducerContext for ProducerCallbacks {
             why: Box::new(why),
         };
         match (result, queue.without_offset.get()) {
+            // The position must not pass a record that only the other cluster has.
+            _ if self.is_other_cluster() => {
+                queue.push(failed(DeliveryError::Other(OTHER_CLUSTER.to_owned())));
+            }
             (Ok(message), None) => {
                 queue
                     .offsets

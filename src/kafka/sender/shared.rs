@@ -17,6 +17,7 @@ use crate::core::sender::codes::{Code, NONE};
 use crate::core::sender::{Next, Sender};
 use crate::error::{Error, Result};
 use crate::kafka::admin::metadata::Leaders;
+use crate::kafka::client::OTHER_CLUSTER;
 use crate::kafka::client::broker_errors::{BrokerErrors, ConnectionFailure};
 use crate::kafka::producer::reports::ReportQueue;
 use crate::kafka::producer::statistics::ProducerStatistics;
@@ -246,9 +247,7 @@ impl Shared {
     /// Fails if the sender has stopped for a reason that no delivery report gives.
     pub(crate) fn check(&self) -> Result<()> {
         match self.state.lock().is_other_cluster {
-            true => Err(Error::transient(
-                "a broker belongs to another Kafka cluster than at the start of the stream",
-            )),
+            true => Err(Error::transient(OTHER_CLUSTER)),
             false => Ok(()),
         }
     }

@@ -7,7 +7,6 @@ use tokio_postgres::{Client, Statement};
 
 use super::connection::{Connection, Operation, is_busy};
 use super::observed_row::{ObservedRow, observe_sql};
-use super::publication_change::PublicationChange;
 use super::staging::{Staging, log_committed};
 use super::tables::SessionTables;
 use super::waiters::Waiters;
@@ -15,8 +14,9 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::core::quarantine::QuarantinedEvent;
 use crate::core::session_state::Advance;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::postgres::catalog::descriptor::ddl_in_progress_sql;
+use crate::postgres::catalog::synchronous_standby::{reject_match, require_no_match};
 use crate::postgres::time::system_time;
 use crate::postgres::{CouldNot, Query};
 use crate::state::slot::position::MOVE_SQL;
@@ -29,9 +29,8 @@ pub(super) struct PositionStore {
     /// The end of the WAL at the last query.
     pub wal_end: Lsn,
     pub tables: SessionTables,
-    pub waiters: Waiters,
     pub staging: Staging,
-    change: PublicationChange,
+    waiters: Waiters,
     ddl_in_progress: Statement,
     check: Statement,
     advance: Statement,
@@ -67,6 +66,8 @@ impl PositionStore {
             &[slot, &epoch],
         ))
         .await?;
+        // The session confirms the position at once, and its start might have taken long.
+        require_no_match(client, ErrorKind::Transient).await?;
         Ok(PositionStore {
             epoch,
             confirmed,
@@ -80,11 +81,10 @@ impl PositionStore {
             staging,
             tables: SessionTables::new(config),
             waiters: Waiters::default(),
-            change: PublicationChange::default(),
         })
     }
 
-    /// Moves the position as far as is safe. Returns the reason if it must stay for now.
+    /// Moves the position. Returns the reason if it must stay for now.
     pub(super) async fn advance(
         &mut self,
         connection: &Connection,
@@ -123,24 +123,14 @@ impl PositionStore {
             return Ok(None);
         }
         self.staging.stage(db, quarantined).await?;
+        let (lsn, committed_at) = (position.lsn, position.commit_time_micros.map(system_time));
         for _ in 0..3 {
-            let mut lsn = position.lsn;
             if self.is_changing(db).await? {
-                let (publication, is_standby) = (&self.tables.publication, self.waiters.is_standby);
-                match self
-                    .change
-                    .safe_lsn(db, publication, is_standby, self.confirmed, lsn)
-                    .await?
-                {
-                    Ok(safe) => lsn = safe,
-                    Err(why) => return Ok(Some(why)),
-                }
+                return Ok(Some(format!(
+                    "a transaction that changes publication {} is still in progress",
+                    self.tables.publication
+                )));
             }
-            // The commit time belongs to the requested position, so an earlier LSN does not store
-            // it.
-            let committed_at = (position.commit_time_micros)
-                .filter(|_| lsn == position.lsn)
-                .map(system_time);
             let absent = self.tables.absent();
             let mut params = self.tables.params();
             params.extend::<[&(dyn ToSql + Sync); 6]>([
@@ -160,7 +150,6 @@ impl PositionStore {
             if self.evaluate(db, row).await? {
                 log_committed(quarantined, lsn);
                 self.confirmed = lsn;
-                self.waiters.written.restart();
                 return Ok(None);
             }
         }
@@ -189,16 +178,13 @@ impl PositionStore {
         }
     }
 
-    /// Returns whether a publication change is written but not visible yet.
-    async fn is_changing(&mut self, db: Operation<'_>) -> Result<bool> {
+    /// Returns whether a publication change is written but not visible yet. The position must not
+    /// pass it, because it might have committed and wait for a synchronous standby server.
+    async fn is_changing(&self, db: Operation<'_>) -> Result<bool> {
         let is_changing: bool = db.one(&self.ddl_in_progress, &self.tables.params()).await?;
-        if !is_changing {
-            self.change.none_in_progress();
-        } else if !self.waiters.is_standby {
-            let names: String = db
-                .one("SELECT current_setting('synchronous_standby_names')", &[])
-                .await?;
-            self.waiters.set_standby_names(&names);
+        if is_changing {
+            // The statement that otherwise reads the setting does not run.
+            (db.run(require_no_match(db.client, ErrorKind::Transient))).await?;
         }
         Ok(is_changing)
     }
@@ -206,7 +192,8 @@ impl PositionStore {
     /// Returns whether the statement has moved the position, or fails with the reason why it must
     /// not move. After `false` the caller can try again.
     async fn evaluate(&mut self, db: Operation<'_>, row: ObservedRow) -> Result<bool> {
-        self.waiters.set_standby_names(&row.standby_names);
+        // The session then ends without learning of the new position, so it does not confirm that.
+        reject_match(&row.standby_names, ErrorKind::Transient)?;
         self.wal_end = row.wal_end;
         if row.is_moved {
             return Ok(true);

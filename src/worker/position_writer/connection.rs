@@ -20,7 +20,7 @@ pub(super) struct Connection {
 /// The connection while it serves one purpose, which the errors of its statements name.
 #[derive(Clone, Copy)]
 pub(super) struct Operation<'a> {
-    pub connection: &'a Connection,
+    connection: &'a Connection,
     pub client: &'a Client,
     pub slot: &'a str,
     what: &'a str,

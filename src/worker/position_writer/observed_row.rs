@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Error, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, descriptor_with_prefixes_sql};
+use crate::postgres::catalog::synchronous_standby::NAMES_SQL;
 use crate::postgres::{apply, from_row};
 use crate::state::slot::diagnosis::StartProblem;
 use crate::state::slot::position::{FROM_SQL, HAS_EPOCH_SQL};
@@ -34,7 +35,7 @@ pub(super) fn observe_sql(config: &Config, changes: &str, is_moved: &str) -> Str
         "WITH now AS MATERIALIZED (SELECT {} AS descriptor){changes}
          SELECT {is_moved} AS is_moved, CASE WHEN NOT {is_moved} THEN now.descriptor END AS definition,
                 CASE WHEN NOT {is_moved} THEN p.descriptor END AS accepted, p.epoch, p.confirmed_lsn,
-                current_setting('synchronous_standby_names') AS standby_names, pg_current_wal_flush_lsn() AS wal_end {FROM_SQL}",
+                {NAMES_SQL} AS standby_names, pg_current_wal_flush_lsn() AS wal_end {FROM_SQL}",
         descriptor_with_prefixes_sql(config)
     )
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use crate::support::eventually;
 use crate::support::findings::{findings, fix_of, names};
+use crate::support::kafka_proxy::{Action, KafkaProxy, METADATA, rewrite_metadata};
 use crate::support::oracle::Topic;
 use crate::support::proxy::Proxy;
 use crate::support::routed::{TABLE, insert, routed_env};
@@ -169,6 +170,62 @@ fn init_creates_the_configured_topics_if_new_topics_is_set() {
     assert_eq!(created.wait_for_count(10).len(), 10);
     worker.stop();
     created.delete();
+}
+
+/// Runs `init` for a new event topic, dead-letter topic and witness topic. Returns the replication
+/// of each, and what `init` has logged.
+fn create_topics(env: &mut TestEnv, new_topics: &str) -> ([(usize, usize); 3], String) {
+    let names = [unique(), unique(), unique()];
+    let [events, dead_letters, witness] = &names;
+    env.exempt(EVENTS, "there are none");
+    env.settings.kafka = format!("new_topics = {{ {new_topics} }}");
+    env.settings.witness = format!("topic = '{witness}'");
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{events}'\non_poison = 'dead_letter'\ndead_letter_topic = '{dead_letters}'\n"
+    );
+    env.write_config();
+    let init = env.run_ok(&["init", "--wait", "100"]);
+    let replication = |name: String| Topic::at(&env.topic.brokers, &name, 1).replication();
+    (names.map(replication), init.stderr)
+}
+
+#[apply(test)]
+#[before_release]
+fn new_topics_get_three_replicas_on_three_brokers() {
+    let cluster = Kafka::cluster(&[
+        servers::LONG_SESSION,
+        "default.replication.factor=1",
+        "min.insync.replicas=1",
+    ]);
+    for (new_topics, events) in [
+        ("partitions = 2", (3, 2)),
+        ("replication_factor = 2", (2, 1)),
+    ] {
+        let mut env = TestEnv::on(servers::shared_postgres(), Arc::clone(&cluster[0]));
+        let (replication, log) = create_topics(&mut env, new_topics);
+        assert_eq!(replication, [events, (3, 2), (3, 2)], "{log}");
+        assert!(!log.contains("defaults"), "{log}");
+    }
+}
+
+/// The one broker is listed three times, and so rejects three replicas.
+#[apply(test)]
+fn new_topics_get_the_defaults_if_three_replicas_are_rejected() {
+    let mut env = TestEnv::new();
+    let proxy = KafkaProxy::start(&env.kafka.brokers());
+    proxy.set_rule(|request| {
+        let ports = [request.port; 3];
+        match request.api_key {
+            METADATA => Action::Rewrite(Box::new(move |response, version| {
+                rewrite_metadata(response, version, &ports, 1)
+            })),
+            _ => Action::Forward,
+        }
+    });
+    env.brokers = proxy.brokers();
+    let (replication, log) = create_topics(&mut env, "partitions = 1");
+    assert_eq!(replication, [(1, 1); 3]);
+    assert_eq!(log.matches("has the brokers' defaults").count(), 3, "{log}");
 }
 
 #[apply(test)]

@@ -170,6 +170,9 @@ const PARTITIONED: &str = "CREATE TABLE outbox_event (
 
 fn partitioned(postgres: Arc<Postgres>) -> TestEnv {
     let mut env = TestEnv::with(postgres, servers::shared_kafka(), PARTITIONED, &[]);
+    if env.postgres.version == "14" {
+        env.configure(set().postgres("accept_partitions_on_14 = true"));
+    }
     env.init();
     env
 }
@@ -191,6 +194,33 @@ fn a_partitioned_outbox_accepts_new_partitions_while_running() {
 #[before_release]
 fn postgresql_14_streams_a_filled_partition_that_is_attached_as_in_the_manual() {
     check_new_partitions(Arc::new(Postgres::start_version("14", &[])));
+}
+
+#[apply(test)]
+#[before_release]
+fn postgresql_14_refuses_only_a_new_partitioned_outbox() {
+    let postgres = Arc::new(Postgres::start_version("14", &[]));
+    let mut env = TestEnv::with(postgres, servers::shared_kafka(), PARTITIONED, &[]);
+    let accept = |env: &mut TestEnv, accepts: bool| {
+        env.configure(set().postgres(format!("accept_partitions_on_14 = {accepts}")));
+        finding(env, "init", "partitioned_outbox").is_none()
+    };
+    assert!(!accept(&mut env, false));
+    let says = [
+        "public.outbox_event is partitioned",
+        "accept_partitions_on_14 = true",
+    ];
+    env.assert_usage_error(&["init"], &says);
+    env.assert_usage_error(&["init", "--dry-run"], &says);
+    assert!(accept(&mut env, true));
+    env.init();
+
+    assert!(accept(&mut env, false));
+    env.run_ok(&["init"]);
+    let mut worker = env.start_streaming();
+    insert_day(&mut env, "outbox_event", 1, 10);
+    env.wait_delivered();
+    worker.stop();
 }
 
 fn check_new_partitions(postgres: Arc<Postgres>) {

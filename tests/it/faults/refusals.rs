@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::support::eventually;
 use crate::support::findings::findings;
+use crate::support::kafka_proxy::{Action, KafkaProxy, METADATA};
 use crate::support::monitoring::{scrape, wait_for_metric};
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::progress::streams_on;
@@ -1102,6 +1103,39 @@ fn another_kafka_cluster_halts_the_worker_until_it_is_accepted() {
     assert_eq!(output.code, Some(0), "{}", output.stderr);
     let mut worker = env.start_streaming();
     assert_only_new_events_arrive(&mut env, &mut worker, &known);
+}
+
+#[apply(test)]
+fn another_cluster_id_at_the_same_address_halts_a_running_worker() {
+    let mut env = TestEnv::new();
+    let proxy = KafkaProxy::start(&env.kafka.brokers());
+    env.brokers = proxy.brokers();
+    env.write_config();
+    let mut worker = streaming(&mut env);
+    env.wait_confirmed();
+    let recorded: String = env.value("SELECT kafka_cluster FROM outbox_tailer.position");
+    proxy.set_rule(move |request| {
+        let id = recorded.clone().into_bytes();
+        match request.api_key {
+            METADATA => Action::Rewrite(Box::new(move |response, _| {
+                let mut response = response.to_vec();
+                let at = response.windows(id.len()).position(|it| it == id).unwrap();
+                response[at..at + id.len()].fill(b'x');
+                response
+            })),
+            _ => Action::Forward,
+        }
+    });
+    let said = worker.wait_for_refusal("kafka");
+    assert!(said.contains("belong to Kafka cluster xxx"), "{said}");
+    env.insert(1, 5);
+    worker.stop();
+    assert_eq!(env.topic.count(), 10);
+
+    proxy.set_rule(|_| Action::Forward);
+    let mut worker = env.start_streaming();
+    env.wait_delivered();
+    worker.stop();
 }
 
 #[apply(test)]

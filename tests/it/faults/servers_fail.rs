@@ -8,6 +8,7 @@ use outbox_tailer::core::start_check::Checkpoint;
 use outbox_tailer::internal::{WitnessSink, WitnessWriter, config};
 
 use crate::support::cost::RSS_LIMIT;
+use crate::support::findings::finding;
 use crate::support::monitoring::wait_for_metric;
 use crate::support::oracle::{self, Committed, Topic};
 use crate::support::progress::{wait_for_more_events, wait_until_confirmed, wait_until_sent};
@@ -593,95 +594,48 @@ fn a_read_only_default_does_not_stop_the_confirmation() {
 }
 
 #[apply(test)]
-fn a_wildcard_in_synchronous_standby_names_causes_no_deadlock() {
+fn the_worker_never_stands_in_for_a_synchronous_standby() {
+    const SAYS: &str = "synchronous_standby_names is *, which also matches the worker";
     let mut env = own_postgres(&[]);
+    env.sql("SET synchronous_commit = local");
+    let require = |env: &mut TestEnv, names: &str| {
+        env.reload(&format!("SET synchronous_standby_names = '{names}'"));
+        eventually("the setting is in force", || {
+            (env.value::<String>("SHOW synchronous_standby_names") == names).then_some(())
+        });
+        env.sql("CHECKPOINT"); // no commit waits before the checkpointer has seen the setting
+    };
     env.init();
-    let mut worker = env.start_streaming();
-    env.reload("SET synchronous_standby_names = '*'");
-    eventually("the setting is in force", || {
-        let sync = "SELECT coalesce((SELECT sync_state = 'sync' FROM pg_stat_replication), false)";
-        env.value::<bool>(sync).then_some(())
-    });
-    // Each commit waits for a synchronous standby. The worker is one, so its confirmation releases
-    // the commit.
+    let mut worker = env.start_and_deliver(10);
+
+    require(&mut env, "*");
     let mut writer = env.connect();
-    let commits = std::thread::spawn(move || {
-        let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload)
-                      SELECT $1, generate_series(1, 10), 'OrderPaid', '{}'";
-        for key in 1..=5_i64 {
-            writer.execute(insert, &[&key]).unwrap();
-        }
+    let commit = std::thread::spawn(move || {
+        let insert = "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (7, 1, 'OrderPaid', '{}')";
+        writer.batch_execute(insert).unwrap();
     });
-    eventually("the commits are released", || {
-        commits.is_finished().then_some(())
+    let waits = "SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
+    eventually("the worker has left, and the commit waits", || {
+        assert!(!commit.is_finished(), "the worker has released the commit");
+        (!worker.logged(SAYS).is_empty() && env.value::<bool>(waits)).then_some(())
     });
-    commits.join().unwrap();
-    env.sql("SET synchronous_commit = local");
+    worker.stop();
+    // The position row might be past the commit, and a new stream would confirm it first.
+    let mut worker = env.start();
+    worker.wait_for_log(SAYS);
+    let (code, reason) = worker.get("/readyz");
+    assert!(code == 503 && reason.contains(SAYS), "{reason}");
+    env.wait_slot_released();
+    env.assert_usage_error(&["init"], &[SAYS, "by name"]);
+    let found = finding(&env, "run", "synchronous_standby").unwrap();
+    assert_eq!(found["severity"], "fault");
+    assert!(worker.stream_starts().is_empty() && env.value::<bool>(waits));
+
+    require(&mut env, "");
+    commit.join().unwrap();
     env.insert(1, 10);
     wait_until_confirmed(&mut env);
-    env.reload("RESET synchronous_standby_names");
     worker.stop();
-}
-
-#[apply(test)]
-#[before_release]
-fn init_and_startup_do_not_block_on_a_wildcard_in_synchronous_standby_names() {
-    let mut env = TestEnv::on(Arc::new(Postgres::start(&[])), servers::shared_kafka());
-    env.sql("SET synchronous_commit = local");
-    env.reload("SET synchronous_standby_names = '*'");
-    env.init();
-    let mut worker = env.start_streaming();
-    env.sql("SET synchronous_commit = on; SET statement_timeout = '100s'");
-    env.insert(1, 10); // a blocked commit would hit the statement timeout
-    env.insert(1, 10);
-    worker.wait_for_log("treats it as a synchronous standby");
-    wait_until_confirmed(&mut env);
-    env.sql("SET synchronous_commit = local");
-    worker.stop();
-    env.reload("RESET synchronous_standby_names");
-}
-
-/// The ALTER waits for the worker's confirmation, and the worker waits for the ALTER to become
-/// visible. Without a spare slot the worker cannot read the WAL to find a safe LSN, so it
-/// disconnects to let another standby confirm.
-#[apply(test)]
-#[before_release]
-fn a_deadlock_between_a_publication_change_and_the_worker_is_reported() {
-    let mut env = own_postgres(&["max_replication_slots=2"]);
-    env.configure(set().worker("idle_interval_ms = 50"));
-    env.init();
-    let mut worker = env.start_streaming();
-    env.sql("SET synchronous_commit = local");
-    env.insert(1, 10);
-    env.wait_confirmed();
-    env.reload("SET synchronous_standby_names = '*'");
-    eventually("the setting is in force", || {
-        let sync = "SELECT coalesce((SELECT sync_state = 'sync' FROM pg_stat_replication), false)";
-        env.value::<bool>(sync).then_some(())
-    });
-    env.insert(1, 10);
-    worker.wait_for_log("treats it as a synchronous standby");
-    let mut changing = env.connect();
-    let publication = env.publication.clone();
-    let change = std::thread::spawn(move || {
-        changing
-            .batch_execute(&format!(
-                "ALTER PUBLICATION {publication} SET (publish = 'update')"
-            ))
-            .unwrap();
-    });
-    let waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    eventually("the change waits", || {
-        (env.value::<i64>(waits) == 1).then_some(())
-    });
-    let message = worker.wait_for_refusal("publication");
-    assert!(
-        message.contains("waiting for synchronous replication"),
-        "{message}"
-    );
-    assert_eq!(worker.logged("treats it as a synchronous standby").len(), 1);
-    env.reload("RESET synchronous_standby_names");
-    change.join().unwrap();
 }
 
 #[apply(test)]

@@ -104,7 +104,7 @@ impl Platform {
         let roles = "CREATE ROLE tailer NOLOGIN";
         let mut env = TestEnv::with(Arc::new(primary), servers::shared_kafka(), roles, &[]);
         let standby = Postgres::standby_of(&env.postgres, &SERVER_SETTINGS);
-        env.reload("SET synchronous_standby_names = '*'");
+        env.reload("SET synchronous_standby_names = 'walreceiver'");
         let is_synchronous =
             "SELECT count(*) = 1 FROM pg_stat_replication WHERE sync_state = 'sync'";
         eventually("the standby is synchronous", || {

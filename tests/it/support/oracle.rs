@@ -159,6 +159,24 @@ impl Topic {
             .for_each(|result| drop(result.unwrap()));
     }
 
+    /// Returns the replication factor and `min.insync.replicas`.
+    pub fn replication(&self) -> (usize, usize) {
+        crate::support::eventually("a broker knows the topic", || {
+            let admin = admin(&self.brokers);
+            let metadata = (admin.inner()).fetch_metadata(Some(&self.name), Duration::from_secs(5));
+            let replicas = metadata.ok()?.topics()[0]
+                .partitions()
+                .first()?
+                .replicas()
+                .len();
+            let topic = [ResourceSpecifier::Topic(&self.name)];
+            let described = block_on(admin.describe_configs(&topic, &AdminOptions::new()));
+            let settings = described.ok()?.pop()?.ok()?;
+            let in_sync = settings.get("min.insync.replicas")?.value.as_ref()?.parse();
+            Some((replicas, in_sync.unwrap()))
+        })
+    }
+
     pub fn exists(&self) -> bool {
         partition_count(&admin(&self.brokers), &self.name).is_some_and(|count| count > 0)
     }

@@ -167,6 +167,14 @@ pub fn program(config: &Path, arguments: &[&str]) -> Command {
     if is_builtin() {
         command.env("OUTBOX_TAILER_KAFKA_SENDER", "builtin");
     }
+    // Tests of partitioned outboxes also run with `OUTBOX_POSTGRES=14`. Earlier programs lack the key.
+    let is_set = |text: String| text.contains("accept_partitions_on_14");
+    if !super::servers::is_at_least(15)
+        && OTHER_PROGRAM.with_borrow(Option::is_none)
+        && !std::fs::read_to_string(config).is_ok_and(is_set)
+    {
+        command.env("OUTBOX_TAILER_POSTGRES_ACCEPT_PARTITIONS_ON_14", "true");
+    }
     command
 }
 

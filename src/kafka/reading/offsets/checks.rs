@@ -104,7 +104,10 @@ impl AcknowledgedOffsets {
         }
         let mut missing = BTreeSet::new();
         for (name, comparison) in compare(|| Some((client.upgrade()?, POLL_TIMEOUT)), &known) {
+            let is_other_cluster =
+                (client.upgrade()).is_some_and(|client| client.context().is_other_cluster());
             let is_lost = match comparison {
+                _ if is_other_cluster => false,
                 Intact | Unknown => false,
                 Shorter => true,
                 Missing => {
