@@ -5,7 +5,9 @@
 //! commands of a takeover from pollers.
 
 pub(crate) mod adopt;
+pub(crate) mod bypass;
 pub(crate) mod cutover;
+pub(crate) mod differences;
 pub(crate) mod handback;
 pub(crate) mod handover;
 pub(crate) mod steps;

@@ -50,16 +50,16 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::state::context::Context;
 
-/// Compares the worker with a poller, if there is one, and returns what to print. `publishes` says
-/// that the command can publish rows itself.
+/// Compares the worker with a poller, if there is one, and returns what to print. `is_accepted` says
+/// that the command continues whatever it finds.
 pub(crate) async fn review(
     ctx: &Context<'_>,
     tables: Vec<PublishedTable>,
-    publishes: bool,
+    is_accepted: bool,
 ) -> Result<TakeoverReport> {
     let options = ReportOptions {
         is_dry_run: ctx.dry_run,
-        is_too_late: (publishes && !ctx.dry_run) || ctx.slot().await?.is_some(),
+        is_too_late: (is_accepted && !ctx.dry_run) || ctx.slot().await?.is_some(),
     };
     let comparison = compare(ctx.config, ctx.client(), tables, Predecessor::Poller).await;
     Ok(report(&comparison, ctx.config, options))

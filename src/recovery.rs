@@ -62,6 +62,7 @@ mod progress;
 mod publish;
 mod report;
 mod reporter;
+mod restarts;
 mod rows;
 mod sightings;
 mod skips;

@@ -28,8 +28,8 @@ use crate::setup::trigger::{
 };
 use crate::state::rows::ownership::OwnershipPhase::{Draining, Returned, Returning, Streaming};
 use crate::state::rows::ownership::{OwnerColumn, Ownership, POLLERS_COLUMN, held_back};
-use crate::state::{schema, slot::position, tables};
 use crate::state::slot::position::read_to_migrate;
+use crate::state::{schema, slot::position, tables};
 
 /// The time limit for counting the rows that wait for a poller, in all tables together.
 const HELD_ROWS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -35,6 +35,7 @@ use crate::core::plural::{counted, counted_as};
 use crate::core::{Lsn, Step, quote::Command};
 use crate::error::{Error, ErrorKind, Refusal, Result};
 use crate::kafka;
+use crate::migration::bypass::warn_of_overtaken_keys;
 use crate::output::with_notes_last;
 use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{columns::ambiguous_lists, delayed, descriptor::check_table_kinds};
@@ -87,6 +88,9 @@ pub struct CutoverArgs {
     /// is then impossible
     #[arg(long, conflicts_with_all = ["flag", "drain"])]
     pub for_good: bool,
+    /// Take over although consumers would notice the listed differences
+    #[arg(long, conflicts_with = "for_good")]
+    pub accept_differences: bool,
     /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
     #[arg(long, value_name = "ROLE")]
     pub worker_role: Option<String>,
@@ -101,7 +105,7 @@ pub struct CutoverArgs {
 /// Switches delivery from the pollers to the worker, and prints each step.
 ///
 /// Returns a usage error, without changing anything, if the cutover trigger cannot hide new rows
-/// from the pollers. The command can safely be rerun after any error.
+/// from the pollers, or if consumers would notice the takeover. The command can safely be rerun after any error.
 pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
     config.require_table("cutover")?;
     let steps = postgres::setting_up(Box::pin(run_steps(config, args)));
@@ -119,6 +123,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     };
     let setup = &InitOptions {
         from_now: true,
+        accept_differences: args.accept_differences,
         worker_role: args.worker_role.clone(),
         ownership_column: Some(column.clone()),
         ..InitOptions::default()
@@ -140,7 +145,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     }
     if let Some(id) = &args.after_id {
         after_id::cutover(ctx, setup, id, args.id_column.as_deref()).await?;
-        read_back::warn(ctx).await?;
+        read_back::check(ctx, args.accept_differences).await?;
         return grant_to_worker(ctx, setup).await.map(drop);
     }
     if args.for_good {
@@ -207,7 +212,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         if ownership.phase != OwnershipPhase::Streaming {
             needs_trigger = !is_intact;
         } else if is_intact && is_done(ctx, ownership, tables).await? {
-            read_back::warn(ctx).await?;
+            read_back::check(ctx, args.accept_differences).await?;
             return grant_to_worker(ctx, setup).await.map(drop);
         } else {
             rerun::require_stream_caught_up(ctx).await?;
@@ -217,7 +222,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             }
         }
         if needs_trigger {
-            warn_of_bypass();
+            warn_of_overtaken_keys(ctx.client(), config, !args.drain).await;
         }
     }
 
@@ -252,9 +257,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             .extend(table.flag.iter().map(|flag| flag.column.clone()));
         polled
     });
-    let keys_move = preflight::records(ctx, polled.collect(), args.drain)
-        .await?
-        .keys_move;
+    // A repeated cutover restores a stream that has begun, so it refuses no difference.
+    let is_accepted = args.accept_differences || !needs_slot;
+    let report = preflight::records(ctx, polled.collect(), is_accepted).await?;
 
     // From here on, a dry run prints what a real run changes.
     if needs_slot {
@@ -273,7 +278,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         }
     }
     if needs_trigger && !ctx.dry_run {
-        install_trigger(ctx, tables, column, keys_move).await?;
+        install_trigger(ctx, tables, column, report.keys_move).await?;
     }
     // Later, such a row is one that an operator has given up in the way of an earlier release.
     if !ctx.dry_run && (needs_slot || ctx.row().await?.is_some_and(|row| row.instance.is_none())) {
@@ -285,9 +290,10 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
         print_column_grants(ctx, setup, &oids).await?;
     }
     if ctx.dry_run {
+        read_back::check(ctx, args.accept_differences).await?;
         print_plan(ctx, tables, args.drain).await
     } else {
-        take_over(ctx, tables, args.drain).await
+        take_over(ctx, tables, args).await
     }
 }
 
@@ -397,13 +403,8 @@ async fn install_trigger(
     Ok(())
 }
 
-/// A poller might have delivered such a row already, so a refusal would not help.
-fn warn_of_bypass() {
-    note(&format!("warning: {}", ownership::after_bypass().text()));
-}
-
 /// Lets a worker pass the rows that bypassed the trigger, so that a handback can finish. New events
-/// stay held.
+/// stay held, and `--drain` publishes no row ahead of them.
 async fn unblock_handback(
     ctx: &mut Context<'_>,
     tables: &[CutoverTable],
@@ -416,8 +417,11 @@ async fn unblock_handback(
         rerun::check_parked_keys(ctx, tables).await?;
         preflight::may_update(ctx).await?;
     }
-    warn_of_bypass();
-    let triggers = triggers_sql(tables, TriggerMode::Held);
+    warn_of_overtaken_keys(ctx.client(), ctx.config, !drain).await;
+    let mut triggers = triggers_sql(tables, TriggerMode::Held);
+    for table in tables.iter().filter(|_| drain) {
+        triggers += &format!(";\n{}", rerun::hold_followers_sql(ctx, table).await?);
+    }
     if ctx.dry_run {
         out_sql!(
             "{triggers};\n-- once the rows that bypassed the trigger are delivered, move the cutover LSN past them"
@@ -443,16 +447,15 @@ async fn unblock_handback(
 }
 
 /// Settles the poller-owned rows, once the trigger exists, and lets streaming start.
-async fn take_over(ctx: &mut Context<'_>, tables: &[CutoverTable], drain: bool) -> Result<()> {
+async fn take_over(
+    ctx: &mut Context<'_>,
+    tables: &[CutoverTable],
+    args: &CutoverArgs,
+) -> Result<()> {
     let ownership = Ownership::read(ctx.client(), ctx.slot_name()).await?;
     let mut ownership = ownership.ok_or_else(|| Error::bug(NO_OWNERSHIP))?;
-    settle_pollers_rows(ctx, tables, &ownership, drain).await?;
-    if read_back::warn(ctx).await? {
-        outln!(
-            "the cutover stays unfinished, so that `outbox-tailer handback` can cancel it; a worker would finish it"
-        );
-        return Ok(());
-    }
+    settle_pollers_rows(ctx, tables, &ownership, args.drain).await?;
+    read_back::check(ctx, args.accept_differences).await?;
     ownership.take_over(ctx.client()).await?;
     outln!("{}", boundary(ctx, &ownership, tables).await?);
     require_no_gap(ctx).await?;

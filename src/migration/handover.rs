@@ -70,6 +70,9 @@ pub struct HandoverArgs {
     pub skip: Vec<String>,
     #[command(flatten)]
     pub unproven: UnprovenOptions,
+    /// Continue although unpublished rows might have been deleted, whose events are then lost
+    #[arg(long, hide_short_help = true, conflicts_with = "seal")]
+    pub accept_deleted_rows: bool,
     /// Create a slot although logical decoding messages emitted since the seal cannot be recovered
     #[arg(long, hide_short_help = true, conflicts_with = "seal")]
     pub abandon_messages: bool,
@@ -121,6 +124,7 @@ pub(crate) async fn handover(
         dry_run: args.dry_run,
         skip: args.skip.clone(),
         unproven: args.unproven.clone(),
+        accept_deleted_rows: args.accept_deleted_rows,
         abandon_messages: args.abandon_messages,
         ..RecoverOptions::default()
     }))

@@ -3,11 +3,12 @@
 use super::comparison::Comparison;
 use super::differences::DifferenceKind;
 use super::excerpts::some_of;
+use super::marking::PollerKind;
 use super::moved_keys;
 use super::suggestion::{Suggestion, suggest};
 use super::unrecorded::UnrecordedRows;
 use crate::config::Config;
-use crate::core::{plural::counted_as, quote};
+use crate::core::{Diagnostic, plural::counted_as, quote};
 
 /// Says what a verdict covers.
 const COVERAGE: &str = "note: a verdict covers the topic, partition, key, headers and value of the compared records, and timestamps that come from a column; other kinds of events might differ";
@@ -17,7 +18,7 @@ const BUILT_AT_INSERT: &str = "note: the worker builds a record at the INSERT, b
 pub(super) struct ReportOptions {
     /// Only a dry run shows excerpts, because a real run's output often goes to a deployment's log.
     pub is_dry_run: bool,
-    /// Whether the slot exists, or this run publishes rows. Other settings would then change a stream
+    /// Whether the slot exists, or this run creates it in any case. Other settings would then change a stream
     /// that has begun, so none is suggested.
     pub is_too_late: bool,
 }
@@ -25,6 +26,10 @@ pub(super) struct ReportOptions {
 pub(crate) struct TakeoverReport {
     pub lines: Vec<String>,
     pub keys_move: bool,
+    /// Sums up what consumers would notice, if anything.
+    pub noticed: Option<Diagnostic>,
+    /// Whether rows that have a record were marked with a timestamp, as a poller does.
+    pub has_marked_rows: bool,
     /// The ids of the delivered rows that have no record, in any table.
     pub unrecorded_ids: Vec<String>,
     /// The suggested settings and comments, which are among the lines too.
@@ -36,16 +41,16 @@ pub(super) fn report(
     config: &Config,
     options: ReportOptions,
 ) -> TakeoverReport {
-    let suggestion = match options.is_too_late {
-        true => Suggestion::default(),
-        false => suggest(comparison, config, options.is_dry_run),
+    // A real run that finds nothing to refuse continues with the current settings.
+    let stops =
+        || comparison.is_noticeable() || !moved_keys::warnings(comparison, config, None).is_empty();
+    let suggestion = match !options.is_too_late && (options.is_dry_run || stops()) {
+        true => suggest(comparison, config, options.is_dry_run),
+        false => Suggestion::default(),
     };
     let mut report = findings(comparison, config, &suggestion, options);
-    if !report.settings.is_empty() {
-        report.lines.push(match options.is_dry_run {
-            true => "then repeat this dry run",
-            false => "this command continues with the current settings; change them only if the worker has published nothing yet, and then run `outbox-tailer init --accept-kafka`",
-        }.to_owned());
+    if options.is_dry_run && !report.settings.is_empty() {
+        report.lines.push("then repeat this dry run".to_owned());
     }
     report
 }
@@ -85,9 +90,34 @@ pub(super) fn findings(
     TakeoverReport {
         lines,
         keys_move,
+        noticed: noticed(comparison, keys_move),
+        has_marked_rows: comparison.compared() > 0
+            && (comparison.kinds.iter()).any(|kind| matches!(kind, PollerKind::Timestamp { .. })),
         unrecorded_ids: unrecorded.flat_map(|rows| rows.ids.clone()).collect(),
         settings: suggestion.toml(),
     }
+}
+
+fn noticed(comparison: &Comparison, keys_move: bool) -> Option<Diagnostic> {
+    let mut causes = Vec::new();
+    if keys_move {
+        causes.push("keys can move to other partitions".to_owned());
+    }
+    if let rows @ 1.. = comparison
+        .unrecorded
+        .iter()
+        .map(|it| it.rows)
+        .sum::<usize>()
+    {
+        let rows = counted_as(rows, "delivered row has", "delivered rows have");
+        causes.push(format!("{rows} no record"));
+    }
+    let major = comparison.shown().filter(|(kind, _)| !kind.is_minor());
+    causes.extend(major.map(|(kind, found)| kind.describe(found.records)));
+    (!causes.is_empty()).then(|| {
+        Diagnostic::new(causes.join("; "))
+            .with_hint("change the settings until the records match; --dry-run prints examples and suggestions")
+    })
 }
 
 fn differences(comparison: &Comparison, options: ReportOptions) -> Vec<String> {

@@ -7,7 +7,7 @@
 use serde::Serialize;
 use serde_json::json;
 
-use crate::core::{Diagnostic, recovery::Decline};
+use crate::core::{Diagnostic, Step, recovery::Decline};
 use crate::error::{DECLINED, Error, Refusal, Result};
 use crate::output::note;
 use crate::recovery::plan::RecoveryPlan;
@@ -37,6 +37,19 @@ impl Doubt {
             finding: finding.into(),
             stops: Stops::Never,
         }
+    }
+
+    /// Creates the doubt that unpublished rows were deleted, which only `--accept-deleted-rows` settles.
+    pub(super) fn of_deleted_rows(plan: &RecoveryPlan, evidence: Diagnostic) -> Self {
+        let is_chosen = plan.args.accept_deleted_rows;
+        let mut finding = evidence;
+        if !is_chosen && plan.automatic.is_none() {
+            let accept = "then, to publish the stored events and give up any deleted ones, add --accept-deleted-rows";
+            finding = finding
+                .with_hint("if unpublished rows were deleted, stop what deletes them, and insert again those that you can restore")
+                .with_step(Step::new(accept).lossy());
+        }
+        Doubt::new(Decline::DeletedRows, finding).needs_choice(is_chosen)
     }
 
     /// Makes the command stop before it publishes, unless the operator has chosen with an option.
@@ -155,6 +168,19 @@ mod tests {
             let refusal = assessment.settle(&plan).unwrap_err();
             assert_eq!(refusal.detail[DECLINED], graver.name());
         }
+    }
+
+    #[test]
+    fn only_their_own_option_accepts_deleted_rows() {
+        let mut plan = RecoveryPlan::default();
+        let settle = |plan: &RecoveryPlan| {
+            Assessment(vec![Doubt::of_deleted_rows(plan, "found".into())]).settle(plan)
+        };
+        plan.args.unproven.omit_unproven = true;
+        let line = settle(&plan).unwrap_err().line();
+        assert!(line.contains("--accept-deleted-rows"), "{line}");
+        plan.args.accept_deleted_rows = true;
+        assert!(settle(&plan).is_ok());
     }
 
     #[test]

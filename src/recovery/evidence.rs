@@ -265,7 +265,10 @@ impl Examination<'_, '_> {
         {
             let found =
                 Diagnostic::new("automatic recovery has declined earlier").with_detail(earlier);
-            assessment.add(Doubt::new(reason, found));
+            assessment.add(match reason {
+                Decline::DeletedRows => Doubt::of_deleted_rows(self.rows.plan, found),
+                _ => Doubt::new(reason, found),
+            });
         }
     }
 

@@ -137,7 +137,7 @@ pub(super) async fn check<'a>(
     ))))
 }
 
-/// Returns the doubt for `evidence` that rows were deleted. It stops the command if the slot's WAL
+/// Returns the doubt for `evidence` that rows were deleted. No option settles it if the slot's WAL
 /// might have their events although [`check`] finds none, because the publication has excluded them.
 pub(super) async fn doubt_deleted(
     rows: &OutboxRows<'_>,
@@ -146,7 +146,7 @@ pub(super) async fn doubt_deleted(
 ) -> Result<Doubt> {
     let slot = &rows.config.postgres.slot;
     if !rows.plan.is_caused_by(Refusal::Publication) || !retains_wal(transaction, slot).await? {
-        return Ok(Doubt::new(Decline::DeletedRows, evidence));
+        return Ok(Doubt::of_deleted_rows(rows.plan, evidence));
     }
     // The steps of the evidence are left out, because they would only discard it.
     let finding = Diagnostic::new(format!(
@@ -169,8 +169,8 @@ fn rescue_or_discard(slot: &str, when: &str) -> [Step; 2] {
     );
     let drop = format!("SELECT pg_drop_replication_slot({})", quote::literal(slot));
     let lead = format!("or, {when}, drop the slot with");
-    let discard =
-        Step::with(&lead, Command::sql(&drop)).followed_by(", and run this command again");
+    let discard = Step::with(&lead, Command::sql(&drop))
+        .followed_by(", and run this command again with --accept-deleted-rows");
     [rescue, discard.lossy()]
 }
 

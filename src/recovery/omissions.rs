@@ -49,12 +49,11 @@ pub(super) fn choices(may_be_compacted: bool) -> [Step; 2] {
     steps.map(|text| Step::new(text).lossy())
 }
 
-/// Returns the steps for events whose order column might contradict their commit order, in a topic
-/// that might be compacted.
+/// Returns the steps for events whose order column might contradict their commit order.
 pub(super) fn order_choices() -> [Step; 2] {
     [
         "if a key was created again, or if in doubt, add --omit-unproven to leave the events unpublished and listed in outbox_tailer.not_streamed, and afterwards have the application emit the current state of their keys again, above their highest revisions so far (verify names the keys)",
-        "or, if their transactions merely overlapped or used a savepoint, or the topic is not compacted, add --repeat-unproven, with which an old event would be repeated and roll its key back",
+        "or, if their transactions merely overlapped or used a savepoint, or consumers tolerate revision order, add --repeat-unproven, with which an old event would be repeated and roll its key back",
     ]
     .map(|text| Step::new(text).lossy())
 }

@@ -37,6 +37,9 @@ pub struct RecoverOptions {
     pub whole_topic: bool,
     #[command(flatten)]
     pub unproven: UnprovenOptions,
+    /// Continue although unpublished rows might have been deleted, whose events are then lost
+    #[arg(long, hide_short_help = true)]
+    pub accept_deleted_rows: bool,
     /// Accept a different or restored PostgreSQL server in place of the recorded one
     #[arg(long, hide_short_help = true)]
     pub accept_identity: bool,

@@ -13,7 +13,7 @@ use crate::output::note;
 use crate::recovery::assessment::{Assessment, Doubt};
 use crate::recovery::omissions::{SafeBound, choices, order_choices};
 use crate::recovery::{compaction::Superseded, deliveries::Delivery, topics::Findings};
-use crate::recovery::{report::RecoveryReport, rows::OutboxRows};
+use crate::recovery::{report::RecoveryReport, restarts, rows::OutboxRows};
 
 /// Turns the results of the search into omissions and doubts.
 pub(super) struct Decision<'a, 'r> {
@@ -57,6 +57,13 @@ impl Decision<'_, '_> {
         self.ask(superseded.recreated, false, |count| {
             format!(
                 "{} a key that appears to have been deleted and created again: in revision order, the deletion would come last, and a compacted topic would keep it",
+                counted_as(count, "event has", "events have")
+            )
+        });
+        let restarted = restarts::find(self.rows, transaction, topics).await?;
+        self.ask(restarted, false, |count| {
+            format!(
+                "{} a key that appears to have been deleted and created again, because another event already has its first revision: in revision order, the deletion would come last",
                 counted_as(count, "event has", "events have")
             )
         });

@@ -17,7 +17,9 @@ use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::options::{InitOptions, SetupOutcome};
 use crate::setup::publication::publication_may_be_newer;
 use crate::setup::sources::{self, SourceChanges};
-use crate::setup::{emitters, fresh, kafka, migrations, new_slot, new_tables, preconditions, updates};
+use crate::setup::{
+    emitters, fresh, kafka, migrations, new_slot, new_tables, preconditions, updates,
+};
 use crate::signals::interruptible;
 use crate::state::audit::{self, InitDoneDetail, StartOverDetail};
 use crate::state::context::Context;

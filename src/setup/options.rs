@@ -17,6 +17,9 @@ pub struct InitOptions {
     /// Publish existing rows even if the order of a key's rows is unknown
     #[arg(long, hide_short_help = true, conflicts_with_all = ["from_now", "adopt_slot"])]
     pub any_order: bool,
+    /// Set up the first slot although consumers would notice the listed differences
+    #[arg(long)]
+    pub accept_differences: bool,
     /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
     #[arg(long, value_name = "ROLE")]
     pub worker_role: Option<String>,

@@ -299,6 +299,33 @@ impl CutoverTable {
         ))
     }
 
+    /// Returns the SQL condition for the rows that a handback holds. A delayed row has the same
+    /// marker, but not the delivered flag.
+    pub(crate) fn is_held_back(&self) -> String {
+        let is_held = self.column.is_held();
+        match self.flag.as_ref().map(FlagColumn::quoted) {
+            Some([flag, _, delivered]) => format!("({is_held} AND r.{flag} = {delivered})"),
+            None => is_held,
+        }
+    }
+
+    /// Returns the statements that hold the rows which match `which`, as a handback does. They suspend
+    /// the trigger, which lets no UPDATE write a marker, so they must run in one transaction.
+    pub(crate) fn hold_back_sql(&self, which: &str) -> String {
+        let (table, trigger) = (&self.table, escape_identifier(TRIGGER));
+        let marker = escape_literal(&midnight(HELD_FOR_POLLERS));
+        let mut set = format!("{} = {marker}", self.column.quoted());
+        if let Some([flag, _, delivered]) = self.flag.as_ref().map(FlagColumn::quoted) {
+            set += &format!(", {flag} = {delivered}");
+        }
+        format!(
+            "ALTER TABLE {table} DISABLE TRIGGER {trigger};
+UPDATE {table} r SET {set} WHERE {which};
+SET CONSTRAINTS ALL IMMEDIATE;
+ALTER TABLE {table} ENABLE ALWAYS TRIGGER {trigger}"
+        )
+    }
+
     /// Returns the values of the flag with which the trigger that this creates leaves a new row to
     /// the pollers.
     fn values_left_to_pollers(&self) -> &[String] {

@@ -363,7 +363,12 @@ fn deleted_events_are_reported_by_key_and_revision() {
         "DELETE FROM outbox_event WHERE order_id = 1 AND revision IN (11, 12, 15) OR order_id = 6 AND revision < 3
            OR order_id = 2 AND revision < 8", // delivered
     );
-    let output = recovers(&env, &[]);
+    let before = env.topic.count();
+    for arguments in [&["recover"][..], &["recover", "--omit-unproven"]] {
+        env.assert_usage_error(arguments, &["--accept-deleted-rows"]);
+    }
+    assert_eq!(env.topic.count(), before);
+    let output = recovers(&env, &["--accept-deleted-rows"]);
     for gap in [
         "1, revisions 11 to 12:",
         "1, revision 15:",

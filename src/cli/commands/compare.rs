@@ -210,6 +210,11 @@ async fn plan(
     report
         .messages
         .splice(..0, warnings.map(|warning| format!("warning: {warning}")));
+    if survey.report.noticed.is_some() || !delayed.warnings.is_empty() {
+        steps.push(Step::new(
+            "remove the differences that consumers would notice, because the takeover refuses them; if consumers tolerate them, add --accept-differences to its command",
+        ));
+    }
     steps.extend(steps::prepare_server(server, operator).await?);
     if config.kafka.properties.contains_key("security.protocol") {
         steps.push(Step::new(

@@ -4,8 +4,10 @@ use serde_json::json;
 
 use crate::check::{Purpose, hazards, require_privileges, require_replication};
 use crate::config::{Config, TableConfig};
+use crate::core::Diagnostic;
 use crate::core::quote::{self, Command};
 use crate::error::Result;
+use crate::migration::differences;
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
 use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, slot::database};
@@ -151,25 +153,14 @@ async fn print_json(
 }
 
 /// Describes the signs that something else has been publishing the outbox, before a slot's first setup.
+/// Fails if consumers would notice the takeover.
 async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<String>> {
-    let mut lines = Vec::new();
-    if args.start_over || (ctx.row().await?.is_some() && ctx.slot().await?.is_some()) {
-        return Ok(lines);
+    let (has_row, has_slot) = (ctx.row().await?.is_some(), ctx.slot().await?.is_some());
+    if args.start_over || (has_row && has_slot) {
+        return Ok(Vec::new());
     }
-    let polled = existing_rows::with_pollers_column(ctx, &ctx.config.tables).await?;
-    if !polled.is_empty() && args.adopt_slot.is_none() {
-        let drop = Command::tailer("drop").option("--give-up-undelivered", ctx.slot_name());
-        let instead = match args.dry_run {
-            true => "run `outbox-tailer cutover` instead".to_owned(),
-            false => format!(
-                "start no worker, run `{drop}`, after which only the pollers publish the slot's events, and then `outbox-tailer cutover`"
-            ),
-        };
-        lines.push(format!(
-            "warning: if pollers mark rows in column {POLLERS_COLUMN} of {}, every event will be published twice; to take over from them, {instead}",
-            quote::text(&tables::list(&polled))
-        ));
-    }
+    let is_first = !has_row && (!has_slot || args.adopt_slot.is_some());
+    let is_accepted = args.accept_differences || !is_first;
     let is_delivered = if args.from_now { "true" } else { "NULL" };
     let published = |table| {
         let mut published = PublishedTable::new(table, is_delivered);
@@ -177,11 +168,32 @@ async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<St
         published
     };
     let tables = ctx.config.tables.iter().map(published).collect();
-    let publishes = ctx
-        .config
-        .tables
-        .iter()
-        .any(|table| args.policy(table) == Policy::Publish);
-    lines.extend(predecessor::review(ctx, tables, publishes).await?.lines);
-    Ok(lines)
+    let mut report = predecessor::review(ctx, tables, is_accepted).await?;
+    let mut found = differences::before_takeover(ctx, &report).await?;
+    let polled = existing_rows::with_pollers_column(ctx, &ctx.config.tables).await?;
+    let twice = (!polled.is_empty() && args.adopt_slot.is_none()).then(|| {
+        format!(
+            "if pollers mark rows in column {POLLERS_COLUMN} of {}, every event will be published twice",
+            quote::text(&tables::list(&polled))
+        )
+    });
+    let cutover = "run `outbox-tailer cutover` instead";
+    if let Some(twice) = twice.as_ref().filter(|_| report.has_marked_rows) {
+        let hint = format!("to take over from pollers, {cutover}");
+        found.insert(0, Diagnostic::new(twice.as_str()).with_hint(hint));
+    }
+    differences::refuse(&found, is_accepted)
+        .inspect_err(|_| report.lines.iter().for_each(|line| note(line)))?;
+    if let Some(twice) = twice {
+        let drop = Command::tailer("drop").option("--give-up-undelivered", ctx.slot_name());
+        let instead = match args.dry_run {
+            true => cutover.to_owned(),
+            false => format!(
+                "start no worker, run `{drop}`, after which only the pollers publish the slot's events, and then `outbox-tailer cutover`"
+            ),
+        };
+        let warning = format!("warning: {twice}; to take over from them, {instead}");
+        report.lines.insert(0, warning);
+    }
+    Ok(report.lines)
 }

@@ -20,6 +20,7 @@ use crate::core::{
     quote,
 };
 use crate::error::{Destructive, Error, Refusal, Result};
+use crate::migration::bypass::warn_of_overtaken_keys;
 use crate::output::{Waiter, note, outln, print, seconds, visible};
 use crate::postgres::encoding::storable;
 use crate::postgres::{self, CouldNot, Query};
@@ -55,6 +56,7 @@ pub(crate) async fn parked(config: &Config, args: &ParkedArgs) -> Result<()> {
     if !quarantine::is_unused(client).await?
         && parked::retry(client, slot, key.as_deref()).await? > 0
     {
+        warn_of_overtaken_keys(&*client, config, false).await;
         let is_meant = |event: &QuarantineEntry| {
             key.as_ref().is_none_or(|wanted| {
                 event.key() == key || quote::is_stored_as(wanted, &event.event_id)

@@ -8,6 +8,7 @@ use crate::core::{
     quote::{self, Command},
 };
 use crate::error::Result;
+use crate::migration::bypass::warn_of_overtaken_keys;
 use crate::output::{Report, note, print};
 use crate::postgres::catalog::{columns::check_columns, descriptor::Descriptor};
 use crate::recovery::{
@@ -65,6 +66,9 @@ pub(crate) async fn recover(config: &Config, args: &RecoverOptions) -> Result<()
     }
     if let Some((ownership, row)) = ownership.as_ref().zip(plan.row.as_ref()) {
         follow_replaced_tables(&ctx, ownership, &row.descriptor).await?;
+    }
+    if ownership.is_some() {
+        warn_of_overtaken_keys(ctx.client(), config, false).await;
     }
     plan.includes_bypassed =
         ownership.is_some_and(|ownership| ownership.phase == OwnershipPhase::Streaming);

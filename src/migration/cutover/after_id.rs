@@ -121,7 +121,7 @@ pub(super) async fn cutover(
             None => format!("NOT ({backlog})"),
         };
         let tables = vec![PublishedTable::new(table, &delivered)];
-        unrecorded_ids = preflight::records(ctx, tables, left > 0)
+        unrecorded_ids = preflight::records(ctx, tables, setup.accept_differences)
             .await?
             .unrecorded_ids;
         note(cautions::SECOND_PRODUCER);

@@ -9,6 +9,7 @@ use crate::core::quote;
 use crate::core::{Step, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
+use crate::migration::differences;
 use crate::outbox::rows::{StoredTable, null_key_remedy};
 use crate::outbox::schemas::{FetchError, SchemaFetcher};
 use crate::outbox::topics::{check_topic_count, topics_of_matching_rows, topics_of_rows};
@@ -53,15 +54,18 @@ pub(super) fn note_effects_of_trigger(column: &str, flag: Option<&FlagColumn>) {
 }
 
 /// Prints how the worker's records differ from the pollers', and returns that report.
-/// Fails if the rows are routed to too many topics.
+/// Fails if the rows are routed to too many topics, or if consumers would notice the takeover and
+/// that is not accepted.
 pub(super) async fn records(
     ctx: &Context<'_>,
     tables: Vec<PublishedTable>,
-    publishes: bool,
+    is_accepted: bool,
 ) -> Result<predecessor::TakeoverReport> {
     check_topic_count(ctx.config, &topics_of_rows(ctx.client(), ctx.config).await?)?;
-    let report = predecessor::review(ctx, tables, publishes).await?;
+    let report = predecessor::review(ctx, tables, is_accepted).await?;
     report.lines.iter().for_each(|line| closing_note(line));
+    let found = differences::before_takeover(ctx, &report).await?;
+    differences::refuse(&found, is_accepted)?;
     Ok(report)
 }
 

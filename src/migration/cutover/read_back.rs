@@ -1,4 +1,4 @@
-//! Warns if the application updates a row in the transaction that inserts it. Pollers publish the
+//! Tests whether the application updates a row in the transaction that inserts it. Pollers publish the
 //! final row, but the worker only the INSERT: see [`crate::outbox::read_back`].
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,6 +10,7 @@ use tokio_postgres::Client;
 use crate::config::Config;
 use crate::core::{Step, quote::Command};
 use crate::error::Result;
+use crate::migration::differences;
 use crate::outbox::read_back::{self, ChangedColumns, ROW_BYTES_MAX, Sample, Sampler};
 use crate::output::note;
 use crate::postgres::catalog::{descriptor::describe, slot::with_slot_copy};
@@ -24,12 +25,12 @@ const MESSAGES_MAX: i32 = 100_000;
 /// because the pollers have marked the rows from before the cutover trigger.
 const SAMPLES_MAX: usize = 10;
 
-/// Tests the events that the slot already has, and warns of a finding. Returns whether the warning
-/// advises `handback`. That returns these events to the pollers only until the stream takes over.
-pub(super) async fn warn(ctx: &Context<'_>) -> Result<bool> {
+/// Tests the events that the slot already has. A finding is a difference that refuses the cutover
+/// while `handback` can still return these events to the pollers. Afterwards it is a warning.
+pub(super) async fn check(ctx: &Context<'_>, is_accepted: bool) -> Result<()> {
     // A worker that streams makes the test itself.
     if ctx.slot().await?.is_none() || ctx.active_pid().await?.is_some() {
-        return Ok(false);
+        return Ok(());
     }
     let changed = changed_columns(ctx.config).await.unwrap_or_else(|e| {
         note(&format!(
@@ -39,24 +40,23 @@ pub(super) async fn warn(ctx: &Context<'_>) -> Result<bool> {
         ChangedColumns::default()
     });
     let (Some(cause), Some(with_repair)) = (changed.cause(), changed.describe()) else {
-        return Ok(false);
+        return Ok(());
     };
     let ownership = Ownership::read(ctx.client(), ctx.slot_name()).await?;
     let can_cancel = ownership.is_some_and(|it| it.phase == OwnershipPhase::Draining)
         && ctx.row().await?.is_some_and(|row| row.instance.is_none());
-    if !can_cancel {
+    if is_accepted || !can_cancel {
         note(&format!("warning: {with_repair}"));
-        return Ok(false);
+        return Ok(());
     }
     let handback = Command::tailer("handback");
     let with_handback = cause.with_steps([
-        Step::new("keep the pollers running, start no worker, and stop any that is waiting"),
+        Step::new("the cutover stays unfinished, but a worker would finish it; so keep the pollers running, start no worker, and stop any that is waiting"),
         Step::with("to return the new events to the pollers, run", handback),
         Step::new("fix the application, so that its INSERT has the final values"),
         Step::new("then repeat the cutover"),
     ]);
-    note(&format!("warning: {with_handback}"));
-    Ok(true)
+    differences::refuse(&[with_handback], is_accepted)
 }
 
 async fn changed_columns(config: &Config) -> Result<ChangedColumns> {

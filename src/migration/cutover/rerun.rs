@@ -1,5 +1,7 @@
 //! Reads the state that an earlier cutover left, and checks that it can be resumed or repeated.
 
+use tokio_postgres::Transaction;
+
 use super::preflight;
 use crate::core::quote::{self, Command};
 use crate::core::{Lsn, Step, plural::counted};
@@ -144,7 +146,7 @@ pub(super) async fn require_stream_caught_up(ctx: &Context<'_>) -> Result<()> {
     }
     if let Some(pid) = ctx.active_pid().await? {
         return Err(Error::usage(
-            "the cutover trigger on the outbox table was dropped or disabled",
+            "the cutover trigger on the outbox table is missing, or is not enabled ALWAYS",
         )
         .with_hint(format!(
             "stop the worker (backend PID {pid}) and run this command again"
@@ -184,32 +186,25 @@ pub(super) async fn check_order(ctx: &Context<'_>, tables: &[CutoverTable]) -> R
         let stored =
             StoredTable::read(&transaction, ctx.slot_name(), &table.config, table.oid).await?;
         let pending = table.column.is_pending();
-        let exceeds = stored
-            .exceeds_sequence(&transaction, &pending, |_| true)
-            .await?;
+        // Without an ordering column, any stream-owned event of the key might precede the pending
+        // row.
+        let order = window_order(&transaction, &stored, &pending).await?;
         let StoredTable {
             name,
             key,
             standings,
-            order,
             from,
             ..
         } = stored;
-        // Without an ordering column, any stream-owned event of the key might precede the pending
-        // row.
-        let order = if order.is_empty() || exceeds == Some(true) {
-            String::new()
-        } else {
-            format!("ORDER BY {}", order.join(", "))
-        };
         let sql = format!(
             "SELECT EXISTS (SELECT FROM (
                SELECT {pending} AS is_pending, count(c.event) OVER (PARTITION BY {key} {order}) AS ours_before
-               FROM {from} LEFT JOIN pg_temp.coming c ON c.table_oid = {} AND c.event = {} AND NOT {pending}
+               FROM {from} LEFT JOIN pg_temp.coming c ON c.table_oid = {} AND c.event = {} AND NOT {pending} AND NOT {}
                WHERE {key} IN (SELECT {key} FROM {from} WHERE {pending})) rows
              WHERE is_pending AND ours_before > 0)",
             table.oid,
-            slot_changes::event_of_row(&standings.event)
+            slot_changes::event_of_row(&standings.event),
+ table.column.is_held()
         );
         if transaction.one(READ_TABLE, &sql, &[]).await? {
             return Err(Error::usage(format!("--drain would publish the events of table {name} out of order"))
@@ -218,6 +213,40 @@ pub(super) async fn check_order(ctx: &Context<'_>, tables: &[CutoverTable]) -> R
         }
     }
     Ok(())
+}
+
+/// Returns the ORDER BY clause for a window over a key's rows, which is empty if their order is unknown.
+async fn window_order(
+    transaction: &Transaction<'_>,
+    stored: &StoredTable,
+    pending: &str,
+) -> Result<String> {
+    let exceeds = stored
+        .exceeds_sequence(transaction, pending, |_| true)
+        .await?;
+    Ok(match stored.order.is_empty() || exceeds == Some(true) {
+        true => String::new(),
+        false => format!("ORDER BY {}", stored.order.join(", ")),
+    })
+}
+
+/// Returns the statements that hold each pending row which might follow a held row of its key. The
+/// pollers then publish both, in order, after the handback. Every stream-owned event precedes the held
+/// rows; where the order is unknown, [`check_order`] has ruled out that one is left.
+///
+/// The caller must lock the table against writers, and create the trigger first.
+pub(super) async fn hold_followers_sql(ctx: &Context<'_>, table: &CutoverTable) -> Result<String> {
+    let mut reader = ctx.connect().await?;
+    let transaction = reader.client.transaction().await.could_not(READ_TABLE)?;
+    let stored = StoredTable::describe(&transaction, &table.config, table.oid).await?;
+    let (pending, held) = (table.is_pending(), table.is_held_back());
+    let order = window_order(&transaction, &stored, &pending).await?;
+    let StoredTable { from, key, .. } = stored;
+    Ok(table.hold_back_sql(&format!(
+        "(r.tableoid, r.ctid) IN (SELECT heap, place FROM (
+  SELECT r.tableoid AS heap, r.ctid AS place, {pending} AS is_pending, bool_or({held}) OVER (PARTITION BY {key} {order}) AS follows
+  FROM {from} WHERE {pending} OR {held}) rows WHERE is_pending AND follows)"
+    )))
 }
 
 /// Fails if `--drain` would publish a pending row ahead of a parked event of its key.

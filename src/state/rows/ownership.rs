@@ -63,14 +63,6 @@ pub(crate) fn held_back() -> Diagnostic {
         .with_step(handback.followed_by(" again unless it is still running"))
 }
 
-/// The step for a key whose parked, held or unpublished events a pending row might have overtaken.
-/// Without the trigger, the new event would overtake them too.
-pub(crate) fn after_bypass() -> Step {
-    Step::new(
-        "if a row has ever bypassed the cutover trigger, earlier events of its key might arrive after it and roll the key back; let the application write a new event for that key, but only once the trigger is enabled again",
-    )
-}
-
 /// The cutover state of a slot's tables, as stored in `outbox_tailer.ownership`. All its tables
 /// change phase together.
 #[derive(Debug, Clone)]

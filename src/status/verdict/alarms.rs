@@ -74,7 +74,7 @@ pub(super) fn find(facts: &Facts<'_>) -> Vec<Alarm> {
         );
     }
     if let count @ 1.. = server.parked_events() {
-        let parked = parked(count, server.phase.is_some());
+        let parked = parked(count);
         let remark = format!(
             "{}, run `outbox-tailer parked` for details",
             parked.message()
@@ -173,10 +173,9 @@ fn lost_topics_remark(facts: &Facts<'_>) -> Option<String> {
     ))
 }
 
-fn parked(count: u64, has_pollers: bool) -> Diagnostic {
+fn parked(count: u64) -> Diagnostic {
     let lead = "fix the cause that `outbox-tailer parked` shows, and run";
     Diagnostic::new(counted_as(count, "event is parked", "events are parked"))
-        .with_steps(has_pollers.then(ownership::after_bypass))
         .with_step(Step::with(lead, Command::tailer("parked --retry")))
         .with_step(Destructive::GiveUpParked.step("as a last resort"))
 }

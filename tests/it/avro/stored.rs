@@ -151,9 +151,9 @@ fn recover_finds_the_records_of_earlier_versions() {
     // The topic must also show that the deleted row is no gap.
     env.sql("DELETE FROM outbox_event WHERE order_id = 2 AND revision = 2");
     registry.down();
-    assert_eq!(env.run(&["recover"]).code, Some(4));
+    assert_eq!(env.run(&["recover", "--accept-deleted-rows"]).code, Some(4));
     registry.up();
-    let report = json(&env, &["recover", "--json"]);
+    let report = json(&env, &["recover", "--accept-deleted-rows", "--json"]);
     assert!(
         report["published"] == 1 && report["delivered"] == 29,
         "{report:#}"

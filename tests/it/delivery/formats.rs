@@ -447,7 +447,10 @@ fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
     }
     poller.flush(Duration::from_secs(30)).unwrap();
     site.insert();
-    let plan = site.env.run_ok(&["cutover", "--dry-run"]).stderr;
+    let plan = site
+        .env
+        .run_ok(&["cutover", "--accept-differences", "--dry-run"])
+        .stderr;
     assert!(
         plan.contains("keys will move") && plan.contains(&topic),
         "{plan}"
@@ -459,7 +462,13 @@ fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
         )),
         "{plan}"
     );
-    let output = site.env.run_ok(&["cutover", "--drain", "--wait", "100"]);
+    let output = site.env.run_ok(&[
+        "cutover",
+        "--accept-differences",
+        "--drain",
+        "--wait",
+        "100",
+    ]);
     assert!(
         output
             .stdout

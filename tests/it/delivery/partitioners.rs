@@ -60,7 +60,9 @@ fn the_pollers_partitioner_is_named_and_keeps_every_key_in_place() {
     eventually("check names the partitioner", || {
         env.run(&["check"]).stdout.contains(advice).then_some(())
     });
-    let plan = env.run_ok(&["cutover", "--dry-run"]).stderr;
+    let plan = env
+        .run_ok(&["cutover", "--dry-run", "--accept-differences"])
+        .stderr;
     assert!(plan.contains(advice), "{plan}");
     choose(&mut env, "CRC");
     env.assert_usage_error(&["init"], &["partitioner", "crc32"]);
@@ -85,7 +87,7 @@ fn the_pollers_partitioner_is_named_and_keeps_every_key_in_place() {
 #[apply(test)]
 fn a_change_must_be_accepted_and_earlier_records_are_still_found() {
     let mut env = after_poller("fnv1a");
-    env.run_ok(&["init", "--wait", "100"]);
+    env.run_ok(&["init", "--accept-differences", "--wait", "100"]);
     let mut worker = env.start_streaming();
     env.sql(INSERT);
     assert!(placements(&env, 40) > 20);

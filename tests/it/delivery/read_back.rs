@@ -291,14 +291,23 @@ fn cutover_advises_a_handback_that_returns_the_final_rows_to_the_pollers() {
     let mark = "UPDATE outbox_event SET published_at = now() WHERE published_at IS NULL";
     env.sql(mark);
     let output = worker::finish(cutover);
-    let warning = "warning: the application updates column public.outbox_event.payload ";
+    let warning = "the application updates column public.outbox_event.payload ";
     assert!(
-        output.code == Some(0)
+        output.code == Some(2)
             && output.stderr.contains(warning)
             && output.stderr.contains("`outbox-tailer handback`")
             && !output.stdout.contains("cutover complete"),
         "{output:#?}"
     );
+
+    for again in [&["cutover"][..], &["cutover", "--dry-run"]] {
+        let output = env.run_retrying_timeouts(again);
+        assert!(
+            output.code == Some(2) && output.stderr.contains(warning),
+            "{output:#?}"
+        );
+    }
+    env.run_ok(&["cutover", "--dry-run", "--accept-differences"]);
 
     env.run_ok(&["handback", "--wait", "100"]);
     let pending = "SELECT payload::text FROM outbox_event WHERE published_at IS NULL";

@@ -477,7 +477,13 @@ fn after_id_warns_of_a_row_that_the_poller_has_skipped() {
     shop.configure();
     let printed = shop
         .env
-        .run_ok(&["cutover", "--after-id", "40", "--dry-run"])
+        .run_ok(&[
+            "cutover",
+            "--after-id",
+            "40",
+            "--dry-run",
+            "--accept-differences",
+        ])
         .stderr;
     let expected = "! 1 delivered row has no record in the topic that the worker would choose, such as event 39 ";
     assert!(printed.contains(expected), "{printed}");

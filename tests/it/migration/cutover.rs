@@ -409,7 +409,7 @@ fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
     env.sql("UPDATE outbox_event SET sent = 'SENT', published_at = now() WHERE sent = 'TAKEN'");
     env.sql("ALTER TABLE outbox_event ALTER sent SET DEFAULT 'NEW'");
     misplace_keys(&env);
-    let output = env.run_ok(&with(&["--wait", "60"]));
+    let output = env.run_ok(&with(&["--accept-differences", "--wait", "60"]));
     assert!(!output.stderr.contains("warning: no row"), "{output:#?}");
     env.log_in_as_tailer();
     let mut worker = Worker::start(&env.config, &[]);
@@ -1309,7 +1309,7 @@ fn a_repeated_cutover_does_not_make_a_later_event_the_pollers() {
     env.sql(&insert("second", "second table"));
     env.run_ok(&["cutover", "--drain"]);
     env.drop_slot();
-    env.run_ok(&["recover"]);
+    env.run_ok(&["recover", "--accept-deleted-rows"]);
     assert_eq!(env.topic.count(), 3);
 }
 
@@ -1550,7 +1550,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
          VALUES (987654, 1, 'x', '{}', now() - interval '3 days', now()),
                 (1, 1, 'x', '{}', now() - interval '2 days', NULL), (1, 2, 'x', '{}', now(), NULL)",
     );
-    let plan = env.run_ok(&["cutover", "--dry-run"]);
+    let plan = env.run_ok(&["cutover", "--dry-run", "--accept-differences"]);
     for expected in [
         "keys will move",
         "no recent message has a key that the worker would write",
@@ -1565,7 +1565,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         );
     }
     env.sql("DELETE FROM outbox_event");
-    env.run(&["init"]);
+    env.run(&["init", "--accept-differences"]);
     env.assert_usage_error(&["cutover"], &["was created by init"]);
     env.assert_usage_error(&["handback"], &["was never taken over"]);
 }
@@ -1775,15 +1775,23 @@ fn a_halted_worker_resumes_when_a_drain_has_unblocked_a_handback() {
     let mut handback = worker::spawn(&env.config, &["handback"]);
     let mut output = lines(handback.stdout.take());
     assert!(output.any(|line| line.contains("held back")));
+    // The second row follows a held one, so only the row from before the handback may be drained.
+    pay_all(&mut env, 1..2);
+    bypassing_trigger(&mut env, |env| pay_all(env, 1..2));
     worker.signal("CONT");
     assert_eq!(handback.wait().unwrap().code(), Some(3));
-    let drain = env.run(&["cutover", "--drain"]).stderr;
-    assert!(drain.contains("roll the key back"), "{drain}");
+    let drain = env.run(&["cutover", "--drain"]);
+    assert!(
+        drain.stdout.contains("delivered 1 event ") && !drain.stderr.contains("roll"),
+        "{drain:#?}"
+    );
     worker.wait_for_session(2);
     assert_eq!(crate::support::recovery::audited(&mut env, "cutover"), 1);
     env.run_ok(&["handback"]);
+    let pollers = pollers(&env);
     let (messages, verdict) = env.wait_delivered();
-    assert_eq!((messages.len(), verdict.duplicates), (4, 0));
+    pollers.into_iter().for_each(Poller::stop);
+    assert_eq!((messages.len(), verdict.duplicates), (6, 0));
     worker.stop();
 }
 

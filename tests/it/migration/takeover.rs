@@ -20,6 +20,7 @@ use crate::support::{Defer, eventually};
 
 const UUID: &str = "uuid DEFAULT gen_random_uuid()";
 const WITH_MESSAGE_ID: &str = "order_id::text, payload::text, 'message-id', event_id::text";
+const ACCEPT: &str = "--accept-differences";
 const MARK: &str = "UPDATE outbox_event SET published_at = now() WHERE published_at IS NULL";
 
 /// Sends records and waits for their acknowledgement. Each has a key, a value, and the name and the
@@ -112,6 +113,19 @@ fn after_poller(claim: &str) -> TestEnv {
     env
 }
 
+/// Runs a command that must refuse the takeover and change nothing, and returns its standard error.
+#[track_caller]
+fn refused(env: &mut TestEnv, arguments: &[&str]) -> String {
+    let before = env.inventory();
+    let output = env.run_retrying_timeouts(arguments);
+    assert!(
+        output.code == Some(2) && output.stderr.contains(ACCEPT),
+        "{output:#?}"
+    );
+    assert_eq!(env.inventory(), before);
+    output.stderr
+}
+
 /// Adds the printed settings to the sections that their comments name.
 fn paste(env: &mut TestEnv, printed: &str) {
     let section = |title: &str| {
@@ -134,12 +148,12 @@ fn cut_over(mut env: TestEnv, mut send: SendRecords, claim: &str, record: &str, 
     env.sql(&insert(40));
     poll(&mut env.client, claim, record, &mut send);
     let dry_run = [&["cutover", "--dry-run"], flags].concat();
-    let before = env.run_ok(&dry_run).stderr;
+    let before = refused(&mut env, &dry_run);
     assert!(
         before.contains(r#"! header "message-id" disappears (40 records)"#),
         "{before}"
     );
-    assert!(before.ends_with("then repeat this dry run\n"), "{before}");
+    assert!(before.contains("then repeat this dry run\n"), "{before}");
     paste(&mut env, &before);
     let after = env.run_ok(&dry_run).stderr;
     assert!(
@@ -213,11 +227,9 @@ fn consumers_of_a_poller_with_a_flag_and_no_index_apply_each_event_once() {
 }
 
 #[apply(test)]
-fn init_warns_of_moved_keys_after_a_poller_that_deletes_its_rows() {
-    let env = after_poller("DELETE FROM outbox_event");
-    let dry_run = env.run_ok(&["init", "--dry-run"]).stderr;
-    let real = env.run_ok(&["init", "--wait", "100"]).stdout;
-    for printed in [&dry_run, real.split("\ncreated ").next().unwrap()] {
+fn init_refuses_moved_keys_after_a_poller_that_deletes_its_rows() {
+    let mut env = after_poller("DELETE FROM outbox_event");
+    for printed in [&["init", "--dry-run"][..], &["init"]].map(|init| refused(&mut env, init)) {
         for expected in [
             "keys will move",
             "\n  partitioner = \"crc32\"",
@@ -226,6 +238,7 @@ fn init_warns_of_moved_keys_after_a_poller_that_deletes_its_rows() {
             assert!(printed.contains(expected), "{expected}: {printed}");
         }
     }
+    env.run_ok(&["init", ACCEPT, "--wait", "100"]);
     assert!(!env.run_ok(&["init"]).stdout.contains("compared"));
 }
 
@@ -241,13 +254,15 @@ fn init_beside_a_poller_advises_cutover_before_it_publishes() {
         "{refused}"
     );
     let warning = "every event will be published twice";
-    let dry_run = ["init", "--publish-existing", "--dry-run"];
+    let printed = self::refused(&mut env, &["init", "--from-now"]);
+    assert!(printed.contains(warning), "{printed}");
+    let dry_run = ["init", "--publish-existing", "--dry-run", ACCEPT];
     assert!(env.run_ok(&dry_run).stderr.contains(warning));
     env.sql("ALTER TABLE outbox_event ALTER published_at SET DEFAULT now()");
     assert!(!env.run_ok(&dry_run).stderr.contains(warning));
     env.sql("ALTER TABLE outbox_event ALTER published_at DROP DEFAULT");
     let real = env
-        .run_ok(&["init", "--publish-existing", "--wait", "100"])
+        .run_ok(&["init", "--publish-existing", ACCEPT, "--wait", "100"])
         .stdout;
     let (before, _) = real.split_once("published 40 existing rows").unwrap();
     assert!(before.contains(warning), "{real}");
@@ -262,7 +277,7 @@ fn init_beside_a_poller_advises_cutover_before_it_publishes() {
     let drop = ["drop", "--give-up-undelivered", &env.slot];
     assert!(before.contains(&drop.join(" ")), "{real}");
     env.run_ok(&drop);
-    let drained = env.run_ok(&["cutover", "--no-flag", "--drain", "--wait", "100"]);
+    let drained = env.run_ok(&["cutover", "--no-flag", "--drain", ACCEPT, "--wait", "100"]);
     assert!(
         drained.stdout.contains("delivered 3 events"),
         "{drained:#?}"
@@ -271,9 +286,30 @@ fn init_beside_a_poller_advises_cutover_before_it_publishes() {
 }
 
 #[apply(test)]
+fn only_the_first_cutover_refuses_what_consumers_would_notice() {
+    let mut env = after_poller(MARK);
+    let cutover = ["cutover", "--no-flag", "--wait", "100"];
+    for arguments in [cutover, ["cutover", "--after-id", "40", "--wait=100"]] {
+        let printed = refused(&mut env, &arguments);
+        let error = printed.lines().last().unwrap();
+        assert!(
+            error.contains("keys can move") && error.contains(r#""message-id" disappears"#),
+            "{printed}"
+        );
+    }
+    env.run_ok(&[&cutover[..], &[ACCEPT]].concat());
+    env.sql(
+        r#"ALTER TABLE outbox_event DISABLE TRIGGER "~outbox_tailer", ADD deliver_at timestamptz"#,
+    );
+    env.run_ok(&cutover);
+}
+
+#[apply(test)]
 fn cutover_says_what_becomes_of_pollers_alerts_and_cleanups() {
-    let env = after_poller(MARK);
-    let printed = env.run_ok(&["cutover", "--no-flag", "--dry-run"]).stderr;
+    let mut env = after_poller(MARK);
+    let printed = env
+        .run_ok(&["cutover", "--no-flag", "--dry-run", ACCEPT])
+        .stderr;
     for expected in [
         r#"pollers must select rows by column "published_at""#,
         "oldest pending row",
@@ -282,11 +318,9 @@ fn cutover_says_what_becomes_of_pollers_alerts_and_cleanups() {
     ] {
         assert!(printed.contains(expected), "{expected}: {printed}");
     }
-    let printed = env
-        .run_ok(&["cutover", "--after-id", "40", "--dry-run"])
-        .stderr;
+    let printed = refused(&mut env, &["cutover", "--after-id", "40", "--dry-run"]);
     assert!(printed.contains(r#"id_header = "message-id""#), "{printed}");
-    assert!(printed.ends_with("then repeat this dry run\n"), "{printed}");
+    assert!(printed.contains("then repeat this dry run\n"), "{printed}");
 }
 
 #[apply(test)]
@@ -297,7 +331,9 @@ fn the_comparison_finds_old_rows_through_the_index_and_never_scans_the_table() {
     env.sql(&insert(20_000));
     let compares = |env: &TestEnv, expected: &str| {
         eventually("Kafka answers in time", || {
-            let printed = env.run_ok(&["init", "--from-now", "--dry-run"]).stderr;
+            let printed = env
+                .run_ok(&["init", "--from-now", "--dry-run", ACCEPT])
+                .stderr;
             let summary = printed
                 .lines()
                 .find(|line| line.contains("newest 40 records"))?;

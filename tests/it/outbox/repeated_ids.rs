@@ -88,7 +88,7 @@ fn a_row_that_was_not_streamed_stands_for_no_other_row() {
     lose_slot(&mut env, worker);
     env.sql("TRUNCATE outbox_event");
     write(&mut env, 2, "new of 2");
-    assert_eq!(recover(&env, &[])["published"], 1);
+    assert_eq!(recover(&env, &["--accept-deleted-rows"])["published"], 1);
     assert_eq!(
         published(&env),
         ["after the gap", "new of 2", "old of 1", "streamed"]
@@ -133,7 +133,7 @@ fn a_record_proves_only_the_row_with_its_topic_and_value() {
     env.sql(&format!("INSERT INTO other VALUES (1, 1, '{end}', 'of 1'), (2, 1, '{end}', 'of 2'), (3, 1, '{end}', 'equal'), (3, 1, '{end}.second', 'equal')"));
     // The record of this row is in the topic, although no watermark covers the row any more.
     env.sql("UPDATE outbox_event SET payload = payload WHERE order_id = 2");
-    let report = recover(&env, &[]);
+    let report = recover(&env, &["--accept-deleted-rows"]);
     let counts = ["published", "unproven", "delivered"].map(|name| report[name].as_u64());
     assert_eq!(counts, [4, 1, 1].map(Some), "{report}");
     assert_eq!(

@@ -192,6 +192,11 @@ fn a_deleted_event_is_left_to_an_operator_even_after_a_restart() {
     let owner = env.postgres.url(&env.database);
     let dry = env.run_ok(&["--database-url", &owner, "recover", "--dry-run"]);
     assert!(dry.stderr.contains(reason), "{dry:#?}");
+    let stopped = env.run_retrying_timeouts(&["--database-url", &owner, "recover"]);
+    assert!(
+        stopped.code == Some(2) && stopped.stderr.contains("--accept-deleted-rows"),
+        "{stopped:#?}"
+    );
 }
 
 #[apply(test)]
@@ -266,7 +271,14 @@ fn check_says_beforehand_what_would_make_it_decline() {
     );
 
     let owner = env.postgres.url(&env.database);
-    env.run_ok(&["--database-url", &owner, "recover", "--wait", "100"]);
+    env.run_ok(&[
+        "--database-url",
+        &owner,
+        "recover",
+        "--accept-deleted-rows",
+        "--wait",
+        "100",
+    ]);
     worker.wait_until_streaming();
     assert_eq!(all_arrive(&mut env), 0);
     worker.stop();

@@ -163,7 +163,7 @@ fn the_slot_is_kept_for_the_deleted_events_of_a_recreated_table() {
     }
     drop_slot(&mut env);
     env.configure(set().postgres("worker_role = 'postgres'"));
-    let recovered = env.run_ok(&["recover", "--wait", "100"]);
+    let recovered = env.run_ok(&["recover", "--accept-deleted-rows", "--wait", "100"]);
     assert!(recovered.stderr.contains("to grant them"), "{recovered:#?}");
     assert_eq!(env.topic.count(), 1);
 }
@@ -193,7 +193,7 @@ fn the_stop_after_a_healthy_replacement_claims_only_what_is_known() {
             "DROP TABLE outbox_event; ALTER TABLE copy RENAME TO outbox_event; ALTER PUBLICATION {publication} ADD TABLE outbox_event"
         ));
         env.insert(1, 2);
-        let recover = ["recover", "--wait", "100"];
+        let recover = ["recover", "--accept-deleted-rows", "--wait", "100"];
         env.assert_usage_error(
             &recover,
             &[evidence, "docs/changes.md#replacing-the-outbox"],

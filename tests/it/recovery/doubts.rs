@@ -142,7 +142,10 @@ fn recover_prints_every_doubt_and_continues_if_none_needs_a_choice() {
     deliver_and_lose_slot(&mut env, |env| env.insert(1, 1));
     env.sql("TRUNCATE outbox_event; UPDATE outbox_tailer.position SET database = 'production'");
     env.insert(2, 2);
-    for arguments in [&["--json", "--dry-run"][..], &["--json"]] {
+    for arguments in [
+        &["--json", "--dry-run"][..],
+        &["--json", "--accept-deleted-rows"],
+    ] {
         let output = recovers(&env, arguments);
         let report: Value = serde_json::from_str(output.stdout.lines().last().unwrap()).unwrap();
         let doubts = report["doubts"].as_array().unwrap();
@@ -511,4 +514,54 @@ fn a_table_that_has_become_a_partition_keeps_its_proof() {
     env.insert(20, 1);
     assert_recovers(&env, &[], &json!({ "published": 4, "doubts": [] }));
     assert_eq!(rows_after_pruning(&mut env), 1);
+}
+
+/// Returns an outbox whose topic is not compacted, and has revisions 1 and 2 of key 1. The slot is lost.
+fn after_two_revisions() -> TestEnv {
+    let mut env = environment(&[]);
+    deliver_and_lose_slot(&mut env, |env| env.insert(1, 2));
+    env
+}
+
+/// Commits each key and revision in a transaction of its own.
+fn write_revisions(env: &mut TestEnv, rows: &[(i64, i64)]) {
+    for (key, revision) in rows {
+        env.sql(&format!(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES ({key}, {revision}, 'E', '{{}}')"
+        ));
+    }
+}
+
+#[apply(test)]
+fn restarted_revisions_stop_a_recovery_if_a_record_or_a_row_shows_them() {
+    let without_header = "headers = []\norder = 'revision'";
+    for (change, settings) in [
+        ("DELETE FROM outbox_event", ""),
+        (
+            "ALTER TABLE outbox_event DROP CONSTRAINT outbox_order_revision_key",
+            without_header,
+        ),
+    ] {
+        let mut env = after_two_revisions();
+        let topic = &env.topic.name;
+        env.configure(set().outbox(format!(
+            "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{topic}'\n{settings}"
+        )));
+        env.sql(change);
+        write_revisions(&mut env, &[(1, 3), (1, 1), (2, 1), (2, 2)]);
+        let accept = "--accept-deleted-rows";
+        let says = [&["2 events have a key that"][..], RECREATED_KEY_ADVICE].concat();
+        env.assert_usage_error(&["recover", accept], &says);
+        assert_eq!(env.topic.count(), 2);
+        let expected = json!({ "published": 2, "not_streamed": 2 });
+        assert_recovers(&env, &[accept, "--omit-unproven"], &expected);
+    }
+}
+
+#[apply(test)]
+fn overlapping_transactions_do_not_stop_a_recovery() {
+    let mut env = after_two_revisions();
+    // Revision 2 has the older transaction id, as if its writer had waited for the key's lock.
+    write_revisions(&mut env, &[(2, 2), (2, 1), (1, 3)]);
+    assert_recovers(&env, &[], &json!({ "published": 3, "doubts": [] }));
 }

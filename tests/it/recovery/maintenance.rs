@@ -181,7 +181,7 @@ fn a_new_payload_type_repeats_no_event_and_hides_no_reused_id() {
     write(&mut env, 3, "{}");
     env.sql(TO_JSONB);
     write(&mut env, 4, "{}");
-    let report = report(&env, &[]);
+    let report = report(&env, &["--accept-deleted-rows"]);
     let counts = ["published", "unproven", "delivered"].map(|name| report[name].as_u64());
     assert_eq!(counts, [3, 1, 1].map(Some), "{report}");
 }

@@ -225,7 +225,7 @@ fn a_row_that_postgresql_cannot_send_is_a_refusal_whose_advice_works() {
         huge
     );
     env.drop_slot();
-    env.run_ok(&["recover", "--wait", "100"]);
+    env.run_ok(&["recover", "--accept-deleted-rows", "--wait", "100"]);
     worker.wait_for_session(2);
     env.topic.wait_for([&next]);
     worker.stop();

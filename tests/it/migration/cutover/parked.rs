@@ -7,7 +7,7 @@ use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::unpublishable::{configure_on_poison, insert_large, wait_for_parked};
 use crate::support::worker::{self, Worker};
 
-const ROLLBACK: &str = "a new event for that key, but only once the trigger is enabled again";
+const ROLLBACK: &str = "roll its key back: key 2";
 
 /// Parks revision 100 of order 2, and makes the worker halt at a row of `order` that bypassed the
 /// trigger.
@@ -57,7 +57,8 @@ fn a_drain_waits_for_the_parked_events_of_a_bypassed_rows_key() {
 #[before_release]
 fn a_drain_does_not_wait_for_the_parked_events_of_another_key() {
     let (env, mut worker) = halted_with_a_parked_event(3);
-    env.run_ok(&["cutover", "--drain"]);
+    let drain = env.run_ok(&["cutover", "--drain"]).stderr;
+    assert!(!drain.contains("roll its key back"), "{drain}");
     assert_eq!(revisions(&env, 1), ["1"]);
     worker.stop();
 }
@@ -69,9 +70,9 @@ fn the_advice_ends_with_the_newest_event_after_a_poller_has_overtaken_a_parked_o
     let cutover = env.run_ok(&["cutover"]).stderr;
     pollers.into_iter().for_each(Poller::stop);
     assert!(cutover.contains(ROLLBACK), "{cutover}");
-    let status = env.run(&["status"]).stdout;
-    let (before_retry, _) = status.split_once("parked --retry").expect(&status);
-    assert!(before_retry.contains(ROLLBACK), "{status}");
+    // The limit still keeps the event parked.
+    let retry = env.run(&["parked", "--retry"]).stderr;
+    assert!(retry.contains(ROLLBACK), "{retry}");
 
     pay_all(&mut env, 2..3);
     retry_with_a_higher_limit(&env);

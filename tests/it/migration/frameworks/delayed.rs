@@ -12,8 +12,12 @@ use crate::support::settings::set;
 use crate::support::test_env::TestEnv;
 use crate::support::unpublishable::wait_for_parked;
 
-const CUTOVER: [&str; 9] = [
+const ACCEPT: &str = "--accept-differences";
+
+/// No setting for the status column ends the doubt about CAP's table, so this accepts it.
+const CUTOVER: [&str; 10] = [
     "cutover",
+    ACCEPT,
     "--flag",
     "StatusName",
     "--pending",
@@ -267,7 +271,7 @@ fn cutover_after_an_id_refuses_while_an_earlier_row_is_delayed() {
 fn prune_keeps_a_delayed_row_that_an_earlier_configuration_called_delivered() {
     let mut env = cap_table();
     insert(&mut env, 2, "Delayed");
-    env.run_ok(&["cutover", "--after-id", "2", "--wait", "100"]);
+    env.run_ok(&["cutover", "--after-id", "2", ACCEPT, "--wait", "100"]);
     env.settings.outbox += DELAYED;
     env.write_config();
     let mut worker = env.start_streaming();
@@ -404,7 +408,7 @@ fn delayed_values_match_booleans_and_padded_text_or_are_rejected() {
 #[before_release]
 fn a_delayed_status_parks_rows_but_does_not_end_the_warning_about_cap() {
     let mut env = cap_table();
-    let init = ["init", "--from-now", "--wait", "100"];
+    let init = ["init", "--from-now", ACCEPT, "--wait", "100"];
     assert!(env.run_ok(&init).stderr.contains("meant for later"));
     env.settings.outbox +=
         "on_poison = 'park_key'\ndelayed = { column = 'StatusName', values = ['Delayed'] }\n";
@@ -445,7 +449,19 @@ fn delayed_is_advised_only_for_a_due_time_that_can_be_null() {
         env.sql(&format!("ALTER TABLE events ALTER available_at {change}"));
         let found = finding(&env, "cutover", "delayed_rows").unwrap();
         assert_eq!(found["severity"], severity, "{change}");
-        let plan = env.run_ok(&["cutover", "--dry-run"]).stderr;
+        if severity == "warning" {
+            for command in [&["cutover"][..], &["cutover", "--dry-run"], &["init"]] {
+                let refused = env.run_retrying_timeouts(command);
+                let error = refused.stderr.lines().last().unwrap_or_default();
+                assert!(
+                    refused.code == Some(2) && error.contains(setting) && error.contains(ACCEPT),
+                    "{refused:#?}"
+                );
+            }
+        } else {
+            env.run_ok(&["cutover", "--dry-run"]);
+        }
+        let plan = env.run_ok(&["cutover", "--dry-run", ACCEPT]).stderr;
         assert!(plan.contains("suggests a due time"), "{plan}");
         assert_eq!(plan.contains(setting), severity == "warning", "{plan}");
     }

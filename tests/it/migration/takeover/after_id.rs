@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::{WITH_MESSAGE_ID, insert, librdkafka, poll, shop};
+use super::{ACCEPT, WITH_MESSAGE_ID, insert, librdkafka, poll, shop};
 use crate::support::failovers::restored_in_one_transaction;
 use crate::support::pruning::{
     EAGER, prune_leaving_unproven, release_incomparable, watermark_passed,
@@ -31,7 +31,7 @@ fn cut_over(mut env: TestEnv) -> TestEnv {
     poll(&mut env.client, claim, WITH_MESSAGE_ID, &mut send);
     env.sql("ALTER TABLE outbox_event DROP published_at");
     env.sql(&insert(5));
-    let printed = env.run_ok(&["cutover", "--after-id", "50", "--wait", "100"]);
+    let printed = env.run_ok(&["cutover", "--after-id", "50", ACCEPT, "--wait", "100"]);
     let kept = "prune keeps the 1 event that has no record";
     assert!(printed.stderr.contains(kept), "{printed:#?}");
     env

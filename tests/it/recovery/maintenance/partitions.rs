@@ -76,7 +76,11 @@ fn partitions_that_leave_during_a_gap_are_named() {
     env.assert_usage_error(&["recover"], &[names, "attach it again", "--omit-unproven"]);
     assert_eq!(env.topic.count(), 4);
     env.sql("ALTER TABLE outbox_event ATTACH PARTITION one FOR VALUES FROM (1) TO (2)");
-    let report = report(&env, &[]);
+    env.assert_usage_error(
+        &["recover"],
+        &["public.two (dropped)", "--accept-deleted-rows"],
+    );
+    let report = report(&env, &["--accept-deleted-rows"]);
     assert_eq!(report["published"], 4);
     assert!(
         report["doubts"]

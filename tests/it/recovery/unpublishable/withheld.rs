@@ -126,7 +126,7 @@ fn check_namesake_of_parked_event(change: &str) {
     store.write("customer", 42, 1);
     store.env.sql(change);
     store.request_retry();
-    recovers(&store.env, &[]);
+    recovers(&store.env, &["--accept-deleted-rows"]);
     assert_eq!(store.parked(), 3);
     assert_eq!(store.deliver_parked(), ["oversized", "order 2"]);
     assert_eq!(payloads(&store.customers), ["customer 1"]);
@@ -201,7 +201,7 @@ fn a_skipped_event_whose_row_is_deleted_hides_none_of_another_key() {
     store.write("customer", 77, 1);
     store.env.run_ok(&["skip", "1"]);
     drop_slot(&mut store.env);
-    recovers(&store.env, &[]);
+    recovers(&store.env, &["--accept-deleted-rows"]);
     assert_eq!(payloads(&store.customers), ["customer 1"]);
 }
 

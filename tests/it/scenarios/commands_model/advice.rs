@@ -262,13 +262,18 @@ impl History<'_> {
     }
 
     /// Checks that no event has become the last record of a key that had a newer one. The manual
-    /// excuses that if the application has deleted the rows of the newer ones, or if a poller has overtaken the stream.
+    /// excuses that if the application has deleted the rows of the newer ones, or if a poller has overtaken the stream
+    /// and a command has named the key. No command can if a row is deleted, and none need if a newer event is due.
     fn judge_rollbacks(&mut self, before: &[Event]) -> Verdict {
         let rolls_back = |at: usize| {
             let event = &self.events[at];
             let mut committed_later = before[at..].iter().zip(&self.events[at..]);
             let had_newer = committed_later.any(|(then, now)| {
-                let is_excused = now.row == Row::Deleted || now.has_escaped && before[at].is_due();
+                let is_covered = now.is_warned_of
+                    || event.row != Row::Stored
+                    || self.events.iter().any(|it| it.follows(now) && it.is_due());
+                let is_excused =
+                    now.row == Row::Deleted || now.has_escaped && before[at].is_due() && is_covered;
                 now.follows(event) && then.record == Record::Present && !is_excused
             });
             let mut newer = self.events.iter().filter(|it| it.follows(event));

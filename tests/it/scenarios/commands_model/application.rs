@@ -130,6 +130,7 @@ impl History<'_> {
             is_pending: false,
             is_marked: false,
             has_escaped: false,
+            is_warned_of: false,
         })
     }
 

@@ -101,6 +101,8 @@ pub struct Event {
     pub is_marked: bool,
     /// Whether a poller has published it, because it had bypassed the cutover trigger.
     pub has_escaped: bool,
+    /// Whether a command has since warned that its key might be rolled back.
+    pub is_warned_of: bool,
 }
 
 impl Event {

@@ -302,8 +302,13 @@ impl History<'_> {
         } else if offers("--allow-rollback") {
             (self.is_settling || self.serial.is_multiple_of(2))
                 .then(|| "--allow-rollback".to_owned())
+        } else if offers("--accept-differences") {
+            Some("--accept-differences".to_owned())
         } else if command.is_advised && question.contains(" (detached") {
             None // the first choice is to attach the partition
+        } else if offers("--accept-deleted-rows") && !question.contains("pg_drop_replication_slot")
+        {
+            Some("--accept-deleted-rows".to_owned())
         } else if offers("--omit-unproven") && !line.contains("--repeat-unproven") {
             Some(self.choose_for_unproven(line, question))
         } else {
@@ -317,6 +322,13 @@ impl History<'_> {
         let step = command.step;
         let has_failed = command.was_killed || output.code != Some(0);
         let may_have_effect = command.was_killed || output.code == Some(0);
+        for warning in (output.stderr.lines()).filter(|line| line.contains("roll its key back: ")) {
+            let names = |e: &Event| {
+                warning.contains(&format!("public.t{} ", e.table))
+                    && warning.contains(&format!("key {}", e.key))
+            };
+            self.change(|e| e.has_escaped && names(e), |e| e.is_warned_of = true);
+        }
         let forget = |e: &mut Event| e.record = Record::Forgotten;
         match step.action {
             AcceptLostTopic if may_have_effect => {
