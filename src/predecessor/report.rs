@@ -12,7 +12,7 @@ use crate::core::{Diagnostic, plural::counted_as, quote};
 
 /// Says what a verdict covers.
 const COVERAGE: &str = "note: a verdict covers the topic, partition, key, headers and value of the compared records, and timestamps that come from a column; other kinds of events might differ";
-const BUILT_AT_INSERT: &str = "note: the worker builds a record at the INSERT, but this comparison reads today's rows; check that nothing sets a column of the record later, even in the same transaction";
+const BUILT_AT_COMMIT: &str = "note: the worker builds a record at the commit, but this comparison reads today's rows; check that nothing sets a column of the record later";
 
 #[derive(Clone, Copy)]
 pub(super) struct ReportOptions {
@@ -83,7 +83,7 @@ pub(super) fn findings(
     }
     // Without a record, a real run is probably that of a new service.
     if comparison.sampled() > 0 || options.is_dry_run {
-        lines.push(BUILT_AT_INSERT.to_owned());
+        lines.push(BUILT_AT_COMMIT.to_owned());
     }
     lines.extend(advice(suggestion));
     let unrecorded = comparison.unrecorded.iter();

@@ -482,7 +482,7 @@ fn the_report_names_members_springs_header_and_what_it_cannot_see() {
     for expected in [
         "members changed: a\n",
         "Spring reserves",
-        "a record at the INSERT",
+        "a record at the commit",
     ] {
         takeover.assert_says(expected);
     }

@@ -53,7 +53,7 @@ pub(super) async fn check(ctx: &Context<'_>, is_accepted: bool) -> Result<()> {
     let with_handback = cause.with_steps([
         Step::new("the cutover stays unfinished, but a worker would finish it; so keep the pollers running, start no worker, and stop any that is waiting"),
         Step::with("to return the new events to the pollers, run", handback),
-        Step::new("fix the application, so that its INSERT has the final values"),
+        Step::new("turn updates on as `outbox-tailer check` describes, or give the INSERT the final values"),
         Step::new("then repeat the cutover"),
     ]);
     differences::refuse(&[with_handback], is_accepted)

@@ -50,6 +50,10 @@ pub struct Descriptor {
     /// Whether the server supports `FOR ALL TABLES EXCEPT` (PostgreSQL 19). It is not stored.
     #[serde(skip)]
     pub supports_except: bool,
+    /// Whether a table that is missing from the publication may join it only if that stops publishing
+    /// updates. It is not stored.
+    #[serde(skip)]
+    pub must_end_updates: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -436,6 +440,7 @@ mod tests {
             filtered: false,
             quoted_names: [("public.o".into(), r#""public"."o""#.into())].into(),
             supports_except: false,
+            must_end_updates: false,
         }
     }
 

@@ -3,7 +3,7 @@
 //! PostgreSQL rejects every UPDATE of a table whose updates are published and that has no usable
 //! replica identity (`CheckCmdReplicaIdentity` in `execReplication.c`).
 
-use super::descriptor::table_parameters;
+use super::descriptor::{Descriptor, PublicationDefinition, table_parameters};
 use crate::config::Config;
 use crate::core::quote::{self, Command};
 use crate::core::{Diagnostic, Step};
@@ -75,6 +75,21 @@ pub(crate) async fn unsuitable_table(
     config: &Config,
 ) -> Result<Option<Diagnostic>> {
     first_obstacle(client, config, "").await
+}
+
+/// Sets [`Descriptor::must_end_updates`], so that the advice to add a table is safe to follow.
+pub(crate) async fn examine_missing_tables(
+    client: &impl Query,
+    config: &Config,
+    mut now: Descriptor,
+) -> Result<Descriptor> {
+    let is_ours = |it: &PublicationDefinition| it.update && !it.delete && !it.all_tables;
+    if now.publication.as_ref().is_some_and(is_ours)
+        && now.tables.values().flatten().any(|it| it.member.is_none())
+    {
+        now.must_end_updates = unsuitable_table(client, config).await?.is_some();
+    }
+    Ok(now)
 }
 
 async fn first_obstacle(

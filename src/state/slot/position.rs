@@ -13,7 +13,8 @@ use super::refusal::LastRefusal;
 use crate::config::Config;
 use crate::core::{Lsn, start_check::System};
 use crate::error::{Error, Result, UNMARKED};
-use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition};
+use crate::postgres::catalog::descriptor::{self, Descriptor, PartitionDefinition};
+use crate::postgres::catalog::updates::examine_missing_tables;
 use crate::postgres::xid::long_age;
 use crate::postgres::{CouldNot, Query, encoding::storable_json};
 use crate::state::audit;
@@ -24,7 +25,6 @@ pub(crate) mod destinations;
 pub(crate) mod partitions;
 mod row;
 
-pub(crate) use crate::postgres::catalog::descriptor::describe;
 pub(crate) use row::{
     PositionRow, PositionView, WRITTEN_BY_SQL, read, read_to_migrate, read_view, require,
 };
@@ -35,6 +35,11 @@ const ACCEPT: &str = "record the new publication definition";
 
 /// The key of the advisory lock that commands share while they wait for the position of slot `$1`.
 pub(crate) const WAITERS_LOCK: &str = "hashtextextended('outbox-tailer waiters ' || $1::text, 0)";
+
+/// Reads the current definition of the publication and the configured tables.
+pub(crate) async fn describe(client: &impl Query, config: &Config) -> Result<Descriptor> {
+    examine_missing_tables(client, config, descriptor::describe(client, config).await?).await
+}
 
 /// Inserts the position row of a slot. Fails if one exists.
 ///

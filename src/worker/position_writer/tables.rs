@@ -16,6 +16,7 @@ use crate::config::Config;
 use crate::core::Lsn;
 use crate::error::{Cause, Error, Result};
 use crate::postgres::catalog::descriptor::{Descriptor, DescriptorDiff, table_parameters};
+use crate::postgres::catalog::updates::examine_missing_tables;
 use crate::state::slot::diagnosis::StartProblem;
 use crate::state::slot::position;
 use crate::state::tables;
@@ -107,6 +108,9 @@ impl SessionTables {
         now: Descriptor,
     ) -> Result<()> {
         let now = now.with_quoted_names(&self.config.tables);
+        let now = db
+            .run(examine_missing_tables(db.client, &self.config, now))
+            .await?;
         let is_added = |name: &&String| {
             !now.tables.contains_key(*name) && self.config.pattern_for(name).is_some()
         };

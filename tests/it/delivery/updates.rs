@@ -314,3 +314,20 @@ fn a_dropped_key_is_reported_with_a_remedy_that_works() {
     });
     worker.stop();
 }
+
+#[apply(test)]
+fn the_advice_to_add_a_replaced_table_without_a_key_turns_updates_off() {
+    let mut env = with_key();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(&format!(
+        "DROP TABLE outbox; CREATE TABLE outbox ({COLUMNS})"
+    ));
+    let turn_off = "SET (publish = 'insert')";
+    let halt = worker.wait_for_refusal("publication");
+    assert!(halt.contains(turn_off), "{halt}");
+    let missing = finding(&env, "run", "publication_without_table").unwrap();
+    env.sql(&fix_of(&missing));
+    env.sql("UPDATE outbox SET sent = true");
+    worker.kill();
+}

@@ -436,6 +436,7 @@ fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
         "cutover",
         "--no-flag",
         "--dry-run",
+        "--accept-differences",
     ]);
 }
 
@@ -815,7 +816,7 @@ fn a_partitioned_outbox_is_handed_back_before_and_after_streaming_has_started() 
     // The completed handback does not affect a new slot.
     env.slot.push_str("_anew");
     env.write_config();
-    env.run_ok(&["init", "--from-now"]);
+    env.run_ok(&["init", "--from-now", "--accept-differences"]);
     pay_all(&mut env, 1..4);
     env.sql(&format!("SELECT pg_drop_replication_slot('{}')", env.slot));
     let recovered = env.run_ok(&["recover"]);

@@ -94,6 +94,10 @@ impl Descriptor {
                     );
                 }
                 None if !p.all_tables => {
+                    let add = match self.must_end_updates {
+                        true => format!("SET ({}); {alter} {add}", publish_option(false)),
+                        false => add,
+                    };
                     return with_fix(
                         Defect::NotPublished,
                         format!("table {name} is not in publication {publication}"),
