@@ -35,6 +35,7 @@ use crate::outbox::reading::{
 use crate::output::{Report, note};
 use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
+use crate::setup::updates::end_if_harmful;
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
 use crate::state::audit::{self, RecoverDetail};
@@ -257,6 +258,7 @@ async fn replace_slot(
     if now.publication.is_none() {
         publication::create(ctx, updates::are_wanted(ctx.client(), config).await?).await?;
     }
+    end_if_harmful(ctx).await?;
     let mut temporary = TemporarySlot::create(ctx).await?;
     let transaction = temporary
         .begin_in_snapshot(&mut reader.client, ctx.wait)

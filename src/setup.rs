@@ -21,4 +21,4 @@ pub(crate) mod publication;
 mod sources;
 mod split;
 pub(crate) mod trigger;
-mod updates;
+pub(crate) mod updates;

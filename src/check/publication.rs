@@ -60,6 +60,9 @@ pub(super) fn check(server: &Server, now: &Descriptor, has_slot: bool, row: Opti
     }
     if let Some(excess) = now.excess() {
         let fix = match &now.publication {
+            Some(it) if has_slot && !(it.delete || it.truncate || it.all_tables) => {
+                "run `outbox-tailer init` as the publication's owner, which turns updates off"
+            }
             _ if has_slot => {
                 "none while the slot is in use, because changing the publication halts the worker; correct it the next time you run `outbox-tailer init --start-over`"
             }

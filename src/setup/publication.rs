@@ -18,7 +18,7 @@ use crate::postgres::{
     catalog::updates::obstacle,
 };
 use crate::setup::locks::{lock_command, lock_out_writers, names};
-use crate::setup::updates::Switch;
+use crate::setup::updates::adjust_for_new_slot;
 use crate::state::audit::{PublicationVersion, SlotOrigin};
 use crate::state::context::Context;
 use crate::state::slot::position;
@@ -45,15 +45,7 @@ pub(crate) async fn create(ctx: &Context<'_>, wants_updates: bool) -> Result<boo
     if now.publication.is_some() || now.filtered {
         require_suitable(&now, ctx.config)?;
         outln!("kept publication {name}");
-        if let Some(switch @ Switch::On) =
-            Switch::find(ctx.client(), ctx.config, wants_updates).await?
-        {
-            let what = format!("turn updates on in publication {name}");
-            ctx.execute(&what, &switch.statement(ctx.config)).await?;
-            if !ctx.dry_run {
-                switch.announce(ctx.config);
-            }
-        }
+        adjust_for_new_slot(ctx, wants_updates).await?;
         if let Some(excess) = now.excess() {
             outln!(
                 "note: {excess}; the worker ignores and counts the changes that it does not need"

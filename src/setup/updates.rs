@@ -41,7 +41,10 @@ impl Switch {
             schema::exists(client).await? && position::is_shared(client, slot, name).await?;
         Ok(match (has_updates, obstacle(client, config).await?) {
             (false, None) if are_wanted && !is_shared => Some(Switch::On),
+            // Switching back to an adopted connector needs its publication unchanged.
+            (true, _) if !are_wanted && config.postgres.updates.is_none() => None,
             (true, None) if !are_wanted && !is_shared => Some(Switch::Off(None)),
+            (true, why) if config.postgres.row_filter => Some(Switch::Off(why)),
             // The publication's other tables might be there for a subscriber that needs their updates.
             (true, Some(_)) => Self::for_tables(client, config).await?,
             _ => None,
@@ -92,6 +95,27 @@ impl Switch {
                 (why.as_ref()).map_or("postgres.updates is not true", |why| why.message())
             ),
         }
+    }
+}
+
+/// Switches the updates of an existing publication just before a new slot is created, whose position
+/// row will record the result.
+pub(super) async fn adjust_for_new_slot(ctx: &Context<'_>, are_wanted: bool) -> Result<()> {
+    if let Some(switch) = Switch::find(ctx.client(), ctx.config, are_wanted).await? {
+        ctx.execute(CHANGE, &switch.statement(ctx.config)).await?;
+        if !ctx.dry_run {
+            switch.announce(ctx.config);
+        }
+    }
+    Ok(())
+}
+
+/// Turns updates off if they make UPDATE statements fail. The caller records the result.
+pub(crate) async fn end_if_harmful(ctx: &Context<'_>) -> Result<()> {
+    let are_wanted = updates::are_wanted(ctx.client(), ctx.config).await?;
+    match Switch::find(ctx.client(), ctx.config, are_wanted).await? {
+        Some(Switch::Off(Some(_))) => adjust_for_new_slot(ctx, are_wanted).await,
+        _ => Ok(()),
     }
 }
 

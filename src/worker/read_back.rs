@@ -35,6 +35,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A session's sampler, and the task that reads its rows back.
 pub(crate) struct ReadBack {
+    /// No row is read back while the stream applies the updates that this would find.
+    pub is_needed: bool,
     sampler: Sampler,
     renewed: Stopwatch,
     /// Set by the task if it needs samples before the interval has passed.
@@ -45,7 +47,12 @@ pub(crate) struct ReadBack {
 
 impl ReadBack {
     /// Spawns the task for the stream of the walsender with this process id.
-    pub(super) fn start(config: &Config, walsender: i32, status: SharedStatus) -> Self {
+    pub(super) fn start(
+        config: &Config,
+        walsender: i32,
+        status: SharedStatus,
+        is_needed: bool,
+    ) -> Self {
         let (samples, incoming) = mpsc::unbounded_channel();
         let wants_more = Arc::default();
         let reader = RowReader {
@@ -56,6 +63,7 @@ impl ReadBack {
         };
         let outboxes = config.tables.iter().map(|table| &table.outbox);
         ReadBack {
+            is_needed,
             sampler: Sampler::new(outboxes, config.worker.row_bytes_max),
             renewed: Stopwatch::default(),
             wants_more,
@@ -67,7 +75,9 @@ impl ReadBack {
     /// Takes each message that the relay has read, except the rows that it has ignored.
     #[inline]
     pub(super) fn observe(&mut self, message: &[u8]) {
-        if let Some(sample) = self.sampler.take(message) {
+        if (self.is_needed || !message.starts_with(b"I"))
+            && let Some(sample) = self.sampler.take(message)
+        {
             let _ = self.samples.send(sample); // the task ends only with the session
         }
     }

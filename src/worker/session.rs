@@ -366,9 +366,7 @@ impl Session {
             }
         }
         pipeline.counters.tick(state);
-        if let Some(read_back) = &mut pipeline.read_back {
-            read_back.tick();
-        }
+        pipeline.read_back.tick();
         health.tick(state, pipeline, carry);
         Ok(())
     }

@@ -195,8 +195,12 @@ pub(super) async fn start(
         state.publish_in_transactions(TRANSACTION_MAX);
     }
     let pipeline = Pipeline {
-        read_back: lacks_updates
-            .then(|| ReadBack::start(config, stream.walsender, carry.status.clone())),
+        read_back: ReadBack::start(
+            config,
+            stream.walsender,
+            carry.status.clone(),
+            lacks_updates,
+        ),
         source: Source {
             stream,
             encoding,

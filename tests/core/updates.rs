@@ -125,6 +125,23 @@ fn only_a_unique_key_proves_which_row_is_updated() {
 }
 
 #[test]
+fn a_partition_with_another_identity_proves_nothing() {
+    for (identity, expected) in [(b'd', "1=b"), (b'i', "1=a")] {
+        let mut partition = wire::with_key(wire::relation(300, "part", &COLUMNS));
+        let at = partition
+            .windows(6)
+            .position(|it| it == b"part\0d")
+            .unwrap();
+        partition[at + 5] = identity;
+        check(
+            &[partition, insert("1", "a"), update("1", "b")],
+            &[expected],
+            0,
+        );
+    }
+}
+
+#[test]
 fn an_update_after_an_alter_table_is_late_for_the_earlier_rows() {
     let swapped = wire::with_key(wire::relation(
         OUTBOX_OID,

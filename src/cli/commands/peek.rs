@@ -10,6 +10,7 @@
 
 use std::{fmt, time::Duration};
 
+use bytes::Bytes;
 use postgres_protocol::escape::escape_literal;
 use serde::{Serialize, Serializer};
 use tokio::time::timeout;
@@ -21,6 +22,7 @@ use crate::core::record::{Record, Unpublishable};
 use crate::core::routing::{Router, RouterOptions};
 use crate::core::schemas::{InputKind, encode_column_key};
 use crate::core::start_check::consistent_point::ConsistencyCheck;
+use crate::core::updates::{Held, HeldRows};
 use crate::core::{Lsn, Relay, RelayError, Sources, UnpublishableEvent};
 use crate::core::{
     avro::schema_id, pgoutput::texts, plural::counted, quarantine::QuarantinedEvent, quote,
@@ -40,6 +42,7 @@ use crate::state::slot::consistent_point::{self, print_warning};
 use crate::state::slot::diagnosis::{self, StartProblem};
 use crate::state::slot::position::{self, PositionRow};
 use crate::state::slot::snapshot::StateSnapshot;
+use crate::state::slot::updates;
 use crate::state::undelivered::quarantine;
 
 /// After this long without a message, `peek` requests a keepalive from the server.
@@ -107,11 +110,13 @@ async fn show_records(
     };
     let mut relay = Relay::with_options(sources, options);
     relay.set_quarantine(quarantine::read(client, slot, config.worker.quarantine_limit).await?);
+    let rows = updates::held_rows(client, config, row.descriptor.table_oids()).await?;
     let (mut stream, end) = stream_slot_copy(ctx, encoding.is_some()).await?;
     let schemas = SchemaFetcher::new(config);
     let mut preview = Preview {
         config,
         args,
+        rows: rows.unwrap_or_default(),
         relay,
         encoding,
         has_kafka,
@@ -244,6 +249,7 @@ async fn stream_slot_copy(ctx: &Context<'_>, as_stored: bool) -> Result<(Replica
 struct Preview<'a> {
     config: &'a Config,
     args: &'a PeekArgs,
+    rows: HeldRows,
     relay: Relay,
     /// Converts text to UTF-8 if the server sends it in the database's own encoding.
     encoding: Option<Utf8Converter>,
@@ -264,14 +270,16 @@ impl Preview<'_> {
             while let Some(received) = stream.take()? {
                 match received {
                     StreamMessage::Wal { lsn, .. } if lsn > end => return Ok(false),
-                    StreamMessage::Wal { mut data, .. } => {
-                        if let Some(encoding) = &self.encoding {
-                            data = encoding.utf8(data).await?;
+                    StreamMessage::Wal { lsn, data } => {
+                        if !self.rows.hold(lsn, &data) && !self.show(data).await? {
+                            return Ok(true);
                         }
-                        if let Some(record) = self.record(&data).await? {
-                            let is_open = print(&record.render(self.args.json)?)?;
-                            self.shown += u64::from(is_open);
-                            if !is_open || self.shown >= self.args.limit {
+                        while let Some(Held::Message {
+                            bytes, inserted, ..
+                        }) = self.rows.release()
+                        {
+                            self.relay.inserted = inserted;
+                            if !self.show(bytes.into()).await? {
                                 return Ok(true);
                             }
                         }
@@ -300,6 +308,19 @@ impl Preview<'_> {
                 )));
             }
         }
+    }
+
+    /// Prints the record of a pgoutput message, if it has one. Returns whether more are wanted.
+    async fn show(&mut self, mut data: Bytes) -> Result<bool> {
+        if let Some(encoding) = &self.encoding {
+            data = encoding.utf8(data).await?;
+        }
+        let Some(record) = self.record(&data).await? else {
+            return Ok(true);
+        };
+        let is_open = print(&record.render(self.args.json)?)?;
+        self.shown += u64::from(is_open);
+        Ok(is_open && self.shown < self.args.limit)
     }
 
     /// Returns the current partition count of a topic that has had no event yet, which the worker

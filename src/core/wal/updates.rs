@@ -63,6 +63,8 @@ struct Table {
     description: Option<(Vec<u8>, RowIdentity)>,
     /// The number of the first entry with that description.
     described_at: u64,
+    /// Whether a partition has another identity, so that an Update can omit a change of the key.
+    has_odd_partition: bool,
     /// The number of each held row by its key.
     keys: BTreeMap<Vec<u8>, u64>,
     /// The last transaction that has inserted a row.
@@ -72,8 +74,10 @@ struct Table {
 }
 
 impl Table {
+    /// Returns the identity if it proves which row an Update is of.
     fn identity(&self) -> Option<&RowIdentity> {
-        self.description.as_ref().map(|(_, identity)| identity)
+        let (_, identity) = self.description.as_ref()?;
+        (identity.has_key() && !self.has_odd_partition).then_some(identity)
     }
 
     fn key_of(&self, row: Tuple<'_>) -> Option<Vec<u8>> {
@@ -104,6 +108,10 @@ pub struct HeldRows {
     has_keys: bool,
     /// Whether all entries are due.
     is_draining: bool,
+    /// The table that was just described. A partition's description follows that of its table
+    /// (`maybe_send_schema` in `pgoutput.c`).
+    described: Option<u32>,
+    lacks_key: bool,
     /// Counts the transactions.
     transaction: u64,
 }
@@ -123,6 +131,7 @@ impl HeldRows {
     #[inline]
     pub fn hold(&mut self, lsn: Lsn, message: &[u8]) -> bool {
         let mut is_held = !self.entries.is_empty();
+        let described = self.described.take_if(|_| !message.starts_with(b"Y"));
         match message {
             [b'I', body @ ..] => {
                 let (is_large, transaction) = (self.is_too_large(message), self.transaction);
@@ -137,7 +146,7 @@ impl HeldRows {
                 }
             }
             [b'U', body @ ..] => return self.update(body),
-            [b'R', body @ ..] => self.describe(body),
+            [b'R', body @ ..] => self.describe(body, described),
             [b'B', ..] => self.transaction += 1,
             [b'C', ..] => {
                 self.is_draining = is_held;
@@ -215,6 +224,11 @@ impl HeldRows {
         })
     }
 
+    /// Returns whether the stream has had a table to whose rows no update can be applied.
+    pub fn lacks_key(&self) -> bool {
+        self.lacks_key
+    }
+
     fn is_too_large(&self, message: &[u8]) -> bool {
         message.len() > self.limit.min(self.row_bytes_max)
     }
@@ -234,17 +248,24 @@ impl HeldRows {
 
     /// Takes the body of a Relation message. The server repeats one whenever its cache is
     /// invalidated. Only after a real change do later updates not fit the earlier rows.
-    fn describe(&mut self, body: &[u8]) {
+    fn describe(&mut self, body: &[u8], previous: Option<u32>) {
         let (next, transaction) = (self.next_number(), self.transaction);
-        if let Some(table) = self.table(body)
-            && (table.description.as_ref()).is_none_or(|(known, _)| known != body)
-        {
-            table.description = RowIdentity::decode(body).ok().map(|it| (body.into(), it));
-            table.described_at = next;
-            table.keys.clear();
-            if table.inserted_in == Some(transaction) {
-                table.missed_in = Some(transaction);
+        let (oid, identity) = (relation_oid(body).ok(), RowIdentity::decode(body).ok());
+        if let Some(table) = oid.and_then(|oid| self.tables.get_mut(&oid)) {
+            if (table.description.as_ref()).is_none_or(|(known, _)| known != body) {
+                table.description = identity.map(|identity| (body.into(), identity));
+                table.described_at = next;
+                table.keys.clear();
+                if table.inserted_in == Some(transaction) {
+                    table.missed_in = Some(transaction);
+                }
             }
+            self.lacks_key |= table.identity().is_none();
+            self.described = oid;
+        } else if let Some(root) = previous.and_then(|oid| self.tables.get_mut(&oid))
+            && identity.is_some_and(|partition| partition.uses_index)
+        {
+            (root.has_odd_partition, self.lacks_key) = (true, true);
         }
     }
 
@@ -275,7 +296,6 @@ impl HeldRows {
                 table.keys.remove(&key);
             }
             if let Some(identity) = table.identity()
-                && identity.has_key()
                 && table.missed_in == transaction
             {
                 self.hazards.record(Hazard::LateUpdate, &identity.table);

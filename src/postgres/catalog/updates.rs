@@ -3,7 +3,7 @@
 //! PostgreSQL rejects every UPDATE of a table whose updates are published and that has no usable
 //! replica identity (`CheckCmdReplicaIdentity` in `execReplication.c`).
 
-use super::descriptor::{Descriptor, PublicationDefinition, table_parameters};
+use super::descriptor::{Descriptor, PublicationDefinition, publish_option, table_parameters};
 use crate::config::Config;
 use crate::core::quote::{self, Command};
 use crate::core::{Diagnostic, Step};
@@ -143,18 +143,29 @@ pub(crate) async fn failing_tables(
             false => ("UPDATE or DELETE", "updates or deletes"),
         };
         let key = "give it a primary key that is not deferrable and has no generated column, and the default replica identity";
+        let alter = format!(
+            "ALTER PUBLICATION {} SET ({});",
+            quote::quoted_identifier(own),
+            publish_option(false)
+        );
         let turn_off = (has_only_updates && publication == *own).then(|| {
-            Step::with(
-                "or, to publish rows as they were inserted, run",
-                Command::tailer("init"),
-            )
+            [
+                Step::with(
+                    "or, to publish rows as they were inserted, run",
+                    Command::tailer("init"),
+                ),
+                Step::with(
+                    "if that does not turn updates off, run",
+                    Command::sql(&alter),
+                ),
+            ]
         });
         let (table, publication) = (quote::text(&table), quote::text(&publication));
         Diagnostic::new(format!(
             "the application's {statements} statements fail on table {table}: it has no usable replica identity, and publication {publication} publishes {changes}"
         ))
         .with_step(Step::new(key))
-        .with_steps(turn_off)
+        .with_steps(turn_off.into_iter().flatten())
     };
     Ok(found.into_iter().map(describe).collect())
 }

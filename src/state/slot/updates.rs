@@ -6,7 +6,7 @@ use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Result;
 use crate::postgres::Query;
 use crate::postgres::catalog::descriptor::Descriptor;
-use crate::postgres::catalog::updates::obstacle;
+use crate::postgres::catalog::updates::{obstacle, unsuitable_table};
 use crate::state::audit::SlotOrigin;
 use crate::state::schema;
 
@@ -55,10 +55,16 @@ pub(crate) async fn why_off(
         let fix = init("set postgres.updates = true, restart the workers, and run");
         return Ok(Some(Diagnostic::new(why).with_step(fix)));
     }
-    if let Some(obstacle) = obstacle(client, config).await? {
-        return Ok(Some(obstacle));
+    let has_updates = now.publication.as_ref().map(|it| it.update);
+    // Other tables keep `init` from turning updates on, but not the worker from applying them.
+    let obstacle = match has_updates == Some(true) && !config.postgres.row_filter {
+        true => unsuitable_table(client, config).await?,
+        false => obstacle(client, config).await?,
+    };
+    if obstacle.is_some() {
+        return Ok(obstacle);
     }
-    let lacks_updates = now.publication.as_ref().is_some_and(|it| !it.update);
+    let lacks_updates = has_updates == Some(false);
     Ok(lacks_updates.then(|| {
         let name = &config.postgres.publication;
         Diagnostic::new(format!("publication {name} does not include updates")).with_step(init(

@@ -2,6 +2,7 @@
 
 use super::advice;
 use super::headline::StatusLevel::{self, Fine, Incomplete, Waiting};
+use crate::core::hazards::Hazard;
 use crate::core::plural::{counted, counted_as};
 use crate::core::{Diagnostic, Step, quote::Command};
 use crate::error::Destructive;
@@ -70,6 +71,18 @@ pub(super) fn find(facts: &Facts<'_>) -> Vec<Alarm> {
             Incomplete,
             Some(found.message().to_owned()),
             found.clone(),
+            Some(advice::CHANGED_BEFORE_COMMIT),
+        );
+    }
+    let late = Hazard::LateUpdate;
+    if let Some(found) = facts.worker().and_then(|it| it.hazards.get(late.name())) {
+        let remark = Some("an update came too late for its row".to_owned());
+        let found = Diagnostic::new(found.as_str()).with_hint(late.fix());
+        add(
+            late.name(),
+            Incomplete,
+            remark,
+            found,
             Some(advice::CHANGED_BEFORE_COMMIT),
         );
     }

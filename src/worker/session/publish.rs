@@ -38,8 +38,7 @@ pub(crate) struct Pipeline {
     pub topics: TopicResolver,
     pub schemas: SchemaResolver,
     pub counters: Counters,
-    /// `None` if the stream has the updates that it would look for.
-    pub read_back: Option<ReadBack>,
+    pub read_back: ReadBack,
     pub outcome: SessionOutcome,
     /// The configured outbox tables, for the hints in errors about their columns.
     pub tables: Vec<TableConfig>,
@@ -133,12 +132,11 @@ impl Pipeline {
                 {
                     state.relay.inserted = Some(encoding.utf8(inserted.into()).await?.into());
                 }
+                self.read_back.is_needed |= state.rows.lacks_key();
                 let read = state.read(lsn, &message, now);
                 let read = read.map_err(|e| stream_error(&self.tables, e))?;
-                if let Some(read_back) = &mut self.read_back
-                    && !matches!(read, Some(Outcome::Ignored(_)))
-                {
-                    read_back.observe(&message);
+                if !matches!(read, Some(Outcome::Ignored(_))) {
+                    self.read_back.observe(&message);
                 }
                 let Some(outcome) = read else {
                     continue;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::support::eventually;
 use crate::support::findings::{finding, fix_of};
-use crate::support::monitoring::{scrape, wait_for_metric};
+use crate::support::monitoring::{assert_incomplete, scrape, wait_for_metric};
 use crate::support::servers::{self, Postgres, no_conda};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
@@ -185,7 +185,7 @@ fn an_update_beyond_the_limit_is_counted_and_reported() {
         scrape(&mut worker)["hazards_total{kind=\"late_update\"}"],
         1.0
     );
-    assert!(env.run(&["status"]).stdout.contains("came too late"));
+    assert_incomplete(&env, "came too late");
     worker.stop();
 }
 
@@ -330,4 +330,37 @@ fn the_advice_to_add_a_replaced_table_without_a_key_turns_updates_off() {
     env.sql(&fix_of(&missing));
     env.sql("UPDATE outbox SET sent = true");
     worker.kill();
+}
+
+#[apply(test)]
+fn peek_shows_the_committed_values() {
+    let mut env = with_key();
+    env.init();
+    write(&mut env, "a");
+    let shown = env.run_ok(&["peek"]).stdout;
+    assert!(
+        shown.contains("committed") && !shown.contains("inserted"),
+        "{shown}"
+    );
+}
+
+#[apply(test)]
+fn the_read_back_begins_when_a_table_gets_another_identity() {
+    let mut env = with_key();
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql("ALTER TABLE outbox REPLICA IDENTITY FULL");
+    write(&mut env, "a");
+    worker.wait_for_log("between an INSERT and its commit");
+    worker.stop();
+}
+
+#[apply(test)]
+fn recover_turns_off_the_updates_that_make_statements_fail() {
+    let mut env = with_key();
+    env.init();
+    env.drop_slot();
+    env.sql("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
+    env.run_ok(&["recover"]);
+    env.sql("UPDATE outbox SET sent = true");
 }

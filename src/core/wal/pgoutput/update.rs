@@ -70,6 +70,8 @@ impl<'a> Tuple<'a> {
 pub(in crate::core) struct RowIdentity {
     /// The qualified name, which might not be converted to UTF-8 yet.
     pub table: Vec<u8>,
+    /// Whether it has `REPLICA IDENTITY USING INDEX`.
+    pub uses_index: bool,
     /// Whether each column is part of the key. It is empty if no key identifies a row, as with
     /// `REPLICA IDENTITY FULL`, under which two rows can be equal.
     is_key: Vec<bool>,
@@ -81,17 +83,21 @@ impl RowIdentity {
         let mut r = Cursor(body);
         r.u32()?;
         let table = [r.terminated()?, r.terminated()?].join(&b'.');
-        let is_unique = matches!(r.u8()?, b'd' | b'i');
+        let kind = r.u8()?;
         let mut is_key = Vec::new();
         for _ in 0..r.u16()? {
             is_key.push(r.u8()? & 1 != 0);
             r.terminated()?;
             r.take(8)?; // the type and its modifier
         }
-        if !is_unique || !is_key.contains(&true) {
+        if !matches!(kind, b'd' | b'i') || !is_key.contains(&true) {
             is_key.clear();
         }
-        Ok(RowIdentity { table, is_key })
+        Ok(RowIdentity {
+            table,
+            uses_index: kind == b'i',
+            is_key,
+        })
     }
 
     pub(in crate::core) fn has_key(&self) -> bool {
