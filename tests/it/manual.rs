@@ -105,7 +105,12 @@ fn every_command_in_the_manual_prints_what_the_page_shows() {
                     if page == "docs/setup.md" {
                         assert_matches_packaged_config(&text);
                     }
-                    stage.write(&file, &text);
+                    // The tutorial says to use the settings that `compare` has printed.
+                    let kafka = match page.as_str() {
+                        TUTORIAL => "[kafka]\npartitioner = \"crc32\"\n",
+                        _ => "[kafka]\n",
+                    };
+                    stage.write(&file, &text.replace("[kafka]\n", kafka));
                 }
                 PagePart::Toml(_, text) => assert_config_loads(&text),
                 PagePart::Yaml(text) => {

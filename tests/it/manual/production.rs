@@ -98,8 +98,8 @@ pub(super) fn follow(stage: &mut ManualEnv, parts: Vec<PagePart>) -> toml::Table
                     stage.run_and_compare(&step, &mut [(pending, &mut poll)]);
                     if step.command.ends_with("--dry-run") {
                         let printed = stage.printed("output");
-                        let (_, after_sql) = printed.rsplit_once(" TRIGGER ").unwrap();
-                        assert!(after_sql.contains("\"crc32\""), "{printed}");
+                        let remedies = ["\"crc32\"", "--accept-differences"];
+                        assert!(remedies.iter().all(|it| printed.contains(it)), "{printed}");
                         let kafka = config["kafka"].as_table_mut().unwrap();
                         kafka.insert("partitioner".into(), "crc32".into());
                         stage.write("outbox-tailer.toml", &config.to_string());

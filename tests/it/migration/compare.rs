@@ -409,7 +409,7 @@ fn compare_needs_no_logical_wal_and_changes_nothing() {
         "year 9000",
         "--column sent_at",
         "all are equal",
-        "at the INSERT",
+        "at the commit",
     ] {
         rest = rest
             .split_once(expected)
