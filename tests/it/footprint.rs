@@ -86,7 +86,15 @@ impl Setup {
 fn init(env: &mut TestEnv) -> String {
     let role = format!("tailer_{}", env.database);
     env.sql(&format!("CREATE ROLE {role} LOGIN REPLICATION"));
-    env.run_ok(&["init", "--worker-role", &role, "--wait", "100"]);
+    // The topic can have filler records from another producer.
+    env.run_ok(&[
+        "init",
+        "--accept-differences",
+        "--worker-role",
+        &role,
+        "--wait",
+        "100",
+    ]);
     env.log_in_as(&role);
     role
 }

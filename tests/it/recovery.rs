@@ -402,7 +402,7 @@ fn an_unpublishable_event_is_reported_and_skipped_on_request() {
     half_delivered(&mut env);
     let id: String = env.value(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload)
-         SELECT 2, 100, 'OrderPaid', jsonb_build_object('large', string_agg(md5(random()::text), ''))
+         SELECT 2, 21, 'OrderPaid', jsonb_build_object('large', string_agg(md5(random()::text), ''))
          FROM generate_series(1, 6250) RETURNING event_id::text",
     );
     env.skipped_ids.insert(id.clone());

@@ -36,6 +36,7 @@ fn with_tables(postgres: Arc<Postgres>, tables: &str) -> TestEnv {
         "the test's own slot has only the inserted ids and keys",
     );
     env.configure(set().outbox(outbox(&env, "outbox")).observe(listen()));
+    env.configure(set().postgres("accept_partitions_on_14 = true"));
     env
 }
 
