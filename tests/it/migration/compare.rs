@@ -451,10 +451,12 @@ fn rows_without_a_record_are_a_difference_unless_retention_explains_them() {
     shop.deliver(50);
     let compared = shop.env.run_retrying_timeouts(&["compare"]);
     assert_eq!(compared.code, Some(3), "{compared:#?}");
-    let cutover = shop
+    let cutover = ["cutover", "--column", "sent_at", "--dry-run"];
+    let cutover = shop.env.run_retrying_timeouts(&cutover);
+    let init = shop
         .env
-        .run_ok(&["cutover", "--column", "sent_at", "--dry-run"]);
-    let init = shop.env.run_ok(&["init", "--from-now", "--dry-run"]);
+        .run_retrying_timeouts(&["init", "--from-now", "--dry-run"]);
+    assert_eq!([cutover.code, init.code], [Some(2); 2], "{init:#?}");
     for printed in [&compared.stdout, &cutover.stderr, &init.stderr] {
         for expected in [
             "! 6 delivered rows have no record",

@@ -65,8 +65,10 @@ fn assert_recovers(env: &TestEnv, arguments: &[&str], expected: &Value) {
 
 fn partition(env: &mut TestEnv, fill: &str) {
     let publication = &env.publication;
+    // The new table has no primary key, so `status` would advise ending the updates too.
     env.sql(&format!(
-        "{PARTITIONED}; ALTER PUBLICATION {publication} SET TABLE outbox_event; {fill}"
+        "{PARTITIONED}; ALTER PUBLICATION {publication} SET (publish = 'insert');
+         ALTER PUBLICATION {publication} SET TABLE outbox_event; {fill}"
     ));
 }
 

@@ -93,7 +93,7 @@ fn the_command_prune_begins_to_read_at_its_oldest_row() {
         .timestamp(an_hour_ago.as_millis() as i64);
     producer.send(old).map_err(|(e, _)| e).unwrap();
     producer.flush(Duration::from_secs(60)).unwrap();
-    env.init();
+    env.init_with(&["--accept-differences"]);
     let mut worker = env.start_streaming();
     let proxy = KafkaProxy::start(&env.kafka.brokers());
     let fetched = Arc::new(AtomicUsize::new(0));
