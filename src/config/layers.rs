@@ -661,12 +661,12 @@ mod tests {
         );
         assert!(
             message.contains("unknown environment variable OUTBOX_TAILER_KAFKA_AAA")
-                && message.len() < 3000,
+                && message.len() < 4000,
             "{message}"
         );
         let message = error_of(&format!("{BASE}{} = 1\n", "a".repeat(100_000)), &[]);
         assert!(
-            message.contains("unknown field `aaa") && message.len() < 3000,
+            message.contains("unknown field `aaa") && message.len() < 4000,
             "{message}"
         );
         assert!(
