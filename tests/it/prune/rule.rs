@@ -204,11 +204,12 @@ fn partitions_are_dropped_as_the_manual_says() {
         row.partition = **it
     }));
     let mut outbox = Outbox::create(&rows, Filter::None, &[3]);
-    for passes in [
-        Passes::Behind,
-        Passes::BegunLater,
-        Passes::Incomparable,
-        Passes::Done,
+    for (passes, pruner) in [
+        (Passes::Behind, Pruner::Worker),
+        (Passes::BegunLater, Pruner::Worker),
+        (Passes::Incomparable, Pruner::Worker),
+        (Passes::Done, Pruner::Worker),
+        (Passes::Done, Pruner::WithoutProof),
     ] {
         let situation = Situation {
             slots: vec![Slot {
@@ -216,7 +217,7 @@ fn partitions_are_dropped_as_the_manual_says() {
                 ..CAUGHT_UP
             }],
             filter: Filter::None,
-            pruner: Pruner::Worker,
+            pruner,
         };
         outbox.prune(&situation);
         for row in &rows {
