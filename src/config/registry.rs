@@ -37,7 +37,7 @@ pub struct RegistryConfig {
     pub refresh_interval: Duration,
     /// Whether a key whose schema is `bytes` begins with its length. `None` keeps what the slot has used.
     pub(crate) key_length_prefix: Option<bool>,
-    /// Whether the rows already have in encrypted form what the rules of a schema would encrypt.
+    /// Whether the application already encrypts the fields that a schema's rules select.
     pub(crate) application_encrypts: bool,
 
     /// The instances of the registry. There is at least one.

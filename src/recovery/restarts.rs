@@ -184,7 +184,7 @@ async fn search_topics(
             if let Some(texts) = &mut avro_keys {
                 key = texts.text_of(&mut schemas, &key)?;
             }
-            // An old row that was updated looks new, and has a record of its own.
+            // An old row that was updated appears to be new, and has a record of its own.
             if let Some(of_key) = suspects.get_mut(&(record.topic().to_owned(), key))
                 && plain(&outbox.id_header).is_some_and(|id| *id != *of_key.first_id)
             {

@@ -16,7 +16,7 @@ use crate::state::slot::{position, updates};
 const CHANGE: &str = "change whether the publication includes updates";
 
 /// Whether publication `$1` includes updates. It has no row if the role does not own it, or if it
-/// has other operations, which show that it also serves somebody else.
+/// has other operations, which show that it also serves another consumer.
 const HAS_UPDATES: &str = "SELECT pubupdate FROM pg_publication
     WHERE pubname = $1::text AND pubinsert AND NOT pubdelete AND NOT pubtruncate AND pg_has_role(pubowner, 'USAGE')";
 

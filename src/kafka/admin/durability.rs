@@ -6,7 +6,7 @@ use rdkafka::admin::{ConfigResource, NewTopic, TopicReplication::Fixed};
 const REPLICAS: i32 = 3;
 const MIN_IN_SYNC: (&str, &str) = ("min.insync.replicas", "2");
 
-/// What a cluster gives a topic that does not specify its replication.
+/// A cluster's defaults for a topic that does not specify its replication.
 pub(super) struct TopicDefaults {
     brokers: usize,
     /// This and `min_in_sync` are `None` if the broker does not report them.

@@ -325,7 +325,7 @@ impl PublicationDefinition {
     }
 }
 
-/// Returns the `publish` option of a publication that has only what the worker uses.
+/// Returns the `publish` option of a publication that has only the operations that the worker uses.
 pub(crate) fn publish_option(has_updates: bool) -> &'static str {
     if has_updates {
         "publish = 'insert, update'"

@@ -1,4 +1,4 @@
-//! Decodes what it takes to apply an Update message to a row: its tuples, and its table's key.
+//! Decodes an Update message's tuples and its table's key, so that it can be applied to a row.
 //!
 //! Source of the formats: PostgreSQL manual, "Logical Replication Message Formats".
 
@@ -66,7 +66,7 @@ impl<'a> Tuple<'a> {
     }
 }
 
-/// What a Relation message says about the identity of its table's rows.
+/// The replica identity in a Relation message.
 pub(in crate::core) struct RowIdentity {
     /// The qualified name, which might not be converted to UTF-8 yet.
     pub table: Vec<u8>,
