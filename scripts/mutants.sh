@@ -34,7 +34,18 @@ copy_sources() {
     rm -rf "$copy"
     mkdir -p "$copy"
     cp -r Cargo.toml Cargo.lock src migrations tests benches examples "$copy"
-    cp src/main.rs "$copy/examples/mutant.rs"
+    cat >"$copy/examples/mutant.rs" <<'END'
+#[path = "../tests/it/prune/rule/as_worker.rs"]
+mod as_worker;
+
+fn main() -> std::process::ExitCode {
+    match &Vec::from_iter(std::env::args())[1..] {
+        [command, file, hours] if command == "prune-as-worker" => as_worker::prune(file, hours.parse().unwrap()),
+        _ => return outbox_tailer::internal::main(),
+    }
+    std::process::ExitCode::SUCCESS
+}
+END
     git init --quiet "$copy" # inside another work tree, `git apply` would silently skip every file
 }
 
@@ -71,10 +82,10 @@ build_program() {
 
 # Sets `finding` if the patch's test fails. A timeout or a server that does not start shows nothing.
 run_server_test() {
-    local test output
+    local test output program=$copy/outbox-tailer
     test=$(setting TEST)
     build_program
-    if output=$(OUTBOX_TAILER_PROGRAM=$copy/outbox-tailer cargo test --test it --features "$features" -- "::$test" 2>&1); then
+    if output=$(OUTBOX_TAILER_PROGRAM=$program OUTBOX_MUTANT=$program cargo test --test it --features "$features" -- "::$test" 2>&1); then
         return
     fi
     finding=$(sed -n '/^panic messages of the failed tests/,$s/^- //p' <<<"$output" | tail -n 1)

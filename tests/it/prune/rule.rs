@@ -1,6 +1,7 @@
 //! Compares the rows that pruning deletes with those that [`manual`] lets it delete, for every
 //! combination of the facts. No worker runs, and nothing is published.
 
+mod as_worker;
 mod manual;
 mod outbox;
 
@@ -204,12 +205,11 @@ fn partitions_are_dropped_as_the_manual_says() {
         row.partition = **it
     }));
     let mut outbox = Outbox::create(&rows, Filter::None, &[3]);
-    for (passes, pruner) in [
-        (Passes::Behind, Pruner::Worker),
-        (Passes::BegunLater, Pruner::Worker),
-        (Passes::Incomparable, Pruner::Worker),
-        (Passes::Done, Pruner::Worker),
-        (Passes::Done, Pruner::WithoutProof),
+    for passes in [
+        Passes::Behind,
+        Passes::BegunLater,
+        Passes::Incomparable,
+        Passes::Done,
     ] {
         let situation = Situation {
             slots: vec![Slot {
@@ -217,7 +217,7 @@ fn partitions_are_dropped_as_the_manual_says() {
                 ..CAUGHT_UP
             }],
             filter: Filter::None,
-            pruner,
+            pruner: Pruner::Worker,
         };
         outbox.prune(&situation);
         for row in &rows {

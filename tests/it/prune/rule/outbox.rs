@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::process::Command;
 
-use outbox_tailer::internal::config::{Overrides, parse};
-use outbox_tailer::internal::prune_as_worker;
 use postgres::Client;
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;
 
+use super::as_worker;
 use super::manual::{
     BATCH_AGE_HOURS, Filter, Partition, Passes, Pruner, RETENTION_HOURS, Row, Situation, Slot,
 };
@@ -186,19 +185,7 @@ impl Outbox {
         if situation.pruner == Pruner::WithoutProof {
             self.run(&self.config(0, false), &["prune"]);
         } else {
-            let (file, overrides) = (self.config(0, true), Overrides::default());
-            let config = parse(
-                Some(&file),
-                "test".to_owned(),
-                std::iter::empty(),
-                &overrides,
-            );
-            let config = config.unwrap();
-            let retention = Duration::from_secs(3600) * RETENTION_HOURS.unsigned_abs();
-            let attempt = prune_as_worker(&config, retention);
-            let mut runtime = tokio::runtime::Builder::new_current_thread();
-            let runtime = runtime.enable_all().build().unwrap();
-            runtime.block_on(attempt).unwrap();
+            prune_as_worker(&self.config(0, true));
         }
         // The next attempt must not have to wait for this one's session to end.
         self.sql("SELECT pg_advisory_xact_lock(hashtextextended('outbox-tailer prune', 0))");
@@ -211,4 +198,15 @@ impl Outbox {
         let sql = format!("SELECT to_regclass('part_{hours}') IS NULL");
         self.client.query_one(&sql, &[]).unwrap().get(0)
     }
+}
+
+/// Prunes in this process, unless the code to test is a mutant's.
+fn prune_as_worker(file: &str) {
+    let hours = RETENTION_HOURS.unsigned_abs();
+    let Some(mutant) = std::env::var_os("OUTBOX_MUTANT") else {
+        return as_worker::prune(file, hours);
+    };
+    let arguments = ["prune-as-worker", file, &hours.to_string()];
+    let status = Command::new(mutant).args(arguments).status().unwrap();
+    assert!(status.success());
 }
