@@ -70,7 +70,8 @@ fn a_limited_search_gives_the_verdicts_of_a_whole_one() {
     let results = run_parallel(changes.map(|change| move || pass_after(change)));
     let expected = [
         (json!({ "missing": 1 }), true),
-        (json!({ "cannot_tell": 1 }), true),
+        // The topic was trimmed before the previous pass, so an unknown retention explains nothing.
+        (json!({ "missing": 1 }), true),
         (json!({}), false),
     ];
     assert_eq!(results, expected);
