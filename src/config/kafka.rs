@@ -448,7 +448,7 @@ impl KafkaConfig {
             || self.tokens.is_some()
             || has("sasl.username sasl.oauthbearer.client.id");
         let (found, protocols) = match self.protocol().trim() {
-            "PLAINTEXT" if has_login || has("sasl.* ssl.*") => (
+            "PLAINTEXT" if has_login || has("sasl.* ssl.* enable.ssl.*") => (
                 "SASL or SSL settings are ignored because security.protocol is PLAINTEXT, so Kafka connections are unauthenticated and unencrypted",
                 "SASL_SSL, SSL or SASL_PLAINTEXT",
             ),
@@ -535,6 +535,7 @@ mod tests {
             "oauth_token_command = ['true']",
             "properties.sasl.mechanism = 'PLAIN'",
             "properties.ssl.ca.location = 'probe'",
+            "properties.enable.ssl.certificate.verification = 'true'",
         ] {
             let file = format!("{BASE}{setting}\n");
             let error = error_of(&file, &[]);

@@ -114,8 +114,14 @@ impl PostgresConfig {
         if let Some(role) = &self.worker_role {
             check_identifier(role, "postgres.worker_role")?;
         }
-        if self.tls_mode.is_some() && self.tls_mode < given.tls.mode {
-            tracing::warn!("postgres.tls_mode overrides the stricter sslmode in postgres.url");
+        if let (Some(mode), Some(sslmode)) = (self.tls_mode, given.tls.mode) {
+            reject_with_hint(
+                mode < sslmode && sslmode != TlsMode::Prefer,
+                format!(
+                    "postgres.tls_mode is {mode}, which is weaker than sslmode={sslmode} in postgres.url"
+                ),
+                format!("remove postgres.tls_mode; or, if {mode} is intended, remove sslmode"),
+            )?;
         }
         self.use_connection_string(&given)?;
         for (why, names) in given.ignored {
@@ -338,6 +344,20 @@ mod tests {
             let ca_file = ("OUTBOX_TAILER_POSTGRES_TLS_CA_FILE", "/absent");
             assert!(error_of(BASE, &[mode, ca_file]).contains("could not read /absent"));
         }
+    }
+
+    #[test]
+    fn tls_mode_cannot_weaken_what_the_url_requires() {
+        let modes = |url, mode| {
+            [
+                ("OUTBOX_TAILER_POSTGRES_URL", url),
+                ("OUTBOX_TAILER_POSTGRES_TLS_MODE", mode),
+            ]
+        };
+        let require = "host=h user=u sslmode=require";
+        assert!(error_of(BASE, &modes(require, "prefer")).contains("weaker than sslmode=require"));
+        assert!(with(BASE, &modes(require, "verify-full")).is_ok());
+        assert!(with(BASE, &modes("host=h user=u sslmode=prefer", "disable")).is_ok());
     }
 
     #[test]
