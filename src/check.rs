@@ -378,7 +378,8 @@ async fn try_postgres(
                     "cutover"
                 } else {
                     "init"
-                }),
+                })
+                .flag("--accept-differences"),
             );
             *not_set_up = not_set_up
                 .clone()

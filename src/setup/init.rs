@@ -6,7 +6,7 @@ use postgres_protocol::escape::escape_literal;
 
 use crate::core::{Step, plural::counted, quote::Command, start_check::Slot};
 use crate::error::{Error, Result};
-use crate::output::{note, out_sql, outln};
+use crate::output::{out_sql, outln};
 use crate::postgres::catalog::{
     columns::{check_columns, check_new_tables},
     descriptor::check_table_kinds,
@@ -48,10 +48,8 @@ pub(crate) async fn validate(ctx: &Context<'_>, args: &InitOptions) -> Result<Ex
     let row = ctx.row().await?;
     if schema::exists(client).await? {
         position::check_unshared(client, ctx.slot_name(), &config.prefix_ids()).await?;
-        if row.is_none()
-            && let Some(twin) = twins::find(client, config, &ctx.describe().await?).await?
-        {
-            note(&format!("warning: {twin}"));
+        if row.is_none() && !args.accept_differences {
+            twins::refuse(client, config, &ctx.describe().await?).await?;
         }
     }
     let slot = ctx.slot().await?;

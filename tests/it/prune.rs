@@ -262,7 +262,7 @@ fn rows_that_another_slot_has_not_delivered_are_kept() {
     let mut worker = delivered(&mut env, 5);
     // Set up a second slot for the same table.
     let other = format!("{}_other", env.slot);
-    env.run_ok(&["init", "--from-now", "--wait", "100", "--slot", &other]);
+    env.init_second_slot(&other);
     env.insert(2, 5);
     env.wait_delivered();
     watermark_passed(&mut env);

@@ -5,9 +5,19 @@ use tokio_postgres::types::Json;
 use super::position;
 use crate::config::{Config, TableConfig};
 use crate::core::{Diagnostic, quote};
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::postgres::{Query, catalog::descriptor::Descriptor};
 use crate::state::audit::Destinations;
+
+/// Fails if there is such a slot.
+pub(crate) async fn refuse(client: &impl Query, config: &Config, now: &Descriptor) -> Result<()> {
+    let Some(twin) = find(client, config, now).await? else {
+        return Ok(());
+    };
+    let accept =
+        "if the second slot is intended, as for another Kafka cluster, add --accept-differences";
+    Err(Error::new(ErrorKind::Usage, twin.with_hint(accept)))
+}
 
 /// Describes the first such slot. Slots with row filters divide a table on purpose.
 pub(crate) async fn find(

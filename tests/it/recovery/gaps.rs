@@ -396,7 +396,7 @@ fn drop_keeps_a_publication_that_another_slot_uses() {
     let mut worker = delivered(&mut env);
     worker.stop();
     let other = format!("{}_other", env.slot);
-    env.run_ok(&["init", "--from-now", "--wait", "100", "--slot", &other]);
+    env.init_second_slot(&other);
     let dropped = env.run(&["drop", "--slot", &other]);
     assert_eq!(dropped.code, Some(0), "{dropped:#?}");
     assert!(

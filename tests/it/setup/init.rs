@@ -932,7 +932,7 @@ fn a_removed_table_stays_in_a_publication_that_another_slot_uses() {
     configure(&mut env, &["outbox_event", "extra"]);
     env.run_ok(&["init"]);
     let other = format!("{}_other", env.slot);
-    env.run_ok(&["--slot", &other, "init", "--wait", "100"]);
+    env.init_second_slot(&other);
     configure(&mut env, &["outbox_event"]);
     env.run_ok(&["init"]);
     let members = format!(

@@ -249,6 +249,18 @@ impl TestEnv {
         self.init_with(&[]);
     }
 
+    /// Sets up another slot that streams the same table to the same topic.
+    pub fn init_second_slot(&self, slot: &str) {
+        let init = [
+            "init",
+            "--from-now",
+            "--accept-differences",
+            "--wait",
+            "100",
+        ];
+        self.run_ok(&[&["--slot", slot], &init[..]].concat());
+    }
+
     pub fn init_with(&mut self, arguments: &[&str]) {
         // Creating a slot waits for all older transactions on the server.
         self.run_ok(&[&["init", "--wait", "100"], arguments].concat());

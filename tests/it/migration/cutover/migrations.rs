@@ -233,7 +233,7 @@ fn the_trigger_never_calls_a_planted_operator() {
 }
 
 #[apply(test)]
-fn the_slot_that_already_streams_a_table_is_named_first() {
+fn a_second_slot_for_the_same_table_and_topic_is_refused() {
     let mut env = polled("SELECT", "text");
     cut_over(&env, &["--no-flag"]);
     insert(&mut env, 0..1);
@@ -241,11 +241,7 @@ fn the_slot_that_already_streams_a_table_is_named_first() {
     env.slot += "_chart";
     env.publication += "_chart";
     env.write_config();
-    let refused = env.run(&["init"]);
-    assert!(
-        refused.stderr.lines().next().unwrap().contains(&first),
-        "{refused:#?}"
-    );
+    env.assert_usage_error(&["init", "--from-now"], &[&first, "--accept-differences"]);
     let advice = finding(&env, "init", "not_set_up").unwrap();
     assert!(
         fix_of(&advice).starts_with("to continue that stream"),
@@ -262,7 +258,7 @@ fn the_slot_that_already_streams_a_table_is_named_first() {
     )));
     assert!(finding(&env, "init", "second_slot").is_none());
     env.configure(set().outbox(""));
-    env.run_ok(&["init", "--from-now", "--wait", "60"]);
+    env.init_second_slot(&env.slot);
     assert_eq!(
         finding(&env, "run", "second_slot").unwrap()["severity"],
         "note"
