@@ -187,6 +187,7 @@ async fn try_table(
     let mut source = Source::new(table.outbox.clone(), relation.oid);
     source.columns = read_columns(client, table).await?;
     (source.outbox.key_schema, source.outbox.payload_schema) = (None, None);
+    source.outbox.leaves_out_missing = true; // so that a missing payload is counted
     let mut sources = Sources::new(vec![source], Vec::new());
     if hazard == Hazard::ExpiredTimestamp {
         let mut topics =
@@ -228,9 +229,9 @@ async fn try_table(
         };
         has_payload |= has_value && driver.hazards.count(Hazard::MissingPayload) == missing;
     }
-    // If other rows have the member, its name is right.
+    // If other rows have the member, its name is right, and only a halt is worth a warning.
     Ok(match hazard {
-        Hazard::MissingPayload if has_payload => Hazards::default(),
+        Hazard::MissingPayload if has_payload && table.leaves_out_missing => Hazards::default(),
         _ => driver.hazards,
     })
 }

@@ -44,7 +44,7 @@ impl Hazard {
                 "the timestamp is already older than retention.ms of topic {names}, so Kafka can delete the record within minutes"
             ),
             Self::MissingPayload => format!(
-                "the payload member is missing in {names}, so the payload is null, which can make the record a tombstone"
+                "the payload member is missing in {names}, which makes the event unpublishable, or with missing_columns = \"ignore\" its payload null"
             ),
             Self::IgnoredPrefix => format!(
                 "prefix {names} is not configured, so the message is ignored and cannot be recovered"

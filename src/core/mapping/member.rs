@@ -152,6 +152,9 @@ fn bytea<'a>(bytes: &[u8]) -> Cow<'a, [u8]> {
     b"\\x".iter().copied().chain(digits).collect()
 }
 
+const PAYLOAD_IS_MISSING: &str =
+    "is missing, although it is the payload (missing_columns = \"ignore\" publishes a null value)";
+
 /// A table's members, its key's template and its condition for delayed rows, bound to one Relation message.
 pub(in crate::core) struct BoundMembers {
     /// Each member, with the index of its column.
@@ -159,6 +162,8 @@ pub(in crate::core) struct BoundMembers {
     /// The member that is the payload and nothing else. If it cannot be read, its whole column
     /// takes its place, so that the dead letter has the event's content.
     payload: Option<usize>,
+    /// Whether an object without that member has a null payload, instead of being unpublishable.
+    may_lack_payload: bool,
     /// The template, with the index of each of its columns among the row's columns and members.
     key: Option<(KeyTemplate, Vec<usize>)>,
     /// The condition, with the index of its column among the row's columns and members.
@@ -183,6 +188,7 @@ impl BoundMembers {
     pub(in crate::core) fn bind(
         members: &[Member],
         payload: Option<&Member>,
+        may_lack_payload: bool,
         key: Option<KeyTemplate>,
         delayed: Option<&Delayed>,
         relation: &mut Relation,
@@ -214,6 +220,7 @@ impl BoundMembers {
             members: bound,
             key,
             payload: members.iter().position(|member| Some(member) == payload),
+            may_lack_payload,
             delayed: delayed.cloned().zip(
                 delayed
                     .map(|delayed| delayed.column.find(relation))
@@ -255,6 +262,12 @@ impl BoundMembers {
             let parsed = objects.entry(at).or_insert_with(|| parse(text));
             let mut value = member.read(text, parsed, &mut problem);
             let is_payload = self.payload == Some(index);
+            if is_payload && let (None, None, Ok(Some(object))) = (&problem, &value, &parsed) {
+                values.lacks_payload = member.paths.iter().all(|path| object.get(path).is_none());
+                if values.lacks_payload && !self.may_lack_payload {
+                    problem = Some(PAYLOAD_IS_MISSING.into());
+                }
+            }
             if let (Some(problem), Some(name)) = (problem, &member.column) {
                 values.problem.get_or_insert(format!(
                     "member {:?} of column {name} {problem}",
@@ -269,8 +282,6 @@ impl BoundMembers {
                         }
                     });
                 }
-            } else if is_payload && let (None, Ok(Some(object))) = (&value, parsed) {
-                values.lacks_payload = member.paths.iter().all(|path| object.get(path).is_none());
             }
             values.push(value.as_deref());
         }

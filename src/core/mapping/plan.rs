@@ -173,7 +173,14 @@ impl TablePlan {
         let key = outbox
             .key_template()
             .filter(|_| outbox.key.find(&relation).is_err());
-        let members = BoundMembers::bind(&outbox.members, payload, key, delayed, &mut extended)?;
+        let members = BoundMembers::bind(
+            &outbox.members,
+            payload,
+            outbox.leaves_out_missing,
+            key,
+            delayed,
+            &mut extended,
+        )?;
         let binding = Binding::new(&self.mapping, &extended, self.layout.optional)?;
 
         let column = |names: &ColumnName| {

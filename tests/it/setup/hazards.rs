@@ -171,9 +171,28 @@ fn a_commit_time_past_retention_is_counted() {
 }
 
 #[apply(test)]
+fn an_event_without_its_payload_member_is_unpublishable() {
+    let mut env = new_env(
+        "[[outbox]]\ntable = 'event'\npreset = 'debezium-router'\ntopic = '@'\npayload = 'body'
+         members.body = { column = 'payload', path = 'data', type = 'json' }",
+    );
+    env.init();
+    env.sql(r#"INSERT INTO event (payload) VALUES ('{"data": 1}'), ('{"data": null}')"#);
+    let mut worker = env.start_streaming();
+    env.topic.wait_for_count(2);
+    env.sql(r#"INSERT INTO event (payload) VALUES ('{"Data": 1}')"#);
+    let refusal = worker.wait_for_refusal("poison");
+    assert!(refusal.contains("although it is the payload"), "{refusal}");
+    assert_eq!(env.topic.count(), 2);
+    assert!(warning(&env, "missing_payload").contains("1 event"));
+    worker.stop();
+}
+
+#[apply(test)]
 fn a_missing_payload_member_and_ignored_prefixes_are_reported() {
     let mut env = new_env(
         "[[outbox]]\ntable = 'event'\npreset = 'debezium-router'\ntopic = '@'\npayload = 'body'
+missing_columns = 'ignore'
          members.body = { column = 'payload', path = ['event', 'data'], type = 'json' }
          [[outbox]]\nprefix = 'app_*'\ntopic = '@'\nmissing_columns = 'ignore'",
     );
