@@ -102,9 +102,18 @@ fn finding(env: &TestEnv, name: &str) -> Option<String> {
     Some(found["found"].as_str().unwrap().to_owned())
 }
 
+const RULES: &str = "has encryption rules";
+
+/// Registers a version of the value's schema that wants its field encrypted.
+fn register_encrypted(env: &TestEnv, registry: &Registry) {
+    let tagged = V1.replace(r#""long""#, r#""long", "confluent:tags": ["PII"]"#);
+    let rules =
+        json!({ "domainRules": [{ "kind": "TRANSFORM", "type": "ENCRYPT", "tags": ["PII"] }] });
+    registry.register_with_rules(&format!("{}-value", env.topic.name), &tagged, rules);
+}
+
 #[apply(test)]
 fn an_event_waits_while_its_schema_wants_encryption() {
-    const RULES: &str = "has encryption rules";
     let outbox = "payload_format = 'avro'\non_poison = 'park_key'";
     let (mut env, registry) = environment_with(Registry::start(), outbox);
     configure(&mut env, &registry, "refresh_interval_ms = 100", outbox);
@@ -115,10 +124,7 @@ fn an_event_waits_while_its_schema_wants_encryption() {
     publish(&mut env, 1, r#"{"n": 1}"#);
 
     // The cached version still fits, and must not stay in use.
-    let tagged = V1.replace(r#""long""#, r#""long", "confluent:tags": ["PII"]"#);
-    let rules =
-        json!({ "domainRules": [{ "kind": "TRANSFORM", "type": "ENCRYPT", "tags": ["PII"] }] });
-    registry.register_with_rules(&format!("{}-value", env.topic.name), &tagged, rules);
+    register_encrypted(&env, &registry);
     worker.wait_for_log(RULES);
     assert!(finding(&env, "encryption_rules").is_some());
     let id = insert(&mut env, 1, "Paid", r#"{"n": 2}"#);
@@ -133,6 +139,31 @@ fn an_event_waits_while_its_schema_wants_encryption() {
     assert_eq!(finding(&env, "encryption_rules"), None);
     let mut worker = env.start_streaming();
     record(&env.topic, &id);
+    worker.stop();
+}
+
+#[apply(test)]
+fn a_dead_letter_waits_while_its_schema_wants_encryption() {
+    let (mut env, registry) = environment_with(Registry::start(), "");
+    let letters = Topic::create(&env.brokers, &format!("{}.dead", env.topic.name), 1, &[]);
+    // The topic has no such partition, which shows before the payload is encoded.
+    let outbox = format!(
+        "payload_format = 'avro'\npartition = 'order_id'\non_poison = 'dead_letter'\ndead_letter_topic = '{}'",
+        letters.name
+    );
+    configure(&mut env, &registry, "", &outbox);
+    register(&env, &registry, "value", V1);
+    env.init();
+    register_encrypted(&env, &registry);
+    let id = insert(&mut env, 1000, "Paid", r#"{"n": 1}"#);
+    let mut worker = env.start();
+    wait_until_blocked(&mut worker, RULES);
+    worker.kill();
+    assert_eq!(letters.count(), 0);
+
+    configure(&mut env, &registry, "application_encrypts = true", &outbox);
+    let mut worker = env.start_streaming();
+    record(&letters, &id);
     worker.stop();
 }
 

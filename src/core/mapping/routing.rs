@@ -287,6 +287,9 @@ impl Router {
         let (OnPoison::DeadLetter(topic), Some(_)) = (plan.on_poison(), &quarantined.why) else {
             return RoutingDecision::Park(quarantined);
         };
+        if let Some(request) = self.unseen_schema(plan, event, &fields()) {
+            return RoutingDecision::NeedsSchema(request);
+        }
         let letter = self
             .topics
             .find(topic)
@@ -311,6 +314,27 @@ impl Router {
             Ok(routed) => RoutingDecision::DeadLetter(routed, quarantined),
             Err(problem) => self.without_record(event, problem),
         }
+    }
+
+    /// Requests a schema that an unpublishable event's record would have had. A dead letter has the
+    /// event in clear, so it must wait as well if that schema wants encryption.
+    #[cold]
+    fn unseen_schema(
+        &self,
+        plan: &TablePlan,
+        event: &Event<'_>,
+        fields: &OutboxEvent<'_>,
+    ) -> Option<Box<SchemaRequest>> {
+        let topic = plan.topic_of(fields)?;
+        self.topics.find(&topic)?; // otherwise its subject might never exist
+        let parts = [(fields.key, None), (None, fields.payload)];
+        parts.into_iter().find_map(|part| {
+            let mut avro = AvroSerializer::default();
+            match avro.encode(plan, event, fields, &topic, &self.schemas, part) {
+                Err(NoRecord::NeedsSchema(request)) => Some(request),
+                _ => None,
+            }
+        })
     }
 
     #[cold]
