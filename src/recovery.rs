@@ -35,6 +35,7 @@ use crate::outbox::reading::{
 use crate::output::{Report, note};
 use crate::postgres::catalog::descriptor::{Descriptor, check_table_kinds};
 use crate::postgres::{CouldNot, repeatable_read};
+use crate::setup::preconditions::refuse_new_partitioned;
 use crate::setup::updates::end_if_harmful;
 use crate::setup::{new_slot::TemporarySlot, position::create_position_row, publication};
 use crate::signals::interruptible;
@@ -136,6 +137,7 @@ async fn replace_slot(
     let files = DataFiles::read(client, &config.tables).await?;
     let now = ctx.describe().await?;
     check_table_kinds(&now)?;
+    refuse_new_partitioned(ctx).await?;
     if now.publication.is_some() || now.filtered {
         publication::require_suitable(&now, config)?;
     }

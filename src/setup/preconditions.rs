@@ -88,6 +88,11 @@ pub(crate) async fn refuse_other_stream(ctx: &Context<'_>) -> Result<()> {
 /// Fails if streaming from this server could lose data.
 pub(crate) async fn refuse_unsafe_server(ctx: &Context<'_>) -> Result<()> {
     require_no_match(ctx.client(), ErrorKind::Usage).await?;
+    refuse_new_partitioned(ctx).await
+}
+
+/// Fails for a table that [`new_partitioned`] finds, if the server [`refuses_partitions`].
+pub(crate) async fn refuse_new_partitioned(ctx: &Context<'_>) -> Result<()> {
     if refuses_partitions(ctx.config, ctx.sql.version)
         && let Some(problem) = new_partitioned(ctx.row().await?.as_ref(), &ctx.describe().await?)
     {
@@ -105,11 +110,12 @@ pub(crate) fn refuses_partitions(config: &Config, version: i32) -> bool {
     version < 150_000 && !config.postgres.accept_partitions_on_14
 }
 
-/// Describes the risk of the first partitioned table that the slot does not stream yet.
+/// Describes the risk of the first partitioned table that the slot does not stream as such yet.
 pub(crate) fn new_partitioned(row: Option<&PositionRow>, now: &Descriptor) -> Option<Diagnostic> {
-    let (name, _) = now.tables.iter().find(|(name, table)| {
-        table.as_ref().is_some_and(|table| table.kind == "p")
-            && row.is_none_or(|row| !row.descriptor.tables.contains_key(*name))
+    let is_partitioned =
+        |tables: &Descriptor, name: &str| tables.table(name).is_some_and(|table| table.kind == "p");
+    let name = now.tables.keys().find(|name| {
+        is_partitioned(now, name) && row.is_none_or(|row| !is_partitioned(&row.descriptor, name))
     })?;
     let accept = Step::new(
         "or set postgres.accept_partitions_on_14 = true, and add partitions only as in docs/changes.md#attaching-a-partition-on-postgresql-14",

@@ -223,6 +223,21 @@ fn postgresql_14_refuses_only_a_new_partitioned_outbox() {
     worker.stop();
 }
 
+#[apply(test)]
+#[before_release]
+fn postgresql_14_refuses_a_recovery_into_a_table_that_has_become_partitioned() {
+    let postgres = Arc::new(Postgres::start_version("14", &[]));
+    let mut env = TestEnv::on(postgres, servers::shared_kafka());
+    env.configure(set().postgres("accept_partitions_on_14 = false"));
+    env.init();
+    env.sql(&format!(
+        "DROP TABLE outbox_event; {PARTITIONED};
+         ALTER PUBLICATION {0} SET (publish = 'insert'); ALTER PUBLICATION {0} ADD TABLE outbox_event",
+        env.publication
+    ));
+    env.assert_usage_error(&["recover"], &["accept_partitions_on_14 = true"]);
+}
+
 fn check_new_partitions(postgres: Arc<Postgres>) {
     let is_14 = postgres.version == "14";
     let mut env = partitioned(postgres);
