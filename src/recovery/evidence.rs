@@ -373,7 +373,7 @@ impl Examination<'_, '_> {
         found.retain(|deletes| !facts.may_be_pruned || self.is_replacement(deletes.oid));
         Ok(found.first().map(|deletes| {
             let reset = format!("SELECT pg_stat_reset_single_table_counters({})", deletes.oid);
-            let lead = "once nothing but prune deletes rows, a superuser can allow later automatic recoveries with";
+            let lead = "after this recovery, and once nothing but prune deletes rows, a superuser can allow later automatic recoveries with";
             let step = Step::with(lead, Command::sql(&reset)).by(Role::Superuser);
             Diagnostic::new(deletes.to_string()).with_step(step.giving_up("discards this evidence"))
         }))

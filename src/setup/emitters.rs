@@ -45,9 +45,13 @@ pub(crate) async fn unrestricted(
         return Ok(None);
     };
     // Commands emit messages while they wait for the worker. The owner of a publication runs them.
+    // A worker emits some too, and its role is known by its privilege on the position row.
     let sql = "SELECT rolname::text FROM pg_roles
                WHERE rolname IN (current_user, $1::text)
-                  OR oid IN (SELECT pubowner FROM pg_publication WHERE pubname = $2::text) ORDER BY 1";
+                  OR oid IN (SELECT pubowner FROM pg_publication WHERE pubname = $2::text)
+                  OR oid IN (SELECT grantee FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace, aclexplode(relacl)
+                             WHERE nspname = 'outbox_tailer' AND relname = 'position' AND privilege_type = 'UPDATE')
+               ORDER BY 1";
     let postgres = &config.postgres;
     let ours: Vec<String> = client
         .rows(READ, sql, &[&postgres.worker_role, &postgres.publication])

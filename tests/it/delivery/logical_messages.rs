@@ -176,6 +176,9 @@ fn a_prefix_is_not_added_while_every_role_may_emit() {
     init(&env);
     assert_eq!(severity(&env), Some(json!("warning")));
 
+    let worker = format!("{}_worker", env.database);
+    env.sql(&format!("CREATE ROLE {worker} REPLICATION"));
+    env.run_ok(&["init", "--worker-role", &worker]);
     configure(&mut env, &[PREFIX, "prefix = 'returns'"]);
     for command in ["init", "recover"] {
         env.assert_usage_error(&[command], &["REVOKE"]);
@@ -192,6 +195,7 @@ fn a_prefix_is_not_added_while_every_role_may_emit() {
         env.connect().batch_execute(&sql)
     };
     emit_as(&application).unwrap();
+    emit_as(&worker).unwrap();
     emit_as("pg_monitor").unwrap_err();
 }
 
