@@ -149,7 +149,8 @@ async fn add_batch(
     outcome: &mut SetupOutcome,
 ) -> Result<()> {
     if ctx.dry_run {
-        print_plan(args, config);
+        let switch = Switch::for_tables(ctx.client(), config).await?;
+        print_plan(args, config, switch.as_ref());
         return Ok(());
     }
     let mut rows = existing_rows::publisher(config, args).await?;
@@ -181,7 +182,7 @@ async fn add_batch(
     Ok(())
 }
 
-fn print_plan(args: &InitOptions, config: &Config) {
+fn print_plan(args: &InitOptions, config: &Config, switch: Option<&Switch>) {
     let has = |policy| !args.tables_with(policy, &config.tables).is_empty();
     let rows = if has(Policy::Publish) {
         outln!("-- publish the existing rows of the added tables");
@@ -189,10 +190,14 @@ fn print_plan(args: &InitOptions, config: &Config) {
     } else {
         "record the ids of the existing rows and"
     };
-    out_sql!(
-        "BEGIN;\n{};\n{};\n-- {rows} the new publication definition\nCOMMIT;",
+    let mut statements = vec![
         lock_command(&config.tables),
-        alter_command(config, &config.tables)
+        alter_command(config, &config.tables),
+    ];
+    statements.extend(switch.map(|switch| switch.statement(config)));
+    out_sql!(
+        "BEGIN;\n{};\n-- {rows} the new publication definition\nCOMMIT;",
+        statements.join(";\n")
     );
     if has(Policy::Skip) {
         outln!("-- existing rows of the added tables will not be published");

@@ -37,25 +37,31 @@ SELECT kind, name FROM (
     SELECT oid FROM tree)) found (rank, kind, name)
 ORDER BY rank, name LIMIT 1";
 
-/// Lists the tables whose UPDATE fails, each with the publication at fault and whether that has
-/// only inserts and updates. It covers the tables of publication `$1`, and the outbox tables in any.
+/// Lists the tables whose UPDATE fails, each with the publication at fault, whether that has only
+/// inserts and updates, and whether its row filter is the cause. It covers the tables of publication `$1`, and the outbox tables in any.
 ///
 /// From version 18 on, a generated column in the identity must be published too.
+/// A row filter may use only the identity's columns (`pub_rf_contains_invalid_column`).
 const FAILING: &str = "
 WITH published AS (
-  SELECT t.pubname, p.pubdelete, to_jsonb(p)->>'pubgencols' AS generated, c.oid, n.nspname::text AS schema, c.relname::text AS name
+  SELECT t.pubname, p.pubdelete, to_jsonb(p)->>'pubgencols' AS generated, c.oid, n.nspname::text AS schema, c.relname::text AS name,
+    ARRAY(SELECT attname FROM pg_publication_rel r, regexp_matches(to_jsonb(r)->>'prqual', ':varattno ([0-9]+)', 'g') number, pg_attribute
+          WHERE prpubid = p.oid AND prrelid = c.oid AND attrelid = c.oid AND attnum = number[1]::int2) AS filtered
   FROM pg_publication p JOIN pg_publication_tables t ON t.pubname = p.pubname
   JOIN pg_namespace n ON n.nspname = t.schemaname
   JOIN pg_class c ON c.relnamespace = n.oid AND c.relname = t.tablename
   WHERE p.pubupdate OR p.pubdelete)
-SELECT DISTINCT leaf.oid::regclass::text, published.pubname::text, NOT published.pubdelete
+SELECT DISTINCT leaf.oid::regclass::text, published.pubname::text, NOT published.pubdelete, filter.is_invalid
 FROM published
 CROSS JOIN LATERAL (SELECT published.oid AS relid UNION SELECT relid::oid FROM pg_partition_tree(published.oid)) tree
 JOIN pg_class leaf ON leaf.oid = tree.relid AND leaf.relkind = 'r'
 LEFT JOIN pg_index i ON i.indrelid = leaf.oid AND i.indimmediate AND i.indisvalid
   AND CASE leaf.relreplident WHEN 'd' THEN i.indisprimary WHEN 'i' THEN i.indisreplident END
+CROSS JOIN LATERAL (SELECT leaf.relreplident <> 'f' AND EXISTS (
+  SELECT FROM pg_attribute WHERE attrelid = leaf.oid AND attname = ANY (filtered)
+    AND attnum <> ALL ((indkey::int2[])[0:indnkeyatts - 1])) AS is_invalid) filter
 WHERE (published.pubname = $1 OR (published.schema, published.name) IN (SELECT * FROM unnest($2::text[], $3::text[])))
-  AND (leaf.relreplident <> 'f' AND i.indrelid IS NULL OR EXISTS (
+  AND (filter.is_invalid OR leaf.relreplident <> 'f' AND i.indrelid IS NULL OR EXISTS (
     SELECT FROM pg_attribute WHERE attrelid = leaf.oid AND NOT attisdropped AND attgenerated::text NOT IN ('', generated)
       AND (leaf.relreplident = 'f' OR attnum = ANY ((indkey::int2[])[0:indnkeyatts - 1]))))
 ORDER BY 1 LIMIT 20";
@@ -134,15 +140,29 @@ pub(crate) async fn failing_tables(
     let (schemas, tables) = table_parameters(&config.tables);
     let own = &config.postgres.publication;
     let what = "read the tables' replica identities";
-    let found: Vec<(String, String, bool)> = client
+    let found: Vec<(String, String, bool, bool)> = client
         .rows(what, FAILING, &[own, &schemas, &tables])
         .await?;
-    let describe = |(table, publication, has_only_updates): (String, String, bool)| {
+    let describe = |(table, publication, has_only_updates, is_filtered): (
+        String,
+        String,
+        bool,
+        bool,
+    )| {
         let (statements, changes) = match has_only_updates {
             true => ("UPDATE", "updates"),
             false => ("UPDATE or DELETE", "updates or deletes"),
         };
-        let key = "give it a primary key that is not deferrable and has no generated column, and the default replica identity";
+        let (cause, fix) = match is_filtered {
+            true => (
+                "its row filter uses a column outside the replica identity",
+                "remove that filter from the publication",
+            ),
+            false => (
+                "it has no usable replica identity",
+                "give it a primary key that is not deferrable and has no generated column, and the default replica identity",
+            ),
+        };
         let alter = format!(
             "ALTER PUBLICATION {} SET ({});",
             quote::quoted_identifier(own),
@@ -162,9 +182,9 @@ pub(crate) async fn failing_tables(
         });
         let (table, publication) = (quote::text(&table), quote::text(&publication));
         Diagnostic::new(format!(
-            "the application's {statements} statements fail on table {table}: it has no usable replica identity, and publication {publication} publishes {changes}"
+            "the application's {statements} statements fail on table {table}: {cause}, and publication {publication} publishes {changes}"
         ))
-        .with_step(Step::new(key))
+        .with_step(Step::new(fix))
         .with_steps(turn_off.into_iter().flatten())
     };
     Ok(found.into_iter().map(describe).collect())

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use crate::support::eventually;
 use crate::support::findings::{finding, fix_of};
 use crate::support::monitoring::{assert_incomplete, scrape, wait_for_metric};
-use crate::support::servers::{self, Postgres, no_conda};
+use crate::support::oracle::Topic;
+use crate::support::servers::{self, Postgres, no_conda, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, TestEnv};
 use crate::support::unpublishable::wait_for_parked;
@@ -146,6 +147,28 @@ fn a_parked_event_has_its_committed_values() {
 }
 
 #[apply(test)]
+fn the_committed_values_decide_the_topic_and_fill_a_dead_letter() {
+    let mut env = with_key();
+    let topic = env.topic.name.clone();
+    let letters = Topic::create(&env.brokers, &format!("{topic}.dead"), 1, &[]);
+    let entry = outbox(&env, "outbox").replace(&topic, "{type}")
+        + &format!(
+            "topics = ['{topic}']\non_poison = 'dead_letter'\ndead_letter_topic = '{topic}.dead'"
+        );
+    env.configure(set().outbox(entry));
+    env.init();
+    let mut worker = env.start_streaming();
+    env.sql(&format!(
+        "INSERT INTO outbox (id, type, payload) VALUES ('a', 'other', '{{}}'), ('b', '{topic}', '{{}}');
+         UPDATE outbox SET payload = 'committed', type = CASE id WHEN 'a' THEN '{topic}' ELSE 'other' END"
+    ));
+    assert_eq!(records(&env, 1), ["a k committed"]);
+    let letter = &letters.wait_for_count(1)[0];
+    assert_eq!([letter.id(), letter.value()], ["b", "committed"]);
+    worker.stop();
+}
+
+#[apply(test)]
 fn a_recovery_finds_the_rows_of_the_old_slot_by_their_committed_values() {
     let mut env = with_key();
     env.init();
@@ -245,6 +268,9 @@ fn check_unsuitable_tables(postgres: &Arc<Postgres>) {
         env.run_ok(&["init"]);
         assert!(has_updates(&mut env));
         env.configure(set().outbox(outbox(&env, "outbox") + &outbox(&env, "second")));
+        let plan = env.run_ok(&["init", "--dry-run"]).stdout;
+        let (transaction, _) = plan.split_once("COMMIT").unwrap();
+        assert!(transaction.contains("(publish = 'insert')"), "{plan}");
         // The table first joins a publication with updates, and then a new one.
         for init in [&["init"][..], &["init", "--start-over", "--from-now"]] {
             let output = env.run_ok(init);
@@ -314,6 +340,23 @@ fn a_dropped_key_is_reported_with_a_remedy_that_works() {
             .then_some(())
     });
     worker.stop();
+}
+
+#[apply(test)]
+#[unless(no_row_filters)]
+fn a_row_filter_that_makes_updates_fail_is_reported() {
+    let mut env = with_key();
+    env.init();
+    for (column, fails) in [("id", false), ("type", true)] {
+        env.sql(&format!(
+            "ALTER PUBLICATION {} SET TABLE outbox WHERE ({column} <> 'x')",
+            env.publication
+        ));
+        let update = env.connect().batch_execute("UPDATE outbox SET sent = true");
+        assert_eq!(update.is_err(), fails);
+        let found = finding(&env, "run", "replica_identity").unwrap_or_default();
+        assert_eq!(found.to_string().contains("its row filter"), fails);
+    }
 }
 
 #[apply(test)]

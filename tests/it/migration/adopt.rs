@@ -19,6 +19,7 @@ use crate::support::oracle::Message;
 use crate::support::pruning::{calm, eager};
 use crate::support::registry::Registry;
 use crate::support::servers::{self, Postgres, free_port};
+use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, RESTRICT_MESSAGES, TestEnv};
 use crate::support::timeouts::fail_timed_out;
 use crate::support::worker::{self, CommandOutput};
@@ -1146,6 +1147,28 @@ fn adopt_waits_for_a_transaction_that_began_while_its_publication_was_created() 
     adopting.wait_for_output("connector shop now");
     drop(stand_in);
     adopting.assert_succeeds();
+}
+
+#[apply(test)]
+fn an_adopted_slot_publishes_the_inserted_values_unless_updates_are_asked_for() {
+    let mut env = calm();
+    let connector = with_connector(&mut env);
+    take_over(&mut env, &connector);
+    let publish = |env: &mut TestEnv, key: usize| {
+        env.run_ok(&["init"]);
+        let mut worker = env.start_streaming();
+        env.sql(&format!(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload) VALUES (1, {key}, 'T', '1');
+             UPDATE outbox_event SET payload = '2' WHERE revision = {key}"
+        ));
+        let value = env.topic.wait_for_count(key)[key - 1].value();
+        worker.stop();
+        value
+    };
+    env.exempt(EVENTS, "the test's own slot has only the inserted values");
+    assert_eq!(publish(&mut env, 1), "1");
+    env.configure(set().postgres("updates = true"));
+    assert_eq!(publish(&mut env, 2), "2");
 }
 
 #[apply(test)]
