@@ -95,7 +95,7 @@ fn exchange(sender: &mut Sender<()>, at: u64, seqs: &[u64], code: Code) {
     let request = sends(sender, at, seqs);
     let answer = Answer {
         partitions: (0..3).map(|id| (("t", id), (code, 0))).collect(),
-        throttle: ms(0),
+        ..Answer::default()
     };
     sender.answered(request, &answer, ms(at));
 }
@@ -344,5 +344,38 @@ fn requests_return_to_the_safe_size_after_a_larger_one_has_failed() {
             failure(sender),
             permanent.map(|code| (1, Failure::LargeRequest(code)))
         );
+    }
+}
+
+#[test]
+fn requests_are_halved_for_a_minute_after_one_got_no_answer() {
+    let sender = &mut sender();
+    push(sender, 0, 1, Turn::Any);
+    push(sender, 1, 2, Turn::Any);
+    let request = sends(sender, 5, &[1, 2]);
+    sender.lost(request, ms(5));
+    exchange(sender, 1000, &[1], NONE);
+    exchange(sender, 1000, &[2], NONE);
+    push(sender, 0, 3, Turn::Any);
+    push(sender, 1, 4, Turn::Any);
+    sends(sender, 60_005, &[3, 4]);
+}
+
+#[test]
+fn a_batch_goes_at_once_to_the_leader_that_an_answer_names_with_a_new_epoch() {
+    const OTHER: i32 = 2;
+    for (epoch, follows) in [(7, false), (8, true)] {
+        let sender = &mut sender();
+        push(sender, 0, 1, Turn::Any);
+        let request = sends(sender, 5, &[1]);
+        let answer = Answer {
+            partitions: [(("t", 0), (NOT_LEADER_OR_FOLLOWER, -1))].into(),
+            leaders: [(("t", 0), (OTHER, epoch))].into(),
+            ..Answer::default()
+        };
+        sender.answered(request, &answer, ms(5));
+        lead(sender, BROKER, 7); // outdated metadata
+        let next = sender.next_request(OTHER, ms(5));
+        assert_eq!(matches!(next, Next::Now(_)), follows);
     }
 }

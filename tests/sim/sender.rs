@@ -59,6 +59,7 @@ enum Fault {
     OmittedPartition,
     NoOffset,
     LeaderChange,
+    NamedLeader,
     NoLeader,
     FencedBroker,
     StaleMetadata,

@@ -33,6 +33,10 @@ use crate::core::delivery::batches::is_acknowledgement;
 
 /// An upper bound on what a request spends on a batch, besides its bytes and its topic's name.
 const BATCH_OVERHEAD_BYTES: usize = 16;
+/// How long a broker gets smaller requests after it has left one unanswered. That usually has another cause.
+const HALVED_FOR: Duration = Duration::from_secs(60);
+/// Halving ends at this fraction of [`Limits::safe_request_bytes`].
+const HALVED_DIVISOR_MAX: usize = 16;
 
 /// What to send next. Any other call of the sender can change that.
 #[derive(Debug, PartialEq)]
@@ -49,6 +53,7 @@ pub struct Request<R> {
     pub batches: Vec<Arc<Batch<R>>>,
     /// Whether it combines batches beyond [`Limits::safe_request_bytes`].
     is_large: bool,
+    bytes: usize,
 }
 
 /// A broker's answer to a Produce request.
@@ -56,6 +61,8 @@ pub struct Request<R> {
 pub struct Answer<'a> {
     /// The error code and the offset, by topic and partition.
     pub partitions: BTreeMap<(&'a str, i32), (Code, i64)>,
+    /// The leader and the leader epoch that the broker names for partitions that it does not lead (KIP-951).
+    pub leaders: BTreeMap<(&'a str, i32), (i32, i32)>,
     /// How long the broker reads no further request, because of a quota (KIP-219).
     pub throttle: Duration,
 }
@@ -109,6 +116,8 @@ pub struct Sender<R> {
     refreshes: Refreshes,
     transaction: Transaction,
     throttled_until: BTreeMap<i32, Duration>,
+    /// The lower limit for the requests of a broker that has left one unanswered, and when that ends.
+    halved: BTreeMap<i32, (usize, Duration)>,
     is_closed: bool,
 }
 
@@ -125,6 +134,7 @@ impl<R: Default> Sender<R> {
             refreshes: Refreshes::default(),
             transaction: Transaction::new(witness),
             throttled_until: BTreeMap::new(),
+            halved: BTreeMap::new(),
             is_closed: false,
         }
     }
@@ -170,6 +180,10 @@ impl<R: Default> Sender<R> {
         }
         // Batches that still linger go along. Those that back off do not.
         ready.retain(|index| self.queues.partitions[*index].retry_at <= now);
+        let limit = match self.halved.get(&broker) {
+            Some(&(halved, until)) if now < until => halved.min(self.limits.request_bytes),
+            _ => self.limits.request_bytes,
+        };
         let (mut batches, mut bytes) = (Vec::new(), 0);
         let mut is_large = false;
         for index in ready {
@@ -179,10 +193,11 @@ impl<R: Default> Sender<R> {
                 self.fail(index, Failure::TooLarge); // it is the oldest, so the request is empty
                 return Next::Nothing;
             }
-            bytes += front.bytes + front.topic.len() + BATCH_OVERHEAD_BYTES;
-            if bytes > self.limits.request_bytes && !batches.is_empty() {
+            let added = front.bytes + front.topic.len() + BATCH_OVERHEAD_BYTES;
+            if bytes + added > limit && !batches.is_empty() {
                 break;
             }
+            bytes += added;
             is_large = bytes > self.limits.safe_request_bytes && !batches.is_empty();
             partition.sent_epoch = partition.leader_epoch;
             partition.is_in_flight = true;
@@ -193,6 +208,7 @@ impl<R: Default> Sender<R> {
             identity,
             batches,
             is_large,
+            bytes,
         })
     }
 
@@ -222,7 +238,8 @@ impl<R: Default> Sender<R> {
         for batch in request.batches {
             let index = batch.index;
             self.queues.partitions[index].is_in_flight = false;
-            match answer.partitions.get(&(&*batch.topic, batch.partition)) {
+            let name = (&*batch.topic, batch.partition);
+            match answer.partitions.get(&name) {
                 Some(&(NONE, offset)) if is_acknowledgement(offset) => {
                     self.queues.resolve(index, now);
                     self.outcomes.push(Outcome::Acknowledged(batch, offset));
@@ -236,8 +253,13 @@ impl<R: Default> Sender<R> {
                         self.retry(index, now);
                     }
                     Retry::Elsewhere => {
-                        self.doubt_leader(index, request.broker);
-                        self.retry(index, now);
+                        let named = answer.leaders.get(&name);
+                        if named.is_some_and(|leader| self.follow_leader(index, *leader)) {
+                            self.retries += 1;
+                        } else {
+                            self.doubt_leader(index, request.broker);
+                            self.retry(index, now);
+                        }
                     }
                 },
             }
@@ -251,6 +273,12 @@ impl<R: Default> Sender<R> {
     pub fn lost(&mut self, request: Request<R>, now: Duration) {
         if request.is_large {
             self.reduce_requests();
+        }
+        // A broker closes the connection at a request beyond its `socket.request.max.bytes`.
+        let least = self.limits.safe_request_bytes / HALVED_DIVISOR_MAX;
+        if request.batches.len() > 1 && request.bytes > least {
+            let halved = (least.max(request.bytes / 2), now + HALVED_FOR);
+            self.halved.insert(request.broker, halved);
         }
         for batch in request.batches {
             let partition = &mut self.queues.partitions[batch.index];

@@ -119,14 +119,13 @@ impl Producer {
     }
 
     /// Describes events that Kafka has not acknowledged. The built-in sender can stall where librdkafka
-    /// would not, because its requests are larger and it needs more connections.
+    /// would not, because it needs more connections.
     pub(crate) fn explain_stuck_events(&self, message: impl Into<String>) -> Diagnostic {
         let waiting = self.explain_wait(message);
         if self.engine.builtin().is_none() {
             return waiting;
         }
         waiting
-            .with_step("if the brokers limit requests to less than 1 MB, set message.max.bytes in [kafka.properties] to that limit, above which an event is then unpublishable")
             .with_step("if only the built-in sender is stuck, set kafka.sender to \"librdkafka\"")
     }
 
@@ -217,9 +216,8 @@ mod tests {
         for (kind, is_named) in [(SenderKind::Builtin, true), (SenderKind::Librdkafka, false)] {
             let (producer, _) = Producer::connect_with(kind, &config, None).await.unwrap();
             let text = producer.explain_stuck_events("stuck").to_string();
-            for setting in ["message.max.bytes", "kafka.sender to \"librdkafka\""] {
-                assert_eq!(text.contains(setting), is_named, "{text}");
-            }
+            let setting = "kafka.sender to \"librdkafka\"";
+            assert_eq!(text.contains(setting), is_named, "{text}");
         }
     }
 

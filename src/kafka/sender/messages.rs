@@ -110,7 +110,11 @@ pub(super) fn produced(response: &ProduceResponse) -> Answer<'_> {
     };
     for topic in &response.responses {
         for found in &topic.partition_responses {
-            (answer.partitions.entry((topic.name.as_str(), found.index)))
+            let (name, leader) = ((topic.name.as_str(), found.index), &found.current_leader);
+            if leader.leader_id.0 >= 0 {
+                (answer.leaders).insert(name, (leader.leader_id.0, leader.leader_epoch));
+            }
+            (answer.partitions.entry(name))
                 .and_modify(|first| *first = (NONE, -1)) // of two answers, neither counts
                 .or_insert((found.error_code, found.base_offset));
         }

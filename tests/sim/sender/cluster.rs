@@ -154,7 +154,7 @@ impl Cluster {
                     |batch: &WireBatch| (PARTITIONS[batch.partition], (INVALID_RECORD, -1));
                 Reply::Produced(Answer {
                     partitions: batches.iter().map(reject).collect(),
-                    throttle: Duration::ZERO,
+                    ..Answer::default()
                 })
             }
             Message::Produce(broker, identity, batches) => {
@@ -169,8 +169,13 @@ impl Cluster {
                     true => dice.pause(300),
                     false => Duration::ZERO,
                 };
+                let mut leaders = BTreeMap::from_iter(PARTITIONS.into_iter().zip(self.leaders));
+                leaders.retain(|_, (leader, _)| {
+                    leader != broker && dice.strikes(Fault::NamedLeader, 2)
+                });
                 Reply::Produced(Answer {
                     partitions,
+                    leaders,
                     throttle,
                 })
             }

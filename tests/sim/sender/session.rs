@@ -142,14 +142,14 @@ impl Session {
         }
     }
 
-    /// Returns whether a request combines batches beyond the safe size.
+    /// Returns whether a request combines batches beyond half of the size that is usually safe.
     pub fn is_large(&self, message: &Message) -> bool {
         let Message::Produce(_, _, batches) = message else {
             return false;
         };
         let records = batches.iter().flat_map(|batch| &batch.records);
         let sizes = records.map(|it| self.events[*it].bytes);
-        batches.len() > 1 && sizes.sum::<usize>() > self.limits.safe_request_bytes
+        batches.len() > 1 && sizes.sum::<usize>() > self.limits.safe_request_bytes / 2
     }
 
     pub fn has_records(&self) -> bool {

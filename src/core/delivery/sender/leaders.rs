@@ -62,6 +62,19 @@ impl<R: Default> Sender<R> {
         }
     }
 
+    /// Takes the leader that a Produce answer names, and returns whether its epoch is new. The lookup
+    /// that follows finds its address.
+    pub(super) fn follow_leader(&mut self, index: usize, (leader, epoch): (i32, i32)) -> bool {
+        let partition = &mut self.queues.partitions[index];
+        if leader == NO_LEADER || epoch <= partition.leader_epoch {
+            return false;
+        }
+        (partition.leader_epoch, partition.is_leader_doubted) = (epoch, false);
+        self.queues.stale.insert(partition.topic);
+        self.queues.set_leader(index, leader);
+        true
+    }
+
     /// Returns the topics whose metadata is wanted. They stay wanted until [`Sender::looked_up`].
     pub fn next_lookup(&mut self, now: Duration) -> Next<Vec<Arc<str>>> {
         if self.is_closed {
