@@ -379,3 +379,16 @@ fn a_batch_goes_at_once_to_the_leader_that_an_answer_names_with_a_new_epoch() {
         assert_eq!(matches!(next, Next::Now(_)), follows);
     }
 }
+
+#[test]
+fn a_busy_coordinator_is_asked_again_at_once_for_three_milliseconds() {
+    let mut sender = Sender::<()>::new(LIMITS, Some("witness"));
+    sender.fence();
+    for (at, pause) in [(10, 0), (12, 0), (14, 2), (30, 10), (9000, 1000)] {
+        sender.call_failed(codes::CONCURRENT_TRANSACTIONS, ms(at));
+        match sender.next_call(ms(at)) {
+            Next::Now(_) => assert_eq!(pause, 0),
+            next => assert!(matches!(next, Next::At(due) if due == ms(at + pause))),
+        }
+    }
+}

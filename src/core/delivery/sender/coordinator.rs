@@ -18,9 +18,9 @@ use super::queues::{Entry, NO_LEADER, Turn};
 use super::transaction::{Call, Completion, Identity, Intake, Phase, Transaction, WITNESS};
 use super::{Failure, Next, Outcome, Sender};
 
-/// How much the pause grows with each CONCURRENT_TRANSACTIONS. The coordinator answers that for a
-/// few milliseconds after every commit, while it writes the markers.
-const MARKER_PAUSE: Duration = Duration::from_millis(2);
+/// How long CONCURRENT_TRANSACTIONS is retried at once, because any pause takes over a millisecond. The
+/// coordinator answers that after every commit, while it writes the markers. Busy brokers need much longer.
+const MARKERS_USUAL: Duration = Duration::from_millis(3);
 
 impl<R: Default> Sender<R> {
     /// Starts to fence the other producers with this transactional id.
@@ -176,7 +176,7 @@ impl<R: Default> Sender<R> {
         }
         match error {
             Some(code) => self.call_failed(code, now),
-            None => self.transaction.failures = 0,
+            None => (self.transaction.failures, self.transaction.busy_since) = (0, None),
         }
     }
 
@@ -202,10 +202,14 @@ impl<R: Default> Sender<R> {
     /// Applies an error of the last call, or of the search for the coordinator.
     pub fn call_failed(&mut self, code: Code, now: Duration) {
         let (transaction, backoff) = (&mut self.transaction, self.limits.backoff);
-        transaction.failures = transaction.failures.saturating_add(1);
-        let pause = match code {
-            CONCURRENT_TRANSACTIONS => (MARKER_PAUSE * transaction.failures).min(backoff.max),
-            _ => backoff.after(transaction.failures),
+        let pause = if code == CONCURRENT_TRANSACTIONS {
+            match now - *transaction.busy_since.get_or_insert(now) {
+                waited if waited < MARKERS_USUAL => Duration::ZERO,
+                waited => (waited / 2).min(backoff.max),
+            }
+        } else {
+            transaction.failures = transaction.failures.saturating_add(1);
+            backoff.after(transaction.failures)
         };
         transaction.retry_at = now + pause;
         if codes::of_coordinator(code) != Retry::Never || transaction.phase == Phase::Finished {
@@ -222,6 +226,7 @@ impl<R: Default> Sender<R> {
     fn begin(&mut self) {
         let transaction = &mut self.transaction;
         (transaction.phase, transaction.failures) = (Phase::Open, 0);
+        transaction.busy_since = None;
         transaction.added.clear();
         if transaction.witness.is_some() {
             let begun = Outcome::Completed(Ok(Completion::Continued));

@@ -76,6 +76,8 @@ pub(super) struct Transaction {
     pub added: BTreeSet<usize>,
     pub adding: Vec<usize>,
     pub failures: u32,
+    /// Since when the coordinator has answered CONCURRENT_TRANSACTIONS.
+    pub busy_since: Option<Duration>,
     pub retry_at: Duration,
 }
 
