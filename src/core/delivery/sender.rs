@@ -238,8 +238,7 @@ impl<R: Default> Sender<R> {
         for batch in request.batches {
             let index = batch.index;
             self.queues.partitions[index].is_in_flight = false;
-            let name = (&*batch.topic, batch.partition);
-            match answer.partitions.get(&name) {
+            match answer.partitions.get(&(&*batch.topic, batch.partition)) {
                 Some(&(NONE, offset)) if is_acknowledgement(offset) => {
                     self.queues.resolve(index, now);
                     self.outcomes.push(Outcome::Acknowledged(batch, offset));
@@ -253,7 +252,7 @@ impl<R: Default> Sender<R> {
                         self.retry(index, now);
                     }
                     Retry::Elsewhere => {
-                        let named = answer.leaders.get(&name);
+                        let named = answer.leaders.get(&(&*batch.topic, batch.partition));
                         if named.is_some_and(|leader| self.follow_leader(index, *leader)) {
                             self.retries += 1;
                         } else {

@@ -55,10 +55,11 @@ async fn send(shared: &Shared, link: &mut Link<'_>, request: Request<Records>) {
     else {
         return shared.decide(|decisions, now| decisions.lost(request, now));
     };
-    let answer = produced(&response);
+    let mut answer = produced(&response);
     shared.errors.throttled(answer.throttle);
     shared.update(|state, now| {
         state.round_trips.insert(request.broker, now - sent);
+        (answer.leaders).retain(|_, (leader, _)| state.addresses.contains_key(leader));
         state.decisions.answered(request, &answer, now);
     });
 }

@@ -225,8 +225,8 @@ impl<R: Default> Sender<R> {
 
     fn begin(&mut self) {
         let transaction = &mut self.transaction;
-        (transaction.phase, transaction.failures) = (Phase::Open, 0);
         transaction.busy_since = None;
+        (transaction.phase, transaction.failures) = (Phase::Open, 0);
         transaction.added.clear();
         if transaction.witness.is_some() {
             let begun = Outcome::Completed(Ok(Completion::Continued));

@@ -63,7 +63,7 @@ impl<R: Default> Sender<R> {
     }
 
     /// Takes the leader that a Produce answer names, and returns whether its epoch is new. The lookup
-    /// that follows finds its address.
+    /// that follows lets the caller connect to it.
     pub(super) fn follow_leader(&mut self, index: usize, (leader, epoch): (i32, i32)) -> bool {
         let partition = &mut self.queues.partitions[index];
         if leader == NO_LEADER || epoch <= partition.leader_epoch {
