@@ -140,7 +140,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
     {
         if config.kafka.exactly_once {
             findings.extend(kafka.transactions().await);
-            findings.push(brokers::commit_markers());
+            findings.extend(brokers::commit_markers(config).await);
         }
         // Whether a setup publishes the stored rows depends on its options, so it judges them itself.
         findings.extend(match purpose {

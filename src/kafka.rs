@@ -10,6 +10,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod client;
+pub(crate) mod commit_markers;
 mod librdkafka;
 pub(crate) mod producer;
 pub(crate) mod reading;

@@ -267,14 +267,11 @@ impl KafkaCheck {
     }
 }
 
-/// Returns the note for `delivery = "exactly_once"`. Brokers do not report their version to clients.
-pub(super) fn commit_markers() -> Finding {
-    Finding::new(
-        Note::CommitMarkers,
-        "Kafka 4.3.0 to 4.4.0 can lose records if their partition has no leader when a transaction commits, and duplicate them if it has none when one is aborted; the version of these brokers is unknown",
-        "brokers without the bug KAFKA-20734, or delivery = \"at_least_once\"",
-        "docs/recovery.md#kafka-omitted-a-commit-marker",
-    )
+/// Returns the note for `delivery = "exactly_once"`, if the brokers call for it.
+pub(super) async fn commit_markers(config: &Config) -> Option<Finding> {
+    let needed = "brokers without the bug KAFKA-20734, or delivery = \"at_least_once\"";
+    let risk = crate::kafka::commit_markers::risk(config).await?;
+    Some(Finding::of(Note::CommitMarkers, &risk, needed))
 }
 
 /// Returns PostgreSQL's system identifier, which is part of the transactional id. Other checks

@@ -166,8 +166,13 @@ impl KafkaConfig {
 
     /// Returns whether no sender was chosen, and the built-in one accepts all properties.
     pub(crate) fn could_use_builtin_sender(&self) -> bool {
+        !self.is_sender_chosen && self.suits_builtin_sender()
+    }
+
+    /// Returns whether the built-in sender accepts all properties.
+    pub(crate) fn suits_builtin_sender(&self) -> bool {
         let mut names = self.properties.keys();
-        !self.is_sender_chosen && names.all(|name| builtin_accepts(&self.properties, name))
+        names.all(|name| builtin_accepts(&self.properties, name))
     }
 
     /// Returns the SASL password. The password file is reread on each call, so that a new producer

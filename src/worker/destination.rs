@@ -2,6 +2,7 @@
 //! each topic.
 
 use std::collections::BTreeMap;
+use std::sync::Once;
 
 use tokio_postgres::Client;
 
@@ -13,6 +14,7 @@ use crate::core::Sources;
 use crate::error::{Error, Result};
 use crate::kafka::admin::cluster::partition_count;
 use crate::kafka::admin::topics::MISSING_PARTITIONS;
+use crate::kafka::commit_markers;
 use crate::kafka::{ClusterMetadata, Leaders, Producer, WatchedTopics};
 use crate::postgres::catalog::descriptor::Descriptor;
 use crate::postgres::catalog::tables::{add_unstored, tables};
@@ -44,6 +46,9 @@ pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> Pend
         let connect =
             || Producer::connect_with(config.kafka.sender, &config, transactional_id.clone());
         let (producer, cluster) = connect().await?;
+        if transactional_id.is_some() {
+            warn_of_commit_markers(&config);
+        }
         let topic = cluster.topics.keys().next().cloned();
         let topic = topic.or_else(|| config.witness.topic().map(str::to_owned));
         if producer.should_bootstrap_again(topic).await? {
@@ -51,6 +56,19 @@ pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> Pend
         }
         Ok((producer, cluster))
     })
+}
+
+/// Logs the risk once in this process, without delaying the stream.
+fn warn_of_commit_markers(config: &Config) {
+    static ASKED: Once = Once::new();
+    ASKED.call_once(|| {
+        let config = config.clone();
+        tokio::spawn(async move {
+            if let Some(risk) = commit_markers::risk(&config).await {
+                tracing::warn!("{risk}");
+            }
+        });
+    });
 }
 
 pub(crate) struct Destination {

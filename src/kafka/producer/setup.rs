@@ -25,7 +25,7 @@ use crate::kafka::client::broker_errors::ConnectionFailure;
 use crate::kafka::client::{REQUEST_TIMEOUT, bootstrap, with_properties};
 use crate::kafka::librdkafka::{Clients, end_txn};
 use crate::kafka::reading::offsets::HIGH_WATERMARK;
-use crate::kafka::sender::{Sender, trial};
+use crate::kafka::sender::{Sender, Shared, trial};
 use crate::kafka::workarounds::broker_loss::STATISTICS_INTERVAL_MS;
 
 /// The default `transaction.timeout.ms`: how long `read_committed` consumers are blocked if a
@@ -322,9 +322,13 @@ pub(crate) async fn try_builtin_sender(
     settings: &Config,
     topics: &[Arc<str>],
 ) -> Result<Vec<ConnectionFailure>> {
+    Ok(trial::run(&idle_builtin_sender(settings).await?, topics).await)
+}
+
+pub(in crate::kafka) async fn idle_builtin_sender(settings: &Config) -> Result<Shared> {
     let config = producer_config(settings, TopicSizeLimits::DEFAULT, None)?;
     let batches = batch_limits(&config, 1, &settings.kafka);
-    trial::run(config, batches, settings.kafka.clone(), topics).await
+    trial::prepare(config, batches, settings.kafka.clone()).await
 }
 
 fn property(kafka: &KafkaConfig, name: &str) -> Option<usize> {

@@ -28,6 +28,8 @@ use crate::kafka::client::broker_errors::Symptom;
 const SESSION_SHARE: f64 = 0.8;
 /// A listener without SASL answers the handshake with this.
 const ILLEGAL_SASL_STATE: Code = 34;
+/// The first version of ApiVersions whose answer has features.
+const FEATURES_VERSION: i16 = 3;
 const READ_BYTES: usize = 4096;
 
 /// Why a connection is unusable, and the text of the underlying error.
@@ -120,6 +122,16 @@ impl<'a> Connection<'a> {
         self.exchange(request).await
     }
 
+    /// Returns the highest version of a feature that the broker supports (KIP-584), if it tells.
+    pub(super) async fn supported(&mut self, feature: &str) -> Option<i16> {
+        let request = ApiVersionsRequest::default()
+            .with_client_software_name(text(env!("CARGO_PKG_NAME")))
+            .with_client_software_version(text(env!("CARGO_PKG_VERSION")));
+        let answer = self.exchange_as(&request, FEATURES_VERSION).await.ok()?;
+        let mut features = answer.supported_features.iter();
+        Some(features.find(|it| &*it.name == feature)?.max_version)
+    }
+
     /// Completes when the broker closes an idle connection, or sends something unasked. Cancel-safe.
     pub(super) async fn closed(&mut self) {
         let _ = self.stream.read_u8().await;
@@ -172,8 +184,16 @@ impl<'a> Connection<'a> {
     }
 
     async fn exchange<R: Api>(&mut self, request: &R) -> Result<R::Response, Broken> {
+        self.exchange_as(request, self.version::<R>()?).await
+    }
+
+    async fn exchange_as<R: Api>(
+        &mut self,
+        request: &R,
+        version: i16,
+    ) -> Result<R::Response, Broken> {
         self.correlation_id = self.correlation_id.checked_add(1).unwrap_or(0);
-        let (version, id) = (self.version::<R>()?, self.correlation_id);
+        let id = self.correlation_id;
         let frame = messages::frame(request, version, id, &self.settings.client_id);
         let frame = frame.map_err(broken(Symptom::Unsupported))?;
         let answer = self.round_trip(frame).await?;

@@ -47,7 +47,7 @@ apis! {
     3: MetadataRequest -> MetadataResponse, 4..=9;
     10: FindCoordinatorRequest -> FindCoordinatorResponse, 1..=3;
     17: SaslHandshakeRequest -> SaslHandshakeResponse, 1..=1;
-    18: ApiVersionsRequest -> ApiVersionsResponse, 0..=0;
+    18: ApiVersionsRequest -> ApiVersionsResponse, 0..=3;
     22: InitProducerIdRequest -> InitProducerIdResponse, 0..=4;
     24: AddPartitionsToTxnRequest -> AddPartitionsToTxnResponse, 0..=3;
     26: EndTxnRequest -> EndTxnResponse, 0..=4;

@@ -1,4 +1,4 @@
-//! Connects and logs in to each leader as the sender would, for `check`. It requests only versions and
+//! Connects and logs in to each leader as the sender would. It requests only versions and
 //! metadata, so it writes nothing and fences no producer.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,12 +9,14 @@ use futures_util::future::join_all;
 use rdkafka::ClientConfig;
 use tokio::time::timeout;
 
+use super::connection::Connection;
 use super::link::Link;
 use super::lookup;
 use super::settings::{Address, Settings};
 use super::shared::{Peer, Shared};
 use crate::config::KafkaConfig;
 use crate::core::batches::BatchLimits;
+use crate::core::sender::addresses::Rotation;
 use crate::core::sender::leaders::TOPICS_PER_REQUEST;
 use crate::error::{Result, blocking};
 use crate::kafka::client::broker_errors::{ConnectionFailure, ConnectionFailureKind};
@@ -24,25 +26,43 @@ const ROUNDS: u32 = 3;
 /// The limit for finding the leaders, and again for reaching them.
 const TIME_LIMIT: Duration = Duration::from_secs(16);
 
-/// Returns why the sender cannot find the leaders of `topics`, or else a failure for each one that it cannot use.
-pub(in crate::kafka) async fn run(
+/// Returns the state of a sender that has no tasks.
+pub(in crate::kafka) async fn prepare(
     config: ClientConfig,
     batches: BatchLimits,
     kafka: KafkaConfig,
-    topics: &[Arc<str>],
-) -> Result<Vec<ConnectionFailure>> {
+) -> Result<Shared> {
     let read = move || Settings::read(&config, batches, kafka, String::new());
     let settings = blocking("reads the sender's certificates", read).await??;
-    let shared = &Shared::new(settings, Arc::default());
+    Ok(Shared::new(settings, Arc::default()))
+}
+
+/// Returns the highest `metadata.version` that each broker supports, unless one does not tell.
+pub(in crate::kafka) async fn metadata_versions(shared: &Shared) -> Option<Vec<i16>> {
+    let cluster = lookup::fetch(&mut Link::new(shared, Peer::Metadata), &[]).await?;
+    let mut versions = Vec::new();
+    for broker in &cluster.brokers {
+        let (address, rotation) = (
+            Address::new(&broker.host, broker.port)?,
+            &mut Rotation::default(),
+        );
+        let opened = Connection::open(&address, &shared.settings, rotation, TIME_LIMIT).await;
+        versions.push(opened.ok()?.supported("metadata.version").await?);
+    }
+    (!versions.is_empty()).then_some(versions)
+}
+
+/// Returns why the sender cannot find the leaders of `topics`, or else a failure for each one that it cannot use.
+pub(in crate::kafka) async fn run(shared: &Shared, topics: &[Arc<str>]) -> Vec<ConnectionFailure> {
     let Ok(Some(leaders)) = timeout(TIME_LIMIT, find_leaders(shared, topics)).await else {
-        return Ok(vec![cause(shared, Peer::Metadata)]);
+        return vec![cause(shared, Peer::Metadata)];
     };
     let trials = leaders.into_iter().map(|(broker, address)| async move {
         let peer = Peer::Leader(broker);
         let has_failed = timeout(TIME_LIMIT, reach(shared, peer, &address)).await != Ok(true);
         has_failed.then(|| cause(shared, peer).at(broker, Some(&address.to_string())))
     });
-    Ok(join_all(trials).await.into_iter().flatten().collect())
+    join_all(trials).await.into_iter().flatten().collect()
 }
 
 async fn find_leaders(shared: &Shared, topics: &[Arc<str>]) -> Option<BTreeMap<i32, Address>> {

@@ -137,6 +137,7 @@ fn kafka_4_2_completes_the_commit_when_the_leader_returns() {
     env.wait_delivered();
     env.start_and_deliver(1).stop();
     assert_eq!(env.wait_delivered().1.duplicates, 0);
+    assert!(!env.run(&["check"]).stdout.contains("KAFKA-20734"));
 }
 
 /// This fails once the tests' broker has the fix. Then delete [`Kafka::start_keeping_markers`].
@@ -176,5 +177,18 @@ fn an_event_without_its_abort_marker_is_duplicated_and_counted() {
     assert_eq!(env.wait_delivered().1.duplicates, 1);
     assert_eq!(verify(&env, &[], 0)["duplicates"], 1);
     assert!(env.run(&["check"]).stdout.contains("duplicate them"));
+    worker.stop();
+}
+
+/// This also fails once the tests' broker has another minor version.
+#[apply(test)]
+fn check_and_the_worker_name_the_affected_version() {
+    const AFFECTED: &str = "a broker runs Kafka 4.3 or 4.4";
+    let mut env = TestEnv::new();
+    env.configure(set().kafka("delivery = 'exactly_once'"));
+    env.init();
+    assert!(env.run(&["check"]).stdout.contains(AFFECTED));
+    let mut worker = env.start_streaming();
+    worker.wait_for_log(AFFECTED);
     worker.stop();
 }
