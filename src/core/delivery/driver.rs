@@ -102,9 +102,12 @@ pub enum DeliveryError {
         key: String,
         bytes: usize,
     },
-    /// The broker has rejected the record for a lasting reason that is not the event's fault: a missing ACL, the topic's
-    /// settings, a wrong clock, or the age of another event in the batch.
+    /// The broker has rejected the record for a lasting reason that is not the event's fault: a missing ACL, or the
+    /// topic's settings.
     Untaken(String),
+    /// The broker has rejected a timestamp, although this record's is current. Either a clock is wrong, or another
+    /// event of the batch is invalid.
+    Clock(String),
     /// Any failure that a new producer may get past.
     Other(String),
 }
@@ -469,7 +472,11 @@ impl Driver {
                 bytes,
                 "larger than message.max.bytes".to_owned(),
             ),
-            DeliveryError::Untaken(why) => {
+            DeliveryError::Clock(_) if !self.window.was_alone(seq) => {
+                self.suspects_batch = true;
+                return DeliveryFault::Batch("one of its timestamps is invalid".to_owned());
+            }
+            DeliveryError::Untaken(why) | DeliveryError::Clock(why) => {
                 // One by one, the earlier events are delivered and confirmed, and not duplicated by every new attempt.
                 self.suspects_batch = true;
                 return DeliveryFault::Delivery(why);

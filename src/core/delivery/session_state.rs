@@ -503,7 +503,13 @@ impl SessionState {
     /// Handles a delivery report. The first failed delivery is returned as an error; the session
     /// then ends, and the caller must purge the producer.
     pub fn report(&mut self, report: Report, now: Duration) -> Result<(), DeliveryFault> {
-        self.untaken |= matches!(&report, Report::Failed { why, .. } if matches!(**why, DeliveryError::Untaken(_)));
+        if let Report::Failed { seq, why } = &report {
+            self.untaken |= match **why {
+                DeliveryError::Untaken(_) => true,
+                DeliveryError::Clock(_) => self.relay.driver.window.was_alone(*seq),
+                _ => false,
+            };
+        }
         self.relay
             .driver
             .report(report)

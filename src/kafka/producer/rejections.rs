@@ -123,9 +123,8 @@ impl Rejection {
                 bytes: record.bytes,
                 reason,
             },
-            Self::Clock | Self::Authorization | Self::Settings | Self::Policy => {
-                DeliveryError::Untaken(reason)
-            }
+            Self::Clock => DeliveryError::Clock(reason),
+            Self::Authorization | Self::Settings | Self::Policy => DeliveryError::Untaken(reason),
             Self::Missing | Self::Transient => DeliveryError::Other(reason),
         }
     }

@@ -251,6 +251,28 @@ fn many_invalid_events_in_a_transaction_duplicate_a_valid_one_at_most_once() {
 }
 
 #[apply(test)]
+fn one_invalid_event_among_current_ones_duplicates_only_those_in_flight() {
+    let mut env = TestEnv::new();
+    env.sql("ALTER TABLE outbox_event ADD valid_from timestamptz DEFAULT now()");
+    configure_on_poison(&mut env, "dead_letter");
+    env.settings.outbox += "timestamp_column = 'valid_from'\n";
+    env.configure(set().worker("window_events = 50"));
+    env.init();
+    let mut worker = env.start_and_deliver(1);
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload, valid_from)
+         SELECT 100, n, 'Price', '{}', now() + (n = 975)::int * interval '1 day' FROM generate_series(1, 1000) n",
+    );
+    let invalid = env.value("SELECT event_id::text FROM outbox_event WHERE revision = 975");
+    env.skipped_ids.extend([invalid]);
+    env.wait_confirmed();
+    assert!(worker.logged("check the clocks").is_empty());
+    worker.stop();
+    let duplicates = env.wait_delivered_except_skipped().1.duplicates;
+    assert!(duplicates <= 150, "{duplicates} duplicates");
+}
+
+#[apply(test)]
 fn many_invalid_events_keep_their_reasons_with_exactly_once() {
     let mut env = TestEnv::new();
     env.settings.kafka = "delivery = 'exactly_once'".to_owned();
