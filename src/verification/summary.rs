@@ -237,6 +237,13 @@ impl Summary {
         open.eq([&Verdict::UnknownOrder]) && self.not_compared().is_empty()
     }
 
+    /// Returns whether the text names the events of a verdict. It omits those that need nothing, unless
+    /// the selection names events or keys.
+    fn lists(&self, verdict: Verdict) -> bool {
+        !matches!(verdict, Verdict::Pollers | Verdict::UnknownOrder)
+            || self.selection.values().next().is_some()
+    }
+
     /// Returns a line for each selected id, key and outbox that was not compared.
     pub(crate) fn not_compared(&self) -> String {
         let mut text = String::new();
@@ -305,6 +312,9 @@ impl fmt::Display for Summary {
         for (&verdict, &count) in &self.counts {
             let (class, description) = (verdict.class(), verdict.explanation());
             writeln!(f, "{count} {}: {description}", class.label())?;
+            if !self.lists(verdict) {
+                continue;
+            }
             let mut unnamed = count;
             for event in self.events.iter().filter(|event| event.verdict == verdict) {
                 writeln!(f, "  {event}")?;
@@ -381,6 +391,29 @@ mod tests {
         for other in [Verdict::Missing, Verdict::Retention, Verdict::Pending] {
             assert!(!text(&[Verdict::UnknownOrder, other]).contains(remark));
         }
+    }
+
+    #[test]
+    fn events_that_need_nothing_are_listed_only_if_they_were_selected() {
+        let verdicts = [Verdict::Pollers, Verdict::UnknownOrder, Verdict::Parked];
+        let event = |verdict| ComparedEvent {
+            table: "outbox".to_owned(),
+            table_index: 0,
+            id: "1".to_owned(),
+            key: None,
+            xmin: Xid(1),
+            verdict,
+            record: None,
+            has_newer: false,
+        };
+        let mut summary = Summary {
+            counts: verdicts.map(|verdict| (verdict, 1)).into(),
+            events: verdicts.map(event).into(),
+            ..Summary::default()
+        };
+        assert_eq!(summary.to_string().matches("  event 1 ").count(), 1);
+        summary.selection.id.push("1".to_owned());
+        assert_eq!(summary.to_string().matches("  event 1 ").count(), 3);
     }
 
     #[test]
