@@ -10,4 +10,5 @@ pub(crate) mod rows;
 pub(crate) mod schema;
 pub(crate) mod slot;
 pub(crate) mod tables;
+pub(crate) mod takeover;
 pub(crate) mod undelivered;

@@ -15,6 +15,7 @@ mod after_id;
 pub(super) mod cautions;
 mod drain;
 mod flag_values;
+mod go_ahead;
 mod old_rows;
 mod permanent;
 mod preflight;
@@ -91,6 +92,9 @@ pub struct CutoverArgs {
     /// Take over although consumers would notice the listed differences
     #[arg(long, conflicts_with = "for_good")]
     pub accept_differences: bool,
+    /// Let a waiting worker stream after a cutover that moves keys to other partitions
+    #[arg(long, hide_short_help = true, conflicts_with_all = ["after_id", "drain", "for_good"])]
+    pub consumers_caught_up: bool,
     /// Grant this role the privileges that the worker needs [default: postgres.worker_role]
     #[arg(long, value_name = "ROLE")]
     pub worker_role: Option<String>,
@@ -117,6 +121,9 @@ pub(crate) async fn cutover(config: &Config, args: &CutoverArgs) -> Result<()> {
 
 async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     let ctx = &mut Context::open_to_set_up(config, &[Lock::Setup], args.dry_run, args.wait).await?;
+    if args.consumers_caught_up {
+        return go_ahead::give(ctx).await;
+    }
     let column = match &args.column {
         Some(column) => column.clone(),
         None => rerun::recorded_column(ctx).await?,
@@ -462,10 +469,10 @@ async fn take_over(
     let pollers = if has_delayed(tables) {
         ", except delayed ones; keep a poller running for those"
     } else {
-        "; stop the pollers, and do so before you start the worker unless they select only pending rows"
+        "; now stop the pollers"
     };
     outln!("cutover complete: `outbox-tailer run` publishes all events from now on{pollers}");
-    Ok(())
+    go_ahead::note_if_needed(ctx).await
 }
 
 /// Returns once every poller-owned row is delivered and has its timestamp, or is delayed.

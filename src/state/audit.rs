@@ -152,6 +152,17 @@ pub(crate) async fn last_cutover(client: &impl Query, slot: &str) -> Result<Cuto
     Ok(found.map(CutoverDetail::from_stored).unwrap_or_default())
 }
 
+/// Adds to the slot's last cutover that consumers have read the pollers' records.
+pub(crate) async fn record_consumers_caught_up(client: &impl Query, slot: &str) -> Result<()> {
+    let last = last_sql("id", "action = 'cutover'");
+    let sql = with_keys!(CutoverDetail { consumers_caught_up } =>
+        "UPDATE outbox_tailer.audit SET detail = detail || jsonb_build_object('{consumers_caught_up}', true) || {writer}
+         WHERE id = ({last})",
+        writer = WRITER_KEY_SQL
+    );
+    client.write(WRITE, &sql, &[&slot]).await
+}
+
 /// Returns whether the latest setup got as far as creating the slot.
 pub(crate) async fn was_completed(client: &impl Query, slot: &str) -> Result<bool> {
     let sql = last_sql(

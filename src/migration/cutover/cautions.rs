@@ -2,7 +2,7 @@
 
 use crate::core::quote;
 
-pub(crate) const SECOND_PRODUCER: &str = "the application must not also send events itself after the commit, as some outbox libraries do, or they are published twice";
+pub(crate) const SECOND_PRODUCER: &str = "if the application also sends events itself, turn that off only after the takeover, because doing so earlier can lose events; until then, they arrive twice";
 
 /// The caution for a takeover without the cutover trigger.
 pub(crate) const OTHER_CLEANUP_JOBS: &str = "stop any job that deletes rows, because it cannot know which the worker has published, and set prune.retention instead";

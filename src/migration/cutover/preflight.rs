@@ -45,7 +45,7 @@ WHERE NOT has_table_privilege(c.oid, w.privilege)";
 pub(super) fn note_effects_of_trigger(column: &str, flag: Option<&FlagColumn>) {
     let selected = quote::quoted_identifier(flag.map_or(column, |flag| &flag.column));
     note(&format!(
-        "pollers must select rows by column {selected}, or they publish the worker's events a second time; that includes pollers that delete rows, or claim them by another column; stop any that do not after the cutover completes, and before the worker starts"
+        "pollers must select rows by column {selected}, or they publish the worker's events a second time; that includes pollers that delete rows, or claim them by another column; stop any that do not as soon as the cutover is complete"
     ));
     note(
         "no new row is pending after the cutover, so an alert on the oldest pending row never fires again; alert on outbox_tailer_slot_lag_seconds instead",

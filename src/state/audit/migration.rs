@@ -64,6 +64,9 @@ pub(crate) struct CutoverDetail {
     pub flag: Option<String>,
     /// Whether the pollers' partitioner assigns keys to different partitions than the worker's.
     pub keys_move: bool,
+    /// `cutover --consumers-caught-up` adds this later.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub consumers_caught_up: bool,
     pub counted_deletes: Option<DeleteBaseline>,
     /// `cutover --drain` adds this later.
     #[serde(skip_serializing_if = "Option::is_none")]

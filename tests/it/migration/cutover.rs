@@ -1556,7 +1556,7 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
         "keys will move",
         "no recent message has a key that the worker would write",
         "1 pending event older than",
-        "must not also send events itself",
+        "turn that off only after the takeover",
         "pollers that delete rows",
     ] {
         assert!(
