@@ -19,6 +19,7 @@ use crate::state::context::{Context, Lock};
 use crate::state::rows::ownership::POLLERS_COLUMN;
 use crate::state::schema::Shape;
 use crate::state::tables::{self, Scope};
+use crate::state::takeover::Unfinished;
 use crate::worker_role::{WorkerGrants, grant_to_worker, require_worker_role};
 
 /// Creates the missing objects, keeps suitable existing ones, and prints each step.
@@ -56,6 +57,12 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     require_replication(config).await?;
     require_worker_role(&ctx, args).await?;
     if migrations::upgrade(&ctx).await?.is_break() {
+        return print_json(&ctx, args, &SetupOutcome::default(), None).await;
+    }
+    if awaits_takeover(&ctx, args).await? {
+        outln!(
+            "nothing to do: worker.wait_for_takeover leaves the stream to a takeover; if no poller delivers this outbox, remove that setting"
+        );
         return print_json(&ctx, args, &SetupOutcome::default(), None).await;
     }
     preconditions::refuse_after_handback(&ctx).await?;
@@ -119,6 +126,19 @@ async fn run_steps(config: &Config, args: &InitOptions) -> Result<()> {
     }
     print_json(&ctx, args, &outcome, grants).await?;
     existing_rows::fail_with_all(outcome.left_out)
+}
+
+/// Returns whether a poller still delivers, so that the `init` of a deployment must create no stream.
+async fn awaits_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<bool> {
+    // That option is the takeover from a poller that deletes its rows.
+    if !ctx.config.worker.wait_for_takeover || args.publish_existing {
+        return Ok(false);
+    }
+    let stage = Unfinished::read(ctx.client(), ctx.slot_name()).await?;
+    Ok(matches!(
+        stage,
+        Some(Unfinished::NotBegun | Unfinished::Cutover)
+    ))
 }
 
 /// Prints the result if `--json` asks for it.
