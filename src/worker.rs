@@ -1,7 +1,7 @@
 //! The worker, which runs one streaming session after another until it is stopped.
 //!
 //! - [`run`] is the main loop. `recovery` replaces a lost slot, `refused` waits for an operator
-//!   after the worker has halted, and `standby` waits for the slot.
+//!   after the worker has halted, `standby` waits for the slot, and `takeover` for a cutover.
 //! - `start` prepares a session. `publication` checks for publication changes, `destination` creates
 //!   the producer, `parked` retries parked events, and `reused_ids` warns when a sequence repeats
 //!   published ids.
@@ -29,5 +29,6 @@ mod session;
 mod size_limits;
 mod standby;
 mod start;
+mod takeover;
 mod task;
 mod verifier;

@@ -53,6 +53,7 @@ idle_interval_ms = 10_000
 shutdown_timeout_ms = 10_000
 reconnect_max_ms = 10_000
 exit_on_refusal = false
+wait_for_takeover = false
 watermark_interval_ms = 60_000
 set_aside_max_events = 10_000
 set_aside_max_bytes = 1_073_741_824
@@ -91,7 +92,7 @@ const VARIABLES: &[(&str, &str, &str)] = &[
     (
         "worker",
         "instance",
-        "window_events window_bytes streaming streaming_buffer_bytes update_buffer_bytes position_interval_ms idle_interval_ms shutdown_timeout_ms reconnect_max_ms exit_on_refusal watermark_interval_ms row_bytes_max set_aside_max_events set_aside_max_bytes",
+        "window_events window_bytes streaming streaming_buffer_bytes update_buffer_bytes position_interval_ms idle_interval_ms shutdown_timeout_ms reconnect_max_ms exit_on_refusal wait_for_takeover watermark_interval_ms row_bytes_max set_aside_max_events set_aside_max_bytes",
     ),
     (
         "observe",

@@ -46,6 +46,8 @@ pub struct WorkerConfig {
     #[serde(rename = "reconnect_max_ms", deserialize_with = "millis")]
     pub reconnect_max: Duration,
     pub exit_on_refusal: bool,
+    /// Whether the worker stands by, and `init` creates no stream, until a takeover from a poller is complete.
+    pub wait_for_takeover: bool,
     /// The minimum time between two watermarks, from which `prune` determines the age of rows.
     #[serde(rename = "watermark_interval_ms", deserialize_with = "millis")]
     pub watermark_interval: Duration,

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::incidents::IncidentWatch;
 use super::observe::status::SharedStatus;
 use super::standby::SlotWatch;
+use super::takeover::TakeoverWatch;
 use super::task::AbortOnDrop;
 use crate::config::{Config, WitnessConfig};
 use crate::core::Lsn;
@@ -48,6 +49,7 @@ pub(super) struct CarryOver {
     /// When this worker last found that it could take over from the one that has the slot.
     pub standby_checked: Option<Instant>,
     pub slot_watch: SlotWatch,
+    pub takeover_watch: TakeoverWatch,
     /// The PID of this worker's last walsender, and the position row's epoch while it had the slot.
     pub last_stream: Option<(i32, i64)>,
     /// The cutover LSN at the last start.
@@ -83,6 +85,7 @@ impl CarryOver {
             fallback: Fallback::default(),
             standby_checked: None,
             slot_watch: SlotWatch::default(),
+            takeover_watch: TakeoverWatch::default(),
             last_stream: None,
             cutover_lsn: None,
             ids_checked: None,

@@ -188,6 +188,7 @@ async fn run_sessions(
                 tokio::select! {
                     () = back_off(backoff, &mut stop) => {}
                     () = carry.slot_watch.released(&config.postgres), if is_standby => {}
+                    () = carry.takeover_watch.advanced(config) => backoff = BACKOFF_MIN,
                 }
                 backoff = (backoff * 2).min(config.worker.reconnect_max);
             }

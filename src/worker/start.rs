@@ -57,6 +57,10 @@ pub(super) async fn start(
     config: &Config,
     carry: &mut CarryOver,
 ) -> Result<(Session, BTreeMap<String, usize>)> {
+    // A stream that this worker has read and that is gone now is a fault, unless a command has ended it.
+    if config.worker.wait_for_takeover && carry.startup.last_checkpoint().is_none() {
+        in_time(carry.takeover_watch.require_complete(config)).await?;
+    }
     // If this start fails, the next one is not routine.
     let is_routine = std::mem::take(&mut carry.is_routine_restart);
     // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby

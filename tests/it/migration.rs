@@ -7,3 +7,4 @@ pub mod debezium_connectors;
 pub mod frameworks;
 pub mod handover;
 pub mod takeover;
+pub mod worker_first;

@@ -20,6 +20,7 @@ use crate::state::slot::position::destinations::unrecorded_change;
 use crate::state::slot::recovery;
 use crate::state::slot::snapshot::StateSnapshot;
 use crate::state::tables::{self, Scope};
+use crate::state::takeover::Unfinished;
 use crate::state::undelivered::lost_topics::TopicNotes;
 use crate::state::undelivered::owed::Owed;
 use crate::state::undelivered::{dead_letters, not_streamed};
@@ -46,6 +47,12 @@ async fn read(config: &Config) -> Result<PostgresStatus> {
     settings.connect_timeout = settings.connect_timeout.min(CONNECT_LIMIT / hosts);
     let sql = postgres::connect(&settings).await?;
     let client = &sql.client;
+    if config.worker.wait_for_takeover
+        && let Some(stage @ (Unfinished::NotBegun | Unfinished::Consumers)) =
+            Unfinished::read(client, &config.postgres.slot).await?
+    {
+        return Err(Error::new(ErrorKind::Standby, stage.describe()));
+    }
     let config = &tables::expand(client, config, Scope::Streamed).await?;
     let name = &config.postgres.slot;
     let sample = slot::read(client, name).await?;

@@ -73,6 +73,11 @@ pub(super) fn judge(facts: &Facts<'_>) -> Result<Headline, Box<Failure>> {
         (Err(e), _) | (_, Err(e)) if e.kind == ErrorKind::Usage => {
             return Err(Failure::configuration(e.diagnostic()));
         }
+        (Err(e), Ok(_)) if e.kind == ErrorKind::Standby => {
+            let takeover = e.diagnostic();
+            let advice = Advice::new(takeover.steps(), "docs/migration.md#without-a-pause");
+            return Ok(Headline::new(Waiting, takeover.cause(), advice));
+        }
         (Err(e), _) | (_, Err(e)) => e.diagnostic(),
         (Ok(server), _) if server.phase == Some(Returned) && server.slot().is_none() => {
             let line = "pollers deliver the outbox events: it was handed back to them, so no replication slot is needed";

@@ -17,6 +17,9 @@ and Prometheus `job`. Fails if the streams would interfere with each other, or i
   {{- if and $s.init.enabled (not $s.ownerSecret) -}}
     {{- fail (printf "stream %s: ownerSecret is required, unless init.enabled is false" $s.name) -}}
   {{- end -}}
+  {{- if and (dig "worker" "wait_for_takeover" false $s.config) (has "--publish-existing" ($s.init.args | default list)) -}}
+    {{- fail (printf "stream %s: with worker.wait_for_takeover, --publish-existing in init.args would take over while the poller runs; remove it" $s.name) -}}
+  {{- end -}}
 
   {{- $_ := set $s "fullname" (printf "%s-%s" $.Release.Name $s.name) -}}
   {{- if not (regexMatch "^[a-z][-a-z0-9]{0,57}$" $s.fullname) -}}
