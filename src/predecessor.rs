@@ -41,7 +41,7 @@ pub(crate) use self::comparison::Comparison;
 pub(crate) use self::differences::DifferenceKind;
 pub(crate) use self::marking::{FlagMark, PollerKind};
 pub(crate) use self::pairing::Predecessor;
-pub(crate) use self::report::TakeoverReport;
+pub(crate) use self::report::{BUILT_AT_COMMIT, TakeoverReport};
 use self::report::{ReportOptions, report};
 pub(crate) use self::sample::PublishedTable;
 use self::sample::Sample;

@@ -324,6 +324,9 @@ pub struct CompareArgs {
     /// Write the configuration for --table to this file, which must not exist
     #[arg(long, value_name = "FILE", requires = "table")]
     pub write: Option<PathBuf>,
+    /// Print the steps of the takeover although differences or open choices remain
+    #[arg(long)]
+    pub accept_differences: bool,
     /// Print the result as a JSON object
     #[arg(long)]
     pub json: bool,

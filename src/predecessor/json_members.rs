@@ -1,15 +1,17 @@
 //! Names the members in which two JSON values differ.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::Serialize;
 use serde_json::Value;
 
-use super::excerpts::{excerpt, some_of};
+use super::excerpts::{BeforeAndAfter, excerpt, excerpts, some_of};
 
 /// The most paths in each set. The names of members can be data, such as ids.
 const PATHS_MAX: usize = 100;
+/// The most changed members whose values are shown.
+const EXAMPLES_MAX: usize = 3;
 
 /// The paths of the members that differ, such as `lines[].price`, escaped for a terminal.
 #[derive(Default, Serialize)]
@@ -17,6 +19,8 @@ pub(crate) struct MemberChanges {
     removed: BTreeSet<String>,
     changed: BTreeSet<String>,
     added: BTreeSet<String>,
+    #[serde(skip)]
+    examples: BTreeMap<String, BeforeAndAfter>,
 }
 
 impl MemberChanges {
@@ -51,9 +55,22 @@ impl MemberChanges {
                     self.add_at(&path, theirs, ours);
                 }
             }
-            _ if theirs != ours && !path.is_empty() => insert(&mut self.changed, path.to_owned()),
+            _ if theirs != ours && !path.is_empty() => {
+                insert(&mut self.changed, path.to_owned());
+                if self.examples.len() < EXAMPLES_MAX && !self.examples.contains_key(path) {
+                    let [theirs, ours] = [theirs, ours].map(Value::to_string);
+                    let both = excerpts([Some(theirs.as_bytes()), Some(ours.as_bytes())]);
+                    self.examples.insert(path.to_owned(), both);
+                }
+            }
             _ => {}
         }
+    }
+
+    /// Returns a line with both values for each of the first changed members.
+    pub(super) fn examples(&self) -> impl Iterator<Item = String> {
+        let examples = self.examples.iter();
+        examples.map(|(path, [before, after])| format!("{path}: {before} becomes {after}"))
     }
 
     pub(crate) fn is_empty(&self) -> bool {

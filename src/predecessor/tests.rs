@@ -480,7 +480,7 @@ fn the_report_names_members_springs_header_and_what_it_cannot_see() {
         with_value(row.record("order_id", &[("uuid", "event_id")]), &value)
     });
     for expected in [
-        "members changed: a\n",
+        "members changed: a\n        a: false becomes true\n",
         "Spring reserves",
         "a record at the commit",
     ] {
