@@ -19,6 +19,33 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b
 /// The keys that the written `postgres.url` replaces, and those that belong to one role's login.
 const URL_KEYS: &str = "postgres.url postgres.url_file postgres.user_file postgres.password";
 const LOGIN_KEYS: &str = "postgres.password_file postgres.password_command";
+/// The line of `[worker]` with which a worker can start before the takeover.
+pub(crate) const WAIT_FOR_TAKEOVER: &str = "wait_for_takeover = true";
+const PASSWORD_HINT: &str =
+    "# the password comes from ~/.pgpass, OUTBOX_TAILER_POSTGRES_PASSWORD or password_file";
+/// The settings that production usually needs: a section, a key, and its value and purpose.
+const PRODUCTION: [[&str; 3]; 4] = [
+    [
+        "postgres",
+        "worker_role",
+        r#""tailer"  # is granted what the worker needs; let the worker log in as it"#,
+    ],
+    [
+        "prune",
+        "retention",
+        r#""7d"  # deletes the rows of published events"#,
+    ],
+    [
+        "verify",
+        "interval",
+        r#""10min"  # compares new rows with Kafka"#,
+    ],
+    [
+        "outbox",
+        "on_poison",
+        r#""park_key"  # without it, an unpublishable event halts the worker"#,
+    ],
+];
 
 /// The settings from the file, the environment and the flags.
 pub(crate) struct Draft(Merged);
@@ -27,12 +54,32 @@ pub(crate) struct Draft(Merged);
 #[derive(Default)]
 pub(crate) struct DraftFile {
     pub text: String,
+    /// The same text, with a comment for each setting that production usually needs.
+    pub with_hints: String,
     /// The given settings that are left out, because they might be secret.
     pub withheld: Vec<String>,
-    /// Whether it says where the password for PostgreSQL is.
-    pub has_password: bool,
     /// The variable that would override its `postgres.url`.
     pub url_variable: Option<String>,
+}
+
+impl DraftFile {
+    /// Appends a section, unless it has no lines. `heading` includes the brackets.
+    fn add_section(&mut self, heading: &str, lines: &[String]) {
+        let is_missing = |key: &str| !lines.iter().any(|line| line.contains(&format!("{key} = ")));
+        let hints = PRODUCTION
+            .iter()
+            .filter(|[section, key, _]| {
+                *section == heading.trim_matches(['[', ']']) && is_missing(key)
+            })
+            .map(|[_, key, value]| format!("# {key} = {value}"));
+        let hinted = Vec::from_iter(lines.iter().cloned().chain(hints));
+        for (text, lines) in [(&mut self.text, lines), (&mut self.with_hints, &*hinted)] {
+            if !lines.is_empty() {
+                let gap = if text.is_empty() { "" } else { "\n" };
+                *text += &format!("{gap}{heading}\n{}\n", lines.join("\n"));
+            }
+        }
+    }
 }
 
 impl Draft {
@@ -76,7 +123,7 @@ impl Draft {
         let mut sections = Vec::from_iter(self.0.table.iter().filter(|(_, keys)| keys.is_table()));
         sections.sort_by_key(|(name, _)| (*name != "postgres", *name != "kafka"));
         for (section, keys) in sections {
-            let mut lines = Vec::new();
+            let (mut lines, mut has_password) = (Vec::new(), false);
             if section == "postgres" {
                 lines.push(format!("url = {}", Value::from(url(&postgres, role))));
             }
@@ -84,21 +131,24 @@ impl Draft {
                 let path = dotted(section, key);
                 let is_replaced = is_listed(URL_KEYS, &path)
                     || (is_listed(LOGIN_KEYS, &path) && !keeps_login)
-                    || (section == "kafka" && replaced.contains_key(key));
+                    || (section == "kafka" && replaced.contains_key(key))
+                    || path == "worker.wait_for_takeover";
                 if !is_replaced {
                     let before = lines.len();
                     self.add_given(&path, key, value, &mut lines, &mut file.withheld);
-                    file.has_password |= is_listed(LOGIN_KEYS, &path) && lines.len() > before;
+                    has_password |= is_listed(LOGIN_KEYS, &path) && lines.len() > before;
                 }
             }
-            if section == "kafka" {
-                lines.extend_from_slice(kafka);
+            let needs_password = !has_password && (postgres.has_password() || !keeps_login);
+            match section.as_str() {
+                "postgres" if needs_password => lines.push(PASSWORD_HINT.to_owned()),
+                "kafka" => lines.extend_from_slice(kafka),
+                "worker" => lines.push(WAIT_FOR_TAKEOVER.to_owned()),
+                _ => {}
             }
-            if !lines.is_empty() {
-                file.text += &format!("[{section}]\n{}\n\n", lines.join("\n"));
-            }
+            file.add_section(&format!("[{section}]"), &lines);
         }
-        file.text += &format!("[[outbox]]\n{}\n", outbox.join("\n"));
+        file.add_section("[[outbox]]", outbox);
         Ok(file)
     }
 
@@ -202,6 +252,7 @@ mod tests {
         let expected = r#"[postgres]
 url = "postgres://shop%40owner@db:5433,[::1]:5432/my%20shop?sslmode=require"
 slot = "other"
+# the password comes from ~/.pgpass, OUTBOX_TAILER_POSTGRES_PASSWORD or password_file
 
 [kafka]
 brokers = "k:9092"
@@ -211,10 +262,21 @@ properties."security.protocol" = "SASL_SSL"
 # sasl_password is not shown, because it might be secret
 partitioner = 'crc32'
 
+[worker]
+wait_for_takeover = true
+
 [[outbox]]
 table = 'outbox'
 "#;
         assert_eq!(file.text, expected);
-        assert!(file.withheld.len() == 2 && !file.has_password);
+        assert_eq!(file.withheld.len(), 2);
+
+        let enable = |text: String, [_, key, _]: [&str; 3]| {
+            text.replace(&format!("# {key} = "), &format!("{key} = "))
+        };
+        let production = Draft::parse(&PRODUCTION.into_iter().fold(file.with_hints, enable));
+        let config = production.config(&[], &outbox).unwrap();
+        assert!(config.worker.wait_for_takeover && config.postgres.worker_role.is_some());
+        assert!(config.prune.retention.is_some() && config.verify.is_some());
     }
 }

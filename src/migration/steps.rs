@@ -8,6 +8,7 @@ use crate::core::{Step, step::Role};
 use crate::error::Result;
 use crate::postgres::{Query, apply, errors::allow_replication, from_row};
 use crate::predecessor::{FlagMark, PollerKind};
+use crate::state::takeover::go_ahead_step;
 
 /// The role that should run the takeover's commands.
 #[apply(from_row)]
@@ -30,7 +31,8 @@ impl Operator {
     ) -> Result<Self> {
         let sql = "
             SELECT r.rolname::text AS role, r.oid = me.oid AS is_current, pg_has_role(r.oid, owner.oid, 'USAGE') AS is_owner,
-                   r.rolreplication OR r.rolsuper AS can_replicate,
+                   r.rolreplication OR r.rolsuper OR EXISTS (
+                     SELECT FROM pg_roles g WHERE g.rolname = 'rds_replication' AND pg_has_role(r.oid, g.oid, 'MEMBER')) AS can_replicate,
                    has_database_privilege(r.oid, current_database(), 'CREATE')
                      AND has_database_privilege(r.oid, current_database(), 'TEMPORARY') AS can_create
             FROM pg_class c JOIN pg_roles owner ON owner.oid = c.relowner JOIN pg_roles me ON me.rolname = current_user
@@ -76,6 +78,40 @@ pub(crate) struct Takeover<'a> {
     /// Whether a column orders the stored events of each key.
     pub has_order: bool,
     pub keys_move: bool,
+    /// Whether the takeover's command must accept differences.
+    pub accepts_differences: bool,
+    pub activity: Activity,
+}
+
+/// What PostgreSQL's statistics show of the tables, which decides whether a caution applies.
+#[apply(from_row)]
+pub(crate) struct Activity {
+    /// Whether a job might remove rows. It might if there are no statistics, or partitions to drop.
+    may_lose_rows: bool,
+    inserts: i64,
+    updates: i64,
+}
+
+impl Activity {
+    pub(crate) async fn read(client: &impl Query, tables: &[TableConfig]) -> Result<Self> {
+        let sql = "
+            SELECT coalesce(bool_or(c.relkind = 'p' OR s.n_tup_del > 0 OR s.n_tup_ins = 0), true) AS may_lose_rows,
+                   coalesce(sum(s.n_tup_ins), 0)::bigint AS inserts, coalesce(sum(s.n_tup_upd), 0)::bigint AS updates
+            FROM unnest($1::text[]) name
+            JOIN pg_class c ON c.oid = name::regclass OR c.oid IN (SELECT relid FROM pg_partition_tree(name::regclass))
+            LEFT JOIN pg_stat_all_tables s ON s.relid = c.oid";
+        let names = Vec::from_iter(tables.iter().map(qualified));
+        let what = "read the statistics of the outbox table";
+        client.one(what, sql, &[&names]).await
+    }
+
+    /// Returns whether rows are updated more often than a poller of this kind explains.
+    pub(crate) fn has_other_updates(&self, kind: &PollerKind) -> bool {
+        match kind {
+            PollerKind::RemembersId { .. } | PollerKind::Deletes { .. } => self.updates > 0,
+            _ => self.updates > self.inserts,
+        }
+    }
 }
 
 /// Describes a kind of poller, as the predicate of "the poller".
@@ -116,44 +152,31 @@ pub(crate) fn describe(kind: &PollerKind) -> String {
 impl Takeover<'_> {
     /// Returns the steps from a running poller of this kind to a running worker.
     pub(crate) fn steps(&self, kind: &PollerKind) -> Vec<Step> {
-        let mut steps = vec![Step::new(cautions::SECOND_PRODUCER)];
         match kind {
             PollerKind::Timestamp { column } => {
                 let cutover = self
-                    .command("cutover")
+                    .takeover_command("cutover")
                     .option("--column", column)
                     .flag("--no-flag");
-                steps.extend(self.with_trigger(column, column, cutover));
+                self.with_trigger(column, column, cutover)
             }
-            PollerKind::Flag(flag) => steps.extend(self.with_flag(flag)),
-            PollerKind::OtherMark { .. } => {
-                return vec![Step::new(
-                    "cutover cannot use such a column; change the poller to select by a flag, or by a timestamp that is NULL in pending rows, and run this command again",
-                )];
-            }
+            PollerKind::Flag(flag) => self.with_flag(flag),
+            PollerKind::OtherMark { .. } => vec![Step::new(
+                "cutover cannot use such a column; change the poller to select by a flag, or by a timestamp that is NULL in pending rows, and run this command again",
+            )],
             PollerKind::RemembersId {
                 column,
                 is_transaction_id,
-            } => {
-                steps.extend(self.after_id(column.as_deref(), *is_transaction_id));
-            }
+            } => self.after_id(column.as_deref(), *is_transaction_id),
             PollerKind::Deletes {
                 has_only_pending_rows: true,
-            } => steps.extend(self.after_deletes()),
+            } => self.after_deletes(),
             PollerKind::Deletes {
                 has_only_pending_rows: false,
-            } => {
-                return vec![Step::new(
-                    "some stored rows have a record, or might have one, and a takeover would repeat them; let the poller catch up, stop it, and run this command again (docs/migration.md#pollers-that-delete-their-rows)",
-                )];
-            }
+            } => vec![Step::new(
+                "some stored rows have a record, or might have one, and a takeover would repeat them; let the poller catch up, stop it, and run this command again (docs/migration.md#pollers-that-delete-their-rows)",
+            )],
         }
-        if self.keys_move {
-            steps.push(Step::new("wait until consumers have read the poller's records, because keys move to other partitions"));
-        }
-        let run = Step::with("start the worker with", self.command("run"));
-        steps.push(run.followed_by(", and alert on its metric outbox_tailer_slot_lag_seconds"));
-        steps
     }
 
     fn with_flag(&self, flag: &FlagMark) -> Vec<Step> {
@@ -190,39 +213,57 @@ impl Takeover<'_> {
                 "read the values of column {column} from the poller's code, and put them in place of PENDING_VALUE or DELIVERED_VALUE; if a pending row has NULL, first change the application and the poller to use a value"
             )));
         }
-        let cutover = (self.command("cutover").option("--column", &flag.timestamp))
-            .option("--flag", &flag.column)
-            .option(
-                "--pending",
-                flag.pending.as_deref().unwrap_or("PENDING_VALUE"),
-            )
-            .option(
-                "--delivered",
-                flag.delivered.as_deref().unwrap_or("DELIVERED_VALUE"),
-            );
+        let cutover = (self
+            .takeover_command("cutover")
+            .option("--column", &flag.timestamp))
+        .option("--flag", &flag.column)
+        .option(
+            "--pending",
+            flag.pending.as_deref().unwrap_or("PENDING_VALUE"),
+        )
+        .option(
+            "--delivered",
+            flag.delivered.as_deref().unwrap_or("DELIVERED_VALUE"),
+        );
         steps.extend(self.with_trigger(&flag.timestamp, &flag.column, cutover));
         steps
     }
 
     /// `selected` is the column by which the poller selects its rows.
-    fn with_trigger(&self, timestamp: &str, selected: &str, cutover: Command) -> [Step; 3] {
+    fn with_trigger(&self, timestamp: &str, selected: &str, cutover: Command) -> Vec<Step> {
         let selected = quote::quoted_identifier(selected);
-        [
+        let mut steps = Vec::new();
+        if self.activity.may_lose_rows {
+            let jobs = cautions::cleanup_jobs(timestamp);
+            steps.push(Step::new(format!("look for jobs that delete rows: {jobs}")));
+        }
+        steps.push(self.start_worker());
+        steps.push(self.setup(
+            "while the application and the poller keep running, run",
+            cutover,
+        ));
+        if self.keys_move {
+            let go_ahead = go_ahead_step(self.command("cutover"));
+            steps.push(
+                self.as_owner(
+                    go_ahead.followed_by(", because keys move; new events wait until then"),
+                ),
+            );
+        }
+        steps.extend([
             Step::new(format!(
-                "look for jobs that delete rows: {}",
-                cautions::cleanup_jobs(timestamp)
+                "stop the poller; unless it selects rows by column {selected}, events arrive twice until then"
             )),
-            self.setup(
-                "while the application and the poller keep running, run",
-                cutover,
-            ),
+            Step::new(cautions::SECOND_PRODUCER),
             Step::new(format!(
-                "stop the poller; unless it selects rows by column {selected}, it has also published the newest events, and those arrive twice"
+                "resetting column {selected} no longer sends an event again; use `{}` for that",
+ self.command("backfill")
             )),
-        ]
+        ]);
+        steps
     }
 
-    fn after_id(&self, column: Option<&str>, is_transaction_id: bool) -> [Step; 5] {
+    fn after_id(&self, column: Option<&str>, is_transaction_id: bool) -> Vec<Step> {
         let last = match is_transaction_id {
             true => {
                 "the last transaction id that it has stored, minus 1; that transaction's events can arrive twice"
@@ -233,13 +274,14 @@ impl Takeover<'_> {
             Some(_) => "",
             None => ", and ID_COLUMN with the column of that id, whose values must increase",
         };
-        let cutover = (self.command("cutover").flag("--after-id LAST_ID"))
+        let cutover = (self.takeover_command("cutover").flag("--after-id LAST_ID"))
             .option("--id-column", column.unwrap_or("ID_COLUMN"));
-        [
-            Step::new(cautions::OTHER_CLEANUP_JOBS),
-            Step::new(
-                "stop the poller, and do not start it again; the application can keep writing",
-            ),
+        let mut steps = Vec::new();
+        if self.activity.may_lose_rows {
+            steps.push(Step::new(cautions::OTHER_CLEANUP_JOBS));
+        }
+        steps.extend(self.replace_poller(""));
+        steps.extend([
             Step::new(format!(
                 "in the next commands, replace LAST_ID with {last}{name}"
             )),
@@ -248,11 +290,12 @@ impl Takeover<'_> {
                 cutover.clone().flag("--dry-run"),
             ),
             self.setup("run", cutover),
-        ]
+        ]);
+        steps
     }
 
-    fn after_deletes(&self) -> [Step; 3] {
-        let init = self.command("init").flag("--publish-existing");
+    fn after_deletes(&self) -> Vec<Step> {
+        let init = self.takeover_command("init").flag("--publish-existing");
         let publish = match self.has_order {
             true => self.setup("publish the rows that it has left, with", init),
             false => self
@@ -262,18 +305,44 @@ impl Takeover<'_> {
                 )
                 .giving_up("can reorder those of one key, unless you set order in [[outbox]]"),
         };
-        [
-            Step::new("set prune.retention, because nothing else will delete the published rows"),
-            Step::new(
-                "stop the poller, and do not start it again; the application can keep writing, and only an event that the poller has sent without deleting its row arrives twice",
+        let mut steps = vec![Step::new(
+            "set prune.retention, because nothing else will delete the published rows",
+        )];
+        steps.extend(
+            self.replace_poller(
+                ", and one that it has sent without deleting its row arrives twice",
             ),
-            publish,
-        ]
+        );
+        steps.push(publish);
+        steps.push(Step::new(cautions::SECOND_PRODUCER));
+        steps
+    }
+
+    /// Returns the steps before a command that itself publishes the rows of a stopped poller.
+    fn replace_poller(&self, caution: &str) -> Vec<Step> {
+        let stop = format!(
+            "stop the poller for good; the application can keep writing, but events wait until the last command below{caution}"
+        );
+        let mut steps = vec![self.start_worker(), Step::new(stop)];
+        if self.keys_move {
+            steps.push(Step::new("wait until consumers have read the poller's records, because keys move to other partitions"));
+        }
+        steps
+    }
+
+    fn start_worker(&self) -> Step {
+        Step::with(
+            "alert on outbox_tailer_slot_lag_seconds, and start the worker, which stands by for now, with",
+            self.command("run"),
+        )
     }
 
     /// Returns the step for a command that the table's owner must run.
     fn setup(&self, lead: &str, command: Command) -> Step {
-        let step = Step::with(lead, command);
+        self.as_owner(Step::with(lead, command))
+    }
+
+    fn as_owner(&self, step: Step) -> Step {
         match self.owner {
             Some(owner) => step.followed_by(&format!(
                 ", with OUTBOX_TAILER_DATABASE_URL set to log in as role {}",
@@ -283,11 +352,76 @@ impl Takeover<'_> {
         }
     }
 
+    fn takeover_command(&self, name: &'static str) -> Command {
+        match self.accepts_differences {
+            true => self.command(name).flag("--accept-differences"),
+            false => self.command(name),
+        }
+    }
+
     fn command(&self, name: &'static str) -> Command {
         let command = Command::tailer(name);
         match &self.file {
             Some(file) => command.option("--config", file),
             None => command,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn assert_order(kind: &PollerKind, keys_move: bool, expected: &[&str]) {
+        let takeover = Takeover {
+            tables: &[],
+            file: None,
+            owner: None,
+            has_order: true,
+            keys_move,
+            accepts_differences: keys_move,
+            activity: Activity {
+                may_lose_rows: false,
+                inserts: 1,
+                updates: 1,
+            },
+        };
+        let steps = takeover.steps(kind);
+        assert_eq!(steps.len(), expected.len(), "{steps:#?}");
+        for (step, part) in steps.iter().zip(expected) {
+            assert!(step.text().contains(part), "{part}: {steps:#?}");
+        }
+    }
+
+    #[test]
+    fn the_worker_starts_before_the_cutover_and_the_senders_stop_after_it() {
+        let column = "sent_at".to_owned();
+        let kind = PollerKind::Timestamp { column };
+        let mut expected = vec![
+            "tailer run",
+            "tailer cutover",
+            "stop the poller",
+            "sends events itself",
+            "backfill",
+        ];
+        assert_order(&kind, false, &expected);
+        expected.splice(1..2, ["--accept-differences", "--consumers-caught-up"]);
+        assert_order(&kind, true, &expected);
+    }
+
+    #[test]
+    fn consumers_catch_up_before_a_command_publishes_moved_keys() {
+        let kind = PollerKind::Deletes {
+            has_only_pending_rows: true,
+        };
+        let expected = [
+            "prune.retention",
+            "tailer run",
+            "events wait",
+            "consumers",
+            "--publish-existing",
+            "sends events itself",
+        ];
+        assert_order(&kind, true, &expected);
     }
 }

@@ -10,9 +10,7 @@ use super::unrecorded::UnrecordedRows;
 use crate::config::Config;
 use crate::core::{Diagnostic, plural::counted_as, quote};
 
-/// Says what a verdict covers.
-const COVERAGE: &str = "note: a verdict covers the topic, partition, key, headers and value of the compared records, and timestamps that come from a column; other kinds of events might differ";
-const BUILT_AT_COMMIT: &str = "note: the worker builds a record at the commit, but this comparison reads today's rows; check that nothing sets a column of the record later";
+pub(crate) const BUILT_AT_COMMIT: &str = "note: the worker builds a record at the commit, but this comparison reads today's rows; check that nothing sets a column of the record later";
 
 #[derive(Clone, Copy)]
 pub(super) struct ReportOptions {
@@ -49,6 +47,10 @@ pub(super) fn report(
         false => Suggestion::default(),
     };
     let mut report = findings(comparison, config, &suggestion, options);
+    // Without a record, a real run is probably that of a new service.
+    if comparison.sampled() > 0 || options.is_dry_run {
+        report.lines.insert(0, BUILT_AT_COMMIT.to_owned());
+    }
     if options.is_dry_run && !report.settings.is_empty() {
         report.lines.push("then repeat this dry run".to_owned());
     }
@@ -77,13 +79,6 @@ pub(super) fn findings(
             "      the poller changes their values, or does not send them to these topics"
                 .to_owned(),
         );
-    }
-    if comparison.compared() > 0 {
-        lines.push(COVERAGE.to_owned());
-    }
-    // Without a record, a real run is probably that of a new service.
-    if comparison.sampled() > 0 || options.is_dry_run {
-        lines.push(BUILT_AT_COMMIT.to_owned());
     }
     lines.extend(advice(suggestion));
     let unrecorded = comparison.unrecorded.iter();
@@ -141,13 +136,18 @@ fn differences(comparison: &Comparison, options: ReportOptions) -> Vec<String> {
                 found.event
             ));
         }
-        if options.is_dry_run || !kind.has_excerpts() {
+        let needs_example = !matches!(kind, DifferenceKind::AddedHeader(_));
+        if needs_example && (options.is_dry_run || !kind.has_excerpts()) {
             let [before, after] = &found.example;
             lines.push(format!("      before: {before}"));
             lines.push(format!("      after:  {after}"));
         }
         if !found.members.is_empty() {
             lines.push(format!("      {}", found.members));
+        }
+        if options.is_dry_run {
+            let examples = found.members.examples();
+            lines.extend(examples.map(|example| format!("        {example}")));
         }
         if matches!(kind, DifferenceKind::AddedHeader(name) if name == "id") {
             lines.push("      Spring reserves this name for its own message ids; if consumers use Spring, choose another with id_header".to_owned());

@@ -8,18 +8,18 @@ use std::path::Path;
 use self::report::{Alternative, CompareReport};
 use crate::check::server::Server;
 use crate::cli::args::CompareArgs;
-use crate::config::draft::{self, Draft, DraftFile};
+use crate::config::draft::{self, Draft, DraftFile, WAIT_FOR_TAKEOVER};
 use crate::config::{self, Config, Overrides, qualified, reject_with_hint};
 use crate::core::{Diagnostic, Step, quote};
 use crate::error::Result;
-use crate::migration::steps::{self, Operator, Takeover};
+use crate::migration::steps::{self, Activity, Operator, Takeover};
 use crate::outbox::order::{EventOrder, order_of};
 use crate::outbox::reading::READ_TABLE;
 use crate::output::Report as _;
 use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, descriptor::table_parameters};
-use crate::predecessor::{PollerKind, Subject, Survey};
+use crate::predecessor::{BUILT_AT_COMMIT, PollerKind, Subject, Survey};
 use crate::state::tables::{self, Scope};
 
 /// The file to which the steps tell the user to save a new configuration.
@@ -48,12 +48,19 @@ pub(crate) async fn compare(
     }
     let report = match &args.table {
         Some(table) => for_new_table(&Draft::read(file, flags)?, table, args).await?,
-        None => for_configuration(config::load(file, config::environment(), flags)?, file).await?,
+        None => {
+            let config = config::load(file, config::environment(), flags)?;
+            for_configuration(config, file, args).await?
+        }
     };
     report.emit(args.json)
 }
 
-async fn for_configuration(config: Config, file: Option<&Path>) -> Result<CompareReport> {
+async fn for_configuration(
+    config: Config,
+    file: Option<&Path>,
+    args: &CompareArgs,
+) -> Result<CompareReport> {
     config.require_table("compare")?;
     let config = &tables::expand_connecting(&config, Scope::Matching).await?;
     reject_with_hint(
@@ -71,8 +78,13 @@ async fn for_configuration(config: Config, file: Option<&Path>) -> Result<Compar
     let mut first = Vec::new();
     if !survey.report.settings.is_empty() {
         first.push(Step::new(
-            "apply the suggested settings below, and run this command again",
+            "apply the suggested settings, and run this command again",
         ));
+    }
+    if !config.worker.wait_for_takeover {
+        first.push(Step::new(format!(
+            "set {WAIT_FOR_TAKEOVER} in [worker], so that the worker can start first"
+        )));
     }
     let takeover = Takeover {
         tables: &config.tables,
@@ -80,6 +92,8 @@ async fn for_configuration(config: Config, file: Option<&Path>) -> Result<Compar
         owner: (!operator.is_current).then_some(&operator.role),
         has_order: ensure_order(client, &mut survey).await?,
         keys_move: survey.report.keys_move,
+        accepts_differences: args.accept_differences,
+        activity: Activity::read(client, &config.tables).await?,
     };
     plan(server, &operator, &survey, &takeover, &slot, first).await
 }
@@ -124,45 +138,28 @@ async fn for_new_table(draft: &Draft, table: &str, args: &CompareArgs) -> Result
         owner: None,
         has_order,
         keys_move: survey.report.keys_move,
+        accepts_differences: args.accept_differences,
+        activity: Activity::read(client, &config.tables).await?,
     };
-    let needs_password =
-        !file.has_password && (config.postgres.has_password() || !operator.is_current);
-    let first = complete_file(
-        &file,
-        args,
-        &survey,
-        needs_password.then_some(&operator.role),
-    );
+    let first = complete_file(&file, args);
     let slot = slot_use(client, config).await?;
     let mut report = plan(server, &operator, &survey, &takeover, &slot, first).await?;
     if let Some(path) = &args.write {
-        draft::write_new(path, &file.text)?;
+        draft::write_new(path, &file.with_hints)?;
         report.written_to = takeover.file;
     }
     report.configuration = Some(file.text);
     Ok(report)
 }
 
-/// Returns the steps after which a new configuration is ready. `login` is the role whose password it lacks.
-fn complete_file(
-    file: &DraftFile,
-    args: &CompareArgs,
-    survey: &Survey,
-    login: Option<&String>,
-) -> Vec<Step> {
+/// Returns the steps after which a new configuration is ready.
+fn complete_file(file: &DraftFile, args: &CompareArgs) -> Vec<Step> {
     let mut steps = Vec::new();
     if args.write.is_none() {
         steps.push(format!(
             "save the configuration as {DEFAULT_FILE}, or run this command again with --write"
         ));
     }
-    if !survey.choices.is_empty() {
-        steps.push("decide what its comments leave open, and run this command again with that file, without --table and --topic".to_owned());
-    }
-    steps.extend(login.map(|role| {
-        let role = quote::quoted_identifier(role);
-        format!("unless ~/.pgpass has the password of role {role}, put it into the variable OUTBOX_TAILER_POSTGRES_PASSWORD, or set postgres.password_file")
-    }));
     let variable = file.url_variable.iter();
     steps.extend(variable.map(|name| format!("unset {name}, which would override postgres.url")));
     if !file.withheld.is_empty() {
@@ -210,10 +207,25 @@ async fn plan(
     report
         .messages
         .splice(..0, warnings.map(|warning| format!("warning: {warning}")));
-    if survey.report.noticed.is_some() || !delayed.warnings.is_empty() {
-        steps.push(Step::new(
-            "remove the differences that consumers would notice, because the takeover refuses them; if consumers tolerate them, add --accept-differences to its command",
-        ));
+    let kinds = &survey.comparison.kinds;
+    let is_updated = |kind| takeover.activity.has_other_updates(kind);
+    if kinds.iter().any(is_updated) {
+        report.messages.push(BUILT_AT_COMMIT.to_owned());
+    }
+    if !delayed.warnings.is_empty() {
+        report.add_difference();
+    }
+    // The steps themselves answer the next choice.
+    let is_clean = report.exit_code() == 0;
+    if !matches!(&**kinds, [kind] if kind.is_complete()) {
+        report.choices.push("the sample does not show for certain how the poller finds its pending rows; look at its code".to_owned());
+    }
+    if let [kind] = &**kinds {
+        report.poller = Some(kind.clone());
+    }
+    if !is_clean && !takeover.accepts_differences {
+        report.withhold_steps();
+        return Ok(report);
     }
     steps.extend(steps::prepare_server(server, operator).await?);
     if config.kafka.properties.contains_key("security.protocol") {
@@ -221,18 +233,13 @@ async fn plan(
             "if Kafka has an authorizer, grant the worker's ACLs (docs/setup.md#2-kafka)",
         ));
     }
-    let kinds = &survey.comparison.kinds;
     if let [kind] = &**kinds {
         steps.extend(takeover.steps(kind));
-        report.poller = Some(kind.clone());
     } else {
         report.alternatives = Vec::from_iter(kinds.iter().map(|kind| Alternative {
             poller: kind.clone(),
             steps: takeover.steps(kind),
         }));
-    }
-    if !matches!(&**kinds, [kind] if kind.is_complete()) {
-        report.choices.push("the sample does not show for certain how the poller finds its pending rows; look at its code".to_owned());
     }
     report.steps = steps;
     Ok(report)

@@ -177,7 +177,7 @@ impl Shop {
         let [mut application, mut poller] = [self.env.connect(), self.env.connect()];
         let (producer, file) = (&self.producer, self.env.config.to_str().unwrap());
         std::fs::remove_file(file).unwrap();
-        let (report, _worker) = std::thread::scope(|threads| {
+        let (report, mut worker) = std::thread::scope(|threads| {
             let _stop = Defer(|| {
                 [&stops_writing, &stops_polling]
                     .iter()
@@ -221,7 +221,11 @@ impl Shop {
                 let last_id: i64 = admin.query_one("TABLE progress", &[]).unwrap().get(0);
                 let command = command.replace("LAST_ID", &last_id.to_string());
                 match Vec::from_iter(command.split(' '))[..] {
-                    ["outbox-tailer", "run", ..] => worker = Some(self.env.start_streaming()),
+                    ["outbox-tailer", "run", ..] => {
+                        worker
+                            .insert(self.env.start())
+                            .wait_for_log("no takeover has begun");
+                    }
                     ["outbox-tailer", ref arguments @ ..] => {
                         let arguments = [arguments, &["--wait", "100"]].concat();
                         let output =
@@ -237,6 +241,8 @@ impl Shop {
             }
             (report, worker.unwrap())
         });
+        worker.wait_until_streaming();
+        assert!(worker.halts().is_empty(), "{:#?}", worker.log());
         self.env.sql(&self.insert_sql(30));
         self.assert_consumers_notice_nothing(&report);
         report
@@ -390,7 +396,7 @@ fn compare_needs_no_logical_wal_and_changes_nothing() {
     let nothing = shop.compare(&[]);
     assert_eq!(nothing.code, Some(6), "{nothing:#?}");
     assert!(
-        nothing.stdout.contains("compared no records"),
+        nothing.stdout.starts_with("INCOMPLETE: no record") && !nothing.stdout.contains("cutover"),
         "{nothing:#?}"
     );
     shop.deliver(40);
@@ -404,18 +410,24 @@ fn compare_needs_no_logical_wal_and_changes_nothing() {
     let role = format!("ALTER ROLE owner_{} REPLICATION", shop.env.database);
     let mut rest = &*output.stdout;
     for expected in [
-        &*role,
-        "must not also send",
-        "year 9000",
-        "--column sent_at",
+        "READY",
         "all are equal",
-        "at the commit",
+        "wait_for_takeover = true",
+        &*role,
+        " run --config",
+        "--column sent_at",
+        "sends events itself",
+        "backfill",
     ] {
         rest = rest
             .split_once(expected)
             .unwrap_or_else(|| panic!("{expected}: {output:#?}"))
             .1;
     }
+    let (findings, rest) = output.stdout.split_once("\n\n[postgres]").unwrap();
+    let steps = rest.rsplit_once("\n\n").unwrap().1;
+    let lines = findings.lines().count() + steps.lines().count();
+    assert!(lines <= 25, "{}", output.stdout);
     let needs_restart: bool = shop
         .env
         .value("SELECT current_setting('server_version_num')::int < 190000");
@@ -451,6 +463,20 @@ fn rows_without_a_record_are_a_difference_unless_retention_explains_them() {
     shop.deliver(50);
     let compared = shop.env.run_retrying_timeouts(&["compare"]);
     assert_eq!(compared.code, Some(3), "{compared:#?}");
+    assert!(
+        !compared.stdout.contains("outbox-tailer cutover"),
+        "{compared:#?}"
+    );
+    let accepted = shop
+        .env
+        .run_retrying_timeouts(&["compare", "--accept-differences"]);
+    assert!(
+        accepted.stdout.starts_with("DIFFERENT")
+            && accepted
+                .stdout
+                .contains("--accept-differences --column sent_at"),
+        "{accepted:#?}"
+    );
     let cutover = ["cutover", "--column", "sent_at", "--dry-run"];
     let cutover = shop.env.run_retrying_timeouts(&cutover);
     let init = shop

@@ -56,6 +56,9 @@ pub(super) struct CompareReport {
     /// Whether an open setting might be the cause of a difference.
     #[serde(skip)]
     has_open_settings: bool,
+    /// Whether `steps` only lead to another comparison.
+    #[serde(skip)]
+    withholds_takeover: bool,
 }
 
 impl CompareReport {
@@ -65,7 +68,7 @@ impl CompareReport {
         } = survey;
         let verdict = if comparison.compared() == 0 {
             Verdict::NotCompared
-        } else if comparison.is_noticeable() || report.keys_move {
+        } else if comparison.is_noticeable() || report.noticed.is_some() {
             Verdict::Different
         } else if comparison.differences.is_empty() {
             Verdict::Equal
@@ -106,6 +109,36 @@ impl CompareReport {
             choices: survey.choices.iter().cloned().chain(uncompared).collect(),
             messages: report.lines.clone(),
             has_open_settings: !survey.choices.is_empty(),
+            withholds_takeover: false,
+        }
+    }
+
+    /// Notes a difference that the takeover refuses, although the records do not show it.
+    pub(super) fn add_difference(&mut self) {
+        if self.verdict != Verdict::NotCompared {
+            self.verdict = Verdict::Different;
+        }
+    }
+
+    /// Replaces the steps of the takeover with the two ways to get them.
+    pub(super) fn withhold_steps(&mut self) {
+        let resolve = match self.verdict {
+            Verdict::NotCompared => "run this command again while the poller publishes events",
+            _ => {
+                "resolve the warnings and open choices in the configuration, and compare that file, with --config and without --table"
+            }
+        };
+        let accept = "or, if you have checked that consumers tolerate all of that, add --accept-differences to print the steps";
+        self.steps = vec![Step::new(resolve), Step::new(accept).lossy()];
+        self.withholds_takeover = true;
+    }
+
+    fn headline(&self) -> &'static str {
+        match (self.exit_code(), self.verdict) {
+            (0, _) => "READY: found nothing that keeps the worker from taking over",
+            (DIFFERENT, _) => "DIFFERENT: consumers would notice the takeover",
+            (_, Verdict::NotCompared) => "INCOMPLETE: no record was compared",
+            _ => "INCOMPLETE: a choice is open",
         }
     }
 }
@@ -122,27 +155,36 @@ impl Report for CompareReport {
 
 impl fmt::Display for CompareReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(configuration) = &self.configuration {
-            writeln!(f, "{configuration}")?;
-        }
-        if let Some(file) = &self.written_to {
-            writeln!(f, "wrote this configuration to {}", visible(file))?;
-        }
-        match &self.poller {
-            Some(kind) => writeln!(f, "the poller {}; to take over:", describe(kind))?,
-            None => writeln!(f, "to take over:")?,
-        }
-        write!(f, "{}", Steps(&self.steps, 1))?;
-        for Alternative { poller, steps } in &self.alternatives {
-            writeln!(f, "if the poller {}:", describe(poller))?;
-            write!(f, "{}", Steps(steps, self.steps.len() + 1))?;
-        }
-        writeln!(f)?;
+        writeln!(f, "{}", self.headline())?;
         for line in &self.messages {
             writeln!(f, "{}", visible(line))?;
         }
         for choice in &self.choices {
             writeln!(f, "open: {}", visible(choice))?;
+        }
+        writeln!(f)?;
+        if let Some(configuration) = &self.configuration {
+            writeln!(f, "{configuration}")?;
+        }
+        if let Some(file) = &self.written_to {
+            writeln!(
+                f,
+                "wrote this configuration to {}, with comments on production",
+                visible(file)
+            )?;
+        }
+        let purpose = match self.withholds_takeover {
+            true => "before the steps of a takeover",
+            false => "to take over",
+        };
+        match &self.poller {
+            Some(kind) => writeln!(f, "the poller {}; {purpose}:", describe(kind))?,
+            None => writeln!(f, "{purpose}:")?,
+        }
+        write!(f, "{}", Steps(&self.steps, 1))?;
+        for Alternative { poller, steps } in &self.alternatives {
+            writeln!(f, "if the poller {}:", describe(poller))?;
+            write!(f, "{}", Steps(steps, self.steps.len() + 1))?;
         }
         Ok(())
     }
