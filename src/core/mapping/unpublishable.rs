@@ -23,7 +23,7 @@ pub struct UnpublishableEvent {
 pub enum Unpublishable {
     #[error("the event id is NULL")]
     NullId,
-    #[error("the event key is NULL, and ordering cannot be guaranteed without a key")]
+    #[error(r#"the event key is NULL; null_key = "spread" publishes such events, in no particular order"#)]
     NullKey,
     #[error("column {column} contains bytes that cannot be converted to UTF-8")]
     NoText { column: ColumnName },
