@@ -19,11 +19,12 @@ const DEFAULT: &str = "default";
 const CONNECTION_STRING: &str = "the connection string";
 
 /// The defaults of `[[outbox]]` that depend on no other key.
-const OUTBOX_DEFAULTS: [(&str, &str); 10] = [
+const OUTBOX_DEFAULTS: [(&str, &str); 11] = [
     ("key_format", "text"),
     ("payload_format", "text"),
     ("header_format", "text"),
     ("empty_payload", "keep"),
+    ("envelope_nulls", "keep"),
     ("envelope_payload", "payload"),
     ("null_headers", "keep"),
     ("time_precision", "adaptive"),

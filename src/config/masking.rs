@@ -38,7 +38,9 @@ pub(super) fn masked(path: &str, value: &Value) -> Value {
         None if path.starts_with("schema_registry.headers") => None,
         None if path == "postgres.url" => servers(value),
         None if path.ends_with("_command") => program(value),
-        None if is_listed("outbox[*].headers", path) => without_constants(value.clone()),
+        None if is_listed("outbox[*].headers outbox[*].envelope", path) => {
+            without_constants(value.clone())
+        }
         None => is_listed(HARMLESS_KEYS, path).then(|| value.clone()),
     };
     shown

@@ -1,6 +1,7 @@
 //! The keys of an `[[outbox]]` section: a table or a prefix of logical decoding messages, and how its
 //! columns map to Kafka records.
 
+mod headers;
 mod maps;
 mod members;
 
@@ -8,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Deserialize;
 
+use self::headers::{EnvelopePayload, HeaderKeys};
 use self::maps::TopicKeys;
 use self::members::{DelayedKeys, MemberKeys, Names};
 use super::table::{DEFAULT_TOPIC, TableConfig, split_name};
@@ -58,11 +60,12 @@ pub(super) struct OutboxKeys {
     expanded_keeps: Vec<ExpandedKeep>,
     empty_payload: Option<EmptyPayload>,
     envelope: Vec<HeaderKeys>,
-    envelope_payload: Option<String>,
+    envelope_nulls: Option<NullValues>,
+    envelope_payload: Option<EnvelopePayload>,
     envelope_schema: String,
     headers: Option<Vec<HeaderKeys>>,
     header_format: FormatName,
-    null_headers: Option<NullHeaders>,
+    null_headers: Option<NullValues>,
     time_precision: Precision,
     decimals: Decimals,
     missing_columns: Option<MissingColumns>,
@@ -75,21 +78,6 @@ pub(super) struct OutboxKeys {
     members: BTreeMap<String, MemberKeys>,
     delayed: Option<DelayedKeys>,
     other_rows: bool,
-}
-
-/// A header, or a field of the envelope.
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
-struct HeaderKeys {
-    name: String,
-    column: Option<Names>,
-    value: Option<String>,
-    map: Option<BTreeMap<String, String>>,
-    default: Option<String>,
-    spread: bool,
-    span_context: bool,
-    base64: bool,
-    json: bool,
 }
 
 #[derive(Deserialize)]
@@ -163,7 +151,7 @@ enum EmptyPayload {
 
 #[derive(Deserialize, PartialEq)]
 #[serde(rename_all = "snake_case")]
-enum NullHeaders {
+enum NullValues {
     Keep,
     Omit,
 }
@@ -365,22 +353,7 @@ impl OutboxKeys {
                 format!("header name {name:?} is already in use"),
             )?;
         }
-        if let Some(name) = &self.envelope_payload {
-            reject_if(name.is_empty(), "envelope_payload is empty")?;
-            reject_if(
-                self.envelope.is_empty() && *name != outbox.envelope_payload,
-                "envelope_payload requires envelope",
-            )?;
-            outbox.envelope_payload.clone_from(name);
-        }
-        let mut names = BTreeSet::from([outbox.envelope_payload.clone()]);
-        for field in &self.envelope {
-            field.add_to_envelope(&mut outbox)?;
-            reject_if(
-                !names.insert(field.name.clone()),
-                format!("envelope: field name {:?} is already in use", field.name),
-            )?;
-        }
+        self.set_envelope(&mut outbox)?;
 
         let is_commit = self.timestamp == Some(Timestamp::Commit);
         let mut time_column = column(&self.timestamp_column, "timestamp_column")?;
@@ -424,7 +397,7 @@ impl OutboxKeys {
         outbox.prefix = self.prefix;
         outbox.envelope_schema = self.envelope_schema;
         outbox.tombstones = self.empty_payload == Some(EmptyPayload::Tombstone);
-        outbox.omits_null_headers = self.null_headers == Some(NullHeaders::Omit);
+        outbox.omits_null_headers = self.null_headers == Some(NullValues::Omit);
         outbox.leaves_out_missing =
             self.missing_columns == Some(MissingColumns::Ignore) || preset == Preset::Quarkus;
         outbox.delayed = within(
@@ -446,6 +419,7 @@ impl OutboxKeys {
             outbox,
             order,
             decimals: self.decimals,
+            time_precision: self.time_precision,
             has_other_rows: self.other_rows,
             pattern: None,
             preset: format!("{default}preset \"{preset}\""),
@@ -512,6 +486,40 @@ impl OutboxKeys {
                 .map_err(|why| invalid(key, constant, why)),
         }?;
         Ok(pattern)
+    }
+
+    fn set_envelope(&self, outbox: &mut Outbox) -> Result<()> {
+        if let Some(payload) = &self.envelope_payload {
+            let (name, is_json) = payload.name_and_is_json();
+            reject_if(name.is_empty(), "envelope_payload is empty")?;
+            reject_if(
+                self.envelope.is_empty() && (is_json || name != outbox.envelope_payload),
+                "envelope_payload requires envelope",
+            )?;
+            outbox.envelope_payload = name.to_owned();
+            outbox
+                .embedded_json
+                .extend(is_json.then(|| name.to_owned()));
+        }
+        outbox.omits_null_fields = self.envelope_nulls == Some(NullValues::Omit);
+        reject_if(
+            self.envelope.is_empty() && outbox.omits_null_fields,
+            "envelope_nulls requires envelope",
+        )?;
+        let mut names = BTreeSet::from([outbox.envelope_payload.clone()]);
+        for keys in &self.envelope {
+            let field = keys.envelope_field()?;
+            let name = field.name();
+            reject_if(
+                !names.insert(name.to_owned()),
+                format!("envelope: field name {name:?} is already in use"),
+            )?;
+            outbox
+                .embedded_json
+                .extend(keys.json.then(|| name.to_owned()));
+            outbox.envelope.push(field);
+        }
+        Ok(())
     }
 
     /// Sets the formats of the key, the payload and the headers, and their Avro schemas.
@@ -583,99 +591,6 @@ impl OutboxKeys {
                 empty_arrays,
             },
         }
-    }
-}
-
-impl HeaderKeys {
-    fn header(&self) -> Result<Header> {
-        let name = self.name.clone();
-        reject_if(
-            name.contains('\0'),
-            format!("header name {name:?} contains a NUL character"),
-        )?;
-        let column = column(&self.column, &format!("header {name}"))?;
-        reject_if(
-            self.json,
-            format!("header {name:?}: json is only for envelope fields"),
-        )?;
-        let is_named = !name.is_empty();
-        let invalid = |hint| {
-            usage_error(
-                format!("header {name:?} has an invalid combination of keys"),
-                hint,
-            )
-        };
-        if let Some(entries) = &self.map {
-            let has_others =
-                self.value.is_some() || self.spread || self.span_context || self.base64;
-            let column = column
-                .filter(|_| is_named && !has_others)
-                .ok_or_else(|| invalid("write { name, column, map }, with an optional default"))?;
-            let map = within(
-                &format!("header {name:?}"),
-                maps::value_map(entries, &self.default),
-            )?;
-            return Ok(Header::Mapped(name, column, map));
-        }
-        reject_if(
-            self.default.is_some(),
-            format!("header {name:?}: default requires map"),
-        )?;
-        Ok(
-            match (
-                column,
-                self.value.clone(),
-                is_named,
-                self.spread,
-                self.span_context,
-            ) {
-                (Some(column), None, true, false, false) if self.base64 => {
-                    Header::Base64(name, column)
-                }
-                (Some(column), None, true, false, false) => Header::Column(name, column),
-                (Some(column), None, false, true, false) if self.base64 => {
-                    Header::SpreadBase64(column)
-                }
-                (Some(column), None, false, true, false) => Header::Spread(column),
-                (Some(column), None, false, false, true) if !self.base64 => {
-                    Header::SpanContext(column)
-                }
-                (None, Some(value), true, false, false) if !self.base64 => {
-                    Header::Constant(name, value)
-                }
-                _ => {
-                    let hint = if self.base64 {
-                        "write { name, column, base64 = true } or { column, spread = true, base64 = true }"
-                    } else {
-                        "write { name, column }, { name, value }, { column, spread = true } or { column, span_context = true }"
-                    };
-                    return Err(invalid(hint));
-                }
-            },
-        )
-    }
-
-    fn add_to_envelope(&self, outbox: &mut Outbox) -> Result<()> {
-        let name = &self.name;
-        reject_if(
-            self.base64,
-            format!("envelope field {name:?}: base64 is only for headers"),
-        )?;
-        reject_if(
-            self.map.is_some() || self.default.is_some(),
-            format!("envelope field {name:?}: map and default are only for headers and the topic"),
-        )?;
-        let column = column(&self.column, "envelope")?
-            .filter(|_| !name.is_empty())
-            .ok_or(usage_error(
-                "each envelope entry needs a name and a column",
-                r#"write envelope = [{ name = "eventType", column = "type" }]"#,
-            ))?;
-        outbox.envelope.push((name.clone(), column));
-        if self.json {
-            outbox.embedded_json.push(name.clone());
-        }
-        Ok(())
     }
 }
 

@@ -168,7 +168,7 @@ pub(crate) fn in_configuration(config: &Config, plan: &AdoptionPlan) -> Vec<Reco
 
 /// Returns each configuration key, and whether its values are equivalent. Differences that depend on
 /// stored rows or column types are checked elsewhere.
-fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, bool); 15] {
+fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, bool); 16] {
     // Every field is named, so that a new one must be considered here.
     let Outbox {
         topic,
@@ -183,6 +183,7 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         payload_schema,
         tombstones,
         envelope,
+        omits_null_fields,
         envelope_payload,
         headers,
         header_form,
@@ -248,6 +249,10 @@ fn compare_keys(ours: &TableConfig, theirs: &TableConfig) -> [(&'static str, boo
         ),
         ("empty_payload", *tombstones == theirs.tombstones),
         ("envelope", *envelope == theirs.envelope),
+        (
+            "envelope_nulls",
+            *omits_null_fields == theirs.omits_null_fields,
+        ),
         (
             "envelope_payload",
             *envelope_payload == theirs.envelope_payload,
@@ -324,7 +329,11 @@ pub(crate) async fn in_database(
         let kind = &column.kind;
         let is_bytea = column.type_name == "bytea";
         let is_this = |other: &ColumnName| other.0.contains(&column.name);
-        let in_envelope = table.envelope.iter().any(|(_, other)| is_this(other));
+        let in_envelope = table
+            .envelope
+            .iter()
+            .filter_map(Header::column)
+            .any(is_this);
         let in_header = table.headers.iter().filter_map(Header::column).any(is_this);
         let mut converters = Vec::new();
         let [mut is_avro, mut is_text, mut is_java, mut is_bytes] = [false; 4];

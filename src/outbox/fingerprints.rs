@@ -69,6 +69,7 @@ fn identity_only(full: &Outbox) -> Outbox {
         payload_record: _,
         tombstones: _,
         envelope: _,
+        omits_null_fields: _,
         envelope_payload: _,
         embedded_json: _,
         envelope_schema: _,

@@ -107,7 +107,7 @@ pub(super) fn undecided(reason: &str, settings: impl IntoIterator<Item = String>
     }
 }
 
-/// Returns an element of `headers`.
+/// Returns an element of `headers` or of `envelope`.
 pub(super) fn header(header: &Header) -> String {
     let mut keys = Vec::new();
     if !header.name().is_empty() {
@@ -131,6 +131,11 @@ pub(super) fn header(header: &Header) -> String {
                     .iter()
                     .map(|text| format!("default = {}", string(text))),
             );
+        }
+        Header::Time(_, _, style) => {
+            keys.push("rfc3339 = true".into());
+            keys.extend(style.digits.map(|digits| format!("digits = {digits}")));
+            keys.extend(style.has_numeric_offset.then(|| r#"utc = "+00:00""#.into()));
         }
         Header::Spread(_) => keys.push("spread = true".into()),
         Header::SpanContext(_) => keys.push("span_context = true".into()),

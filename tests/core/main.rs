@@ -4,6 +4,7 @@
 
 mod batches;
 mod driver;
+mod envelope;
 mod fallback;
 mod golden;
 mod histories;

@@ -14,7 +14,7 @@ use crate::wire;
 
 const NOW: Duration = Duration::ZERO;
 
-fn topic(name: &str, partitions: i32) -> TopicMetadata {
+pub(crate) fn topic(name: &str, partitions: i32) -> TopicMetadata {
     let limits = Limits {
         topic: None,
         client: 1_000_000,
@@ -27,7 +27,7 @@ fn topic(name: &str, partitions: i32) -> TopicMetadata {
     }
 }
 
-fn relay(outbox: Outbox) -> Relay {
+pub(crate) fn relay(outbox: Outbox) -> Relay {
     let source = Source::new(outbox, 7);
     let mut relay = Relay::from_sources(Sources::new(vec![source], vec![]));
     for message in [

@@ -42,7 +42,7 @@ pub fn check(text: &[u8]) {
     }
 
     let envelope = publish(text, |outbox| {
-        outbox.envelope = vec![("e".to_owned(), ColumnName::new("json"))];
+        outbox.envelope = vec![Header::Column("e".to_owned(), ColumnName::new("json"))];
         outbox.embedded_json = vec!["e".to_owned()];
     });
     assert!(envelope.is_some() || parsed.is_none());

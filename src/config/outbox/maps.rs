@@ -1,4 +1,4 @@
-//! The maps from a column's values, with which `[[outbox]]` chooses a topic or a header's value.
+//! The maps from a column's values, with which `[[outbox]]` chooses a topic or a value.
 
 use std::collections::BTreeMap;
 
@@ -158,10 +158,6 @@ mod tests {
             (
                 "headers = [{ name = 'h', column = 'c', map = { a = 'x' }, base64 = true }]",
                 "{ name, column, map }",
-            ),
-            (
-                "envelope = [{ name = 'e', column = 'c', map = { a = 'x' } }]",
-                "only for",
             ),
             (
                 "key = '{m}:{b}'\nmembers.m = { column = 'c', path = 'p', type = 'base64' }",

@@ -36,7 +36,7 @@ mod tests;
 pub use column::Column;
 pub use format::{ConvertError, Decimals, EmptyArrays, Format, Nulls, Precision, Unit, Written};
 pub use headers::{span_context, spread};
-pub use time::time_ms;
+pub use time::{Rfc3339, time_ms};
 pub use write::{is_blank, write, write_envelope};
 
 pub(in crate::core) use headers::{base64_header, spread_base64};

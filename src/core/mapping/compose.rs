@@ -4,10 +4,12 @@
 //! All converted bytes go into one buffer. It may reallocate while it grows, so the parts refer to
 //! it by range until it is complete.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use crate::core::formats::convert::unexpanded::UnexpandedReason;
 use crate::core::formats::convert::{self, Column, ConvertError, Converter, Format, Written};
+use crate::core::mapping::member::MemberType;
 use crate::core::mapping::outbox_config::{ColumnLayout, Header, Outbox};
 use crate::core::mapping::outbox_event::OutboxEvent;
 use crate::core::mapping::plan::TablePlan;
@@ -24,6 +26,9 @@ type Composed<'a> = (
     Headers<'a>,
     Option<UnexpandedReason>,
 );
+
+/// The name, type and text of a field beside the payload.
+type EnvelopeField<'e, 'a> = (&'a str, &'e Column, Option<Cow<'a, [u8]>>);
 
 /// A key, a value, or the name or value of a header.
 enum Part<'a> {
@@ -76,7 +81,7 @@ pub(in crate::core) fn compose<'a>(
             converter.write_key(&format.key, fields.key)
         })
         .map_err(failed("key"))?;
-    let value = composer.value(layout).map_err(Unpublishable::Payload)?;
+    let value = composer.value(layout)?;
 
     let (buffer, headers): (&[u8], _) = (composer.buffer, composer.headers.into_iter());
     let bytes = |part| match part {
@@ -158,14 +163,7 @@ impl<'e, 'a> Composer<'e, 'a> {
         let Some((column, value)) = self.column(at) else {
             return Ok(());
         };
-        let text = map.get(value).map(str::as_bytes);
-        if let (None, Some(value)) = (text, value) {
-            return Err(value_map::unlisted(
-                &format!("header {name}"),
-                &column.name,
-                value,
-            ));
-        }
+        let text = mapped(map, column, value, || format!("header {name}"))?;
         self.headers
             .push((Part::Borrowed(Some(name.as_bytes())), Part::Borrowed(text)));
         Ok(())
@@ -193,6 +191,10 @@ impl<'e, 'a> Composer<'e, 'a> {
                 name,
                 value.map(convert::base64_header).transpose()?.as_deref(),
             ),
+            (Header::Time(name, _, style), Some((column, value))) => {
+                let text = value.map(|value| style.text(column, value)).transpose()?;
+                add(name, text.as_deref())
+            }
             (Header::Spread(_), Some((_, Some(value)))) => convert::spread(value, add)?,
             (Header::SpreadBase64(_), Some((_, Some(value)))) => {
                 convert::spread_base64(value, add)?
@@ -203,18 +205,28 @@ impl<'e, 'a> Composer<'e, 'a> {
         Ok(())
     }
 
-    fn value(&mut self, layout: &ColumnLayout) -> Converted<Part<'a>> {
+    fn value(&mut self, layout: &ColumnLayout) -> Result<Part<'a>, Unpublishable> {
         let (outbox, column, payload) = (self.outbox, &self.format.payload, self.fields.payload);
         if outbox.tombstones && convert::is_blank(outbox.payload_form, column, payload) {
-            return self.convert(Format::Text, column, None);
+            self.unexpanded = None;
+            return Ok(Part::Borrowed(None));
         }
         if outbox.envelope.is_empty() {
-            return self.convert(outbox.payload_form, column, payload);
+            return self
+                .convert(outbox.payload_form, column, payload)
+                .map_err(Unpublishable::Payload);
         }
-        let others = Vec::from_iter(layout.envelope.clone().filter_map(|at| {
-            let (column, value) = self.column(at)?;
-            Some((self.fields.headers[at].0, column, value))
-        }));
+        let text = Column {
+            type_oid: MemberType::Text.type_oid(),
+            type_modifier: -1,
+            optional: true,
+            ..Column::default()
+        };
+        let others = self.envelope_fields(layout, &text)?;
+        let others = others
+            .iter()
+            .map(|(name, column, value)| (*name, *column, value.as_deref()));
+        let others = Vec::from_iter(others);
         let routed = layout
             .topic
             .clone()
@@ -229,5 +241,48 @@ impl<'e, 'a> Composer<'e, 'a> {
         self.write(outbox.payload_form, None, |converter| {
             converter.write_envelope(&name, payload, &others, &outbox.embedded_json)
         })
+        .map_err(Unpublishable::Payload)
+    }
+
+    /// Returns the fields beside the payload. `text` is the type of those that are not a column's value.
+    fn envelope_fields(
+        &self,
+        layout: &ColumnLayout,
+        text: &'e Column,
+    ) -> Result<Vec<EnvelopeField<'e, 'a>>, Unpublishable> {
+        let (mut fields, mut indexes) = (Vec::new(), layout.envelope.clone());
+        for field in &self.outbox.envelope {
+            let at = field.column().and_then(|_| indexes.next());
+            let (column, value) = match (field, at.and_then(|at| self.column(at))) {
+                (Header::Constant(_, value), _) => (text, Some(Cow::from(value.as_bytes()))),
+                (_, None) => continue, // the column is missing
+                (Header::Mapped(name, _, map), Some((column, value))) => {
+                    let value = mapped(map, column, value, || format!("envelope field {name}"))?;
+                    (text, value.map(Cow::from))
+                }
+                (Header::Time(_, _, style), Some((column, value))) => {
+                    let time = value.map(|value| style.text(column, value)).transpose();
+                    (text, time.map_err(Unpublishable::Payload)?.map(Cow::from))
+                }
+                (_, Some((column, value))) => (column, value.map(Cow::from)),
+            };
+            if value.is_some() || !self.outbox.omits_null_fields {
+                fields.push((field.name(), column, value));
+            }
+        }
+        Ok(fields)
+    }
+}
+
+/// Returns the text that the map of `setting` has for a value. Only NULL need not have one.
+fn mapped<'a>(
+    map: &'a ValueMap,
+    column: &Column,
+    value: Option<&[u8]>,
+    setting: impl Fn() -> String,
+) -> Result<Option<&'a [u8]>, Unpublishable> {
+    match (map.get(value), value) {
+        (None, Some(value)) => Err(value_map::unlisted(&setting(), &column.name, value)),
+        (text, _) => Ok(text.map(str::as_bytes)),
     }
 }

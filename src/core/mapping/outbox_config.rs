@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use num_bigint::BigInt;
 
-use crate::core::formats::convert::{self, Column, Format, Unit};
+use crate::core::formats::convert::{self, Column, Format, Rfc3339, Unit};
 use crate::core::formats::subject::{SchemaChoice, SubjectTemplate};
 use crate::core::mapping::key_template::KeyTemplate;
 use crate::core::mapping::member::{Delayed, Member};
@@ -51,12 +51,14 @@ pub struct Outbox {
     pub payload_record: Option<SubjectTemplate>,
     /// Whether a NULL or blank payload becomes a tombstone (a record with a null value).
     pub tombstones: bool,
-    /// The field name and column of each extra field that is placed next to the payload in the
-    /// record value.
-    pub envelope: Vec<(String, ColumnName)>,
+    /// The fields that are placed next to the payload in the record value. Each is a
+    /// [`Header::Column`], [`Header::Constant`], [`Header::Mapped`] or [`Header::Time`].
+    pub envelope: Vec<Header>,
+    /// Whether one of those fields is omitted if it has no value.
+    pub omits_null_fields: bool,
     /// The name of the payload's field in the envelope.
     pub envelope_payload: String,
-    /// The names of the envelope's fields whose text is embedded as JSON.
+    /// The names of the envelope's fields whose text is embedded as JSON. The payload can be one.
     pub embedded_json: Vec<String>,
     /// The prefix of the envelope's schema name, for formats that have a schema. The full name is
     /// this prefix, the value of the topic's first column, and `Value`, joined by dots.
@@ -104,6 +106,7 @@ pub enum NullKey {
     Spread,
 }
 
+/// The source of one or more headers, or of a field of the envelope.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Header {
     Column(String, ColumnName),
@@ -120,6 +123,8 @@ pub enum Header {
     SpreadBase64(ColumnName),
     /// A column whose value chooses the header's value.
     Mapped(String, ColumnName, ValueMap),
+    /// A column that holds a timestamp.
+    Time(String, ColumnName, Rfc3339),
 }
 
 /// The source of a record's Kafka timestamp.
@@ -158,6 +163,7 @@ impl Outbox {
             payload_record: None,
             tombstones: false,
             envelope: Vec::new(),
+            omits_null_fields: false,
             envelope_payload: convert::ENVELOPE_PAYLOAD.to_owned(),
             embedded_json: Vec::new(),
             envelope_schema: String::new(),
@@ -325,7 +331,7 @@ impl ColumnLayout {
             .map(|schema| &schema.subject)
             .chain(&outbox.payload_record);
         let headers = add(outbox.headers.iter().filter_map(of_header).collect());
-        let envelope = add(outbox.envelope.clone());
+        let envelope = add(outbox.envelope.iter().filter_map(of_header).collect());
         let layout = ColumnLayout {
             optional: if outbox.leaves_out_missing {
                 envelope.end
@@ -356,7 +362,8 @@ impl Header {
             Header::Column(name, _)
             | Header::Constant(name, _)
             | Header::Base64(name, _)
-            | Header::Mapped(name, ..) => name,
+            | Header::Mapped(name, ..)
+            | Header::Time(name, ..) => name,
             Header::Spread(_) | Header::SpanContext(_) | Header::SpreadBase64(_) => "",
         }
     }
@@ -368,6 +375,7 @@ impl Header {
             | Header::SpanContext(column)
             | Header::Base64(_, column)
             | Header::Mapped(_, column, _)
+            | Header::Time(_, column, _)
             | Header::SpreadBase64(column) => Some(column),
             Header::Constant(..) => None,
         }

@@ -94,6 +94,7 @@ fn changes_values(outbox: &Outbox) -> bool {
         payload: _,
         payload_schema: _,
         payload_record: _,
+        omits_null_fields: _,
         envelope_payload: _,
         embedded_json: _,
         envelope_schema: _,

@@ -1,4 +1,4 @@
-//! A map from the values of a column to topics, or to the values of a header.
+//! A map from the values of a column to topics, or to the values of a header or an envelope's field.
 
 use std::collections::{BTreeMap, BTreeSet};
 

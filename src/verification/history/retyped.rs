@@ -84,7 +84,7 @@ impl Alterations {
             part
         };
         let key_parts = table.key_parts();
-        let envelope = table.envelope.iter().map(|(_, column)| column);
+        let envelope = table.envelope.iter().filter_map(|field| field.column());
         Ok(Alterations {
             rewrites: rewrites.into_iter().map(widen).collect(),
             filled_until,

@@ -46,6 +46,36 @@ pub fn time_ms(column: &Column, unit: Unit, value: &[u8]) -> Result<i64> {
         .map_err(|error| error.in_column(&column.name))
 }
 
+/// One of the ways in which RFC 3339 can write a time in UTC.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Rfc3339 {
+    /// The number of fractional digits, up to 6. `None` writes as many as the time needs.
+    pub digits: Option<u32>,
+    /// Whether the time ends with `+00:00` instead of `Z`.
+    pub has_numeric_offset: bool,
+}
+
+impl Rfc3339 {
+    /// Converts the text of a timestamp, which is in UTC unless it has an offset. Excess digits are cut off.
+    ///
+    /// Fails for any other text, and outside the years 0 to 9999.
+    pub fn text(self, column: &Column, value: &[u8]) -> Result<Vec<u8>> {
+        let year = |micros: &i64| civil(micros.div_euclid(MICROS_PER_DAY)).0;
+        let micros = timestamp(value).ok();
+        let Some(micros) = micros.filter(|micros| (0..=9999).contains(&year(micros))) else {
+            let error = ConvertError::invalid("a timestamp that RFC 3339 can represent");
+            return Err(error.in_column(&column.name));
+        };
+        let mut text = Vec::new();
+        iso_timestamp(micros, self.digits, &mut text);
+        if self.has_numeric_offset {
+            text.pop();
+            text.extend(b"+00:00");
+        }
+        Ok(text)
+    }
+}
+
 /// Parses a timestamp in DateStyle ISO or as in RFC 3339 into microseconds since 1970 in UTC.
 pub(super) fn timestamp(text: &[u8]) -> Result<i64> {
     let finite = || {

@@ -344,7 +344,7 @@ impl<'o> Converter<'o> {
     fn envelope(
         &mut self,
         name: &str,
-        (payload_name, payload_column, payload): EnvelopeField<'_>,
+        payload: EnvelopeField<'_>,
         others: &[EnvelopeField<'_>],
         embedded: &[String],
     ) -> Result<Written> {
@@ -354,14 +354,11 @@ impl<'o> Converter<'o> {
         );
         // Only the payload is expanded.
         let mut fields = Vec::with_capacity(others.len() + 1);
-        fields.push((
-            payload_name,
-            payload_column,
-            self.content(payload_column, payload, true),
-        ));
-        for &(name, column, value) in others {
-            let mut content = self.content(column, value, false);
-            if embedded.iter().any(|field| field == name) {
+        let all = std::iter::once(&payload).chain(others);
+        for (index, &(name, column, value)) in all.enumerate() {
+            let is_embedded = embedded.iter().any(|field| field == name);
+            let mut content = self.content(column, value, index == 0 && !is_embedded);
+            if is_embedded {
                 let json = value.unwrap_or(b"null");
                 object::parse_strictly(json, true)
                     .map_err(|error| error.in_column(&column.name))?;
@@ -373,7 +370,7 @@ impl<'o> Converter<'o> {
         }
         if self.format == Format::Integer {
             let problem = "is combined with the `envelope` fields into a structure, which the \"integer\" format cannot represent";
-            return Err(ConvertError::new(problem).in_column(&payload_column.name));
+            return Err(ConvertError::new(problem).in_column(&payload.1.name));
         }
         if has_schema {
             self.out.extend(br#"{"schema":{"type":"struct","fields":["#);
