@@ -175,7 +175,7 @@ pub(crate) enum Warning {
     ClientSizeLimit,
     /// CloudNativePG does not synchronize the replication slot to its standby servers.
     CloudnativepgSlot,
-    /// A column cannot be the payload, a `spread` header or `delayed` because of its type.
+    /// A column's type does not suit its role in the record, or `delayed`.
     ColumnType,
     /// A dead-letter topic deletes old records.
     DeadLetterRetention,

@@ -8,8 +8,9 @@ use super::attributes::{self, Attribute};
 use super::members::MemberSql;
 use super::slot::database;
 use crate::config::TableConfig;
+use crate::core::convert::{Column, Format, Precision};
 use crate::core::outbox_config::{Header, Time};
-use crate::core::{Diagnostic, convert::Column, outbox_event::ColumnName, quote};
+use crate::core::{Diagnostic, outbox_event::ColumnName, quote};
 use crate::error::{Error, Result};
 use crate::postgres::Query;
 
@@ -148,6 +149,30 @@ pub(crate) async fn unsuitable_types(
                         .with_detail("spread needs a JSON object or a JSON list of pairs, so an event with another value in it is unpublishable")
                         .with_hint("use a column of type json, jsonb or text, or give the header a name instead of spread"),
                 );
+            }
+        }
+        let is_text = table.payload_form == Format::Text && table.payload_schema.is_none();
+        let headers = (table.headers.iter()).map(|it| (it, table.header_form == Format::Text));
+        for (entry, is_text) in headers.chain(table.envelope.iter().map(|it| (it, is_text))) {
+            let names = entry.column().filter(|names| table.member(names).is_none());
+            let Some(column) = names.and_then(find) else {
+                continue;
+            };
+            let is_timestamp =
+                column.type_name.starts_with("timestamp") && !column.type_name.ends_with("[]");
+            let expects_iso = is_text && table.time_precision == Precision::Isostring;
+            match entry {
+                Header::Column(name, _) if is_timestamp && expects_iso => problems.push(
+                    describe(column)
+                        .with_detail(r#"time_precision = "isostring" has no effect in format "text", which writes a time as PostgreSQL prints it"#)
+                        .with_hint(format!("add rfc3339 = true to the entry {name:?}, or remove time_precision to keep that text")),
+                ),
+                Header::Time(name, ..) if !is_timestamp && !can_hold_object(column) => problems.push(
+                    describe(column)
+                        .with_detail("rfc3339 needs a timestamp, so an event with another value in it is unpublishable")
+                        .with_hint(format!("use a column of type timestamptz, timestamp or text, or remove rfc3339 from the entry {name:?}")),
+                ),
+                _ => {}
             }
         }
     }

@@ -37,3 +37,27 @@ fn a_large_object_payload_or_a_spread_array_is_refused_only_in_a_new_table() {
     assert_eq!(worker.wait_for_log("large object")["level"], "WARN");
     worker.stop();
 }
+
+#[apply(test)]
+fn a_time_setting_that_cannot_take_effect_is_refused() {
+    let mut env =
+        with_tables("CREATE TABLE events (id text NOT NULL, payload text, n int, at timestamptz)");
+    for (settings, says) in [
+        (
+            "headers = [{ name = 'at', column = 'at' }]\ntime_precision = 'isostring'",
+            "add rfc3339 = true",
+        ),
+        (
+            "headers = []\nenvelope = [{ name = 'at', column = 'n', rfc3339 = true }]",
+            "rfc3339 needs a timestamp",
+        ),
+    ] {
+        configure(&mut env, settings);
+        env.assert_usage_error(&["init"], &[says]);
+    }
+    configure(
+        &mut env,
+        "headers = [{ name = 'at', column = 'at', rfc3339 = true }]\ntime_precision = 'isostring'",
+    );
+    assert!(!findings(&env).iter().any(|found| found == "column_type"));
+}
