@@ -221,8 +221,25 @@ fn translate_router(
 
     let type_settings = rules::type_settings(tracker, &mut outbox);
     let mut avro = Vec::new();
-    let [key, value, header] = ["key.converter", "value.converter", "header.converter"]
-        .map(|name| converters::read(tracker, worker, name, &mut avro));
+    let prefix = &format!("transforms.{}.", chain.router);
+    let is_binary = |field: &str, default| {
+        let column = tracker.value(&format!("{prefix}table.field.event.{field}"));
+        match decoder {
+            Some(_) => Some(false), // a message is JSON
+            None => tables::is_binary(existing, &tables.names, column.unwrap_or(default)),
+        }
+    };
+    let placements = tracker.text(&format!("{prefix}table.fields.additional.placement"));
+    let is_value_binary = match placements.to_lowercase().contains(":envelope") {
+        true => Some(false),
+        false => is_binary("payload", "payload"),
+    };
+    let parts = [
+        ("key.converter", is_binary("key", "aggregateid")),
+        ("value.converter", is_value_binary),
+        ("header.converter", None),
+    ];
+    let [key, value, header] = parts.map(|part| converters::read(tracker, worker, part, &mut avro));
     // Comparing records can settle a setting that the files omit. A sample proves nothing about
     // one that they have, such as a partitioner or a delivery guarantee.
     let mut unconfirmed = tracker.differences.clone();
@@ -236,7 +253,6 @@ fn translate_router(
     outbox.header_format = header;
     outbox.prefix = all.text("topic.prefix").into();
 
-    let prefix = &format!("transforms.{}.", chain.router);
     let mut router = EventRouter {
         tracker,
         outbox: &mut outbox,
@@ -404,6 +420,43 @@ mod tests {
     }
 
     #[test]
+    fn a_delegate_writes_what_is_not_bytes_and_every_option_gets_a_line() {
+        let more = "key.converter=io.debezium.converters.BinaryDataConverter
+                    key.converter.delegate.converter.type=a.JsonConverter
+                    key.converter.delegate.converter.type.schemas.enable=false
+                    key.converter.delegate.converter.type.schemas.cache.size=5
+                    key.converter.unknown=secret
+                    value.converter.schemas.enable=false
+                    header.converter=a.JsonConverter
+                    header.converter.replace.null.with.default=false";
+        let connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
+        let table = |binary: &str| CapturableTable {
+            schema: "public".into(),
+            name: "public.outbox".into(),
+            root: "public.outbox".into(),
+            columns: Vec::new(),
+            binary_columns: vec![binary.into()],
+        };
+        let delegate = ["key.converter.delegate.converter.type"];
+        for (existing, format, differences) in [
+            (vec![table("payload")], "json", &[][..]),
+            (vec![table("aggregateid")], "text", &[]),
+            (Vec::new(), "text", &delegate),
+        ] {
+            let tables = ConnectorTables::new(vec!["public.outbox".into()]);
+            let plan = plan(&connector, tables, Some(&existing[..])).unwrap();
+            let report = plan.lines.join("\n");
+            assert_eq!(plan.routers[0].outbox.key_format.to_string(), format);
+            assert_eq!(plan.differences, differences, "{report}");
+            for (name, _) in more.lines().filter_map(|line| line.trim().split_once('=')) {
+                let has_line = |end| report.contains(&format!(" {name}{end}"));
+                assert!(has_line(":") || has_line(" = "), "{name}: {report}");
+            }
+            assert!(!report.contains("secret"));
+        }
+    }
+
+    #[test]
     fn a_trace_context_in_json_is_spread() {
         let more = "transforms.outbox.tracing.span.context.format=JSON";
         let connector = file::parse(&format!("{SETTINGS}\n{more}")).unwrap();
@@ -412,6 +465,7 @@ mod tests {
             name: "public.outbox".into(),
             root: "public.outbox".into(),
             columns: vec!["tracingspancontext".into()],
+            binary_columns: Vec::new(),
         }];
         let tables = ConnectorTables::new(vec!["public.outbox".into()]);
         let plan = plan(&connector, tables, Some(&existing[..])).unwrap();
@@ -763,6 +817,7 @@ mod tests {
                 name: "public.outbox".into(),
                 root: "public.outbox".into(),
                 columns: vec![column.into()],
+                binary_columns: Vec::new(),
             }];
             let tables = ConnectorTables::new(vec!["public.outbox".into()]);
             let plan = plan(&connector, tables, Some(&existing[..])).unwrap();

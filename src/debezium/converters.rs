@@ -14,13 +14,31 @@ use super::settings::{ConnectSettings, SettingTracker, unqualified};
 use crate::config::{FormatName, is_listed};
 use crate::output::visible;
 
+/// The option that names the converter for the values that are not bytes. It is also the prefix of
+/// that converter's options.
+const DELEGATE: &str = "delegate.converter.type";
+
+/// A converter and its options.
+struct Converter {
+    /// The part of the record that it writes, such as `key.converter`.
+    name: &'static str,
+    /// The setting that names its class, with which those of its options begin.
+    setting: String,
+    class: String,
+    /// The options that are still untranslated.
+    options: ConnectSettings,
+    /// Says in whose configuration it is set, unless that is the connector's.
+    place: &'static str,
+}
+
 /// Consumes the settings of the converter `name`, and returns its format. An Avro converter, whose
 /// options are still untranslated, is added to `avro`. `worker` holds the Connect worker's settings,
-/// or is empty if they are unknown.
+/// or is empty if they are unknown. `gets_bytes` says whether the converter's input is a `bytea`, if
+/// that is known and the same for all tables.
 pub(super) fn read(
     tracker: &mut SettingTracker,
     worker: &ConnectSettings,
-    name: &'static str,
+    (name, gets_bytes): (&'static str, Option<bool>),
     avro: &mut Vec<AvroConverter>,
 ) -> FormatName {
     let prefix = format!("{name}.");
@@ -43,51 +61,148 @@ pub(super) fn read(
             }
         }
     };
-    let encoding = options.value("converter.encoding").unwrap_or("utf8");
-    if class.ends_with("StringConverter") && encoding.to_lowercase().replace('-', "") != "utf8" {
-        tracker.differs(
-            &format!("{name}.converter.encoding"),
-            "outbox-tailer always encodes text as UTF-8",
-        );
-    }
-    let shown = visible(&class);
-    let (format, what) = match unqualified(class.trim()) {
-        // Unlike the format "text", it replaces NULL with the column's DEFAULT.
-        "StringConverter" => (FormatName::Java, "text"),
-        // It prints some types differently from `StringConverter`.
-        "SimpleHeaderConverter" => (FormatName::Connect, "text"),
-        "JsonConverter" if options.is("schemas.enable", "false") => {
-            (FormatName::Json, "JSON without schemas")
-        }
-        "JsonConverter" => (FormatName::JsonSchema, "JSON with schemas"),
-        "ShortConverter" | "IntegerConverter" | "LongConverter" => {
-            (FormatName::Integer, "a binary integer")
-        }
-        "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => {
-            (FormatName::Bytes, "raw bytes")
-        }
-        // Debezium Server names only the format.
-        "AvroConverter" | "avro" if name != "header.converter" => {
-            let is_apicurio = class.contains("apicurio") || options.contains_key(APICURIO_URL);
-            avro.push(AvroConverter {
-                name,
-                options,
-                is_apicurio,
-            });
-            (FormatName::Avro, "Avro")
-        }
-        _ => {
-            tracker.differs(
-                name,
-                format!("{shown} is not supported; outbox-tailer writes the value as text instead"),
-            );
-            return FormatName::Java;
-        }
+    let mut converter = Converter {
+        name,
+        setting: name.to_owned(),
+        class,
+        options,
+        place,
     };
-    tracker
-        .lines
-        .push(format!("  {name} = {shown}{place}: written as {what}"));
-    format
+    if let Some(delegate) = converter.take_delegate(tracker, gets_bytes) {
+        converter.report_options(tracker);
+        converter = delegate;
+    }
+    converter.translate(tracker, avro)
+}
+
+impl Converter {
+    fn short_class(&self) -> &str {
+        unqualified(self.class.trim())
+    }
+
+    /// Reports the class, and what becomes of it.
+    fn explain(&self, tracker: &mut SettingTracker, outcome: &str) {
+        let (setting, class, place) = (&self.setting, visible(&self.class), self.place);
+        tracker
+            .lines
+            .push(format!("  {setting} = {class}{place}: {outcome}"));
+    }
+
+    /// Consumes the options of a delegate, and returns it if it writes the events.
+    fn take_delegate(
+        &mut self,
+        tracker: &mut SettingTracker,
+        gets_bytes: Option<bool>,
+    ) -> Option<Self> {
+        // As a header converter, this class ignores its options.
+        if !matches!(
+            self.short_class(),
+            "BinaryDataConverter" | "ByteBufferConverter"
+        ) || self.name == "header.converter"
+        {
+            return None;
+        }
+        let delegate = Converter {
+            setting: format!("{}.{DELEGATE}", self.name),
+            class: self.options.remove(DELEGATE)?,
+            options: self.options.take(&format!("{DELEGATE}.")),
+            ..*self
+        };
+        match gets_bytes {
+            Some(false) => {
+                self.explain(tracker, "leaves the events to its delegate, because they are not bytes");
+                return Some(delegate);
+            }
+            Some(true) => delegate.explain(tracker, "not needed, because the column has type bytea"),
+            None => tracker.differs(
+                &delegate.setting,
+                format!("not translated, because the column's type is unknown or differs among the tables; unless it is bytea, make the delegate the {} in a copy of the file, and translate that", self.name),
+            ),
+        }
+        for option in delegate.options.keys() {
+            let setting = format!("{}.{option}", delegate.setting);
+            tracker.note(&setting, "applies only to the delegate");
+        }
+        None
+    }
+
+    fn translate(
+        mut self,
+        tracker: &mut SettingTracker,
+        avro: &mut Vec<AvroConverter>,
+    ) -> FormatName {
+        let (format, what) = match self.short_class() {
+            // Unlike the format "text", it replaces NULL with the column's DEFAULT.
+            "StringConverter" => (FormatName::Java, "text"),
+            // It prints some types differently from `StringConverter`.
+            "SimpleHeaderConverter" => (FormatName::Connect, "text"),
+            "JsonConverter" if self.options.is("schemas.enable", "false") => {
+                (FormatName::Json, "JSON without schemas")
+            }
+            "JsonConverter" => (FormatName::JsonSchema, "JSON with schemas"),
+            "ShortConverter" | "IntegerConverter" | "LongConverter" => {
+                (FormatName::Integer, "a binary integer")
+            }
+            "ByteArrayConverter" | "ByteBufferConverter" | "BinaryDataConverter" => {
+                (FormatName::Bytes, "raw bytes")
+            }
+            // Debezium Server names only the format.
+            "AvroConverter" | "avro" if self.name != "header.converter" => {
+                let options = std::mem::take(&mut self.options);
+                avro.push(AvroConverter {
+                    name: self.name,
+                    prefix: self.setting.clone(),
+                    is_apicurio: self.class.contains("apicurio")
+                        || options.contains_key(APICURIO_URL),
+                    options,
+                });
+                (FormatName::Avro, "Avro")
+            }
+            _ => {
+                let class = visible(&self.class);
+                tracker.differs(
+                    self.name,
+                    format!(
+                        "{class} is not supported; outbox-tailer writes the value as text instead"
+                    ),
+                );
+                for option in self.options.keys() {
+                    let setting = format!("{}.{option}", self.setting);
+                    tracker.note(&setting, "applies only to the unsupported converter");
+                }
+                return FormatName::Java;
+            }
+        };
+        self.explain(tracker, &format!("written as {what}"));
+        self.report_options(tracker);
+        format
+    }
+
+    /// Reports each option of one of Kafka's or Debezium's own converters.
+    fn report_options(&self, tracker: &mut SettingTracker) {
+        for (option, value) in self.options.iter() {
+            let value = value.trim().to_lowercase();
+            let (outcome, why) = match (self.short_class(), &**option) {
+                ("StringConverter", "converter.encoding") if value.replace('-', "") != "utf8" => {
+                    (Differs, "outbox-tailer always encodes text as UTF-8")
+                }
+                ("JsonConverter", "schemas.enable") => (Note, "selects that format"),
+                ("JsonConverter", "decimal.format") if value != "base64" => (
+                    Differs,
+                    r#"Debezium writes a numeric as a JSON number, but outbox-tailer writes base64; outbox.decimals = "double" writes a number"#,
+                ),
+                ("JsonConverter", "replace.null.with.default") => (
+                    Note,
+                    "not needed: the event router has already replaced NULL with the column's default",
+                ),
+                ("StringConverter", "converter.encoding")
+                | ("JsonConverter", "decimal.format" | "schemas.cache.size")
+                | (_, "converter.type" | "class") => (Note, "not needed"),
+                _ => (Note, "has no effect on the records of this converter"),
+            };
+            tracker.report(&format!("{}.{option}", self.setting), outcome, why);
+        }
+    }
 }
 
 /// Returns the format to assume for a converter that is not set. Kafka's
@@ -158,6 +273,8 @@ const OPTIONS: &[(&str, &str, Outcome, &str)] = &[
 pub(super) struct AvroConverter {
     /// The converter's setting: `key.converter` or `value.converter`.
     name: &'static str,
+    /// The setting with which those of its options begin. It differs from `name` for a delegate.
+    prefix: String,
     /// The options that are still untranslated.
     options: ConnectSettings,
     is_apicurio: bool,
@@ -196,7 +313,7 @@ pub(super) fn read_avro(
 
 impl AvroConverter {
     fn setting(&self, option: &str) -> String {
-        format!("{}.{option}", self.name)
+        format!("{}.{option}", self.prefix)
     }
 
     /// Reports how the choice of a schema differs, and translates the strategy that names subjects.

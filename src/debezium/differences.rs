@@ -539,7 +539,9 @@ impl ConnectorDatabase {
         let sql = postgres::connect(settings).await?;
         let tables = "SELECT n.nspname::text AS schema, n.nspname || '.' || c.relname AS name,
                              coalesce(rn.nspname || '.' || r.relname, n.nspname || '.' || c.relname) AS root,
-                             array(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) AS columns
+                             array(SELECT attname::text FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped) AS columns,
+                             array(SELECT attname::text FROM pg_attribute JOIN pg_type t ON t.oid = atttypid
+                                   WHERE attrelid = c.oid AND t.typoutput = 'pg_catalog.byteaout'::regproc) AS binary_columns
                       FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
                       LEFT JOIN pg_class r ON c.relispartition AND r.oid = pg_partition_root(c.oid)
                       LEFT JOIN pg_namespace rn ON rn.oid = r.relnamespace

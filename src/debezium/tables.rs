@@ -26,6 +26,8 @@ pub(super) struct CapturableTable {
     /// The root of the table's partition tree, or the table itself if it is not a partition.
     pub root: String,
     pub columns: Vec<String>,
+    /// Those of the columns that have type `bytea`.
+    pub binary_columns: Vec<String>,
 }
 
 /// The tables that a connector captures.
@@ -93,6 +95,20 @@ pub(super) fn with_column(
         .iter()
         .filter(|table| table.columns.iter().any(&matches));
     found.flat_map(|table| [&table.name, &table.root]).collect()
+}
+
+/// Returns whether a column has type `bytea`, if that is known and the same in all of `tables`.
+pub(super) fn is_binary(
+    existing: &[CapturableTable],
+    tables: &[String],
+    column: &str,
+) -> Option<bool> {
+    let tables = BTreeSet::from_iter(tables);
+    let own = (existing.iter())
+        .filter(|table| tables.contains(&table.name) || tables.contains(&table.root));
+    let mut answers = own.map(|table| table.binary_columns.iter().any(|name| name == column));
+    let first = answers.next()?;
+    answers.all(|other| other == first).then_some(first)
 }
 
 /// Returns the columns that the event routers name for `field`, such as `payload`.
