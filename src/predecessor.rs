@@ -9,12 +9,13 @@
 //! | compare the two | `differences`, `json_members`, `timestamps` |
 //! | judge the records and rows that have no pair | `moved_keys`, `unrecorded` |
 //! | find the poller's kind | `marking` |
-//! | find the settings | `discovery` for a new configuration, `suggestion` for any, `routing` |
+//! | find the settings | `discovery` for a new configuration, `suggestion` for any, `routing`, `equal_columns`, `recipes` |
 
 mod columns;
 mod comparison;
 mod differences;
 mod discovery;
+mod equal_columns;
 mod excerpts;
 mod json_members;
 mod marking;
@@ -22,6 +23,7 @@ pub(crate) mod moved_keys;
 mod newest_records;
 mod pairing;
 mod recency;
+mod recipes;
 mod report;
 mod routing;
 mod sample;

@@ -44,6 +44,9 @@ pub(super) static PAYLOAD: Words =
 pub(super) static KEY: Words =
     words!("^((message|msg|partition(ing)?|kafka|record|event|ordering)_?)?key$|^aggregate_?id$");
 pub(super) static TOPIC: Words = words!("(^|_)(topic|destination)(_?name)?$");
+/// The names of other columns by which pollers choose the topic.
+pub(super) static CATEGORY: Words = words!("^((aggregate|entity)(_?(type|name))?|channel|queue)$");
+pub(super) static PARTITION: Words = words!("(^|_)partition(_?(id|no|number))?$");
 
 impl Words {
     pub(super) fn include(&self, text: &str) -> bool {
@@ -103,6 +106,12 @@ pub(super) fn as_written<'a>(column: &Column, text: &'a str) -> &'a str {
         _ if has_type(column, &[Type::BPCHAR]) => text.trim_end(),
         _ => text,
     }
+}
+
+pub(super) fn varies<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
+    values
+        .next()
+        .is_some_and(|first| values.any(|value| value != first))
 }
 
 #[cfg(test)]

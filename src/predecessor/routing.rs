@@ -2,53 +2,81 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::columns::{as_written, is_boolean, is_integer, is_text};
+use super::columns::{TOPIC, as_written, is_boolean, is_integer, is_text, varies};
 use super::excerpts::EXCERPT_BYTES;
 use super::sample::{Pair, PublishedTable, SampledRow};
 use super::settings::string;
+use crate::core::convert::Column;
 
 /// The most topics that one column is taken to name, and the most entries of a map.
 const VALUES_MAX: usize = 100;
 
-/// A topic's name that contains the value of one column.
+/// A topic's name that contains the values of one or two columns.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TopicTemplate<'a> {
-    pub column: &'a str,
-    at: usize,
-    prefix: &'a str,
+    /// The constant text before each column, and the column's index and name.
+    parts: Vec<(&'a str, usize, &'a str)>,
     suffix: &'a str,
 }
 
 impl<'a> TopicTemplate<'a> {
-    /// Returns the templates that give this row this topic. A value must be whole words of the name.
+    /// Returns the templates that give this row this topic, those of one column first.
     pub(super) fn all(table: &'a PublishedTable, row: &SampledRow, topic: &'a str) -> Vec<Self> {
+        let constant = TopicTemplate {
+            parts: Vec::new(),
+            suffix: topic,
+        };
+        let mut all = constant.extensions(table, row);
+        let longer = Vec::from_iter(all.iter().flat_map(|first| first.extensions(table, row)));
+        all.extend(longer);
+        all
+    }
+
+    /// Returns the templates that have another column in the suffix. Its value must be whole words.
+    fn extensions(&self, table: &'a PublishedTable, row: &SampledRow) -> Vec<Self> {
         let columns = table.final_columns();
         let usable =
             columns.filter(|(_, column)| is_text(column) && !column.name.contains(['{', '}']));
         let found = usable.filter_map(|(at, column)| {
             let value = row.text(at).filter(|value| !value.is_empty())?;
-            let (prefix, suffix) = topic.rsplit_once(value)?;
-            let is_whole = !prefix.ends_with(char::is_alphanumeric)
+            let (before, suffix) = self.suffix.rsplit_once(value)?;
+            let is_whole = !before.ends_with(char::is_alphanumeric)
                 && !suffix.starts_with(char::is_alphanumeric);
-            is_whole.then_some(TopicTemplate {
-                column: &column.name,
-                at,
-                prefix,
+            is_whole.then(|| TopicTemplate {
+                parts: [&*self.parts, &[(before, at, &*column.name)]].concat(),
                 suffix,
             })
         });
         found.collect()
     }
 
-    fn topic(&self, row: &SampledRow) -> Option<String> {
-        Some([self.prefix, row.text(self.at)?, self.suffix].concat())
+    pub(super) fn columns(&self) -> impl Iterator<Item = &str> {
+        self.parts.iter().map(|(_, _, name)| *name)
+    }
+
+    /// Returns whether each column varies among these pairs, or is named like a topic.
+    pub(super) fn is_evident(&self, pairs: &[Pair<'_>]) -> bool {
+        self.parts.iter().all(|(_, at, name)| {
+            TOPIC.include(name) || varies(pairs.iter().map(|(_, row)| &row.values[*at]))
+        })
+    }
+
+    pub(super) fn topic(&self, row: &SampledRow) -> Option<String> {
+        let mut topic = String::new();
+        for (before, at, _) in &self.parts {
+            topic.extend([*before, row.text(*at)?]);
+        }
+        Some(topic + self.suffix)
+    }
+
+    pub(super) fn text(&self) -> String {
+        let parts = self.parts.iter();
+        String::from_iter(parts.map(|(before, _, name)| format!("{before}{{{name}}}")))
+            + self.suffix
     }
 
     pub(super) fn to_toml(&self) -> String {
-        string(&format!(
-            "{}{{{}}}{}",
-            self.prefix, self.column, self.suffix
-        ))
+        string(&self.text())
     }
 }
 
@@ -71,7 +99,7 @@ pub(super) fn likely_topics<'a>(
         .collect()
 }
 
-/// Returns the templates that give each row the topic of its record.
+/// Returns the templates that give each row the topic of its record, those of one column first.
 pub(super) fn templates<'a>(
     table: &'a PublishedTable,
     pairs: &[Pair<'a>],
@@ -86,9 +114,27 @@ pub(super) fn templates<'a>(
     templates
 }
 
-/// Returns the TOML of each map that gives each row the topic of its record, the shortest first. The
-/// values of its column must repeat, or any id would do.
-pub(super) fn maps(table: &PublishedTable, pairs: &[Pair<'_>]) -> Vec<String> {
+/// The topic for each value of a column.
+pub(super) struct TopicMap<'a> {
+    pub column: &'a Column,
+    /// The column's index.
+    pub at: usize,
+    entries: BTreeMap<&'a str, &'a String>,
+}
+
+impl TopicMap<'_> {
+    pub(super) fn to_toml(&self) -> String {
+        let entries = (self.entries.iter())
+            .map(|(value, topic)| format!("{} = {}", string(value), string(topic)));
+        let entries = Vec::from_iter(entries).join(", ");
+        let column = string(&self.column.name);
+        format!("{{ column = {column}, map = {{ {entries} }} }}")
+    }
+}
+
+/// Returns each map that gives each row the topic of its record, the shortest first. The values of
+/// its column must repeat, or any id would do.
+pub(super) fn maps<'a>(table: &'a PublishedTable, pairs: &[Pair<'a>]) -> Vec<TopicMap<'a>> {
     let columns = table.final_columns();
     let usable =
         columns.filter(|(_, column)| is_text(column) || is_integer(column) || is_boolean(column));
@@ -104,18 +150,12 @@ pub(super) fn maps(table: &PublishedTable, pairs: &[Pair<'_>]) -> Vec<String> {
                 return None;
             }
         }
-        (map.len() <= VALUES_MAX.min(pairs.len() / 2)).then_some((column, map))
+        (map.len() <= VALUES_MAX.min(pairs.len() / 2)).then_some(TopicMap {
+            column,
+            at,
+            entries: map,
+        })
     }));
-    maps.sort_by_key(|(_, map)| map.len());
-    let toml = maps.iter().map(|(column, map)| {
-        let entries = map
-            .iter()
-            .map(|(value, topic)| format!("{} = {}", string(value), string(topic)));
-        let entries = Vec::from_iter(entries).join(", ");
-        format!(
-            "{{ column = {}, map = {{ {entries} }} }}",
-            string(&column.name)
-        )
-    });
-    toml.collect()
+    maps.sort_by_key(|map| map.entries.len());
+    maps
 }

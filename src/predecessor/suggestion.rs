@@ -5,24 +5,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::columns::varies;
 use super::comparison::Comparison;
 use super::differences::{DifferenceKind, between};
+use super::equal_columns::prefer;
 use super::excerpts::{EXCERPT_BYTES, header_name};
 use super::moved_keys::better_partitioners;
 use super::pairing::Predecessor;
 use super::routing;
 use super::sample::{BuiltRecord, ComparedRecord, Pair, PublishedTable, SampledRow};
 use super::settings::{self, SettingChanges, string, undecided};
-use super::timestamps::timestamp_columns;
+use super::timestamps::{rfc3339_columns, timestamp_columns};
 use crate::config::{Config, ORDER_HEADER};
 use crate::core::member::MemberType;
 use crate::core::outbox_config::{Header, Time};
 use crate::core::{Outbox, outbox_event::ColumnName, record::Partitioner};
 
 /// The number of header names for which a column is sought.
-const HEADERS_MAX: usize = 50;
+pub(super) const HEADERS_MAX: usize = 50;
 /// The number of records that do not all have one header value by chance.
-const CONSTANT_MIN: usize = 10;
+pub(super) const CONSTANT_MIN: usize = 10;
 
 #[derive(Default)]
 pub(super) struct Suggestion {
@@ -163,12 +165,8 @@ impl<'a> SectionSearch<'a> {
         // These keys would restrict or rewrite a template.
         if config.topic.fixed().is_some() && config.topic.allowed().next().is_none() {
             let mut templates = routing::templates(self.table, &self.pairs).into_iter();
-            let found = templates.find(|template| {
-                unrecorded
-                    .columns
-                    .iter()
-                    .any(|name| name == template.column)
-            });
+            let sets_apart = |column: &str| unrecorded.columns.iter().any(|name| name == column);
+            let found = templates.find(|template| template.columns().any(sets_apart));
             self.changes.topic = found.map(|template| template.to_toml());
         }
     }
@@ -187,6 +185,7 @@ impl<'a> SectionSearch<'a> {
         {
             return;
         }
+        self.narrow(&mut columns, |(name, _)| name);
         if columns.len() > 1 {
             let settings =
                 (columns.iter()).map(|(name, _)| format!("timestamp_column = {}", string(name)));
@@ -240,6 +239,9 @@ impl<'a> SectionSearch<'a> {
         };
         let mut columns = self.columns();
         columns.retain(|column| self.fits(&with_key(column), has_key));
+        if varies(self.pairs.iter().map(|(theirs, _)| &theirs.key)) {
+            self.narrow(&mut columns, |name| name);
+        }
         let keys = || self.pairs.iter().map(|(theirs, _)| &theirs.key);
         let settings = columns
             .iter()
@@ -334,6 +336,18 @@ impl<'a> SectionSearch<'a> {
         let mut options = Vec::from_iter(
             columns.map(|column| Header::Column(name.into(), ColumnName::new(column))),
         );
+        if options.is_empty() {
+            let texts = self
+                .pairs
+                .iter()
+                .map(|(theirs, row)| (*row, theirs.header(name).pop()));
+            options = rfc3339_columns(self.table, name, &Vec::from_iter(texts));
+        }
+        if self.header_varies(name) {
+            self.narrow(&mut options, |header| {
+                header.column().map_or("", |column| &column.0[0])
+            });
+        }
         let obstacle = if !self.header_varies(name) {
             let [value] = self.pairs[0].0.header(name)[..] else {
                 return;
@@ -362,6 +376,17 @@ impl<'a> SectionSearch<'a> {
         let obstacle = format!("header {} {obstacle}", header_name(name));
         self.choices
             .push(undecided(&obstacle, options.iter().map(settings::header)));
+    }
+
+    /// Keeps only the option whose column the rows favor, if there is one, and says so.
+    fn narrow<T>(&mut self, options: &mut Vec<T>, column: impl Fn(&T) -> &str) {
+        let sample = &self.comparison.sample;
+        let is_own = |row: &&SampledRow| std::ptr::eq(&sample.tables[row.table], self.table);
+        let columns = Vec::from_iter(options.iter().map(column));
+        if let Some(preferred) = prefer(self.table, sample.rows.iter().filter(is_own), &columns) {
+            *options = vec![options.swap_remove(preferred.index)];
+            self.cautions.push(preferred.reason);
+        }
     }
 
     /// Returns whether a header is a number that increases with each of a key's records.
@@ -486,10 +511,4 @@ fn with_header(header: Header) -> SettingChanges {
         headers: vec![header],
         ..SettingChanges::default()
     }
-}
-
-pub(super) fn varies<T: PartialEq>(mut values: impl Iterator<Item = T>) -> bool {
-    values
-        .next()
-        .is_some_and(|first| values.any(|value| value != first))
 }

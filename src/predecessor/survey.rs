@@ -13,6 +13,7 @@ use super::comparison::Comparison;
 use super::discovery::{Discovered, creation_time, discover};
 use super::excerpts::some_of;
 use super::pairing::Predecessor;
+use super::recipes;
 use super::report::{ReportOptions, TakeoverReport, findings};
 use super::sample::{PublishedTable, Sample};
 use super::sampling::{self, WATCH_TIME};
@@ -188,14 +189,19 @@ impl Survey {
             remaining: kinds.cloned().collect(),
             ..Suggestion::default()
         };
-        let choices = discovered.iter().filter_map(Discovered::choice);
+        let mut choices = Vec::from_iter(discovered.iter().filter_map(Discovered::choice));
+        let mut lines = Vec::from_iter(discovered.iter().flat_map(Discovered::lines));
+        if let Some(recipe) = recipes::advice(&comparison.sample) {
+            lines.insert(0, format!("# {recipe}"));
+            if !choices.is_empty() || comparison.compared() == 0 {
+                choices.insert(0, recipe);
+            }
+        }
+        choices.extend(found.choices);
         Ok(Survey {
             kafka: found.kafka,
-            outbox: section(
-                discovered.iter().flat_map(Discovered::lines).collect(),
-                &suggested,
-            ),
-            choices: choices.chain(found.choices).collect(),
+            outbox: section(lines, &suggested),
+            choices,
             ..Survey::new(config, comparison, &remaining)
         })
     }

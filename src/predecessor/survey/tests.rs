@@ -1,5 +1,7 @@
 //! Tests what `compare` finds in the tables and records of different pollers.
 
+mod settings;
+
 use postgres_types::Type;
 
 use super::{Subject, Survey};
