@@ -4,13 +4,17 @@
 //!
 //! | step | files |
 //! |---|---|
-//! | read a [`Sample`] | `sampling`, `newest_records`, `stored_rows`; only these and `survey` do I/O |
+//! | read a [`Sample`] | `sampling`, `newest_records`, `stored_rows`; only these, `backlog` and `survey` do I/O |
 //! | find each record's row | `pairing` |
 //! | compare the two | `differences`, `json_members`, `timestamps` |
 //! | judge the records and rows that have no pair | `moved_keys`, `unrecorded` |
 //! | find the poller's kind | `marking` |
+//! | watch the rows that it has not delivered | `undelivered`, `backlog` |
+//! | put each row into a class | `account` |
 //! | find the settings | `discovery` for a new configuration, `suggestion` for any, `routing`, `equal_columns`, `recipes` |
 
+mod account;
+mod backlog;
 mod columns;
 mod comparison;
 mod differences;
@@ -35,10 +39,15 @@ mod survey;
 #[cfg(test)]
 mod tests;
 mod timestamps;
+mod undelivered;
 mod unrecorded;
+
+use std::collections::BTreeMap;
 
 use tokio_postgres::Client;
 
+pub(crate) use self::account::Account;
+pub(crate) use self::backlog::{BacklogRequest, Poller};
 pub(crate) use self::comparison::Comparison;
 pub(crate) use self::differences::DifferenceKind;
 pub(crate) use self::marking::{FlagMark, PollerKind};
@@ -49,22 +58,62 @@ pub(crate) use self::sample::PublishedTable;
 use self::sample::Sample;
 pub(crate) use self::survey::{Subject, Survey};
 use crate::config::Config;
+use crate::core::{Diagnostic, Step};
 use crate::error::Result;
 use crate::state::context::Context;
 
-/// Compares the worker with a poller, if there is one, and returns what to print. `is_accepted` says
-/// that the command continues whatever it finds.
+/// What `cutover` and the first `init` learn about a poller before they change anything.
+pub(crate) struct Review {
+    pub report: TakeoverReport,
+    /// A finding for each table with rows that the poller will not deliver soon.
+    pub stuck: Vec<Diagnostic>,
+    /// The ids of the delivered rows that have no record, by the name of their table.
+    pub unrecorded: BTreeMap<String, Vec<String>>,
+}
+
+/// Compares the worker with a poller, if there is one. `is_accepted` says that the command continues
+/// whatever it finds. If it publishes the rows that a stopped poller has left, `leftovers` is the SQL
+/// condition for them.
 pub(crate) async fn review(
     ctx: &Context<'_>,
     tables: Vec<PublishedTable>,
+    leftovers: Option<&str>,
     is_accepted: bool,
-) -> Result<TakeoverReport> {
+) -> Result<Review> {
     let options = ReportOptions {
         is_dry_run: ctx.dry_run,
         is_too_late: (is_accepted && !ctx.dry_run) || ctx.slot().await?.is_some(),
     };
-    let comparison = compare(ctx.config, ctx.client(), tables, Predecessor::Poller).await;
-    Ok(report(&comparison, ctx.config, options))
+    let (config, client) = (ctx.config, ctx.client());
+    let mut comparison = compare(config, client, tables, Predecessor::Poller).await;
+    if let Some(condition) = leftovers {
+        undelivered::read_leftovers(config, client, &mut comparison, condition).await?;
+    }
+    let mut report = report(&comparison, config, options);
+    let account = Account::of(&comparison);
+    if comparison.sampled() > 0 && account.rows() > 0 {
+        report.lines.insert(0, format!("note: {account}"));
+    }
+    let stuck = comparison.sample.tables.iter().filter_map(|table| {
+        let backlog = table.backlog.as_ref()?;
+        let finding = backlog.finding(&table.config, "this command")?;
+        Some(finding.with_steps(backlog.poison_choice(&table.config).map(Step::new)))
+    });
+    let unrecorded = comparison.unrecorded.iter();
+    Ok(Review {
+        report,
+        stuck: stuck.collect(),
+        unrecorded: unrecorded
+            .map(|rows| (rows.table.clone(), rows.ids.clone()))
+            .collect(),
+    })
+}
+
+/// Completes a survey with the rows that the poller has not delivered. Returns the account of all rows,
+/// and the choices that it leaves open.
+pub(crate) async fn account(survey: &mut Survey) -> Result<(Account, Vec<String>)> {
+    let choices = undelivered::watch(&survey.config, &mut survey.comparison).await?;
+    Ok((Account::of(&survey.comparison), choices))
 }
 
 /// Reads and compares a sample. What cannot be read becomes one of the [`Comparison::notes`].

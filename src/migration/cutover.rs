@@ -23,6 +23,7 @@ mod read_back;
 mod rerun;
 pub(super) mod shared;
 mod trial;
+mod unpublished;
 
 use std::time::Duration;
 
@@ -41,8 +42,8 @@ use crate::output::with_notes_last;
 use crate::output::{ProgressMeter, note, out_sql, outln};
 use crate::postgres::catalog::{columns::ambiguous_lists, delayed, descriptor::check_table_kinds};
 use crate::postgres::{self, CouldNot, Query};
-use crate::predecessor::PublishedTable;
 use crate::setup::errors::handback_unfinished;
+use crate::setup::kafka::require_topics;
 use crate::setup::locks::{alter_tables, lock_command, lock_out_writers};
 use crate::setup::open_transactions::wait_for_open_transactions;
 use crate::setup::preconditions::refuse_other_stream;
@@ -79,6 +80,10 @@ pub struct CutoverArgs {
     /// Publish the pending rows that stopped pollers left behind
     #[arg(long)]
     pub drain: bool,
+    /// Keep the pending rows that match this SQL condition unpublished, such as those that the
+    /// pollers have given up; they are marked as delivered, and recorded as not streamed
+    #[arg(long, value_name = "CONDITION", conflicts_with_all = ["after_id", "for_good"])]
+    pub leave_unpublished: Option<String>,
     /// For a poller that tracks its progress by ID and is stopped: the last ID that it published
     #[arg(long, value_name = "ID", conflicts_with_all = ["column", "flag", "drain", "for_good"])]
     pub after_id: Option<String>,
@@ -101,7 +106,7 @@ pub struct CutoverArgs {
     /// Print the planned steps without changing anything
     #[arg(long)]
     pub dry_run: bool,
-    /// Seconds to wait for locks and for older transactions
+    /// Seconds to wait for locks, for older transactions, and for the pollers to retry a row
     #[arg(long, default_value_t = 30, value_name = "SECONDS")]
     pub wait: u64,
 }
@@ -173,6 +178,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if let Some(ownership) = &begun {
         tables.retain(|table| ownership.columns.contains_key(&table.oid)); // the other tables never had pollers
     }
+    for table in &mut tables {
+        table.leave_unpublished.clone_from(&args.leave_unpublished);
+    }
     let tables = &tables[..];
     if let Some(ownership) = &begun
         && ownership.phase == OwnershipPhase::Returning
@@ -187,6 +195,7 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             .with_step(Step::with("once the pollers are gone, run", Command::tailer("cutover --for-good")))
             .with_hint("only then split the outbox with row filters"));
     }
+    unpublished::check(ctx, tables).await?;
     tables.iter().try_for_each(flag_values::check_delayed)?;
     tables.iter().for_each(flag_values::warn_of_delayed);
     let has_flag = tables.iter().any(|table| table.flag.is_some());
@@ -202,7 +211,11 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             "warning: --no-flag has no effect, because the cutover trigger keeps the flag that it was created with",
         );
     }
-    kafka::preflight(&config.kafka, config.topics()).await?;
+    if needs_slot {
+        require_topics(config).await?;
+    } else {
+        kafka::preflight(&config.kafka, config.topics()).await?;
+    }
     let to_drain = |table: &TableConfig| {
         let polled = tables
             .iter()
@@ -241,8 +254,11 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if needs_slot {
         init::validate(ctx, setup).await?;
     }
+    let mut untested = Vec::new();
     for table in tables.iter().filter(|_| args.drain) {
-        preflight::stored_events(ctx, &table.config, &table.is_pending()).await?;
+        if !preflight::stored_events(ctx, &table.config, &table.is_pending()).await? {
+            untested.push(table);
+        }
     }
     if needs_slot && ctx.dry_run {
         preflight::witness(ctx).await?;
@@ -254,19 +270,14 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
     if needs_trigger {
         trial::rehearse(ctx, tables).await?;
     }
-    let polled = tables.iter().map(|table| {
-        // Once the trigger exists, the newest rows are no longer the pollers'.
-        let is_delivered = format!("{needs_slot} AND NOT ({})", table.is_pending());
-        let mut polled = PublishedTable::new(&table.config, &is_delivered);
-        polled.late_columns = vec![column.clone()];
-        polled
-            .late_columns
-            .extend(table.flag.iter().map(|flag| flag.column.clone()));
-        polled
-    });
-    // A repeated cutover restores a stream that has begun, so it refuses no difference.
-    let is_accepted = args.accept_differences || !needs_slot;
-    let report = preflight::records(ctx, polled.collect(), is_accepted).await?;
+    let review = if needs_slot {
+        preflight::rows_and_records(ctx, tables, args.drain, args.accept_differences).await?
+    } else {
+        // The newest rows are no longer the pollers'. A repeated cutover restores a stream that has
+        // begun, so it refuses no difference.
+        let polled = tables.iter().map(|table| preflight::polled(table, "false"));
+        preflight::records(ctx, polled.collect(), true).await?
+    };
 
     // From here on, a dry run prints what a real run changes.
     if needs_slot {
@@ -277,6 +288,9 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             set_timestamps(ctx, tables).await?;
         }
         init::set_up(ctx, setup).await?;
+        for table in untested.into_iter().filter(|_| !ctx.dry_run) {
+            preflight::stored_events(ctx, &table.config, &table.is_pending()).await?;
+        }
         note(cautions::SECOND_PRODUCER);
         let flag = tables.iter().find_map(|table| table.flag.as_ref());
         preflight::note_effects_of_trigger(&column, flag);
@@ -284,8 +298,11 @@ async fn run_steps(config: &Config, args: &CutoverArgs) -> Result<()> {
             old_rows::warn(ctx, table, args.drain).await?;
         }
     }
-    if needs_trigger && !ctx.dry_run {
-        install_trigger(ctx, tables, column, report.keys_move).await?;
+    if !ctx.dry_run {
+        let not_streamed = unpublished::record(ctx, tables, &review.unrecorded).await?;
+        if needs_trigger {
+            install_trigger(ctx, tables, column, review.report.keys_move, not_streamed).await?;
+        }
     }
     // Later, such a row is one that an operator has given up in the way of an earlier release.
     if !ctx.dry_run && (needs_slot || ctx.row().await?.is_some_and(|row| row.instance.is_none())) {
@@ -379,6 +396,7 @@ async fn install_trigger(
     tables: &[CutoverTable],
     column: String,
     keys_move: bool,
+    not_streamed: u64,
 ) -> Result<()> {
     let (client, slot) = (ctx.client(), ctx.slot_name());
     let what = "create the cutover trigger";
@@ -399,6 +417,7 @@ async fn install_trigger(
             .iter()
             .find_map(|table| Some(table.flag.as_ref()?.options())),
         keys_move,
+        rows_not_streamed: Some(not_streamed).filter(|rows| *rows > 0),
         counted_deletes,
         ..CutoverDetail::default()
     };
@@ -539,7 +558,7 @@ async fn finish_pollers(
             (before, idle_since) = (left, Instant::now());
         } else if idle_since.elapsed() >= IDLE_POLLERS {
             note(&format!(
-                "no poller has delivered an event for {} s, and {} still pending; restart the pollers, or stop them all and run this command with --drain; to give up an event that the pollers have abandoned, mark its row as delivered, as they would",
+                "no poller has delivered an event for {} s, and {} still pending; restart the pollers, or stop them all and run this command with --drain; if they have abandoned an event, interrupt this command, and repeat it with --leave-unpublished",
                 IDLE_POLLERS.as_secs(),
                 counted_as(left, "event is", "events are")
             ));
@@ -600,6 +619,9 @@ async fn print_plan(ctx: &Context<'_>, tables: &[CutoverTable], drain: bool) -> 
         out_sql!(
             "-- in batches of pages, once before the slot is created and once after the trigger:\n{update};"
         );
+    }
+    for update in tables.iter().filter_map(unpublished::leave_sql) {
+        out_sql!("-- these rows are also recorded in outbox_tailer.not_streamed:\n{update};");
     }
     out_sql!("BEGIN;\n{};", lock_command(&ctx.config.tables));
     out_sql!(

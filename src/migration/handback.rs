@@ -334,7 +334,7 @@ fn or_give_up(error: Error, slot: &str) -> Error {
     error.or_give_up("to hand back anyway", Destructive::GiveUpUndelivered(slot))
 }
 
-/// Fails if stream-owned rows are listed in `outbox_tailer.not_streamed`, as after `accept-gap`. The
+/// Fails if rows are listed in `outbox_tailer.not_streamed`, as after `accept-gap`. The
 /// handback would mark them as delivered although they were never published.
 async fn check_not_streamed(ctx: &Context<'_>, tables: &[CutoverTable]) -> Result<()> {
     let (client, slot) = (ctx.client(), ctx.slot_name());
@@ -356,9 +356,9 @@ async fn check_not_streamed(ctx: &Context<'_>, tables: &[CutoverTable]) -> Resul
             | Standing::Acknowledged => false,
         });
         let which = format!(
-            "{} AND (EXISTS (SELECT {}) OR {}) AND {is_owed}",
-            table.column.is_stream_owned(),
+            "(EXISTS (SELECT {}) OR ({} AND {})) AND {is_owed}",
             entries.of_row,
+            table.column.is_stream_owned(),
             standings.is_in_doubt()
         );
         if let rows @ 1.. = table.count(client, &which).await? {

@@ -204,9 +204,9 @@ impl Takeover<'_> {
         }
         if !flag.others.is_empty() {
             steps.push(Step::new(format!(
-                "cutover refuses while rows stay at {} in column {column}; the pending value publishes them, late or a second time, and the delivered value gives them up",
+                "cutover refuses while rows stay at {} in column {column}; the pending value publishes them, late or a second time, and --leave-unpublished with a condition that selects them keeps them unpublished",
                 listed(&flag.others)
-            )).lossy());
+            )));
         }
         if flag.pending.is_none() || flag.delivered.is_none() {
             steps.push(Step::new(format!(

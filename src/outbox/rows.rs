@@ -214,10 +214,15 @@ impl StoredTable {
 
     /// Restricts the table to the rows that pass the publication's row filters. Other rows are not
     /// this worker's to publish.
-    pub(crate) fn with_row_filters(mut self, filters: &RowFilters) -> Self {
-        let table = [&self.schema, &self.table].map(|name| escape_identifier(name));
+    pub(crate) fn with_row_filters(self, filters: &RowFilters) -> Self {
         let condition = filters.condition(self.oid);
-        self.from = self.members.relation(&table.join("."), Some(&condition));
+        self.restricted_to(&condition)
+    }
+
+    /// Selects only the rows that match an SQL condition, which replaces any row filter.
+    pub(crate) fn restricted_to(mut self, condition: &str) -> Self {
+        let table = [&self.schema, &self.table].map(|name| escape_identifier(name));
+        self.from = self.members.relation(&table.join("."), Some(condition));
         self
     }
 

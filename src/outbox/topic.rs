@@ -98,6 +98,11 @@ impl TopicReader {
         Self::with_settings(kafka, &settings)
     }
 
+    /// Returns a reader for which a partition ends at its high watermark.
+    pub(crate) fn uncommitted(kafka: &KafkaConfig) -> Result<Self> {
+        Self::with_settings(kafka, &[("isolation.level", "read_uncommitted")])
+    }
+
     fn with_settings(kafka: &KafkaConfig, settings: &[(&str, &str)]) -> Result<Self> {
         let failure = "could not read the Kafka topics";
         current_consumer(kafka, settings, None, IfUnknown::Retry, failure).map(TopicReader)
@@ -437,18 +442,14 @@ pub(crate) async fn high_watermarks(
 ) -> Result<Offsets> {
     let kafka = kafka.clone();
     reading("reads end offsets", move || {
-        let settings = [("isolation.level", "read_uncommitted")];
-        TopicReader::with_settings(&kafka, &settings)?.end_offsets(
-            required.union(&optional),
-            |topic, e| {
-                tracing::debug!("{}", e.line());
-                if required.contains(topic) {
-                    Err(e)
-                } else {
-                    Ok(())
-                }
-            },
-        )
+        TopicReader::uncommitted(&kafka)?.end_offsets(required.union(&optional), |topic, e| {
+            tracing::debug!("{}", e.line());
+            if required.contains(topic) {
+                Err(e)
+            } else {
+                Ok(())
+            }
+        })
     })
     .await?
 }

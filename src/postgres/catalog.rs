@@ -3,6 +3,7 @@
 
 mod attributes;
 pub(crate) mod columns;
+pub(crate) mod creation_time;
 pub(crate) mod delayed;
 pub(crate) mod descriptor;
 pub(crate) mod event;
@@ -10,5 +11,6 @@ pub(crate) mod members;
 pub(crate) mod row_filters;
 pub(crate) mod slot;
 pub(crate) mod synchronous_standby;
+pub(crate) mod table_sample;
 pub(crate) mod tables;
 pub(crate) mod updates;

@@ -38,6 +38,8 @@ pub(super) static CREATED: Words =
     words!("creat|occur|insert|added|timestamp|^(event_?)?(time|date)$");
 /// The names of a time in the future.
 pub(super) static DEADLINE: Words = words!("expir|schedul|available|due|until");
+/// The names of a time that says nothing about when a row is due, such as the end of a lease.
+pub(super) static LIMIT: Words = words!("expir|deadline|lock|lease|claim|updated|modified");
 pub(super) static ID: Words = words!("^((event|message|msg|outbox)_?)?(id|uuid|guid)$");
 pub(super) static PAYLOAD: Words =
     words!("(^|_)(payload|body|data|content|message|value|serialized_event)(_json)?$");

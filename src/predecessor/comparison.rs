@@ -55,7 +55,29 @@ impl Comparison {
             kinds,
         };
         comparison.count_differences(predecessor);
+        if predecessor == Predecessor::Poller {
+            comparison.count_unpublishable();
+        }
         comparison
+    }
+
+    /// Adds the delivered rows that have no pair, and for which the worker would write no record.
+    fn count_unpublishable(&mut self) {
+        for (at, why) in unrecorded::unpublishable(&self.sample, &self.ours, &self.pairs) {
+            let row = &self.sample.rows[at];
+            let after = format!("none, because {}", quote::text(&why));
+            let entry = self.differences.entry(DifferenceKind::Unpublishable);
+            let occurrences = entry.or_insert_with(|| Occurrences {
+                records: 0,
+                event: format!(
+                    "event {}",
+                    quote::value(&self.sample.tables[row.table].id(row))
+                ),
+                example: ["a delivered row".to_owned(), after],
+                members: MemberChanges::default(),
+            });
+            occurrences.records += 1;
+        }
     }
 
     fn count_differences(&mut self, predecessor: Predecessor) {

@@ -426,7 +426,12 @@ impl<'a> MarkSearch<'a> {
         let is_unsent = stored.len() < self.records()
             && payloads().any(looks_like_record)
             && !payloads().any(|payload| contents.contains(&content(payload.as_deref())));
-        self.recorded.is_empty() && (stored.is_empty() || self.has_deletes || is_unsent)
+        let is_shown = match stored.is_empty() {
+            true => self.has_deletes || !table.has_unread_rows,
+            false if self.sample.has_hidden_records() => false,
+            false => self.has_deletes || (is_unsent && !table.has_unread_rows),
+        };
+        self.recorded.is_empty() && is_shown
     }
 
     /// Returns the number of records that might belong to the table.

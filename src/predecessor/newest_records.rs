@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::{ControlFlow, Range};
 use std::time::{Duration, Instant};
 
+use rdkafka::Offset;
 use rdkafka::message::{BorrowedMessage, Message as _, Timestamp};
 
 use super::sample::{ComparedRecord, Extent, Sample, event_headers};
@@ -19,8 +20,12 @@ const PER_PARTITION: (usize, usize) = (4, 100);
 const BYTES_MAX: usize = 32 << 20;
 const TIME_LIMIT: Duration = Duration::from_secs(30);
 
-/// Returns a sample without rows. Blocks.
-pub(super) fn read(reader: &TopicReader, topics: &BTreeSet<String>) -> Sample {
+/// Returns a sample without rows. `uncommitted` is from [`TopicReader::uncommitted`]. Blocks.
+pub(super) fn read(
+    reader: &TopicReader,
+    uncommitted: &TopicReader,
+    topics: &BTreeSet<String>,
+) -> Sample {
     let mut sample = Sample::default();
     let (deadline, mut bytes_left) = (Instant::now() + TIME_LIMIT, BYTES_MAX);
     for (done, topic) in topics.iter().enumerate() {
@@ -36,7 +41,7 @@ pub(super) fn read(reader: &TopicReader, topics: &BTreeSet<String>) -> Sample {
             bytes: bytes_left / (topics.len() - done),
             deadline,
         };
-        match read_topic(reader, topic, share, &mut sample) {
+        match read_topic(reader, uncommitted, topic, share, &mut sample) {
             Ok(bytes) => bytes_left = bytes_left.saturating_sub(bytes),
             Err(e) => sample.omit(&format!("topic {topic} was not compared"), e),
         }
@@ -53,6 +58,7 @@ struct TopicShare {
 /// Adds a topic to the sample, and returns the size of its records.
 fn read_topic(
     reader: &TopicReader,
+    uncommitted: &TopicReader,
     topic: &str,
     share: TopicShare,
     sample: &mut Sample,
@@ -86,11 +92,18 @@ fn read_topic(
             false => ControlFlow::Continue(()),
         }
     };
+    // These come first, so that only an open transaction can make the read end before them.
+    let high_watermarks = uncommitted.topic_offsets(topic, partitions as usize, Offset::End)?;
     let ranges = reader.read_newest((topic, partitions as usize), count as i64, take)?;
     if is_cut_short {
         sample.omissions.push(format!("read only some of the newest records in topic {topic} within the comparison's limits on time and memory"));
     } else {
-        let extents = extents(&ranges, &records);
+        let extents = extents(&ranges, &high_watermarks, &records);
+        if extents.contains(&Extent::Hidden) {
+            sample.omissions.push(format!(
+                "an open Kafka transaction hides the newest records in topic {topic}, so they were not compared"
+            ));
+        }
         sample.extents.insert(topic.to_owned(), extents);
     }
     sample.partitions.insert(topic.to_owned(), partitions);
@@ -99,15 +112,25 @@ fn read_topic(
 }
 
 /// Returns the extent of each partition, given the offsets that were read and their records.
-fn extents(ranges: &[Range<i64>], records: &[ComparedRecord]) -> Vec<Extent> {
+fn extents(
+    ranges: &[Range<i64>],
+    high_watermarks: &[i64],
+    records: &[ComparedRecord],
+) -> Vec<Extent> {
     let mut counts = vec![0; ranges.len()];
     for record in records {
         counts[record.partition as usize] += 1;
     }
-    let extent = |(range, count): (&Range<i64>, i64)| match range.start {
+    let extent = |((range, high), count): ((&Range<i64>, &i64), i64)| match range.start {
+        _ if range.end < *high => Extent::Hidden,
         start if count < range.end - start => Extent::Sparse,
         0 => Extent::All,
         _ => Extent::Newest,
     };
-    ranges.iter().zip(counts).map(extent).collect()
+    ranges
+        .iter()
+        .zip(high_watermarks)
+        .zip(counts)
+        .map(extent)
+        .collect()
 }

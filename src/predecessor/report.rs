@@ -28,8 +28,6 @@ pub(crate) struct TakeoverReport {
     pub noticed: Option<Diagnostic>,
     /// Whether rows that have a record were marked with a timestamp, as a poller does.
     pub has_marked_rows: bool,
-    /// The ids of the delivered rows that have no record, in any table.
-    pub unrecorded_ids: Vec<String>,
     /// The suggested settings and comments, which are among the lines too.
     pub settings: Vec<String>,
 }
@@ -81,14 +79,12 @@ pub(super) fn findings(
         );
     }
     lines.extend(advice(suggestion));
-    let unrecorded = comparison.unrecorded.iter();
     TakeoverReport {
         lines,
         keys_move,
         noticed: noticed(comparison, keys_move),
         has_marked_rows: comparison.compared() > 0
             && (comparison.kinds.iter()).any(|kind| matches!(kind, PollerKind::Timestamp { .. })),
-        unrecorded_ids: unrecorded.flat_map(|rows| rows.ids.clone()).collect(),
         settings: suggestion.toml(),
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::FutureExt as _;
 
+use super::backlog::Backlog;
 use crate::config::TableConfig;
 use crate::core::convert::Column;
 use crate::core::outbox_event::ColumnName;
@@ -36,6 +37,10 @@ pub(crate) struct PublishedTable {
     pub late_columns: Vec<String>,
     pub(super) columns: Vec<Column>,
     pub(super) constraints: Constraints,
+    /// Whether the table might have rows that the sample lacks.
+    pub(super) has_unread_rows: bool,
+    /// The undelivered rows, if they were read by themselves.
+    pub backlog: Option<Backlog>,
 }
 
 /// What the catalog says about a table's columns, beyond their types and defaults.
@@ -86,6 +91,8 @@ pub(super) enum Extent {
     Newest,
     /// Compaction might have removed some between the others.
     Sparse,
+    /// An open transaction hides the newest, including those of other producers.
+    Hidden,
 }
 
 /// The reason why the worker has no record for a row.
@@ -130,6 +137,8 @@ impl PublishedTable {
             late_columns: vec![POLLERS_COLUMN.to_owned()],
             columns: Vec::new(),
             constraints: Constraints::default(),
+            has_unread_rows: false,
+            backlog: None,
         }
     }
 
@@ -215,6 +224,12 @@ impl Sample {
     pub(super) fn omit(&mut self, what: &str, error: Error) {
         self.omissions.push(format!("{what}: {}", error.line()));
         self.failure.get_or_insert(error);
+    }
+
+    /// Returns whether an open Kafka transaction hides records.
+    pub(super) fn has_hidden_records(&self) -> bool {
+        let mut extents = self.extents.values().flatten();
+        extents.any(|extent| *extent == Extent::Hidden)
     }
 
     /// Forgets all topics but these.

@@ -107,6 +107,7 @@ async fn read_into(config: &Config, client: &Client, sample: &mut Sample) -> Res
         return Ok(());
     }
     let is_new = stored_rows::is_new_sql(client).await?;
+    let kafka = config.kafka.clone();
     let read = move |reader: &TopicReader| {
         likely.retain(|topic| !topics.contains(topic));
         if !likely.is_empty() {
@@ -117,7 +118,8 @@ async fn read_into(config: &Config, client: &Client, sample: &mut Sample) -> Res
                     .filter(|topic| existing.contains_key(topic)),
             );
         }
-        Ok(newest_records::read(reader, &topics))
+        let uncommitted = TopicReader::uncommitted(&kafka)?;
+        Ok(newest_records::read(reader, &uncommitted, &topics))
     };
     let newest = TopicReader::run(&config.kafka, read).await?;
     (sample.partitions, sample.records) = (newest.partitions, newest.records);

@@ -1,6 +1,9 @@
-//! Reads the rows from which the sampled records might have been built, without scanning a table.
+//! Reads the rows from which the sampled records might have been built, and some from all parts of
+//! the table, in bounded time.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use postgres_protocol::escape::escape_literal;
 use postgres_types::{Json, Type};
@@ -12,12 +15,18 @@ use crate::config::qualified;
 use crate::core::convert::Column;
 use crate::error::Result;
 use crate::outbox::reading::{self, READ_TABLE, Scan};
-use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters};
+use crate::postgres::catalog::{columns::read_columns, row_filters::RowFilters, table_sample};
 use crate::postgres::xid::long_age;
 use crate::postgres::{CouldNot, Query, apply, from_row, use_walsender_search_path};
 
-/// The number of pages at the end of a table that are read. Its partitions share them.
+/// The number of pages that one query reads, starting at the end of a table. Its partitions share them.
 const PAGES: i64 = 1_000;
+/// Until this many rows are found, earlier pages are read too, for up to [`SEARCH_TIME`].
+const ROWS_MIN: usize = 1_000;
+const SEARCH_TIME: Duration = Duration::from_secs(2);
+/// The number of pages from all parts of a table that are read, and of their rows that are kept.
+const SPREAD_PAGES: i64 = 500;
+const SPREAD_ROWS: usize = 1_000;
 /// The number of partitions that are read, starting with the one that was created last.
 const PARTITIONS_MAX: i64 = 100;
 /// The most rows that one query returns.
@@ -83,7 +92,13 @@ pub(super) struct RowRequest<'a> {
 
 /// Returns the SQL condition that the writer of row `r` has not ended by now.
 pub(super) async fn is_new_sql(client: &Client) -> Result<String> {
-    let sql = "SELECT pg_snapshot_xmax(s)::xid::text, ARRAY(SELECT pg_snapshot_xip(s)::xid)::text FROM pg_current_snapshot() s";
+    // A snapshot omits subtransactions, so the status of the recent ids is tested too.
+    let sql = "SELECT pg_snapshot_xmax(s)::xid::text,
+                      ARRAY(SELECT pg_snapshot_xip(s)::xid
+                            UNION ALL SELECT id::text::xid8::xid FROM generate_series(greatest(oldest, next - 100000), next - 1) id
+                            WHERE pg_xact_status(id::text::xid8) = 'in progress')::text
+               FROM pg_current_snapshot() s,
+                    LATERAL (VALUES (pg_snapshot_xmin(s)::text::bigint, pg_snapshot_xmax(s)::text::bigint)) ids (oldest, next)";
     let (xmax, running): (String, String) =
         client.one("read the current snapshot", sql, &[]).await?;
     let [row_age, xmax_age] = ["r.xmin", &format!("'{xmax}'::xid")].map(long_age);
@@ -141,12 +156,17 @@ pub(super) async fn read(
     let sizes = transaction
         .rows(READ_TABLE, SIZES, &[&oid, &PARTITIONS_MAX])
         .await?;
-    if !sizes.is_empty() {
-        reader
-            .read(&last_pages(table, &sizes, &filter), request.bytes_max)
-            .await?;
+    let last_bytes_max = request.bytes_max / 8 * 7;
+    let has_all_rows = reader.read_last(&sizes, &filter, last_bytes_max).await?;
+    if !has_all_rows {
+        let pages = table_sample::clause(&transaction, &table.config, SPREAD_PAGES).await?;
+        let spread = format!(
+            "SELECT * FROM (SELECT r.xmin, * FROM {name} r {pages} WHERE {filter} ORDER BY hashtid(r.ctid) LIMIT {SPREAD_ROWS}) r"
+        );
+        reader.read(&spread, request.bytes_max).await?;
     }
     let rows = reader.rows;
+    table.has_unread_rows = !has_all_rows;
     transaction.rollback().await.could_not(READ_TABLE)?;
     Ok(rows)
 }
@@ -167,8 +187,14 @@ fn literal(type_oid: u32, text: &str) -> Option<String> {
     }
 }
 
-/// Returns a query for the rows in the last pages of these relations, the newest first.
-fn last_pages(table: &PublishedTable, sizes: &[(String, i64)], filter: &str) -> String {
+/// Returns a query for the rows in some pages of these relations, the newest first. `from_end`
+/// counts the pages backwards.
+fn last_pages(
+    table: &PublishedTable,
+    sizes: &[(String, i64)],
+    from_end: Range<i64>,
+    filter: &str,
+) -> String {
     // A partition can have its columns in another order.
     let columns = Vec::from_iter(
         table
@@ -178,9 +204,13 @@ fn last_pages(table: &PublishedTable, sizes: &[(String, i64)], filter: &str) -> 
     )
     .join(", ");
     let select = |(relation, pages): &(String, i64)| {
-        let first = (pages - PAGES / sizes.len() as i64).max(0);
+        let first = (pages - from_end.end).max(0);
+        let end = match from_end.start {
+            0 => u32::MAX.into(), // the table might have grown
+            skipped => (pages - skipped).max(0),
+        };
         format!(
-            "SELECT r.xmin, r.ctid, {columns} FROM ONLY {relation} r WHERE r.ctid >= '({first},0)' AND {filter}"
+            "SELECT r.xmin, r.ctid, {columns} FROM ONLY {relation} r WHERE r.ctid >= '({first},0)' AND r.ctid < '({end},0)' AND {filter}"
         )
     };
     let all = Vec::from_iter(sizes.iter().map(select)).join(" UNION ALL ");
@@ -198,8 +228,33 @@ struct RowReader<'a> {
 }
 
 impl RowReader<'_> {
-    /// Adds the rows of a query until `bytes_max` have been read in all.
-    async fn read(&mut self, rows: &str, bytes_max: usize) -> Result<()> {
+    /// Adds the rows of the last pages that have any. Until a vacuum, the very last ones can be dead.
+    /// Returns whether the table has no other rows.
+    async fn read_last(
+        &mut self,
+        sizes: &[(String, i64)],
+        filter: &str,
+        bytes_max: usize,
+    ) -> Result<bool> {
+        let longest = sizes.iter().map(|(_, pages)| *pages).max().unwrap_or(0);
+        let (mut done, mut found, began) = (0, 0, Instant::now());
+        while done < longest
+            && found < ROWS_MIN
+            && self.bytes < bytes_max
+            && began.elapsed() < SEARCH_TIME
+        {
+            let pages = done..done + PAGES / sizes.len() as i64;
+            done = pages.end;
+            found += self
+                .read(&last_pages(self.table, sizes, pages, filter), bytes_max)
+                .await?;
+        }
+        let has_all_pages = done >= longest && (sizes.len() as i64) < PARTITIONS_MAX;
+        Ok(has_all_pages && found < ROWS_MAX && self.bytes < bytes_max)
+    }
+
+    /// Adds the rows of a query until `bytes_max` have been read in all, and counts them.
+    async fn read(&mut self, rows: &str, bytes_max: usize) -> Result<usize> {
         let PublishedTable {
             columns,
             is_delivered,
@@ -220,12 +275,13 @@ impl RowReader<'_> {
         use_walsender_search_path(self.transaction, true)
             .await
             .could_not(READ_TABLE)?;
-        let mut fetched = ROWS_PER_FETCH;
+        let (mut fetched, mut count) = (ROWS_PER_FETCH, 0);
         while fetched == ROWS_PER_FETCH && self.bytes < bytes_max {
             let mut scan = Scan::fetch(self.transaction, &portal, ROWS_PER_FETCH).await?;
             fetched = 0;
             while let Some(row) = scan.next().await? {
                 fetched += 1;
+                count += 1;
                 self.bytes += row.raw_size_bytes();
                 self.rows.insert(SampledRow {
                     table: self.index,
@@ -239,6 +295,7 @@ impl RowReader<'_> {
         }
         use_walsender_search_path(self.transaction, false)
             .await
-            .could_not(READ_TABLE)
+            .could_not(READ_TABLE)?;
+        Ok(count)
     }
 }

@@ -11,7 +11,9 @@ use super::columns::is_time;
 use super::excerpts::excerpt;
 use super::pairing::{IdLocation, Pairs, candidate_ids, content};
 use super::recency::Recency;
-use super::sample::{BuiltRecord, ComparedRecord, Extent, PublishedTable, Sample, SampledRow};
+use super::sample::{
+    BuildError, BuiltRecord, ComparedRecord, Extent, PublishedTable, Sample, SampledRow,
+};
 use crate::core::quote;
 use crate::outbox::records::Digest;
 
@@ -53,6 +55,8 @@ struct TopicEvidence<'a> {
     unpaired_payloads: HashSet<Digest>,
     unpaired_keys: HashSet<Option<&'a [u8]>>,
     has_same_keys: bool,
+    /// Whether the poller deletes its rows, so that a stored one is not delivered.
+    has_deletes: bool,
 }
 
 /// The certainty with which the record of a delivered row is absent, if the row has no pair.
@@ -114,6 +118,33 @@ pub(super) fn find(
     lacking.into_iter().map(describe).collect()
 }
 
+/// Returns the index of each delivered row that has no pair and that the worker could not publish,
+/// with the reason. Such a row shows no absence, because it has no topic or partition.
+pub(super) fn unpublishable(
+    sample: &Sample,
+    ours: &[BuiltRecord],
+    pairs: &Pairs,
+) -> Vec<(usize, String)> {
+    let recorded = BTreeSet::from_iter(pairs.values().copied());
+    let compared = BTreeSet::from_iter(recorded.iter().map(|&at| sample.rows[at].table));
+    // `delayed` is meant to reject rows.
+    let mut build = sample.builder(|outbox| outbox.delayed = None);
+    let mut found = Vec::new();
+    for (at, row) in sample.rows.iter().enumerate() {
+        // Without marks, `init` cannot distinguish such a row from one that it is about to quarantine.
+        let is_delivered = (row.is_delivered).unwrap_or(sample.tables[row.table].is_surveyed);
+        let is_unexplained = !recorded.contains(&at) && ours[at].is_err();
+        if is_delivered
+            && is_unexplained
+            && compared.contains(&row.table)
+            && let Err(BuildError::Unpublishable(why)) = build(row)
+        {
+            found.push((at, why));
+        }
+    }
+    found
+}
+
 impl<'a> TopicEvidence<'a> {
     fn new(
         table: &PublishedTable,
@@ -146,6 +177,7 @@ impl<'a> TopicEvidence<'a> {
             unpaired_payloads: HashSet::new(),
             unpaired_keys: HashSet::new(),
             has_same_keys: all_agree(|theirs, ours| theirs.key == ours.key),
+            has_deletes: paired.iter().any(|(_, row, _)| row.is_deleted),
         };
         let locations = id_locations(table, paired);
         for record in unpaired {
@@ -170,7 +202,9 @@ impl<'a> TopicEvidence<'a> {
     ) -> Option<Absence> {
         let Window { edge, newest } = self.windows.get(ours.partition as usize)?.as_ref()?;
         let recency = Recency::of(table, row);
-        let is_passed = || (newest.as_ref()).is_some_and(|newest| newest.is_after(&recency));
+        let is_passed = || {
+            !self.has_deletes && (newest.as_ref()).is_some_and(|newest| newest.is_after(&recency))
+        };
         let was_delivered = !row.is_new && row.is_delivered.unwrap_or_else(is_passed);
         let is_in_window = recency.is_at_least(&self.oldest)
             && edge.as_ref().is_none_or(|edge| recency.is_after(edge));
@@ -196,7 +230,7 @@ impl Window {
             edge: match extent {
                 Extent::All => None,
                 Extent::Newest => Some(Recency::newest(older_half)?),
-                Extent::Sparse => return None,
+                Extent::Sparse | Extent::Hidden => return None,
             },
             newest: Recency::newest(rows.iter().cloned()),
         })

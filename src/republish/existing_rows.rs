@@ -55,12 +55,12 @@ pub(crate) fn faulty_table(error: &Error) -> Option<&str> {
 
 /// Checks the unpublished rows of all of `config`'s tables, without changing anything. Returns an
 /// error for each table whose rows have no known order or cannot be converted to UTF-8.
-pub(crate) async fn check(config: &Config, any_order: bool) -> Result<Vec<Error>> {
+pub(crate) async fn check(config: &Config, is_wanted: &str, any_order: bool) -> Result<Vec<Error>> {
     let mut sql = postgres::connect(&config.postgres).await?;
     let now = describe(&sql.client, config).await?;
     let encoding = Utf8Converter::of(&config.postgres).await?;
     let mut faults = Vec::new();
-    let mut stored = describe_tables(&sql.client, config, &now).await?;
+    let mut stored = describe_tables(&sql.client, config, &now, is_wanted).await?;
     for (table, configured) in stored.iter_mut().zip(config.tables.chunks(1)) {
         let condition = unpublished(&sql.client, config, table, None).await?;
         // This uses another session, so it runs before the table is locked.
@@ -124,8 +124,13 @@ struct Output {
 
 impl ExistingRows {
     /// Describes the tables, and determines what is left of an interrupted run. `config` is `whole`
-    /// with only the tables to publish.
-    pub(crate) async fn open(config: Config, whole: &Config, any_order: bool) -> Result<Self> {
+    /// with only the tables to publish. Only the rows that match the SQL condition `is_wanted` are published.
+    pub(crate) async fn open(
+        config: Config,
+        whole: &Config,
+        is_wanted: &str,
+        any_order: bool,
+    ) -> Result<Self> {
         let is_published =
             |table: &TableConfig| config.tables.iter().any(|own| own.name() == table.name());
         let others = whole
@@ -135,7 +140,7 @@ impl ExistingRows {
         let sql = postgres::connect(&config.postgres).await?;
         let descriptor = describe(&sql.client, &config).await?;
         let mut rows = ExistingRows {
-            tables: describe_tables(&sql.client, &config, &descriptor).await?,
+            tables: describe_tables(&sql.client, &config, &descriptor, is_wanted).await?,
             destination: published_rows::destination(&sql.client, &config.postgres.slot).await?,
             config,
             others,
@@ -420,6 +425,7 @@ async fn describe_tables(
     client: &Client,
     config: &Config,
     now: &Descriptor,
+    is_wanted: &str,
 ) -> Result<Vec<StoredTable>> {
     let filters = RowFilters::of(client, config).await?;
     let mut tables = Vec::new();
@@ -427,7 +433,8 @@ async fn describe_tables(
         let name = table.name();
         let oid = now.table(&name).ok_or_else(|| replaced(&name))?.oid;
         let stored = StoredTable::describe(client, table, oid).await?;
-        tables.push(stored.with_row_filters(&filters));
+        let condition = format!("{} AND {is_wanted}", filters.condition(oid));
+        tables.push(stored.restricted_to(&condition));
     }
     Ok(tables)
 }

@@ -16,6 +16,7 @@ use crate::postgres::Query;
 use crate::postgres::catalog::columns::{has_default, read_all_columns};
 use crate::postgres::catalog::{descriptor::Descriptor, event::EventSql, row_filters::RowFilters};
 use crate::republish::existing_rows::{self, ExistingRows};
+use crate::setup::kafka;
 use crate::setup::options::{InitOptions, Policy, RowCounts};
 use crate::state::context::Context;
 use crate::state::rows::ownership::POLLERS_COLUMN;
@@ -84,6 +85,29 @@ pub(super) fn restricted(config: &Config, tables: Vec<TableConfig>) -> Config {
     config
 }
 
+/// Counts the rows of a table that match `condition`, the value of `--leave-unpublished`, and the SQL
+/// condition `among`. Returns a usage error if the server rejects it.
+pub(crate) async fn count_left(
+    client: &impl Query,
+    table: &TableConfig,
+    condition: &str,
+    among: &str,
+) -> Result<i64> {
+    let sql = format!(
+        "SELECT count(*) FROM {} r WHERE {among} AND ({condition})",
+        qualified(table)
+    );
+    let count = client.one("apply --leave-unpublished", &sql, &[]).await;
+    count.map_err(|e| match e.sqlstate() {
+        // Syntax errors and invalid values.
+        Some(code) if code.starts_with("42") || code.starts_with("22") => {
+            Error::usage(e.diagnostic())
+                .with_hint("give that option an SQL condition on the columns of the outbox table")
+        }
+        _ => e,
+    })
+}
+
 /// Returns whether a row of the table matches the SQL `condition`.
 pub(crate) async fn has_rows(
     client: &impl Query,
@@ -128,16 +152,33 @@ pub(super) async fn check(
         return Ok(Vec::new());
     }
     let config = restricted(ctx.config, published);
+    if let Some(condition) = &args.leave_unpublished {
+        // The rows of an added table are read in several snapshots, in which the condition can change.
+        if !args.start_over && ctx.slot().await?.is_some() {
+            return Err(Error::usage(
+                "--leave-unpublished cannot add a table to an existing replication slot",
+            )
+            .with_hint(
+                "move those rows to another table, and run this command without that option",
+            ));
+        }
+        for table in &config.tables {
+            let rows = count_left(ctx.client(), table, condition, "true").await?;
+            let (rows, name) = (counted(rows, "row"), table.name());
+            note(&format!(
+                "--leave-unpublished selects {rows} of table {}",
+                quote::text(&name)
+            ));
+        }
+    }
     if !ctx.dry_run && config.kafka.new_topics.is_none() {
-        // The setup creates only the dead-letter topics, and the rows cannot wait for the others.
-        let mut topics = config.topics();
-        topics.retain(|topic| !config.dead_letter_topics().any(|other| other == topic));
-        crate::kafka::preflight(&config.kafka, topics).await?;
+        // The rows cannot wait for their topics.
+        kafka::require_topics(&config).await?;
     }
     if ctx.dry_run {
         warn_of_null_keys(ctx, &config.tables).await?;
     }
-    existing_rows::check(&config, args.any_order).await
+    existing_rows::check(&config, &args.is_wanted(), args.any_order).await
 }
 
 /// Warns of the rows that are unpublishable because their key is NULL.
@@ -172,7 +213,13 @@ pub(super) async fn publisher(config: &Config, args: &InitOptions) -> Result<Opt
     if published.is_empty() {
         return Ok(None);
     }
-    let opened = ExistingRows::open(restricted(config, published), config, args.any_order);
+    let is_wanted = &args.is_wanted();
+    let opened = ExistingRows::open(
+        restricted(config, published),
+        config,
+        is_wanted,
+        args.any_order,
+    );
     Box::pin(opened).await.map(Some)
 }
 
@@ -187,8 +234,8 @@ pub(super) struct NotStreamedChange {
     pub net: i64,
 }
 
-/// Records the visible rows that match the slot's row filter as not streamed, unless their table's
-/// rows have been published.
+/// Records the visible rows that match the slot's row filter as not streamed, except those that are
+/// published.
 pub(super) async fn record_not_streamed(
     transaction: &Transaction<'_>,
     config: &Config,
@@ -197,21 +244,29 @@ pub(super) async fn record_not_streamed(
 ) -> Result<NotStreamedChange> {
     let slot = &config.postgres.slot;
     let mut change = NotStreamedChange::default();
-    let mut published = Vec::new();
+    let published = args.tables_with(Policy::Publish, &config.tables);
+    let published = published
+        .iter()
+        .filter_map(|table| now.table(&table.name()));
+    let published = Vec::from_iter(published.map(|table| table.oid));
+    if !published.is_empty() {
+        change.net -= not_streamed::delete_tables(transaction, slot, &published).await? as i64;
+    }
     for table in &config.tables {
         let policy = args.policy(table);
+        let is_left = match (policy, &args.leave_unpublished) {
+            (Policy::Publish, None) => continue,
+            (Policy::Publish, Some(condition)) => condition,
+            _ => "true",
+        };
         let oid = now.table(&table.name()).map(|table| table.oid);
-        if policy == Policy::Publish {
-            published.extend(oid);
-            continue;
-        }
         let oid = oid.ok_or_else(|| {
             Error::bug("the outbox table is missing from the publication definition")
         })?;
         let event = EventSql::read(transaction, table, oid).await?;
         let filters = RowFilters::of(transaction, config).await?;
         let rows = format!(
-            "SELECT {} FROM {} r WHERE {} IS NOT NULL AND {}",
+            "SELECT {} FROM {} r WHERE {} IS NOT NULL AND {} AND ({is_left})",
             not_streamed::entry(&event),
             qualified(table),
             event.id,
@@ -221,10 +276,7 @@ pub(super) async fn record_not_streamed(
         change.recorded += rows;
         change.unexpected += if policy == Policy::Refuse { rows } else { 0 };
     }
-    change.net = change.recorded as i64;
-    if !published.is_empty() {
-        change.net -= not_streamed::delete_tables(transaction, slot, &published).await? as i64;
-    }
+    change.net += change.recorded as i64;
     Ok(change)
 }
 

@@ -30,6 +30,20 @@ fn topics_to_create(config: &Config) -> (BTreeSet<&str>, Vec<String>) {
     (dead_letters, named)
 }
 
+/// Fails if a configured topic is missing that a setup does not create. Returns the first that it
+/// has yet to create.
+pub(crate) async fn require_topics(config: &Config) -> Result<Option<String>> {
+    let (dead_letters, named) = topics_to_create(config);
+    let found = kafka::existing_topics(&config.kafka, config.topics()).await?;
+    let missing = (config.topics().into_iter()).filter(|topic| !found.topics.contains_key(topic));
+    let (created, required): (Vec<_>, Vec<_>) =
+        missing.partition(|topic| dead_letters.contains(&**topic) || named.contains(topic));
+    if !required.is_empty() {
+        kafka::preflight(&config.kafka, required).await?;
+    }
+    Ok(created.into_iter().next())
+}
+
 /// Checks that Kafka would accept every missing topic, before any of them is created.
 pub(crate) async fn validate_new_topics(ctx: &Context<'_>) -> Result<()> {
     let (config, kafka) = (ctx.config, &ctx.config.kafka);

@@ -17,6 +17,14 @@ pub struct InitOptions {
     /// Publish existing rows even if the order of a key's rows is unknown
     #[arg(long, hide_short_help = true, conflicts_with_all = ["from_now", "adopt_slot"])]
     pub any_order: bool,
+    /// With --publish-existing, keep the rows that match this SQL condition unpublished
+    #[arg(
+        long,
+        hide_short_help = true,
+        value_name = "CONDITION",
+        requires = "publish_existing"
+    )]
+    pub leave_unpublished: Option<String>,
     /// Set up the first slot although consumers would notice the listed differences
     #[arg(long)]
     pub accept_differences: bool,
@@ -75,6 +83,14 @@ impl InitOptions {
             Policy::Publish
         } else {
             Policy::Refuse
+        }
+    }
+
+    /// Returns the SQL condition, never NULL, for the stored rows that `--leave-unpublished` does not select.
+    pub(crate) fn is_wanted(&self) -> String {
+        match &self.leave_unpublished {
+            Some(condition) => format!("({condition}) IS NOT TRUE"),
+            None => "true".to_owned(),
         }
     }
 

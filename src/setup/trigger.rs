@@ -170,6 +170,8 @@ pub(crate) struct CutoverTable {
     /// Whether a CHECK constraint involves the ownership column. It might then reject a marker in
     /// a row that is not flagged as delivered, so no row is left to the pollers.
     pub is_constrained: bool,
+    /// The SQL condition for the undelivered rows that the cutover leaves unpublished.
+    pub leave_unpublished: Option<String>,
 }
 
 impl CutoverTable {
@@ -222,6 +224,7 @@ impl CutoverTable {
                 delayed,
                 installed_delayed,
                 is_constrained,
+                leave_unpublished: None,
             });
         }
         Ok(all)
@@ -265,9 +268,23 @@ impl CutoverTable {
             .await
     }
 
-    /// Returns the SQL condition for rows that the pollers have not delivered, according to both
-    /// the ownership column and the flag.
+    /// Returns the SQL condition for rows that the ownership column or the flag marks as delivered.
+    pub(crate) fn is_delivered(&self) -> String {
+        let is_flagged = self.only_flagged().unwrap_or("false".to_owned());
+        format!("(NOT {} OR {is_flagged} IS TRUE)", self.column.is_pending())
+    }
+
+    /// Returns the SQL condition for the undelivered rows that the cutover waits for.
     pub(crate) fn is_pending(&self) -> String {
+        match &self.leave_unpublished {
+            Some(condition) => format!("{} AND ({condition}) IS NOT TRUE", self.is_undelivered()),
+            None => self.is_undelivered(),
+        }
+    }
+
+    /// Returns the SQL condition for rows that the pollers have not delivered, according to both
+    /// the ownership column and the flag. It leaves out delayed rows.
+    pub(crate) fn is_undelivered(&self) -> String {
         let excluded = self.only_flagged().into_iter().chain(self.is_delayed("r"));
         excluded.fold(self.column.is_pending(), |sql, which| {
             format!("{sql} AND {which} IS NOT TRUE")

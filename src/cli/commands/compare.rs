@@ -19,7 +19,7 @@ use crate::output::Report as _;
 use crate::postgres::Query;
 use crate::postgres::catalog::columns::{check_columns, read_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, descriptor::table_parameters};
-use crate::predecessor::{BUILT_AT_COMMIT, PollerKind, Subject, Survey};
+use crate::predecessor::{self, BUILT_AT_COMMIT, PollerKind, Subject, Survey};
 use crate::state::tables::{self, Scope};
 
 /// The file to which the steps tell the user to save a new configuration.
@@ -95,7 +95,7 @@ async fn for_configuration(
         accepts_differences: args.accept_differences,
         activity: Activity::read(client, &config.tables).await?,
     };
-    plan(server, &operator, &survey, &takeover, &slot, first).await
+    plan(server, &operator, &mut survey, &takeover, &slot, first).await
 }
 
 async fn for_new_table(draft: &Draft, table: &str, args: &CompareArgs) -> Result<CompareReport> {
@@ -143,7 +143,7 @@ async fn for_new_table(draft: &Draft, table: &str, args: &CompareArgs) -> Result
     };
     let first = complete_file(&file, args);
     let slot = slot_use(client, config).await?;
-    let mut report = plan(server, &operator, &survey, &takeover, &slot, first).await?;
+    let mut report = plan(server, &operator, &mut survey, &takeover, &slot, first).await?;
     if let Some(path) = &args.write {
         draft::write_new(path, &file.with_hints)?;
         report.written_to = takeover.file;
@@ -173,12 +173,15 @@ fn complete_file(file: &DraftFile, args: &CompareArgs) -> Vec<Step> {
 async fn plan(
     server: &Server,
     operator: &Operator,
-    survey: &Survey,
+    survey: &mut Survey,
     takeover: &Takeover<'_>,
     slot: &SlotUse,
     mut steps: Vec<Step>,
 ) -> Result<CompareReport> {
+    let (account, choices) = predecessor::account(survey).await?;
     let (mut report, config) = (CompareReport::new(survey), &survey.config);
+    report.account = account;
+    report.choices.extend(choices);
     let name = &config.postgres.slot;
     if *slot == SlotUse::ThisOutbox {
         report.steps = vec![Step::new(format!(

@@ -11,7 +11,7 @@ use crate::migration::differences;
 use crate::output::{divert_lines, note, outln, print, take_diverted_lines, visible};
 use crate::postgres::catalog::columns::{ambiguous_lists, check_columns, unsuitable_types};
 use crate::postgres::catalog::{delayed, slot::database};
-use crate::predecessor::{self, PublishedTable};
+use crate::predecessor::{self, PublishedTable, Review};
 use crate::republish::existing_rows::faulty_table;
 use crate::setup::options::{InitOptions, Policy, SetupOutcome};
 use crate::setup::{existing_rows, init, kafka, lost_topic, migrations, new_tables, preconditions};
@@ -188,8 +188,12 @@ async fn review_takeover(ctx: &Context<'_>, args: &InitOptions) -> Result<Vec<St
         published
     };
     let tables = ctx.config.tables.iter().map(published).collect();
-    let mut report = predecessor::review(ctx, tables, is_accepted).await?;
+    let leftovers = args.publish_existing.then(|| args.is_wanted());
+    let Review {
+        mut report, stuck, ..
+    } = predecessor::review(ctx, tables, leftovers.as_deref(), is_accepted).await?;
     let mut found = differences::before_takeover(ctx, &report).await?;
+    found.extend(stuck);
     let polled = existing_rows::with_pollers_column(ctx, &ctx.config.tables).await?;
     let twice = (!polled.is_empty() && args.adopt_slot.is_none()).then(|| {
         format!(

@@ -2,31 +2,30 @@
 //! trigger cannot hide rows from such a poller, so it must be stopped first. Its remaining rows are
 //! published as in `recover`.
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use postgres_protocol::escape::{escape_identifier, escape_literal};
 
-use super::{cautions, drain, preflight};
+use super::{cautions, drain, preflight, unpublished};
 use crate::config::{TableConfig, qualified};
 use crate::core::member::MemberType;
 use crate::core::outbox_event::ColumnName;
-use crate::core::plural::{counted, counted_as};
-use crate::core::{Diagnostic, Step, quote::Command};
+use crate::core::plural::counted;
+use crate::core::{Step, quote::Command};
 use crate::error::{Error, Result};
 use crate::outbox::{reading::READ_TABLE, rows::StoredTable};
 use crate::output::{note, outln};
-use crate::postgres::catalog::{event::output, members::MemberSql, row_filters::RowFilters};
+use crate::postgres::catalog::{members::MemberSql, row_filters::RowFilters};
 use crate::postgres::xid::full_xid;
 use crate::postgres::{CouldNot, Query};
 use crate::predecessor::PublishedTable;
 use crate::recovery::{PollerBacklog, start_after_poller};
-use crate::setup::{init::validate, options::InitOptions};
-use crate::setup::{kafka::prepare_witness, migrations};
+use crate::setup::{init, options::InitOptions};
 use crate::state::audit::{self, CutoverDetail};
 use crate::state::context::Context;
 use crate::state::schema;
 use crate::state::slot::forks::CLOCK_SKEW;
-use crate::state::undelivered::not_streamed;
 
 /// Publishes the rows with an id above `id`, in order per key, and creates a slot that streams the
 /// events after them.
@@ -110,11 +109,11 @@ pub(super) async fn cutover(
     }
     refuse_delayed_rows(ctx, table, &backlog).await?;
     preflight::privileges(ctx, false).await?;
-    let mut unrecorded_ids = Vec::new();
+    let (mut unrecorded_ids, mut is_tested) = (BTreeMap::new(), true);
     // A run that resumes skips the events that it finds in the topic, so their order no longer matters.
     if begun.is_none() {
-        validate(ctx, setup).await?;
-        preflight::stored_events(ctx, table, &backlog).await?;
+        init::validate(ctx, setup).await?;
+        is_tested = preflight::stored_events(ctx, table, &backlog).await?;
         // The sample cannot select rows by a member.
         let delivered = match table.member(&ColumnName::new(column)) {
             Some(_) => "true".to_owned(),
@@ -123,7 +122,7 @@ pub(super) async fn cutover(
         let tables = vec![PublishedTable::new(table, &delivered)];
         unrecorded_ids = preflight::records(ctx, tables, setup.accept_differences)
             .await?
-            .unrecorded_ids;
+            .unrecorded;
         note(cautions::SECOND_PRODUCER);
         note(cautions::OTHER_CLEANUP_JOBS);
     }
@@ -135,14 +134,18 @@ pub(super) async fn cutover(
         );
         return Ok(());
     }
-    let epoch = prepare_witness(ctx, false).await?;
-    migrations::create(ctx, true).await?;
+    let epoch = init::create_topics_and_schema(ctx, setup).await?;
+    if !is_tested {
+        preflight::stored_events(ctx, table, &backlog).await?;
+    }
     let mut unrecorded = 0;
     if begun.is_none() {
         // A run that resumes makes no comparison, so its result is committed with the audit record.
         let transaction = drain::begin(&mut ctx.sql.client).await?;
+        let is_delivered = &format!("NOT ({backlog})");
         unrecorded =
-            record_unrecorded(&transaction, slot, table, &backlog, &unrecorded_ids).await?;
+            unpublished::record_absent(&transaction, slot, table, is_delivered, &unrecorded_ids)
+                .await?;
         let detail = CutoverDetail {
             rows_not_streamed: Some(unrecorded),
             after_id: Some(id.to_owned()),
@@ -161,16 +164,7 @@ pub(super) async fn cutover(
             if before == 1 { "is" } else { "are" }
         ));
     }
-    if unrecorded > 0 {
-        let events = counted_as(unrecorded, "event that has", "events that have");
-        let kept = Diagnostic::new(format!(
-            "prune keeps the {events} no record (ids in outbox_tailer.not_streamed)"
-        ));
-        note(&format!(
-            "warning: {}",
-            kept.with_step(not_streamed::remedy())
-        ));
-    }
+    unpublished::warn_of_absent(unrecorded);
     // Recovery publishes each selected row that has not appeared in the topic since `since`.
     let backlog = PollerBacklog {
         condition: backlog,
@@ -178,31 +172,6 @@ pub(super) async fn cutover(
         epoch,
     };
     start_after_poller(ctx, backlog).await
-}
-
-/// Records the rows with these ids as not streamed, except for those that the SQL condition `backlog`
-/// selects, and returns their number. They would otherwise count as delivered.
-async fn record_unrecorded(
-    client: &impl Query,
-    slot: &str,
-    table: &TableConfig,
-    backlog: &str,
-    ids: &[String],
-) -> Result<u64> {
-    if ids.is_empty() {
-        return Ok(0);
-    }
-    let stored = StoredTable::find(client, table).await?;
-    let stored = stored.ok_or_else(|| Error::usage(table.not_found()))?;
-    let event = &stored.standings.event;
-    let events = format!(
-        "SELECT {} FROM {} WHERE NOT ({backlog}) AND {} IN ({})",
-        not_streamed::entry(event),
-        stored.from,
-        output(&event.id),
-        Vec::from_iter(ids.iter().map(|id| escape_literal(id))).join(", ")
-    );
-    not_streamed::record(client, slot, &events).await
 }
 
 /// Fails if a delayed row is outside the rows that the SQL condition `backlog` selects. The poller

@@ -298,7 +298,11 @@ impl<'a> FlagValues<'a> {
         let delayed = target
             .is_delayed("r")
             .map_or_else(String::new, |which| format!(" OR {which}"));
-        format!("r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered}){delayed}) IS NOT TRUE")
+        let left = (target.leave_unpublished.as_ref())
+            .map_or_else(String::new, |which| format!(" OR ({which})"));
+        format!(
+            "r.{time} IS NULL AND (r.{flag} IN ({pending}, {delivered}){delayed}{left}) IS NOT TRUE"
+        )
     }
 
     fn stuck_rows(&self, found: &str) -> Error {
@@ -313,12 +317,18 @@ impl<'a> FlagValues<'a> {
             target.table,
             self.has_other_value()
         );
+        let mut is_stuck = format!("{flag} IN ({found})");
+        if found.split(", ").any(|value| value == "NULL") {
+            is_stuck += &format!(" OR {flag} IS NULL");
+        }
+        let leave = quote::option("--leave-unpublished", is_stuck);
         Error::usage(format!("events are stuck with {found} in column {flag}"))
             .because("that is neither the --pending nor the --delivered value, and streaming cannot start until they are resolved")
             .with_step(Step::with("to list them, run", Command::sql(&list)))
             .with_hint("if the pollers use that value for pending or delivered rows, specify it with --pending or --delivered")
             .with_hint(format!("set {flag} = {pending} in the rows that should be published"))
-            .with_step(self.give_up("to give a row up"))
+            .with_step(Step::new(format!("to keep them and not publish them, run this command with {leave}")).lossy())
+            .with_hint("if the pollers have given them up, consider on_poison, without which the worker halts at such an event")
     }
 
     /// Returns up to five distinct flag values of the rows that match `which`, or `None` if no row

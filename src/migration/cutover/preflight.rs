@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use super::{cautions, drain::begin};
 use crate::config::{TableConfig, WitnessConfig};
 use crate::core::quote;
-use crate::core::{Step, row::EventOrigin};
+use crate::core::{Diagnostic, Step, row::EventOrigin};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::{self, Producer, witness};
 use crate::migration::differences;
@@ -21,8 +21,9 @@ use crate::postgres::{
     CouldNot, Query, encoding::Utf8Converter, errors::privilege_steps, query::Params,
     time::postgres_micros,
 };
-use crate::predecessor::{self, PublishedTable};
-use crate::setup::trigger::FlagColumn;
+use crate::predecessor::{self, BacklogRequest, Poller, PublishedTable};
+use crate::setup::kafka::require_topics;
+use crate::setup::trigger::{CutoverTable, FlagColumn};
 use crate::state::context::Context;
 
 /// `$1` and `$2`: schemas and names of the outbox tables, `$3`: the publication, `$4`: whether triggers are changed.
@@ -53,20 +54,75 @@ pub(super) fn note_effects_of_trigger(column: &str, flag: Option<&FlagColumn>) {
     note(&cautions::cleanup_jobs(column));
 }
 
-/// Prints how the worker's records differ from the pollers', and returns that report.
+/// Prints how the worker's records differ from the pollers', and returns that review.
 /// Fails if the rows are routed to too many topics, or if consumers would notice the takeover and
 /// that is not accepted.
 pub(super) async fn records(
     ctx: &Context<'_>,
     tables: Vec<PublishedTable>,
     is_accepted: bool,
-) -> Result<predecessor::TakeoverReport> {
+) -> Result<predecessor::Review> {
     check_topic_count(ctx.config, &topics_of_rows(ctx.client(), ctx.config).await?)?;
-    let report = predecessor::review(ctx, tables, is_accepted).await?;
-    report.lines.iter().for_each(|line| closing_note(line));
-    let found = differences::before_takeover(ctx, &report).await?;
+    let review = predecessor::review(ctx, tables, None, is_accepted).await?;
+    review
+        .report
+        .lines
+        .iter()
+        .for_each(|line| closing_note(line));
+    let found = differences::before_takeover(ctx, &review.report).await?;
     differences::refuse(&found, is_accepted)?;
-    Ok(report)
+    Ok(review)
+}
+
+/// Works like [`records`] before the first cutover trigger, and also reads all pending rows. Fails if
+/// the pollers will not deliver some of them soon.
+pub(super) async fn rows_and_records(
+    ctx: &Context<'_>,
+    tables: &[CutoverTable],
+    drain: bool,
+    is_accepted: bool,
+) -> Result<predecessor::Review> {
+    let mut published = Vec::new();
+    for table in tables {
+        let request = BacklogRequest {
+            table: &table.config,
+            is_delivered: table.is_delivered(),
+            is_undelivered: table.is_pending(),
+            is_suspect: "false".to_owned(), // `flag_values` has waited for rows with a third value
+            poller: match drain {
+                true => Poller::Stopped(None),
+                false => Poller::Running(ctx.wait),
+            },
+        };
+        let mut polled = polled(table, &request.is_delivered);
+        polled.backlog = Some(request.read_all(ctx.config, ctx.client()).await?);
+        published.push(polled);
+    }
+    let review = records(ctx, published, is_accepted).await?;
+    if drain {
+        differences::refuse(&review.stuck, is_accepted)?;
+    } else if !review.stuck.is_empty() {
+        let causes = Vec::from_iter(review.stuck.iter().map(Diagnostic::cause));
+        let publish =
+            "to publish the pending rows now, whatever their age, stop the pollers and add --drain";
+        return Err(Error::usage(
+            "the cutover would hold every new event until all pending rows are delivered",
+        )
+        .because(causes.join("; "))
+        .with_steps(review.stuck.iter().flat_map(Diagnostic::steps))
+        .with_step(
+            Step::new(publish).giving_up("can put them behind newer events of their keys"),
+        ));
+    }
+    Ok(review)
+}
+
+/// Describes a table for the comparison with its pollers' records.
+pub(super) fn polled(table: &CutoverTable, is_delivered: &str) -> PublishedTable {
+    let mut polled = PublishedTable::new(&table.config, is_delivered);
+    polled.late_columns = vec![table.column.name().to_owned()];
+    (polled.late_columns).extend(table.flag.iter().map(|flag| flag.column.clone()));
+    polled
 }
 
 /// Fails if the role lacks a privilege that the cutover needs.
@@ -120,11 +176,12 @@ pub(super) async fn witness(ctx: &Context<'_>) -> Result<()> {
 
 /// Checks the rows that the command will publish itself. Fails if their order is unknown, a topic
 /// is missing, or one is unpublishable. `condition` selects them from the table, aliased as `r`.
+/// Returns false if their records cannot be built until the setup has created a topic.
 pub(super) async fn stored_events(
     ctx: &Context<'_>,
     table: &TableConfig,
     condition: &str,
-) -> Result<()> {
+) -> Result<bool> {
     let config = ctx.config;
     let now = ctx.describe().await?;
     let oid = now.require_oid(&table.name())?;
@@ -138,6 +195,14 @@ pub(super) async fn stored_events(
         topics_of_matching_rows(&transaction, config, &stored.topic, &stored.from, condition)
             .await?;
     let topics = Vec::from_iter(topics);
+    if let Some(topic) = require_topics(config).await? {
+        if ctx.dry_run {
+            note(&format!(
+                "note: did not test whether the pending rows can be published, because topic {topic} does not exist yet"
+            ));
+        }
+        return Ok(false);
+    }
     // This producer has no transactional id, so it can never fence a running worker.
     let (producer, mut cluster) = Producer::connect(config, None).await?;
     let found = match config.kafka.new_topics {
@@ -194,5 +259,6 @@ pub(super) async fn stored_events(
             }
         }
     }
-    transaction.rollback().await.could_not(READ_TABLE)
+    transaction.rollback().await.could_not(READ_TABLE)?;
+    Ok(true)
 }

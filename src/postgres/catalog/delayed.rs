@@ -2,13 +2,13 @@
 
 use std::sync::LazyLock;
 
-use postgres_protocol::escape::escape_literal;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use postgres_types::Type;
 use regex::Regex;
 
 use super::columns::{has_default, read_all_columns, read_columns};
-use super::members::MemberSql;
-use crate::config::{Config, TableConfig};
+use super::{creation_time::creation_time, members::MemberSql, table_sample};
+use crate::config::{Config, TableConfig, qualified};
 use crate::core::{Diagnostic, convert::Column, member::Delayed};
 use crate::error::{Error, Result};
 use crate::postgres::Query;
@@ -20,6 +20,11 @@ static DUE_TIME: LazyLock<Regex> = LazyLock::new(|| {
         "^(enqueue_?time|not_?before|delay(ed)?_?until|(scheduled?|deliver|send|publish|due|available|visible)_?(at|after|for))$",
     )
 });
+
+/// The number of pages that are searched for a row that was meant for later.
+const SAMPLED_PAGES: i64 = 1_000;
+/// Fewer rows do not show that an application schedules nothing.
+const ROWS_MIN: u32 = 20;
 
 /// A regular expression, for PostgreSQL too, that matches a status which suggests a delay. It must
 /// be applied without regard to case.
@@ -74,7 +79,7 @@ pub(crate) fn delayed_sql(column: &str, values: &[String]) -> String {
     format!("((rtrim({column}::text) IN ({list})) IS TRUE)")
 }
 
-/// What the tables' columns suggest about delayed rows that the configuration does not provide for.
+/// What the tables' columns and rows suggest about delayed rows that the configuration does not provide for.
 #[derive(Default)]
 pub(crate) struct Signs {
     /// A setting would recognize the rows, and end the warning.
@@ -88,14 +93,24 @@ impl Signs {
         let columns = read_all_columns(client, &config.tables).await?;
         let mut signs = Signs::default();
         for (table, columns) in config.tables.iter().zip(&columns) {
-            if !table.has_other_rows {
-                signs.add(table, columns);
+            if table.has_other_rows {
+                continue;
             }
+            let mut due = None;
+            for column in columns.iter().filter(|column| is_due_time(column)) {
+                // If the rows cannot be read, the name decides.
+                let is_unused = delays_nothing(client, table, columns, column).await;
+                if !is_unused.unwrap_or(false) {
+                    due = due.or(Some(column));
+                }
+            }
+            signs.add(table, columns, due);
         }
         Ok(signs)
     }
 
-    fn add(&mut self, table: &TableConfig, columns: &[Column]) {
+    /// `due` is a column that might hold a due time.
+    fn add(&mut self, table: &TableConfig, columns: &[Column], due: Option<&Column>) {
         const ROW_FILTER: &str = "or, unless you need cutover, leave those rows out with a row filter (see docs/frameworks.md)";
         let fact = Diagnostic::new(format!(
             "table {} might hold rows that are meant for later, which the worker would publish immediately",
@@ -122,7 +137,7 @@ impl Signs {
                     "set delayed = {{ column = {column:?}, values = [{label:?}] }} in [[outbox]]"
                 ));
             self.warnings.push(warning.with_hint(ROW_FILTER));
-        } else if let Some(due) = columns.iter().find(|column| is_due_time(column)) {
+        } else if let Some(due) = due {
             let name = &due.name;
             let fact = fact.with_detail(format!("column {name:?} suggests a due time"));
             // `delayed` compares no times: it would stop every row that has one.
@@ -139,6 +154,34 @@ impl Signs {
             }
         }
     }
+}
+
+/// Returns whether the stored rows show that column `due` is NULL, or the time at which a row was written.
+async fn delays_nothing(
+    client: &impl Query,
+    table: &TableConfig,
+    columns: &[Column],
+    due: &Column,
+) -> Result<bool> {
+    let (what, name) = ("read the due times in the outbox table", qualified(table));
+    let may_read = "SELECT has_table_privilege($1::text, 'SELECT')";
+    if table.delayed.is_some() || !client.one::<bool>(what, may_read, &[&name]).await? {
+        return Ok(false);
+    }
+    let created = creation_time(columns, &table.timestamp, &due.name);
+    let time = escape_identifier(&due.name);
+    let is_later = match created.filter(|created| created.type_oid == due.type_oid) {
+        // One time can come from the application's clock, and the other from the server's.
+        Some(created) => format!(
+            "{time} IS NOT NULL AND ({time} <= {} + interval '5 s') IS NOT TRUE",
+            escape_identifier(&created.name)
+        ),
+        None => format!("{time} IS NOT NULL"),
+    };
+    let pages = table_sample::clause(client, table, SAMPLED_PAGES).await?;
+    let sql =
+        format!("SELECT count(*) >= {ROWS_MIN} AND NOT bool_or({is_later}) FROM {name} {pages}");
+    client.one(what, &sql, &[]).await
 }
 
 /// Returns a status column, and its label that suggests a delay.

@@ -1,5 +1,6 @@
 //! Tests what `compare` finds in the tables and records of different pollers.
 
+mod account;
 mod settings;
 
 use postgres_types::Type;

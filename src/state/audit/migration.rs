@@ -54,7 +54,8 @@ pub(crate) struct CutoverDetail {
     /// The lowest transaction id that a row up to `after_id` appeared to have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_xid: Option<i64>,
-    /// The number of rows up to `after_id` that the comparison has found without a record.
+    /// The number of delivered rows that the comparison has found without a record, and of those
+    /// that `--leave-unpublished` has selected.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rows_not_streamed: Option<u64>,
     /// The cutover LSN, if there is a trigger.

@@ -17,7 +17,7 @@ use crate::postgres::Query;
 use crate::postgres::catalog::event::{EventSql, output};
 use crate::postgres::xid::{FullXid, Landmarks, is_older};
 use crate::state::audit::{
-    AdoptSlotDetail, AuditAction, BackfillDetail, BackfillSelection, CutoverDetail, InitDetail,
+    AdoptSlotDetail, AuditAction, BackfillDetail, BackfillSelection, InitDetail,
     ReleaseNotStreamedDetail, actions_sql, with_keys,
 };
 use crate::state::chronology::Chronology;
@@ -151,10 +151,10 @@ async fn all_predate_stream(
 ) -> Result<bool> {
     // A record without a count might have added entries. Those of a start-over are counted by the `init` that follows it.
     // Earlier releases did not record a split, which needs a row filter and is never the work of `adopt`.
-    let sql = with_keys!(AdoptSlotDetail { rows_not_streamed, split_from }, CutoverDetail { after_id } =>
+    let sql = with_keys!(AdoptSlotDetail { rows_not_streamed, split_from } =>
         "SELECT {audited_count},
                 bool_or(coalesce((detail->>'{rows_not_streamed}')::bigint > 0, true)
-                        AND (action IN ({can_leave_gap}) OR detail ? '{split_from}' OR detail ?& '{{{after_id},{rows_not_streamed}}}'))
+                        AND (action IN ({can_leave_gap}) OR detail ? '{split_from}' OR (action = 'cutover' AND detail ? '{rows_not_streamed}')))
                 OR ($2 AND bool_or(action = 'adopt-slot' AND NOT detail ? '{split_from}') AND NOT bool_or(action = 'adopt'))
          {current_records}",
         audited_count = audited_count(),

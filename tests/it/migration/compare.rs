@@ -1,5 +1,7 @@
 //! `compare`: a takeover from each kind of poller, by following only what it prints.
 
+mod account;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

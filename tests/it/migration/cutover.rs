@@ -393,7 +393,13 @@ fn flag_values_that_match_no_row_and_an_omitted_flag_are_rejected() {
     let with = |more: &[&'static str]| [&flag, more].concat();
     env.assert_usage_error(
         &with(&["--wait", "0"]),
-        &["stuck with 'FAILED'", "\"published_at\" = now()"],
+        &["stuck with 'FAILED'", "--leave-unpublished"],
+    );
+    let leave = ["--leave-unpublished", "sent = 'FAILED'", "--dry-run"];
+    assert!(
+        env.run_ok(&with(&leave))
+            .stderr
+            .contains("selects 1 pending event")
     );
 
     // A third value is accepted if the rows leave it while the command waits.
@@ -1551,7 +1557,19 @@ fn a_table_unsuitable_for_the_trigger_is_reported_before_any_change() {
          VALUES (987654, 1, 'x', '{}', now() - interval '3 days', now()),
                 (1, 1, 'x', '{}', now() - interval '2 days', NULL), (1, 2, 'x', '{}', now(), NULL)",
     );
-    let plan = env.run_ok(&["cutover", "--dry-run", "--accept-differences"]);
+    let dry_run = [
+        "cutover",
+        "--dry-run",
+        "--accept-differences",
+        "--wait",
+        "0",
+    ];
+    let refused = env.run_retrying_timeouts(&dry_run);
+    let is_named = refused
+        .stderr
+        .contains("1 pending event that the poller has passed over");
+    assert!(refused.code == Some(2) && is_named, "{refused:#?}");
+    let plan = env.run_ok(&[&dry_run[..], &["--drain"]].concat());
     for expected in [
         "keys will move",
         "no recent message has a key that the worker would write",

@@ -9,7 +9,7 @@ use crate::core::{Step, quote::visible};
 use crate::migration::steps::describe;
 use crate::output::Report;
 use crate::output::problem::Steps;
-use crate::predecessor::{PollerKind, Survey};
+use crate::predecessor::{Account, PollerKind, Survey};
 
 /// The exit codes if consumers would notice a difference, and if that is not known.
 const DIFFERENT: u8 = 3;
@@ -39,6 +39,7 @@ pub(super) struct CompareReport {
     compared: usize,
     differences: Vec<Value>,
     rows_without_record: Value,
+    pub account: Account,
     keys_move: bool,
     /// The text of a new configuration.
     pub configuration: Option<String>,
@@ -99,6 +100,7 @@ impl CompareReport {
             compared: comparison.compared(),
             differences: differences.collect(),
             rows_without_record: json!(comparison.unrecorded),
+            account: Account::default(),
             keys_move: report.keys_move,
             configuration: None,
             written_to: None,
@@ -156,6 +158,7 @@ impl Report for CompareReport {
 impl fmt::Display for CompareReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.headline())?;
+        writeln!(f, "{}", self.account)?;
         for line in &self.messages {
             writeln!(f, "{}", visible(line))?;
         }
