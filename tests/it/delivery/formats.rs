@@ -449,7 +449,7 @@ fn cutover_and_handover_work_with_topics_that_come_from_a_column() {
     site.insert();
     let plan = site
         .env
-        .run_ok(&["cutover", "--accept-differences", "--dry-run"])
+        .run_ok(&["cutover", "--accept-differences", "--drain", "--dry-run"])
         .stderr;
     assert!(
         plan.contains("keys will move") && plan.contains(&topic),

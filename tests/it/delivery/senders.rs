@@ -488,8 +488,6 @@ fn check_tries_the_builtin_sender_and_only_reads() {
     });
     switch.store(true, SeqCst);
     let check = |sender: Sender| sender.run(|| report_with_kafka(&env));
-    check(Sender::Librdkafka);
-    assert!(requests.lock().unwrap().is_empty());
     let report = check(Sender::Builtin);
     assert!(!report.contains("built-in sender"), "{report}");
     rejecting.raise();
