@@ -360,6 +360,13 @@ async fn try_postgres(
             && config.prefixes.is_empty()
             && !refusal.is_some_and(|refusal| refusal.is_declined());
         let problems = snapshot.problems().into_iter();
+        // `init` would do nothing.
+        let awaits_takeover = config.worker.wait_for_takeover && row.is_none();
+        let purpose = if awaits_takeover {
+            Purpose::Cutover
+        } else {
+            purpose
+        };
         // List what has stopped the stream before anything that is needed to repair it.
         findings.list().splice(
             0..0,

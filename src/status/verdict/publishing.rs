@@ -73,7 +73,8 @@ pub(super) fn judge(facts: &Facts<'_>) -> Result<Headline, Box<Failure>> {
         (Err(e), _) | (_, Err(e)) if e.kind == ErrorKind::Usage => {
             return Err(Failure::configuration(e.diagnostic()));
         }
-        (Err(e), Ok(_)) if e.kind == ErrorKind::Standby => {
+        // The takeover can still create a missing topic.
+        (Err(e), _) if e.kind == ErrorKind::Standby => {
             let takeover = e.diagnostic();
             let advice = Advice::new(takeover.steps(), "docs/migration.md#without-a-pause");
             return Ok(Headline::new(Waiting, takeover.cause(), advice));
