@@ -116,6 +116,14 @@ pub(crate) async fn account(survey: &mut Survey) -> Result<(Account, Vec<String>
     Ok((Account::of(&survey.comparison), choices))
 }
 
+/// Returns the value of `--leave-unpublished`, or a placeholder, if [`account()`] has found stuck rows.
+pub(crate) fn leave_unpublished(survey: &Survey) -> Option<String> {
+    let tables = survey.comparison.sample.tables.iter();
+    let mut backlogs = tables.filter_map(|table| table.backlog.as_ref());
+    let backlog = backlogs.find(|backlog| backlog.stuck() > 0)?;
+    Some((backlog.stuck_condition()).unwrap_or_else(|| "SQL_CONDITION".to_owned()))
+}
+
 /// Reads and compares a sample. What cannot be read becomes one of the [`Comparison::notes`].
 pub(crate) async fn compare(
     config: &Config,

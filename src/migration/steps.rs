@@ -80,6 +80,8 @@ pub(crate) struct Takeover<'a> {
     pub keys_move: bool,
     /// Whether the takeover's command must accept differences.
     pub accepts_differences: bool,
+    /// The condition for the rows that the poller will not deliver soon, if there are any.
+    pub leave_unpublished: Option<String>,
     pub activity: Activity,
 }
 
@@ -353,9 +355,13 @@ impl Takeover<'_> {
     }
 
     fn takeover_command(&self, name: &'static str) -> Command {
-        match self.accepts_differences {
-            true => self.command(name).flag("--accept-differences"),
-            false => self.command(name),
+        let mut command = self.command(name);
+        if self.accepts_differences {
+            command = command.flag("--accept-differences");
+        }
+        match &self.leave_unpublished {
+            Some(condition) => command.option("--leave-unpublished", condition),
+            None => command,
         }
     }
 
@@ -380,6 +386,7 @@ mod tests {
             has_order: true,
             keys_move,
             accepts_differences: keys_move,
+            leave_unpublished: None,
             activity: Activity {
                 may_lose_rows: false,
                 inserts: 1,

@@ -12,7 +12,7 @@ use postgres_types::Type;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, error::SqlState};
 
-use super::columns::{CREATED, DELIVERED, LIMIT, has_type};
+use super::columns::{ATTEMPTS, CREATED, DELIVERED, LIMIT, has_type, is_integer};
 use crate::config::{Config, TableConfig, qualified};
 use crate::core::quote;
 use crate::core::{Diagnostic, Step, convert::Column, outbox_config::OnPoison, plural::counted};
@@ -33,6 +33,8 @@ const WATCH_TIME: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The most ids that a printed condition lists.
 const IDS_SHOWN: usize = 20;
+/// The number of delivered rows that show which columns are always NULL in those.
+const DELIVERED_MIN: usize = 20;
 
 /// What a command knows about the poller.
 #[derive(Clone, Copy)]
@@ -58,7 +60,7 @@ pub(crate) struct BacklogRequest<'a> {
 #[derive(Clone, Default)]
 pub(crate) struct Backlog {
     pub(super) rows: usize,
-    /// The ids of those that are old, or older than a delivered row.
+    /// The ids of those that are old, older than a delivered row, or show signs of failed attempts.
     pub(super) passed_over: Vec<String>,
     /// The ids of those with a time in the future, which no delivered row has in that column.
     pub(super) due_later: Vec<String>,
@@ -137,9 +139,12 @@ impl BacklogRequest<'_> {
             let (time, age) = (reading::column(&column.name), old_age(column));
             format!("{time} < {last_run} - interval '{age}'")
         });
-        let is_suspect = any([is_overtaken, is_old, Some(self.is_suspect.clone())]
-            .into_iter()
-            .flatten());
+        let mut signs = vec![self.is_suspect.clone()];
+        signs.extend(is_overtaken.into_iter().chain(is_old));
+        if let Poller::Running(_) = self.poller {
+            signs.extend(self.signs_of_failure(client, &columns, &pages).await?);
+        }
+        let is_suspect = any(signs.into_iter());
 
         let event = EventSql::read(client, self.table, oid).await?;
         let ids = |which: &str| {
@@ -159,6 +164,34 @@ impl BacklogRequest<'_> {
             is_partial: false,
             unique_id: (event.is_id_unique && config.tables.len() == 1).then_some(event.id),
         })
+    }
+
+    /// Returns the conditions that suggest that a poller has failed at a row: it has counted several
+    /// attempts, or set a column that is NULL in every delivered row in `pages`.
+    async fn signs_of_failure(
+        &self,
+        client: &Client,
+        columns: &[Column],
+        pages: &str,
+    ) -> Result<Vec<String>> {
+        let optional = columns.iter().filter(|column| column.optional);
+        let mut signs = Vec::from_iter(
+            optional.map(|column| format!("{} IS NOT NULL", reading::column(&column.name))),
+        );
+        let are_unusual = (signs.iter())
+            .map(|sign| format!("count(*) >= {DELIVERED_MIN} AND NOT bool_or({sign})"));
+        let sql = format!(
+            "SELECT ARRAY[{}]::boolean[], count(*) FROM {} r {pages} WHERE {}",
+            Vec::from_iter(are_unusual).join(", "),
+            qualified(self.table),
+            self.is_delivered
+        );
+        let (are_unusual, _): (Vec<bool>, i64) = client.one(READ_TABLE, &sql, &[]).await?;
+        let mut are_unusual = are_unusual.into_iter();
+        signs.retain(|_| are_unusual.next() == Some(true));
+        let counters = (columns.iter()).filter(|it| is_integer(it) && ATTEMPTS.include(&it.name));
+        signs.extend(counters.map(|column| format!("{} > 1", reading::column(&column.name))));
+        Ok(signs)
     }
 
     /// Runs the query until the poller delivers none of its suspects any more. If it still does at
@@ -242,11 +275,21 @@ impl Backlog {
     }
 
     /// Takes the rows that were not stuck in `earlier` for pending, because they were not watched.
+    /// Those that were delivered meanwhile still count.
     fn among(mut self, earlier: &Backlog) -> Self {
+        self.rows = earlier.rows;
         let watched = BTreeSet::from_iter(earlier.stuck_ids());
         self.passed_over.retain(|id| watched.contains(id));
         self.due_later.retain(|id| watched.contains(id));
         self
+    }
+
+    /// Returns the SQL condition for the stuck rows, if a short list of ids selects them all.
+    pub(super) fn stuck_condition(&self) -> Option<String> {
+        let is_short = self.stuck() <= IDS_SHOWN && !self.is_partial;
+        let id = self.unique_id.as_ref().filter(|_| is_short)?;
+        let ids = Vec::from_iter(self.stuck_ids().map(|id| quote::literal(id)));
+        Some(format!("{id} IN ({})", ids.join(", ")))
     }
 
     /// Describes the rows that the poller will not deliver soon, if there are any. `command` takes over.
@@ -272,15 +315,9 @@ impl Backlog {
             quote::text(&name),
             classes.join(", and ")
         );
-        let option = match &self.unique_id {
-            Some(id) if self.stuck() <= IDS_SHOWN && !self.is_partial => {
-                let ids = Vec::from_iter(self.stuck_ids().map(|id| quote::literal(id)));
-                quote::option(
-                    "--leave-unpublished",
-                    format!("{id} IN ({})", ids.join(", ")),
-                )
-            }
-            _ => "--leave-unpublished and an SQL condition that selects them".to_owned(),
+        let option = match self.stuck_condition() {
+            Some(condition) => quote::option("--leave-unpublished", condition),
+            None => "--leave-unpublished and an SQL condition that selects them".to_owned(),
         };
         let leave =
             format!("or, to keep such rows and not publish them, run {command} with {option}");

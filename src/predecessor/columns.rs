@@ -33,6 +33,10 @@ pub(super) static STATUS: Words = words!(
 pub(super) static UPDATED: Words = words!(
     "(^|_)(updated|modified|attempts?|attempted|retry|retries|tries|locked|claimed|leased|lease_(until|expires)|error)(at)?(_|$)"
 );
+/// The names of a count of a poller's attempts. A limit such as `max_attempts` is none.
+pub(super) static ATTEMPTS: Words = words!(
+    "^((num|failed|delivery|publish|send)_?)?(attempts?|retry|retries|tries|failures?)(_?count)?$"
+);
 /// The names of the time at which the application has written a row.
 pub(super) static CREATED: Words =
     words!("creat|occur|insert|added|timestamp|^(event_?)?(time|date)$");

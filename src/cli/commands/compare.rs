@@ -86,16 +86,17 @@ async fn for_configuration(
             "set {WAIT_FOR_TAKEOVER} in [worker], so that the worker can start first"
         )));
     }
-    let takeover = Takeover {
+    let mut takeover = Takeover {
         tables: &config.tables,
         file: file.map(|file| file.to_string_lossy().into_owned()),
         owner: (!operator.is_current).then_some(&operator.role),
         has_order: ensure_order(client, &mut survey).await?,
         keys_move: survey.report.keys_move,
         accepts_differences: args.accept_differences,
+        leave_unpublished: None,
         activity: Activity::read(client, &config.tables).await?,
     };
-    plan(server, &operator, &mut survey, &takeover, &slot, first).await
+    plan(server, &operator, &mut survey, &mut takeover, &slot, first).await
 }
 
 async fn for_new_table(draft: &Draft, table: &str, args: &CompareArgs) -> Result<CompareReport> {
@@ -132,18 +133,19 @@ async fn for_new_table(draft: &Draft, table: &str, args: &CompareArgs) -> Result
         &survey.outbox,
     )?;
     let path = args.write.as_deref().unwrap_or(Path::new(DEFAULT_FILE));
-    let takeover = Takeover {
+    let mut takeover = Takeover {
         tables: &config.tables,
         file: Some(path.to_string_lossy().into_owned()),
         owner: None,
         has_order,
         keys_move: survey.report.keys_move,
         accepts_differences: args.accept_differences,
+        leave_unpublished: None,
         activity: Activity::read(client, &config.tables).await?,
     };
     let first = complete_file(&file, args);
     let slot = slot_use(client, config).await?;
-    let mut report = plan(server, &operator, &mut survey, &takeover, &slot, first).await?;
+    let mut report = plan(server, &operator, &mut survey, &mut takeover, &slot, first).await?;
     if let Some(path) = &args.write {
         draft::write_new(path, &file.with_hints)?;
         report.written_to = takeover.file;
@@ -174,11 +176,12 @@ async fn plan(
     server: &Server,
     operator: &Operator,
     survey: &mut Survey,
-    takeover: &Takeover<'_>,
+    takeover: &mut Takeover<'_>,
     slot: &SlotUse,
     mut steps: Vec<Step>,
 ) -> Result<CompareReport> {
     let (account, choices) = predecessor::account(survey).await?;
+    takeover.leave_unpublished = predecessor::leave_unpublished(survey);
     let (mut report, config) = (CompareReport::new(survey), &survey.config);
     report.account = account;
     report.choices.extend(choices);
@@ -206,7 +209,8 @@ async fn plan(
         .extend(unsuitable.iter().map(Diagnostic::to_string));
     // After the takeover, no poller waits for a due time any more.
     let delayed = delayed::Signs::read(&server.sql.client, config).await?;
-    let warnings = delayed.warnings.iter().chain(&delayed.notes);
+    (report.choices).extend(delayed.notes.iter().map(Diagnostic::to_string));
+    let warnings = delayed.warnings.iter();
     report
         .messages
         .splice(..0, warnings.map(|warning| format!("warning: {warning}")));

@@ -91,6 +91,37 @@ fn a_row_that_the_poller_has_given_up_stops_the_cutover_until_it_is_left_unpubli
 }
 
 #[apply(test)]
+fn a_newest_row_with_signs_of_failure_is_passed_over_and_the_steps_leave_it() {
+    let poller = Poller {
+        columns: "id bigserial PRIMARY KEY, sent_at timestamptz, abandoned_at timestamptz, attempts int NOT NULL DEFAULT 0",
+        ..PLAIN
+    };
+    let mut shop = delivered(poller, 30);
+    shop.env.sql(&shop.insert_sql(3));
+    shop.env.sql("UPDATE outbox SET abandoned_at = now() WHERE id = 31; UPDATE outbox SET attempts = 5 WHERE id = 32");
+    let says = [
+        "1 pending, 2 passed over",
+        "--accept-differences --leave-unpublished",
+    ];
+    assert_prints(&shop.compare(&["--accept-differences"]), 6, &says);
+}
+
+#[apply(test)]
+fn a_due_time_that_no_setting_can_honour_is_an_open_choice() {
+    let poller = Poller {
+        columns: "id bigserial PRIMARY KEY, sent_at timestamptz, available_at timestamptz NOT NULL DEFAULT now()",
+        ..PLAIN
+    };
+    let mut shop = delivered(poller, 30);
+    shop.env.sql("UPDATE outbox SET available_at = created_at + CASE id WHEN 3 THEN interval '1 min' ELSE '0' END");
+    assert_prints(
+        &shop.compare(&[]),
+        6,
+        &["open: table public.outbox might hold rows"],
+    );
+}
+
+#[apply(test)]
 fn a_row_that_the_poller_retries_in_time_is_only_pending() {
     let mut shop = delivered(GIVES_UP, 20);
     let mut waits = worker::spawn(&shop.env.config, &cutover(&["--dry-run", "--wait", "600"]));
