@@ -477,7 +477,7 @@ fn check_tries_the_builtin_sender_and_only_reads() {
     let requests = Arc::new(Mutex::new(HashSet::new()));
     let rejecting = Flag::default();
     let (seen, rejects, lookup) = (requests.clone(), rejecting.clone(), OnceLock::new());
-    let (env, switch) = with_sender_fault(true, move |request, _| {
+    let (mut env, switch) = with_sender_fault(true, move |request, _| {
         seen.lock().unwrap().insert(request.api_key);
         // The first connection finds the leader.
         if rejects.is_raised() && *lookup.get_or_init(|| request.connection) != request.connection {
@@ -487,11 +487,13 @@ fn check_tries_the_builtin_sender_and_only_reads() {
         }
     });
     switch.store(true, SeqCst);
-    let check = |sender: Sender| sender.run(|| report_with_kafka(&env));
-    let report = check(Sender::Builtin);
+    let report = Sender::Builtin.run(|| report_with_kafka(&env));
     assert!(!report.contains("built-in sender"), "{report}");
+    // With `exactly_once`, the first connections would ask for the brokers' version.
+    env.settings.kafka.clear();
+    env.write_config();
     rejecting.raise();
-    let report = check(Sender::Builtin);
+    let report = Sender::Builtin.run(|| report_with_kafka(&env));
     for expected in [
         "kafka_refused",
         "the built-in sender does not",
