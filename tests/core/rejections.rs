@@ -166,6 +166,24 @@ fn the_prefix_is_omitted_unless_something_has_changed() {
 }
 
 #[test]
+fn the_prefix_is_omitted_after_every_rejection_and_after_no_other_failure() {
+    for (why, omitted) in [
+        (invalid(), 1),
+        (DeliveryError::Clock("invalid timestamp".to_owned()), 1),
+        (DeliveryError::Untaken("policy violation".to_owned()), 1),
+        (DeliveryError::Other("unknown topic".to_owned()), 0),
+    ] {
+        let mut worker = Worker::new();
+        let mut session = worker.start();
+        let [acknowledged, failed, _] = [(); 3].map(|()| read(&mut session, "{}").unwrap());
+        session.relay.acknowledge(acknowledged);
+        worker.fail(session, failed, why);
+        let mut session = worker.start();
+        assert_eq!(usize::from(read(&mut session, "{}").is_none()), omitted);
+    }
+}
+
+#[test]
 fn an_omitted_dead_letter_is_stored_as_it_was_sent() {
     let mut worker = Worker::new();
     let payloads = ["x".repeat(300), "x".repeat(3000)];

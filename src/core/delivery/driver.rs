@@ -112,6 +112,18 @@ pub enum DeliveryError {
     Other(String),
 }
 
+impl std::fmt::Display for DeliveryError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::TooLarge { .. } => "larger than message.max.bytes",
+            Self::Rejected { reason: why, .. }
+            | Self::Untaken(why)
+            | Self::Clock(why)
+            | Self::Other(why) => why,
+        })
+    }
+}
+
 /// The first failed delivery, after which nothing more may be sent.
 #[derive(Debug)]
 pub enum DeliveryFault {
@@ -211,7 +223,7 @@ pub struct Driver {
     has_failed: bool,
     /// The next driver should send records one by one, to find the one that the broker rejects.
     pub suspects_batch: bool,
-    /// Whether the first failed delivery was a rejection that the next driver can get past by itself.
+    /// Whether the first failed delivery was a rejection at which the worker does not halt.
     is_rejected: bool,
     /// The events that the previous driver has dealt with, until another event is submitted.
     prefix: Option<Box<AcknowledgedPrefix>>,
@@ -430,12 +442,11 @@ impl Driver {
         match report {
             Report::Acked(seq) => self.window.acknowledge(seq),
             Report::Failed { seq, why } => {
+                // After any other failure, the broker might have lost what it has acknowledged.
+                let is_rejection = !matches!(*why, DeliveryError::Other(_));
                 let fault = self.fault(seq, *why);
                 if !std::mem::replace(&mut self.has_failed, true) {
-                    self.is_rejected = matches!(
-                        fault,
-                        DeliveryFault::ToSetAside(_) | DeliveryFault::Batch(_)
-                    );
+                    self.is_rejected = is_rejection && !matches!(fault, DeliveryFault::Event(_));
                     return Err(fault);
                 }
             }

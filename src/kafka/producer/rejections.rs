@@ -108,6 +108,11 @@ impl Rejection {
         }
     }
 
+    /// Returns whether the broker objects to what a record contains.
+    pub(in crate::kafka) fn blames_content(self) -> bool {
+        matches!(self, Self::Record | Self::Timestamp | Self::Clock)
+    }
+
     /// Returns the outcome for the session. Only a fault of the record itself can lead to its
     /// quarantine; after any other, it is sent again.
     pub(in crate::kafka) fn into_error(

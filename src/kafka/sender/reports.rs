@@ -16,7 +16,7 @@ use crate::core::session_state::{DeliveryError, Report};
 use crate::error::{Error, Result};
 use crate::kafka::producer::commits::{CommitOutcome, rejected};
 use crate::kafka::producer::delivery_errors::{without_offset, witness_denied};
-use crate::kafka::producer::rejections::TimestampAge;
+use crate::kafka::producer::rejections::{Rejection, TimestampAge};
 use crate::kafka::producer::reports::ReportQueue;
 
 /// Who waits for a transaction call, and how its error message begins.
@@ -78,7 +78,7 @@ pub(super) fn report(
         // The session ends at the first failed event, so the others need no report.
         Outcome::Failed(batch, why) => {
             let seq = batch.seqs[0];
-            if let Failure::SharedRequest(_) = why {
+            if let Failure::SharedRequest(_) | Failure::LargeRequest(_) = why {
                 queue.accompanied.lock().push(seq);
             }
             let why = Box::new(describe(&batch, why, queue, kafka));
@@ -114,6 +114,9 @@ fn describe(
             DeliveryError::Other(without_offset(&batch.topic, batch.partition))
         }
         Failure::Broker(code) | Failure::SharedRequest(code) => {
+            rejections.describe(named(code), &first, age)
+        }
+        Failure::LargeRequest(code) if Rejection::of(named(code), age).blames_content() => {
             rejections.describe(named(code), &first, age)
         }
         Failure::LargeRequest(code) => DeliveryError::Other(format!(
