@@ -35,7 +35,7 @@ use std::{cmp::Reverse, time::Duration};
 
 use tokio::time::timeout;
 
-use crate::config::{Config, WitnessConfig};
+use crate::config::{Config, SenderChoice, WitnessConfig};
 use crate::core::Step;
 use crate::core::quote::Command;
 use crate::core::start_check::Slot;
@@ -93,8 +93,9 @@ pub struct CheckArgs {
     pub old_transaction: u64,
 }
 
-/// Runs all checks, and returns their findings, the most severe first.
-pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
+/// Runs all checks, and returns their findings, the most severe first. It also returns the sender of a stream
+/// that exists.
+pub(crate) async fn run(config: &Config, args: &CheckArgs) -> (Vec<Finding>, Option<SenderChoice>) {
     // The PostgreSQL checks report why the patterns could not be expanded.
     let expanded = expand_connecting(config, Scope::Streamed).await;
     let config = expanded.as_ref().unwrap_or(config);
@@ -132,6 +133,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
     let findings = Findings::default();
     let row = check_postgres(config, args, has_witness, &findings).await;
     let row = row.as_ref();
+    let sender = row.map(|row| config.kafka.effective_sender(row.sender));
     let mut findings = findings.take();
     if brokers.is_some()
         && !findings
@@ -172,7 +174,9 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
         findings.extend(schemas::check(config, &routed, cluster).await);
     }
     if let Some(brokers) = &brokers {
-        findings.extend(sender::check(config, &brokers.current).await);
+        if let Some(sender) = sender.or(config.kafka.required_sender()) {
+            findings.extend(sender::check(config, sender, &brokers.current).await);
+        }
         topics::missing(kafka, &routed, brokers, row).await;
         brokers::partitioning(kafka, &brokers.current, row).await;
         // Recorded offsets cannot be compared with those of a different cluster.
@@ -191,7 +195,7 @@ pub(crate) async fn run(config: &Config, args: &CheckArgs) -> Vec<Finding> {
     }
     // List the advice to run `init` last, because `init` would fail on the other faults.
     findings.sort_by_key(|finding| (Reverse(finding.severity), finding.name == NOT_SET_UP));
-    findings
+    (findings, sender)
 }
 
 /// Runs the PostgreSQL checks. Returns the position row if it exists and can be read.

@@ -52,7 +52,7 @@ pub(crate) use postgres::PostgresConfig;
 pub(crate) use registry::RegistryConfig;
 pub(crate) use runbook::{RunbookUrl, manual_location};
 pub(crate) use secret::{TokenProvider, likely_mistake};
-pub(crate) use sender::SenderKind;
+pub(crate) use sender::{SenderChoice, SenderKind, SenderReason};
 pub(crate) use table::{TableConfig, qualified, split_name, stream_error};
 pub(crate) use text::{read as read_text, read_limited};
 pub(crate) use tls::TlsConfig;

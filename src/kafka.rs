@@ -1,6 +1,7 @@
 //! The Kafka clients.
 //!
 //! - [`producer`]: the delivery path. `librdkafka` or the built-in [`sender`] sends its records.
+//! - [`sender_choice`]: which of the two a new stream gets.
 //! - [`witness`]: the copy of the position that is stored outside the database.
 //! - [`admin`]: metadata and administration.
 //! - [`reading`]: consumers and offsets.
@@ -16,6 +17,7 @@ pub(crate) mod producer;
 pub(crate) mod reading;
 pub(crate) mod registry;
 pub(crate) mod sender;
+pub(crate) mod sender_choice;
 pub(crate) mod witness;
 pub(crate) mod workarounds;
 
@@ -28,7 +30,6 @@ pub(crate) use admin::topic_creation::{
 };
 pub(crate) use admin::topics::{ClusterMetadata, TopicDescription, check_partition_counts};
 pub(crate) use client::check_properties;
-pub(crate) use librdkafka::pool::is_pool_full;
 pub(crate) use producer::Producer;
 pub(crate) use producer::delivery_errors::unacknowledged;
 pub(crate) use producer::health::WatchedTopics;

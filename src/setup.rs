@@ -18,6 +18,7 @@ pub(crate) mod options;
 pub(crate) mod position;
 pub(crate) mod preconditions;
 pub(crate) mod publication;
+mod sender;
 mod sources;
 mod split;
 pub(crate) mod trigger;

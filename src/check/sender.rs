@@ -3,50 +3,56 @@
 
 use super::finding::Finding;
 use super::kinds::{Fault, Note};
-use crate::config::{Config, SenderKind};
+use crate::config::{Config, SenderChoice, SenderKind, SenderReason};
 use crate::core::quote::Command;
 use crate::core::{Diagnostic, Step};
 use crate::kafka::client::broker_errors::ConnectionFailure;
 use crate::kafka::client::broker_errors::ConnectionFailureKind::{Login, Protocol, Tls};
-use crate::kafka::{ClusterMetadata, is_pool_full, try_builtin_sender};
+use crate::kafka::sender_choice::need_for_builtin;
+use crate::kafka::{ClusterMetadata, try_builtin_sender};
 
 const NEEDED: &str =
     "a connection of the built-in sender to each leader, or kafka.sender = \"librdkafka\"";
 
-/// Tests the connections to the leaders of the topics in `cluster`, if that sender is configured.
-pub(super) async fn check(config: &Config, cluster: &ClusterMetadata) -> Vec<Finding> {
-    if config.kafka.sender != SenderKind::Builtin {
-        return Vec::from_iter(suggestion(config, cluster));
+/// Tests the leaders of the topics in `cluster` with the built-in sender, if that is the `sender`.
+pub(super) async fn check(
+    config: &Config,
+    sender: SenderChoice,
+    cluster: &ClusterMetadata,
+) -> Vec<Finding> {
+    if sender.kind != SenderKind::Builtin {
+        return Vec::from_iter(suggestion(config, sender.reason, cluster));
     }
     let topics = Vec::from_iter(cluster.topics.keys().map(|name| name.as_str().into()));
-    match try_builtin_sender(config, &topics).await {
-        Ok(failures) => Vec::from_iter(failures.into_iter().map(|cause| finding(config, cause))),
-        Err(e) => vec![Finding::of(Fault::KafkaSettings, &e.diagnostic(), NEEDED)],
-    }
+    let leaders = match try_builtin_sender(config, &topics).await {
+        Ok(leaders) => leaders,
+        Err(e) => return vec![Finding::of(Fault::KafkaSettings, &e.diagnostic(), NEEDED)],
+    };
+    let lacks_codec = leaders.iter().flatten().any(|leader| !leader.has_codec);
+    let codec = lacks_codec.then(|| {
+        Finding::new(
+            Fault::KafkaSettings,
+            "a broker lacks zstd, so the built-in sender can publish nothing to it",
+            "a codec that every broker has",
+            "choose another compression.type, or set kafka.sender to \"librdkafka\"",
+        )
+    });
+    let failures = leaders.into_iter().filter_map(Result::err);
+    Vec::from_iter(failures.map(|cause| finding(config, cause)).chain(codec))
 }
 
-/// Returns a note if no sender was chosen, and librdkafka's batches would queue for its connections.
-fn suggestion(config: &Config, cluster: &ClusterMetadata) -> Option<Finding> {
-    let kafka = &config.kafka;
-    if !kafka.could_use_builtin_sender() {
+/// Returns a note if librdkafka is slow for this stream, and nothing is known to speak against a switch.
+fn suggestion(config: &Config, why: SenderReason, cluster: &ClusterMetadata) -> Option<Finding> {
+    use SenderReason::{ExactlyOnce, FewPartitions, NotChosen, TrialFailed};
+
+    if !matches!(why, NotChosen | FewPartitions | TrialFailed) {
         return None;
     }
-    let topics = cluster.topics.iter();
-    let leaders = topics
-        .filter(|(name, _)| config.witness.topic() != Some(name.as_str()))
-        .flat_map(|(_, topic)| topic.leaders.iter().copied());
-    let limit = if kafka.exactly_once {
-        "exactly_once has only one producer"
-    } else if is_pool_full(kafka, leaders) {
-        "the worker's pool of producers is full"
-    } else {
-        return None;
+    let limit = match need_for_builtin(config, cluster)? {
+        ExactlyOnce => "exactly_once has only one producer",
+        _ => "a broker leads many",
     };
-    let removal = match kafka.producers {
-        Some(2..) => "remove kafka.producers, ",
-        _ => "",
-    };
-    let switch = format!("to try it, {removal}set kafka.sender to \"builtin\", and run");
+    let switch = "to try it, set kafka.sender to \"builtin\", and run";
     let found = Diagnostic::new(format!("librdkafka sends one request for each partition, and {limit}"))
         .with_detail("the built-in sender combines a broker's partitions, which lowers the latency if there are many");
     let note = Finding::of(
@@ -55,7 +61,7 @@ fn suggestion(config: &Config, cluster: &ClusterMetadata) -> Option<Finding> {
         "nothing, if the latency is low enough",
     );
     Some(note.advising(vec![
-            Step::with(&switch, Command::tailer("check"))
+            Step::with(switch, Command::tailer("check"))
                 .followed_by(" again before you restart the worker"),
             Step::new("or set kafka.sender to \"librdkafka\", which removes this note"),
         ]))
@@ -79,46 +85,44 @@ mod tests {
     use crate::config;
     use crate::kafka::TopicDescription;
 
-    /// Returns the advice for these settings of `[kafka]`, if three brokers share the partitions.
-    fn advice(settings: &str, variables: &[(&str, &str)], partitions: i32) -> Option<String> {
-        let file = format!(
-            "postgres.url = 'host=127.0.0.1 user=u'
-             outbox = [{{ table = 'public.outbox', topic = 'events' }}]
-             [kafka]
-             brokers = 'b'
-             {settings}"
-        );
-        let variables = (variables.iter()).map(|&(name, value)| (name.into(), value.into()));
-        let config = config::parse(Some(&file), String::new(), variables, &Default::default());
-        let topic = TopicDescription {
-            leaders: (0..partitions).map(|partition| partition % 3).collect(),
-            ..TopicDescription::default()
-        };
-        let cluster = ClusterMetadata {
-            topics: [("events".to_owned(), topic)].into(),
-            ..ClusterMetadata::default()
-        };
-        suggestion(&config.unwrap(), &cluster).map(|note| note.fix())
-    }
-
     #[test]
-    fn the_builtin_sender_is_suggested_for_exactly_once_or_a_full_pool() {
+    fn a_switch_is_suggested_unless_something_speaks_against_it() {
+        use SenderReason::*;
+
         const ONCE: &str = "delivery = 'exactly_once'";
-        for (settings, partitions, is_suggested) in [
-            ("", 63, false),
-            ("", 64, true),
-            ("producers = 1", 64, false),
-            (ONCE, 1, true),
-            ("sender = 'librdkafka'", 64, false),
-            ("properties.'linger.ms' = 5", 64, true),
-            ("properties.'api.version.request' = false", 64, false),
+        for (settings, why, partitions, is_suggested) in [
+            ("", NotChosen, 2, false),
+            ("", NotChosen, 24, true),
+            ("", FewPartitions, 24, true),
+            (ONCE, NotChosen, 1, true),
+            (ONCE, TrialFailed, 1, true),
+            (ONCE, Configured, 24, false),
+            (ONCE, SlowBrokers, 24, false),
+            (ONCE, MissingCodec, 24, false),
         ] {
-            let found = advice(settings, &[], partitions);
-            assert_eq!(found.is_some(), is_suggested, "{settings}, {partitions}");
+            let file = format!(
+                "postgres.url = 'host=127.0.0.1 user=u'
+                 outbox = [{{ table = 'public.outbox', topic = 'events' }}]
+                 [kafka]
+                 brokers = 'b'
+                 {settings}"
+            );
+            let config = config::parse(
+                Some(&file),
+                String::new(),
+                std::iter::empty(),
+                &Default::default(),
+            );
+            let topic = TopicDescription {
+                leaders: vec![1; partitions],
+                ..TopicDescription::default()
+            };
+            let cluster = ClusterMetadata {
+                topics: [("events".to_owned(), topic)].into(),
+                ..ClusterMetadata::default()
+            };
+            let found = suggestion(&config.unwrap(), why, &cluster);
+            assert_eq!(found.is_some(), is_suggested, "{why:?}, {partitions}");
         }
-        let chosen = [("OUTBOX_TAILER_KAFKA_SENDER", "librdkafka")];
-        assert_eq!(advice(ONCE, &chosen, 1), None);
-        let with_pool = advice("producers = 8", &[], 24).unwrap();
-        assert!(with_pool.contains("remove kafka.producers"), "{with_pool}");
     }
 }

@@ -12,7 +12,7 @@ use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::time::timeout;
 
 use super::{finding::Finding, kinds::Fault};
-use crate::config::Config;
+use crate::config::{Config, SenderReason};
 use crate::core::{Diagnostic, Step};
 use crate::error::{Error, Refusal, Result};
 use crate::kafka::admin::tools;
@@ -166,8 +166,9 @@ pub(crate) struct WorkerStatus {
     pub database: String,
     pub slot: String,
     pub publication: String,
-    /// The value of `kafka.sender`.
+    /// It is empty until the worker has read a position row.
     pub sender: String,
+    pub sender_reason: Option<SenderReason>,
     pub state: WorkerState,
     /// Why the worker is in that state: the keys `reason`, `message`, `detail` and `steps`.
     #[serde(flatten)]

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::lines::Lines;
 use super::properties::{self, MECHANISM, Properties};
 use super::secret::{Secret, SecretCommand, TokenProvider, TokenSource, if_empty, read_secret};
-use super::sender::{OTHER_SENDER, SenderKind, builtin_accepts};
+use super::sender::{OTHER_SENDER, SenderChoice, SenderKind, SenderReason, builtin_accepts};
 use super::text::check_size;
 use super::validation::{
     is_host_name, is_listed, reject_if, reject_with_hint, usage_error, within,
@@ -27,7 +27,8 @@ pub struct KafkaConfig {
     #[serde(deserialize_with = "comma_separated")]
     pub brokers: String,
     delivery: Delivery,
-    pub sender: SenderKind,
+    /// See [`KafkaConfig::effective_sender`].
+    sender: Option<SenderKind>,
     #[serde(default)]
     pub partitioner: Partitioner,
     /// The text with which every `transactional.id` begins.
@@ -49,9 +50,6 @@ pub struct KafkaConfig {
     /// exists.
     pub new_topics: Option<NewTopics>,
 
-    /// Whether the operator has set `sender`, even if only to the default.
-    #[serde(skip)]
-    is_sender_chosen: bool,
     /// Whether the brokers can report their limits. librdkafka's mock broker cannot.
     #[serde(skip)]
     pub brokers_report_limits: bool,
@@ -164,9 +162,22 @@ impl KafkaConfig {
         (prefix != KafkaConfig::DEFAULT_PREFIX).then(|| prefix.clone())
     }
 
-    /// Returns whether no sender was chosen, and the built-in one accepts all properties.
-    pub(crate) fn could_use_builtin_sender(&self) -> bool {
-        !self.is_sender_chosen && self.suits_builtin_sender()
+    /// Returns the sender that these settings require, if they leave no choice.
+    pub(crate) fn required_sender(&self) -> Option<SenderChoice> {
+        let reason = match self.sender {
+            Some(_) => SenderReason::Configured,
+            None if !self.suits_builtin_sender() => SenderReason::Property,
+            None if self.producers > Some(1) => SenderReason::Producers,
+            None => return None,
+        };
+        let kind = self.sender.unwrap_or(SenderKind::Librdkafka);
+        Some(SenderChoice { kind, reason })
+    }
+
+    /// Returns the sender of a stream that has stored this choice.
+    pub(crate) fn effective_sender(&self, stored: Option<SenderChoice>) -> SenderChoice {
+        let fallback = SenderChoice::librdkafka(SenderReason::NotChosen);
+        self.required_sender().or(stored).unwrap_or(fallback)
     }
 
     /// Returns whether the built-in sender accepts all properties.
@@ -280,7 +291,6 @@ impl KafkaConfig {
     pub(super) fn validate(mut self, lines: &Lines) -> Result<Self> {
         (self.properties, self.rejected_properties) =
             properties::validate(&self.properties, self.sender, lines)?;
-        self.is_sender_chosen = lines.place("kafka.sender").is_some();
         self.validate_keys().map_err(|e| lines.at_key(e))
     }
 
@@ -294,7 +304,7 @@ impl KafkaConfig {
         )?;
         let schemes = check_brokers(&self.brokers)?;
         reject_with_hint(
-            self.sender == SenderKind::Builtin && self.producers > Some(1),
+            self.sender == Some(SenderKind::Builtin) && self.producers > Some(1),
             "kafka.producers is above 1, but the built-in sender has no pool",
             format!("remove kafka.producers, {OTHER_SENDER}"),
         )?;

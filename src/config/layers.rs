@@ -28,7 +28,6 @@ silence_timeout_ms = 30_000
 [kafka]
 brokers = ""
 delivery = "at_least_once"
-sender = "librdkafka"
 transactional_id_prefix = "outbox-tailer"
 properties = {}
 topics_max = 1000
@@ -43,7 +42,7 @@ application_encrypts = false
 kind = "kafka"
 
 [worker]
-window_events = 10_000
+window_events = 16_000
 window_bytes = 16_777_216
 streaming = true
 streaming_buffer_bytes = 8_388_608

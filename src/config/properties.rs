@@ -61,7 +61,7 @@ const IGNORED: &str = "topic.delivery.timeout.ms topic.message.timeout.ms topic.
 /// command that creates no Kafka client works despite them.
 pub(super) fn validate(
     given: &Properties,
-    sender: SenderKind,
+    sender: Option<SenderKind>,
     lines: &Lines,
 ) -> Result<(Properties, Option<Diagnostic>)> {
     let mut properties = Properties::new();
@@ -77,7 +77,7 @@ pub(super) fn validate(
             continue;
         }
         let is_unimplemented =
-            sender == SenderKind::Builtin && !builtin_accepts(&properties, canonical(name));
+            sender == Some(SenderKind::Builtin) && !builtin_accepts(&properties, canonical(name));
         must_fail |= is_unimplemented;
         // Another sender is no remedy for a property that librdkafka rejects too.
         if !given.contains_key(PLUGINS)

@@ -150,8 +150,7 @@ fn a_key_that_is_set_to_its_default_changes_nothing() {
         let mut config = with(&file, &[]).unwrap_or_else(|e| panic!("{line}: {}", e.line()));
         // This list records which keys were set, and affects only the hints of errors.
         config.tables[0].preset_columns.clear();
-        // This flag affects only a note of `check`.
-        format!("{config:?}").replace("is_sender_chosen: true", "is_sender_chosen: false")
+        format!("{config:?}")
     };
     let unset = base("", "");
     let mut compared = 0;

@@ -1,8 +1,9 @@
-//! `kafka.sender`, and the properties that the built-in sender accepts.
+//! `kafka.sender`, the reasons for a sender, and the properties that the built-in one accepts.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 use super::validation::is_listed;
 
@@ -51,12 +52,68 @@ const DEFAULTS: [(&str, &str); 6] = [
 ];
 
 /// What sends the records of a streaming session.
-#[derive(Debug, Clone, Copy, PartialEq, Deserialize, strum::Display)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Serialize, Deserialize, strum::Display, strum::IntoStaticStr,
+)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub enum SenderKind {
     Librdkafka,
     Builtin,
+}
+
+/// Why a stream has its sender. Audit records store these names.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum SenderReason {
+    Configured,
+    Property,
+    Producers,
+    ExactlyOnce,
+    ManyPartitions,
+    FewPartitions,
+    TrialFailed,
+    SlowBrokers,
+    MissingCodec,
+    NotChosen,
+}
+
+/// The sender of a stream's workers.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SenderChoice {
+    pub kind: SenderKind,
+    pub reason: SenderReason,
+}
+
+impl SenderChoice {
+    pub(crate) fn librdkafka(reason: SenderReason) -> Self {
+        let kind = SenderKind::Librdkafka;
+        SenderChoice { kind, reason }
+    }
+}
+
+impl fmt::Display for SenderReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Configured => "kafka.sender is set",
+            Self::Property => "the built-in sender lacks one of kafka.properties",
+            Self::Producers => "kafka.producers is above 1",
+            Self::ExactlyOnce => "the stream was created with exactly_once",
+            Self::ManyPartitions => "the stream was created with many partitions on a broker",
+            Self::FewPartitions => "the stream was created with few partitions on each broker",
+            Self::TrialFailed => "the built-in sender failed its trial",
+            Self::SlowBrokers => "the brokers answered too slowly for the built-in sender",
+            Self::MissingCodec => "a broker lacked the codec of compression.type",
+            Self::NotChosen => "no other was chosen when the stream was created",
+        })
+    }
+}
+
+impl fmt::Display for SenderChoice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, because {}", self.kind, self.reason)
+    }
 }
 
 /// Returns whether the built-in sender implements the property `name`, or can safely ignore it.
@@ -76,6 +133,32 @@ mod tests {
     use super::super::tests::{BASE, error_of, with};
 
     const BUILTIN: [(&str, &str); 1] = [("OUTBOX_TAILER_KAFKA_SENDER", "builtin")];
+
+    #[test]
+    fn the_configuration_overrides_the_stored_choice_only_where_it_needs_a_sender() {
+        use super::SenderKind::{Builtin, Librdkafka};
+        use super::{SenderChoice, SenderReason::*};
+
+        let choice = |kind, reason| SenderChoice { kind, reason };
+        let stored = choice(Builtin, ManyPartitions);
+        for (setting, expected) in [
+            ("", stored),
+            ("producers = 1", stored),
+            ("properties.'linger.ms' = 5", stored),
+            ("sender = 'builtin'", choice(Builtin, Configured)),
+            ("sender = 'librdkafka'", choice(Librdkafka, Configured)),
+            ("producers = 2", choice(Librdkafka, Producers)),
+            (
+                "properties.'api.version.request' = false",
+                choice(Librdkafka, Property),
+            ),
+        ] {
+            let kafka = with(&format!("{BASE}{setting}"), &[]).unwrap().kafka;
+            assert_eq!(kafka.effective_sender(Some(stored)), expected, "{setting}");
+        }
+        let unset = with(BASE, &[]).unwrap().kafka;
+        assert_eq!(unset.effective_sender(None), choice(Librdkafka, NotChosen));
+    }
 
     #[test]
     fn what_the_builtin_sender_would_ignore_is_an_error_that_names_the_other_one() {

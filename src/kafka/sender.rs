@@ -1,4 +1,4 @@
-//! The built-in sender (`kafka.sender = "builtin"`). [`crate::core::sender`] decides; this module does the I/O.
+//! The built-in sender. [`crate::core::sender`] decides; this module does the I/O.
 //!
 //! In reading order:
 //!
@@ -8,7 +8,7 @@
 //! - `connection`: one socket, with one request at a time. `tls` and `sasl` secure it.
 //! - `messages`, `records`: the bytes of requests and of record batches.
 //! - `settings`: the properties that the sender implements.
-//! - `trial`: tests the connections for `check`.
+//! - `trial`: tries the sender for `check`, and before a stream gets it.
 
 mod connection;
 mod coordinator;
@@ -72,6 +72,7 @@ impl Sender {
         let shared = Arc::new(Shared::new(settings, queue));
         let mut tasks = JoinSet::new();
         tasks.spawn(lookup::run(shared.clone()));
+        tasks.spawn(leader::run_all(shared.clone()));
         tasks.spawn(coordinator::run(shared.clone()));
         Ok(Sender {
             shared,
@@ -114,13 +115,16 @@ impl Sender {
         self.shared.state.lock().decisions.intake()
     }
 
-    /// Connects to the leaders of these partitions, so that no event waits for that.
+    /// Connects to the leaders of these partitions, so that no event waits for that. Nothing is sent
+    /// before the first call.
     pub(super) fn prepare(&self, topics: &Leaders) {
-        self.shared.decide(|decisions, _| {
+        self.shared.update(|state, _| {
+            state.is_prepared = true;
             for (topic, leaders) in topics {
-                decisions.prepare(topic, leaders.len() as i32);
+                state.decisions.prepare(topic, leaders.len() as i32);
             }
         });
+        self.shared.leaders_changed.notify_one();
     }
 
     pub(super) fn limit_batches(&self, topic: &str, bytes: usize) {

@@ -122,24 +122,6 @@ pub(crate) async fn numbered_tables(
     Ok(numbered)
 }
 
-/// Returns the cluster's topics that match a topic pattern with a column in it. The database does
-/// not know the topics that only the lost history used.
-pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
-    let mut patterns = Vec::from_iter(config.tables.iter().map(|table| &table.topic));
-    patterns.retain(|pattern| pattern.fixed().is_none());
-    if patterns.is_empty() {
-        return Ok(BTreeSet::new());
-    }
-    let topics = TopicReader::run(&config.kafka, TopicReader::topics)
-        .await?
-        .into_keys();
-    let routed = topics.filter(|name| {
-        let is_internal = name.starts_with("__") || config.witness.topic() == Some(name);
-        !is_internal && patterns.iter().any(|pattern| pattern.may_route_to(name))
-    });
-    Ok(routed.collect())
-}
-
 /// The reused event ids that were found for one table.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct ReusedIds {

@@ -7,6 +7,7 @@ use futures_util::TryStreamExt as _;
 use postgres_protocol::escape::escape_identifier;
 
 use super::reading::{READ_TABLE, select_list};
+use super::topic::TopicReader;
 use crate::config::{Config, TableConfig};
 use crate::core::Diagnostic;
 use crate::core::outbox_event::ColumnName;
@@ -43,6 +44,24 @@ pub(crate) async fn topics_of_rows(
     }
     topics.retain(|topic| !named.contains(topic));
     Ok(topics)
+}
+
+/// Returns the cluster's topics that match a topic pattern with a column in it. The stored rows
+/// might lead to only some of them.
+pub(crate) async fn routed_topics(config: &Config) -> Result<BTreeSet<String>> {
+    let mut patterns = Vec::from_iter(config.tables.iter().map(|table| &table.topic));
+    patterns.retain(|pattern| pattern.fixed().is_none());
+    if patterns.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let topics = TopicReader::run(&config.kafka, TopicReader::topics)
+        .await?
+        .into_keys();
+    let routed = topics.filter(|name| {
+        let is_internal = name.starts_with("__") || config.witness.topic() == Some(name);
+        !is_internal && patterns.iter().any(|pattern| pattern.may_route_to(name))
+    });
+    Ok(routed.collect())
 }
 
 /// Returns the SQL select list of the columns that determine a table's topic. A role may have the

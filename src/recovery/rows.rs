@@ -12,8 +12,9 @@ use crate::kafka::witness::{self, WitnessRecord};
 use crate::outbox::order::TransactionOrder;
 use crate::outbox::reading::Scan;
 use crate::outbox::records::{Digest, digest_of};
-use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables, routed_topics};
+use crate::outbox::reused_ids::{ReusedIds, find_reused_ids, numbered_tables};
 use crate::outbox::topic::{high_watermarks, wait_until_stable};
+use crate::outbox::topics::routed_topics;
 use crate::outbox::{
     fingerprints::Fingerprinter, order::EventOrder, rows::StoredTable, unproven::PassedWatermark,
 };

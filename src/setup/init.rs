@@ -18,7 +18,7 @@ use crate::setup::options::{InitOptions, SetupOutcome};
 use crate::setup::publication::publication_may_be_newer;
 use crate::setup::sources::{self, SourceChanges};
 use crate::setup::{
-    emitters, fresh, kafka, migrations, new_slot, new_tables, preconditions, updates,
+    emitters, fresh, kafka, migrations, new_slot, new_tables, preconditions, sender, updates,
 };
 use crate::signals::interruptible;
 use crate::state::audit::{self, InitDoneDetail, StartOverDetail};
@@ -99,6 +99,7 @@ pub(crate) async fn create_topics_and_schema(
     let epoch = kafka::prepare_witness(ctx, args.start_over).await?;
     kafka::create_topics(ctx).await?;
     migrations::create(ctx, args.ownership_column.is_some()).await?;
+    Box::pin(sender::choose(ctx)).await?;
     Ok(epoch)
 }
 

@@ -24,7 +24,7 @@ pub(crate) use self::detail::AuditDetail;
 pub(super) use self::detail::with_keys;
 use self::writer::{WRITER_KEY_SQL, is_original_sql};
 pub(crate) use self::{events::*, migration::*, owed::OwedCounts, recovery::*, setup::*};
-use crate::config::{Config, TableConfig};
+use crate::config::{Config, SenderChoice, TableConfig};
 use crate::core::{EventPosition, record::Partitioner};
 use crate::error::{Error, Result};
 use crate::kafka::reading::offsets::checks::Destination;
@@ -301,6 +301,22 @@ pub(crate) fn partitioners_sql() -> String {
     let used = with_keys!(PartitionerDetail { used } => "detail->'{used}'");
     let last = last_sql(&used, "action = 'partitioner'");
     format!(r#"coalesce(({last}), '["murmur2"]')"#)
+}
+
+/// Returns a query for the [`SenderDetail`] of the present stream of slot `$1`. It is NULL if there is none.
+pub(crate) fn sender_sql() -> String {
+    let ends = actions_sql(AuditAction::ends_stream);
+    last_sql(
+        "CASE action WHEN 'sender' THEN detail END",
+        &format!("action IN ('sender', {ends})"),
+    )
+}
+
+/// Returns the sender that was chosen for a stream, even before that has a position row.
+pub(crate) async fn chosen_sender(client: &impl Query, slot: &str) -> Result<Option<SenderChoice>> {
+    let sql = format!("SELECT ({})", sender_sql());
+    let stored: Option<Value> = client.one(READ, &sql, &[&slot]).await?;
+    Ok(stored.and_then(|stored| SenderDetail::from_stored(stored).choice))
 }
 
 /// Records that the slot uses the partitioner `now`, unless it does already. Its topics can still hold

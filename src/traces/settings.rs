@@ -20,8 +20,8 @@ use crate::error::{Error, Result};
 use crate::http::TlsFiles;
 
 /// The default size of the queue. One Kafka commit can end the spans of a whole window, which has
-/// 10,000 events by default.
-const QUEUE_SPANS: u32 = 12_000;
+/// 16,000 events by default.
+const QUEUE_SPANS: u32 = 18_000;
 /// The limit of each number. As a timeout of 24 days, it stands for none.
 const NUMBER_MAX: u32 = i32::MAX as u32;
 

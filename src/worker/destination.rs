@@ -9,7 +9,7 @@ use tokio_postgres::Client;
 use super::observe::status::PartitionCounts;
 use super::refused::HALTED_POLL_INTERVAL;
 use super::task::{AbortOnDrop, spawn};
-use crate::config::{Config, KafkaConfig};
+use crate::config::{Config, KafkaConfig, SenderKind};
 use crate::core::Sources;
 use crate::error::{Error, Result};
 use crate::kafka::admin::cluster::partition_count;
@@ -40,11 +40,14 @@ pub(crate) async fn partitions_restored(kafka: &KafkaConfig, refusal: &Error) {
 
 /// Starts creating a producer. With a `transactional_id`, the producer publishes in Kafka
 /// transactions. It avoids a fenced broker, unless no other broker answers in time.
-pub(crate) fn connect(config: &Config, transactional_id: Option<String>) -> PendingProducer {
+pub(crate) fn connect(
+    config: &Config,
+    sender: SenderKind,
+    transactional_id: Option<String>,
+) -> PendingProducer {
     let config = config.clone();
     spawn(async move {
-        let connect =
-            || Producer::connect_with(config.kafka.sender, &config, transactional_id.clone());
+        let connect = || Producer::connect_with(sender, &config, transactional_id.clone());
         let (producer, cluster) = connect().await?;
         if transactional_id.is_some() {
             warn_of_commit_markers(&config);

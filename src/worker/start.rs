@@ -11,7 +11,6 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::carry_over::CarryOver;
-use super::destination::connect;
 use super::new_topic::TopicResolver;
 use super::position_writer::PositionWriter;
 use super::position_writer::notes::NoteWriter;
@@ -24,7 +23,7 @@ use super::session::outcome::SessionOutcome;
 use super::session::publish::Pipeline;
 use super::session::streaming::Source;
 use super::session::transactions::Transactions;
-use crate::config::Config;
+use crate::config::{Config, SenderChoice, SenderKind};
 use crate::core::session_state::SessionLimits;
 use crate::core::startup::Step;
 use crate::core::streaming::StreamedTransactions;
@@ -63,19 +62,18 @@ pub(super) async fn start(
     }
     // If this start fails, the next one is not routine.
     let is_routine = std::mem::take(&mut carry.is_routine_restart);
-    // Creating the producer takes longest, so it overlaps with the queries. Exceptions: a standby
-    // worker will probably not need a producer, and a transactional.id needs the server's system
-    // identifier first.
-    let is_early = !carry.is_checked_standby() && !config.kafka.exactly_once;
-    let connecting = is_early.then(|| connect(config, None));
     let sql = postgres::connect(&config.postgres).await?;
     in_time(require_no_match(&sql.client, ErrorKind::Transient)).await?;
     let config = &in_time(tables::expand(&sql.client, config, Scope::Streamed)).await?;
-    let mut steps = Steps::begin(config, &sql, carry, connecting);
+    let mut steps = Steps::begin(config, &sql, carry);
 
     in_time(steps.read_decision()).await?;
     in_time(steps.read_slot()).await?;
     let row = in_time(steps.read_row()).await?;
+    let SenderChoice {
+        kind: sender,
+        reason,
+    } = steps.begin_connecting(row.as_ref());
     let ownership = in_time(steps.check_allowed(row.as_ref())).await?;
     let mut replication = in_time(steps.identify_server()).await?;
     let found = in_time(steps.check_start(Step::Publication, row, Some(&mut replication))).await?;
@@ -136,7 +134,8 @@ pub(super) async fn start(
         }
         if let Some(sink) = WitnessSink::new(config)? {
             sink.watch_with(&destination.producer);
-            witness_writer = Some(WitnessWriter::start(sink, slot.clone()));
+            let is_builtin = sender == SenderKind::Builtin;
+            witness_writer = Some(WitnessWriter::start(sink, slot.clone(), is_builtin));
         }
     }
     // The pool comes last, because it could use up the connections that the other steps need.
@@ -170,13 +169,13 @@ pub(super) async fn start(
     let position_writer =
         PositionWriter::start(sql, config, epoch, position, ownership.is_some(), notes);
     let position_writer = in_time(position_writer).await?;
-    let sender = config.kafka.sender;
+    let sender_reason: &str = reason.into();
     match &carry.blocked_reason {
         None => {
-            tracing::info!(ready = true, host, %position, epoch, timeline, %sender, "streaming")
+            tracing::info!(ready = true, host, %position, epoch, timeline, %sender, sender_reason, "streaming")
         }
         Some(why) => {
-            tracing::info!(ready = false, host, %position, epoch, %sender, "trying again: {why}")
+            tracing::info!(ready = false, host, %position, epoch, %sender, sender_reason, "trying again: {why}")
         }
     }
     if !is_routine {

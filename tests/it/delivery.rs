@@ -20,6 +20,7 @@ pub mod pool;
 pub mod quarantine;
 pub mod read_back;
 pub mod record_bytes;
+pub mod sender_choice;
 pub mod senders;
 pub mod sharding;
 pub mod topics;

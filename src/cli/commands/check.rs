@@ -9,7 +9,9 @@ use crate::check::{
     self, CheckArgs, Finding, Severity,
     kinds::{Fault, Warning},
 };
-use crate::config::{Config, Overrides, did_you_mean, effective::Setting, environment, offline};
+use crate::config::{
+    Config, Overrides, SenderChoice, did_you_mean, effective::Setting, environment, offline,
+};
 use crate::core::{plural::counted, quote};
 use crate::error::{Error, Result};
 use crate::output::print;
@@ -28,7 +30,8 @@ pub(crate) async fn check(config: &Config, args: &CheckArgs) -> Result<u8> {
         "replication slot {}, its publication, tables and topics",
         config.postgres.slot
     );
-    report(check::run(config, args).await, &[], &subject, args)
+    let (findings, sender) = check::run(config, args).await;
+    report(findings, &[], sender, &subject, args)
 }
 
 /// Works like [`check`] without any connection, and also prints the settings.
@@ -41,7 +44,7 @@ pub(crate) fn check_offline(
     let loaded = offline::load(file, environment(), flags)?;
     let findings = check::offline::run(&loaded.config, loaded.unchecked)?;
     let subject = "the configuration; no server was contacted";
-    report(findings, &loaded.settings, subject, args)
+    report(findings, &loaded.settings, None, subject, args)
 }
 
 fn validate_accepted(args: &CheckArgs) -> Result<()> {
@@ -64,10 +67,11 @@ fn validate_accepted(args: &CheckArgs) -> Result<()> {
     Ok(())
 }
 
-/// Prints the settings and the findings about `subject`, and returns the exit code.
+/// Prints the settings, the sender and the findings about `subject`, and returns the exit code.
 fn report(
     mut all: Vec<Finding>,
     settings: &[Setting],
+    sender: Option<SenderChoice>,
     subject: &str,
     args: &CheckArgs,
 ) -> Result<u8> {
@@ -82,12 +86,15 @@ fn report(
         let mut object = json!({ "findings": findings, "notes": notes });
         if args.offline {
             object["settings"] = json!(settings);
+        } else {
+            object["sender"] = json!(sender);
         }
         format!("{object:#}\n")
     } else {
         let mut text = String::from_iter(settings.iter().map(|setting| format!("{setting}\n")));
         text.extend(args.offline.then_some('\n'));
         text.extend(all.iter().map(|finding| format!("{finding}\n")));
+        text.extend(sender.map(|sender| format!("the sender is {sender}\n")));
         text + &summary(findings, subject)
     };
     print(&text)?;

@@ -164,15 +164,6 @@ fn size_max(brokers: usize) -> usize {
     KafkaConfig::PRODUCERS_MAX.min(CONNECTIONS_MAX / brokers.max(1))
 }
 
-/// Returns whether partitions with these leaders get a pool that cannot grow any further.
-pub(crate) fn is_pool_full(kafka: &KafkaConfig, leaders: impl Iterator<Item = i32>) -> bool {
-    let mut led = BTreeMap::new();
-    for leader in leaders {
-        *led.entry(leader).or_default() += 1;
-    }
-    size(kafka, &led) >= size_max(led.len())
-}
-
 fn start_another(first: &PolledProducer, config: &ClientConfig) -> Result<Arc<PolledProducer>> {
     let mut config = config.clone();
     // The password might have been rotated since the session began.

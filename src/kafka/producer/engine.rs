@@ -1,4 +1,4 @@
-//! Passes each call of the producer to the engine that `kafka.sender` selects.
+//! Passes each call of the producer to the engine of its sender.
 
 use std::sync::Arc;
 use std::time::Instant;

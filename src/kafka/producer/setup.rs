@@ -11,6 +11,7 @@ use super::delivery_errors::RejectionContext;
 use super::engine::Engine;
 use super::observer::{Observer, observer_config};
 use super::polled::PolledProducer;
+use super::reports::ReportQueue;
 use super::{FIXED_PROPERTIES, Producer, fenced, statistics};
 use crate::config::{Config, KafkaConfig, SenderKind};
 use crate::core::Step;
@@ -25,7 +26,8 @@ use crate::kafka::client::broker_errors::ConnectionFailure;
 use crate::kafka::client::{REQUEST_TIMEOUT, bootstrap, with_properties};
 use crate::kafka::librdkafka::{Clients, end_txn};
 use crate::kafka::reading::offsets::HIGH_WATERMARK;
-use crate::kafka::sender::{Sender, Shared, trial};
+use crate::kafka::sender::trial::{self, TriedLeader};
+use crate::kafka::sender::{Sender, Shared};
 use crate::kafka::workarounds::broker_loss::STATISTICS_INTERVAL_MS;
 
 /// The default `transaction.timeout.ms`: how long `read_committed` consumers are blocked if a
@@ -317,12 +319,21 @@ pub(crate) fn max_message_bytes(
     Ok(client_limit_bytes(&config))
 }
 
-/// Connects and logs in to the leaders of `topics` with the built-in sender, and returns the failures.
+/// Works like [`trial::run`].
 pub(crate) async fn try_builtin_sender(
     settings: &Config,
     topics: &[Arc<str>],
-) -> Result<Vec<ConnectionFailure>> {
+) -> Result<Vec<Result<TriedLeader, ConnectionFailure>>> {
     Ok(trial::run(&idle_builtin_sender(settings).await?, topics).await)
+}
+
+/// Works like [`trial::is_writing_slow`]. It has no transactional id, so it fences no worker.
+pub(in crate::kafka) async fn is_writing_slow(settings: &Config, topic: &str) -> Result<bool> {
+    let config = producer_config(settings, TopicSizeLimits::DEFAULT, None)?;
+    let (kafka, reports) = (settings.kafka.clone(), Arc::<ReportQueue>::default());
+    let batches = batch_limits(&config, 1, &kafka);
+    let sender = Sender::start(config, batches, kafka, reports.clone(), String::new()).await?;
+    trial::is_writing_slow(&sender, &reports, topic).await
 }
 
 pub(in crate::kafka) async fn idle_builtin_sender(settings: &Config) -> Result<Shared> {

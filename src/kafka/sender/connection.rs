@@ -169,7 +169,7 @@ impl<'a> Connection<'a> {
     }
 
     /// Returns the highest version of a request that both sides know.
-    fn version<R: Api>(&self) -> Result<i16, Broken> {
+    pub(super) fn version<R: Api>(&self) -> Result<i16, Broken> {
         if R::KEY == ApiVersionsRequest::KEY {
             return Ok(0);
         }

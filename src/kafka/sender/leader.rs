@@ -1,14 +1,18 @@
-//! The task that sends one broker's batches.
+//! The tasks that each send one broker's batches.
 //!
-//! It has one request in flight. A broker serves one request of a connection at a time, so a second
+//! Each has one request in flight. A broker serves one request of a connection at a time, so a second
 //! would only wait there, where it cannot grow.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kafka_protocol::messages::ProduceRequest;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use tokio::task::JoinSet;
 
 use super::link::Link;
+use super::lookup;
 use super::messages::{by_topic, produced};
 use super::records::Records;
 use super::settings::Settings;
@@ -19,7 +23,26 @@ const ALL_REPLICAS: i16 = -1;
 /// More than this is compressed on another thread, because the session shares this one.
 const INLINE_COMPRESSION_BYTES: usize = 16 << 10;
 
-pub(super) async fn run(shared: Arc<Shared>, broker: i32) {
+enum Work {
+    Send(Request<Records>),
+    LookUp(Vec<Arc<str>>),
+}
+
+/// Starts a task for each broker that becomes a leader.
+pub(super) async fn run_all(shared: Arc<Shared>) {
+    let (mut tasks, mut served) = (JoinSet::new(), BTreeSet::new());
+    loop {
+        shared.leaders_changed.notified().await;
+        let state = shared.state.lock();
+        for &broker in state.addresses.keys().filter(|_| state.is_prepared) {
+            if state.decisions.needs(broker) && served.insert(broker) {
+                tasks.spawn(run(shared.clone(), broker));
+            }
+        }
+    }
+}
+
+async fn run(shared: Arc<Shared>, broker: i32) {
     let peer = Peer::Leader(broker);
     let mut link = Link::new(&shared, peer);
     let needed_address = |state: &mut State, _| match state.addresses.get(&broker) {
@@ -34,10 +57,31 @@ pub(super) async fn run(shared: Arc<Shared>, broker: i32) {
             link = Link::new(&shared, peer);
         }
         link.connect(shared.wait(needed_address).await).await;
-        let next = link.idle(|state, now| state.decisions.next_request(broker, now));
-        if let Some(request) = next.await {
-            send(&shared, &mut link, request).await;
+        match link.idle(|state, now| next_work(state, broker, now)).await {
+            Some(Work::Send(request)) => send(&shared, &mut link, request).await,
+            Some(Work::LookUp(topics)) => {
+                match lookup::fetch(&mut link, &topics).await {
+                    Some(response) => _ = lookup::accept(&shared, &topics, &response),
+                    // Otherwise a broker that answers no lookup would get no batch either.
+                    None => shared.state.lock().has_lookup_failed = false,
+                }
+            }
+            None => {}
         }
+    }
+}
+
+/// A lookup comes first, because a backlog would leave it no turn.
+fn next_work(state: &mut State, broker: i32, now: Duration) -> Next<Work> {
+    let lookup_due = match (state.has_lookup_failed).then(|| state.decisions.next_lookup(now)) {
+        Some(Next::Now(topics)) => return Next::Now(Work::LookUp(topics)),
+        Some(Next::At(due)) => Some(due),
+        Some(Next::Nothing) | None => None,
+    };
+    match state.decisions.next_request(broker, now) {
+        Next::Now(request) => Next::Now(Work::Send(request)),
+        Next::At(due) => Next::At(lookup_due.map_or(due, |other| other.min(due))),
+        Next::Nothing => lookup_due.map_or(Next::Nothing, Next::At),
     }
 }
 

@@ -15,7 +15,7 @@ use crate::kafka::client::broker_errors::Symptom;
 use crate::kafka::client::{REJECTED_LOGIN_PAUSE, REQUEST_TIMEOUT};
 
 /// A firewall can forget an idle connection without closing it, and a broker can freeze.
-pub(super) const IDLE_AFTER: Duration = Duration::from_secs(10);
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// How often a request without an answer is checked for being in vain.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest text from a broker that a message repeats.
@@ -124,6 +124,16 @@ impl<'a> Link<'a> {
             outage.down_since = None;
         }
         Some(())
+    }
+
+    /// Applies a test to the open connection, and records its failure.
+    pub(super) fn inspect<T>(
+        &mut self,
+        test: impl FnOnce(&Connection<'a>) -> Result<T, Broken>,
+    ) -> Option<T> {
+        let (address, connection) = self.open.as_ref()?;
+        let (address, result) = (address.clone(), test(connection));
+        result.map_or_else(|why| self.failed(&address, why), Some)
     }
 
     /// Sends a request. Closes the connection if it gets no answer within `limit`, or `is_in_vain` by then.

@@ -1,53 +1,61 @@
-//! The task that fetches metadata, and starts a task for each leader. It has its own connection, so
-//! that it never waits behind a Produce request.
+//! The task that fetches metadata. It has its own connection, so that it never waits behind a Produce
+//! request. If it gets none, the leaders' tasks fetch metadata too.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{MetadataRequest, MetadataResponse, TopicName};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::leader;
-use super::link::{IDLE_AFTER, Link};
+use super::link::Link;
 use super::messages::{leaders, text};
 use super::settings::Address;
 use super::shared::{Peer, Shared, State};
 
+/// How long the connection waits for another lookup. A broker might allow only a few connections.
+const KEPT_OPEN: Duration = Duration::from_millis(500);
+
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut link = Link::new(&shared, Peer::Metadata);
-    let (mut tasks, mut served) = (JoinSet::new(), BTreeSet::new());
     loop {
-        let next = shared.wait(|state, now| state.decisions.next_lookup(now));
-        let Ok(topics) = timeout(IDLE_AFTER, next).await else {
-            link.close();
-            continue;
+        let next = || shared.wait(|state, now| state.decisions.next_lookup(now));
+        let topics = match timeout(KEPT_OPEN, next()).await {
+            Ok(topics) => topics,
+            Err(_) => {
+                link.close();
+                next().await
+            }
         };
-        let Some(response) = fetch(&mut link, &topics).await else {
+        let response = fetch(&mut link, &topics).await;
+        shared.update(|state, _| state.has_lookup_failed = response.is_none());
+        let Some(response) = response else {
             continue;
         };
         if response.brokers.is_empty() {
             link.leave();
         }
-        let cluster = &shared.settings.cluster;
-        shared.update(|state, now| {
-            let found = response.cluster_id.as_deref().unwrap_or_default();
-            if !cluster.is_empty() && !found.is_empty() && found != cluster {
-                state.is_other_cluster = true;
-                return state.decisions.close();
-            }
-            if !apply(state, &topics, &response, now) {
-                link.close(); // the next broker might know more
-            }
-            for &broker in state.addresses.keys() {
-                if state.decisions.needs(broker) && served.insert(broker) {
-                    tasks.spawn(leader::run(shared.clone(), broker));
-                }
-            }
-        });
+        if !accept(&shared, &topics, &response) {
+            link.close(); // the next broker might know more
+        }
     }
+}
+
+/// Applies an answer, and returns whether a partition has got a new leader.
+pub(super) fn accept(shared: &Shared, topics: &[Arc<str>], response: &MetadataResponse) -> bool {
+    let cluster = &shared.settings.cluster;
+    let is_news = shared.update(|state, now| {
+        state.outages.remove(&Peer::Metadata);
+        let found = response.cluster_id.as_deref().unwrap_or_default();
+        if !cluster.is_empty() && !found.is_empty() && found != cluster {
+            state.is_other_cluster = true;
+            state.decisions.close();
+            return false;
+        }
+        apply(state, topics, response, now)
+    });
+    shared.leaders_changed.notify_one();
+    is_news
 }
 
 pub(super) async fn fetch(link: &mut Link<'_>, topics: &[Arc<str>]) -> Option<MetadataResponse> {
@@ -62,7 +70,6 @@ pub(super) async fn fetch(link: &mut Link<'_>, topics: &[Arc<str>]) -> Option<Me
     link.call(&request, link.patience(), |_| false).await
 }
 
-/// Applies an answer, and returns whether a partition has got a new leader.
 fn apply(state: &mut State, topics: &[Arc<str>], answer: &MetadataResponse, now: Duration) -> bool {
     // A broker that the controller has fenced can list none at all.
     if answer.brokers.is_empty() {

@@ -59,6 +59,10 @@ pub(super) struct State {
     /// The error that keeps the sender from a producer id or from its coordinator, and since when.
     rejection: Option<(Code, Duration)>,
     pub is_other_cluster: bool,
+    /// Whether the last lookup on a connection of its own got no answer.
+    pub has_lookup_failed: bool,
+    /// Whether to connect to the leaders. Until then, the worker's start needs the connections that a broker allows.
+    pub is_prepared: bool,
     pub answers: u64,
     pub request_errors: u64,
     /// How long each broker's last Produce request took.
@@ -89,6 +93,8 @@ pub(crate) struct Shared {
     changed: Notify,
     /// Makes each idle connection send a request.
     pub(super) probe_wanted: Notify,
+    /// Starts the tasks of new leaders.
+    pub(super) leaders_changed: Notify,
     began: Instant,
 }
 
@@ -106,6 +112,8 @@ impl Shared {
             outages: BTreeMap::new(),
             rejection: None,
             is_other_cluster: false,
+            has_lookup_failed: false,
+            is_prepared: false,
             answers: 0,
             request_errors: 0,
             round_trips: BTreeMap::new(),
@@ -117,6 +125,7 @@ impl Shared {
             queue,
             changed: Notify::new(),
             probe_wanted: Notify::new(),
+            leaders_changed: Notify::new(),
             began: Instant::now(),
         }
     }

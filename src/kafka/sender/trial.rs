@@ -1,30 +1,54 @@
-//! Connects and logs in to each leader as the sender would. It requests only versions and
-//! metadata, so it writes nothing and fences no producer.
+//! Tries the sender against a cluster. It writes no event, and fences no producer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, ApiVersionsRequest, EndTxnRequest, FindCoordinatorRequest,
+    InitProducerIdRequest, ProduceRequest,
+};
 use rdkafka::ClientConfig;
 use tokio::time::timeout;
 
-use super::connection::Connection;
+use super::Sender;
+use super::connection::{Broken, Connection};
 use super::link::Link;
 use super::lookup;
+use super::records::Codec;
 use super::settings::{Address, Settings};
 use super::shared::{Peer, Shared};
 use crate::config::KafkaConfig;
 use crate::core::batches::BatchLimits;
+use crate::core::record::Record;
 use crate::core::sender::addresses::Rotation;
 use crate::core::sender::leaders::TOPICS_PER_REQUEST;
-use crate::error::{Result, blocking};
+use crate::core::session_state::Report;
+use crate::error::{Error, Result, blocking};
 use crate::kafka::client::broker_errors::{ConnectionFailure, ConnectionFailureKind};
+use crate::kafka::producer::delivery_errors::unacknowledged;
+use crate::kafka::producer::reports::ReportQueue;
 
 /// How often each address is tried. A name's first IP addresses might not work.
 const ROUNDS: u32 = 3;
 /// The limit for finding the leaders, and again for reaching them.
 const TIME_LIMIT: Duration = Duration::from_secs(16);
+/// The sender writes 1 MB per round trip and broker. Beyond this time, that is less than the 20 MB/s at
+/// which a worker drains a backlog of small transactions.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(50);
+/// A broker is slow only if this many answers in a row are, because a busy machine delays some.
+const SLOW_ANSWERS: u64 = 5;
+/// The first version of Produce that may carry zstd (KIP-110).
+const ZSTD_VERSION: i16 = 7;
+/// No witness record has this key.
+const KEY: &[u8] = b"sender-trial";
+
+/// What the trial has learned of a leader that the sender can use.
+pub(crate) struct TriedLeader {
+    pub has_codec: bool,
+    pub is_slow: bool,
+}
 
 /// Returns the state of a sender that has no tasks.
 pub(in crate::kafka) async fn prepare(
@@ -52,17 +76,65 @@ pub(in crate::kafka) async fn metadata_versions(shared: &Shared) -> Option<Vec<i
     (!versions.is_empty()).then_some(versions)
 }
 
-/// Returns why the sender cannot find the leaders of `topics`, or else a failure for each one that it cannot use.
-pub(in crate::kafka) async fn run(shared: &Shared, topics: &[Arc<str>]) -> Vec<ConnectionFailure> {
+/// Connects and logs in to each leader of `topics`. Returns a result for each, or else why it has not
+/// found them. It requests only versions and metadata.
+pub(in crate::kafka) async fn run(
+    shared: &Shared,
+    topics: &[Arc<str>],
+) -> Vec<Result<TriedLeader, ConnectionFailure>> {
     let Ok(Some(leaders)) = timeout(TIME_LIMIT, find_leaders(shared, topics)).await else {
-        return vec![cause(shared, Peer::Metadata)];
+        return vec![Err(cause(shared, Peer::Metadata))];
     };
     let trials = leaders.into_iter().map(|(broker, address)| async move {
         let peer = Peer::Leader(broker);
-        let has_failed = timeout(TIME_LIMIT, reach(shared, peer, &address)).await != Ok(true);
-        has_failed.then(|| cause(shared, peer).at(broker, Some(&address.to_string())))
+        let tried = timeout(TIME_LIMIT, try_leader(shared, peer, &address)).await;
+        let tried = tried.ok().flatten();
+        tried.ok_or_else(|| cause(shared, peer).at(broker, Some(&address.to_string())))
     });
-    join_all(trials).await.into_iter().flatten().collect()
+    join_all(trials).await
+}
+
+/// Writes tombstones to the witness topic, and returns whether the broker is slow to acknowledge them.
+pub(in crate::kafka) async fn is_writing_slow(
+    sender: &Sender,
+    reports: &ReportQueue,
+    topic: &str,
+) -> Result<bool> {
+    let tombstone = Record {
+        topic,
+        partition: 0,
+        key: KEY,
+        has_key: true,
+        value: None,
+        // A batch is compressed only if that makes it smaller.
+        headers: vec![("padding", Some(&[b' '; 256]))],
+        timestamp_ms: None,
+        batch_bytes: 0,
+    };
+    sender.prepare(&Default::default());
+    for seq in 0..SLOW_ANSWERS {
+        sender.push(seq, &tombstone, false);
+        sender.dispatch();
+        let mut arrived = Vec::new();
+        let report = async {
+            while arrived.is_empty() {
+                reports.ready.notified().await;
+                reports.take(&mut arrived);
+            }
+        };
+        let _ = timeout(TIME_LIMIT, report).await;
+        let failure = format!("could not write to witness topic {topic}");
+        match arrived.pop() {
+            Some(Report::Acked(_)) => {}
+            Some(Report::Failed { why, .. }) => return Err(Error::transient(failure).because(why)),
+            None => return Err(Error::transient(unacknowledged(failure))),
+        }
+        let round_trips = &sender.shared.state.lock().round_trips;
+        if round_trips.values().all(|took| *took <= ROUND_TRIP_MAX) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 async fn find_leaders(shared: &Shared, topics: &[Arc<str>]) -> Option<BTreeMap<i32, Address>> {
@@ -92,14 +164,36 @@ async fn find_leaders(shared: &Shared, topics: &[Arc<str>]) -> Option<BTreeMap<i
     Some(leaders)
 }
 
-async fn reach(shared: &Shared, peer: Peer, address: &Address) -> bool {
+async fn try_leader(shared: &Shared, peer: Peer, address: &Address) -> Option<TriedLeader> {
     let mut link = Link::new(shared, peer);
     while link.connect(address.clone()).await.is_none() {
         if gives_up(shared, peer, &link) {
-            return false;
+            return None;
         }
     }
-    true
+    let produce = link.inspect(|connection| check_versions(connection, &shared.settings))?;
+    let has_codec = shared.settings.format.codec != Some(Codec::Zstd) || produce >= ZSTD_VERSION;
+    let mut is_slow = true;
+    for _ in 0..SLOW_ANSWERS {
+        let (request, sent) = (ApiVersionsRequest::default(), shared.now());
+        link.call(&request, link.patience(), |_| false).await?;
+        if shared.now() - sent <= ROUND_TRIP_MAX {
+            is_slow = false;
+            break;
+        }
+    }
+    Some(TriedLeader { has_codec, is_slow })
+}
+
+/// Returns the version of Produce, or fails if the broker lacks a request that the sender needs.
+fn check_versions(connection: &Connection<'_>, settings: &Settings) -> Result<i16, Broken> {
+    connection.version::<InitProducerIdRequest>()?;
+    if settings.kafka.exactly_once {
+        connection.version::<FindCoordinatorRequest>()?;
+        connection.version::<AddPartitionsToTxnRequest>()?;
+        connection.version::<EndTxnRequest>()?;
+    }
+    connection.version::<ProduceRequest>()
 }
 
 /// Returns whether to stop after a failure. Repeating a rejected login could lock the account.

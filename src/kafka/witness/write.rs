@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use super::client::{Loss, WitnessClient};
 use super::file::{read_file, write_file};
 use super::record::WitnessRecord;
-use crate::config::{Config, SenderKind, WitnessConfig};
+use crate::config::{Config, WitnessConfig};
 use crate::core::Lsn;
 use crate::core::batches::is_acknowledgement;
 use crate::core::start_check::Checkpoint;
@@ -92,8 +92,11 @@ impl WitnessSink {
 
     /// Writes one witness record, unless the client loses its brokers. If an abandoned record still
     /// arrives, later ones outrank it: see `newer_record`.
-    async fn write_unless_lost(&mut self, record: &WitnessRecord) -> Result<()> {
-        let mut was_replaced = false;
+    async fn write_unless_lost(
+        &mut self,
+        record: &WitnessRecord,
+        mut may_replace: bool,
+    ) -> Result<()> {
         loop {
             let WitnessSink::Kafka(client) = &*self else {
                 return self.write(record).await;
@@ -104,16 +107,13 @@ impl WitnessSink {
             };
             match loss {
                 Loss::NoBrokers => return Err(client_lost()),
-                // librdkafka's producers might follow the same broker, so their session ends.
-                Loss::FencedBroker
-                    if was_replaced || client.kafka.sender != SenderKind::Builtin =>
-                {
+                Loss::FencedBroker if !may_replace => {
                     return Err(Error::transient(FENCED_BROKER));
                 }
                 Loss::FencedBroker => {
                     tracing::warn!("{FENCED_BROKER}; writing it with a new client");
                     *self = WitnessSink::Kafka(client.successor()?);
-                    was_replaced = true;
+                    may_replace = false;
                 }
             }
         }
@@ -140,7 +140,10 @@ pub struct WitnessWriter {
 
 impl WitnessWriter {
     /// Spawns the task. It ends at the first error, or when the `WitnessWriter` is dropped.
-    pub fn start(mut sink: WitnessSink, slot: String) -> Self {
+    ///
+    /// A client that follows a fenced broker is replaced only if it `is_only_librdkafka_writer`. Other producers of
+    /// librdkafka might follow the same broker, so their session must end.
+    pub fn start(mut sink: WitnessSink, slot: String, is_only_librdkafka_writer: bool) -> Self {
         let (requests, mut receiver) = mpsc::channel::<Box<Checkpoint>>(1);
         let (done, results) = mpsc::channel(1);
         tokio::spawn(async move {
@@ -148,7 +151,7 @@ impl WitnessWriter {
                 let lsn = checkpoint.lsn;
                 let record = WitnessRecord::new(&slot, *checkpoint, false);
                 let written = tokio::select! {
-                    written = sink.write_unless_lost(&record) => written.map(|()| lsn),
+                    written = sink.write_unless_lost(&record, is_only_librdkafka_writer) => written.map(|()| lsn),
                     () = done.closed() => break,
                 };
                 let has_failed = written.is_err();

@@ -22,6 +22,7 @@ pub(crate) enum AuditAction {
     RemovePrefix,
     AcceptKafka,
     Partitioner,
+    Sender,
     Destinations,
     AcceptLostTopic,
     Adopt,
@@ -64,8 +65,8 @@ impl AuditAction {
         match self {
             StartOver | Recover | AcceptGap | Drop | Handback | Handover => true,
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
-            | CutoverForGood | Skip | RecoverStart | Fork | Seal | Unseal | Prune
+            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
+            | Cutover | CutoverForGood | Skip | RecoverStart | Fork | Seal | Unseal | Prune
             | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => {
                 false
             }
@@ -77,10 +78,10 @@ impl AuditAction {
         match self {
             Fork | RecoverStart => true,
             Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
-            | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
-            | Offsets | PublishExisting => false,
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
+            | AdoptSlot | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover
+            | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -89,10 +90,10 @@ impl AuditAction {
         match self {
             Init | InitDone | AdoptSlot | Cutover => true,
             StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Destinations | AcceptLostTopic | Adopt | CutoverForGood | Handback
-            | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal | Handover
-            | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets
-            | PublishExisting => false,
+            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | CutoverForGood
+            | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
+            | Offsets | PublishExisting => false,
         }
     }
 
@@ -101,7 +102,7 @@ impl AuditAction {
         match self {
             Init | Adopt | AdoptSlot | Drop => true,
             InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Cutover
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Cutover
             | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
             | Backfill | Offsets | PublishExisting => false,
@@ -113,10 +114,10 @@ impl AuditAction {
         match self {
             Drop | Init => true,
             InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
-            | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart
-            | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
-            | Backfill | Offsets | PublishExisting => false,
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
+            | AdoptSlot | Cutover | CutoverForGood | Handback | Skip | AcceptGap | Recover
+            | RecoverStart | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified
+            | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -126,9 +127,11 @@ impl AuditAction {
             Seal | Unseal | Handover | Init | AdoptSlot | StartOver | Recover | AcceptGap
             | Drop => true,
             InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Destinations | AcceptLostTopic | Adopt | Cutover | CutoverForGood
-            | Handback | Skip | RecoverStart | Fork | Prune | ReleaseUnverified
-            | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => false,
+            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | Cutover
+            | CutoverForGood | Handback | Skip | RecoverStart | Fork | Prune
+            | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => {
+                false
+            }
         }
     }
 
@@ -137,7 +140,7 @@ impl AuditAction {
         match self {
             AdoptSlot | Cutover => true,
             Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
             | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
             | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
             | Backfill | Offsets | PublishExisting => false,
@@ -147,7 +150,7 @@ impl AuditAction {
     /// Returns whether the position row's last update still shows how far the stream had come.
     pub(in crate::state) fn keeps_update_credible(self) -> bool {
         match self {
-            Init | InitDone | Recover | RecoverStart | Fork | Prune | Partitioner
+            Init | InitDone | Recover | RecoverStart | Fork | Prune | Partitioner | Sender
             | Destinations => true,
             StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
             | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood | Handback | Skip
@@ -161,9 +164,9 @@ impl AuditAction {
         match self {
             Init | AdoptSlot | Recover | Handover => true,
             InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | Cutover
-            | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Fork | Seal
-            | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
+            | Cutover | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Fork
+            | Seal | Unseal | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
             | Offsets | PublishExisting => false,
         }
     }
@@ -173,10 +176,10 @@ impl AuditAction {
         match self {
             StartOver | Recover | Fork => true,
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
-            | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
-            | Offsets | PublishExisting => false,
+            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
+            | Cutover | CutoverForGood | Handback | Skip | AcceptGap | RecoverStart | Seal
+            | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -185,10 +188,10 @@ impl AuditAction {
         match self {
             RemoveTable | RemovePrefix => true,
             Init | InitDone | StartOver | AddTable | AddPrefix | AcceptKafka | Partitioner
-            | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover | CutoverForGood
-            | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
-            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
-            | Offsets | PublishExisting => false,
+            | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
+            | CutoverForGood | Handback | Skip | AcceptGap | Recover | RecoverStart | Fork
+            | Seal | Unseal | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | Backfill | Offsets | PublishExisting => false,
         }
     }
 
@@ -197,11 +200,10 @@ impl AuditAction {
         match self {
             AcceptLostTopic | AcceptKafka | Drop | Handback => true,
             Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | Partitioner | Destinations | Adopt | AdoptSlot | Cutover | CutoverForGood | Skip
-            | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal | Handover | Prune
-            | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets | PublishExisting => {
-                false
-            }
+            | Partitioner | Sender | Destinations | Adopt | AdoptSlot | Cutover
+            | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart | Fork | Seal | Unseal
+            | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets
+            | PublishExisting => false,
         }
     }
 
@@ -210,9 +212,9 @@ impl AuditAction {
         match self {
             Drop | Handback => true,
             Init | InitDone | StartOver | AddTable | RemoveTable | AddPrefix | RemovePrefix
-            | AcceptKafka | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot
-            | Cutover | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart | Fork
-            | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
+            | AcceptKafka | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt
+            | AdoptSlot | Cutover | CutoverForGood | Skip | AcceptGap | Recover | RecoverStart
+            | Fork | Seal | Unseal | Handover | Prune | ReleaseUnverified | ReleaseNotStreamed
             | Backfill | Offsets | PublishExisting => false,
         }
     }
@@ -222,10 +224,10 @@ impl AuditAction {
         match self {
             AcceptGap | Recover | Seal | StartOver => true,
             Init | InitDone | AddTable | RemoveTable | AddPrefix | RemovePrefix | AcceptKafka
-            | Partitioner | Destinations | AcceptLostTopic | Adopt | AdoptSlot | Cutover
-            | CutoverForGood | Handback | Skip | RecoverStart | Fork | Unseal | Handover | Drop
-            | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill | Offsets
-            | PublishExisting => false,
+            | Partitioner | Sender | Destinations | AcceptLostTopic | Adopt | AdoptSlot
+            | Cutover | CutoverForGood | Handback | Skip | RecoverStart | Fork | Unseal
+            | Handover | Drop | Prune | ReleaseUnverified | ReleaseNotStreamed | Backfill
+            | Offsets | PublishExisting => false,
         }
     }
 }

@@ -157,6 +157,14 @@ mod tests {
         );
     }
 
+    #[test]
+    fn a_stored_sender_is_read_and_an_unknown_one_is_ignored() {
+        let read = |choice| SenderDetail::from_stored(json!({ "choice": choice })).choice;
+        let stored = json!({ "kind": "builtin", "reason": "exactly_once" });
+        assert_eq!(json!(read(stored.clone())), stored);
+        assert_eq!(read(json!({ "kind": "other", "reason": "other" })), None);
+    }
+
     /// A skip keeps unknown keys, so a renamed field would pass the test above.
     #[test]
     fn a_skip_has_a_field_for_each_key_but_the_size() {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::detail::detail_of;
 use super::owed::OwedCounts;
+use crate::config::SenderChoice;
 use crate::kafka::reading::offsets::checks::Destination;
 use crate::postgres::apply;
 
@@ -104,6 +105,13 @@ pub(crate) struct AcceptKafkaDetail {
 pub(crate) struct PartitionerDetail {
     /// The partitioners that the slot has used. The last is the current one.
     pub used: Vec<String>,
+}
+
+#[apply(detail_of)]
+/// Written by the command that creates a stream, before the position row, if it chooses the sender.
+#[action(Sender)]
+pub(crate) struct SenderDetail {
+    pub choice: Option<SenderChoice>,
 }
 
 #[apply(detail_of)]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use crate::check::worker::WorkerStatus;
+use crate::config::SenderChoice;
 use crate::core::{Diagnostic, Lsn};
 use crate::error::Error;
 use crate::output::seconds;
@@ -40,6 +41,8 @@ pub(crate) struct PostgresStatus {
     pub partition_counts: BTreeMap<String, i32>,
     /// The id of the Kafka cluster that is recorded in the position row.
     pub cluster: Option<String>,
+    /// `None` without a position row.
+    pub sender: Option<SenderChoice>,
     pub topic_notes: TopicNotes,
     /// Describes a change of `topic` that `init` has not recorded.
     pub topic_change: Option<Diagnostic>,
@@ -196,6 +199,7 @@ pub(crate) mod tests {
             dropped_tables: Vec::new(),
             partition_counts: BTreeMap::new(),
             cluster: None,
+            sender: None,
             topic_notes: TopicNotes::default(),
             verification: None,
             pruning: None,

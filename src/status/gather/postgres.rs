@@ -96,6 +96,7 @@ async fn read(config: &Config) -> Result<PostgresStatus> {
         Some(row) => unrecorded_change(client, config, row).await.unwrap_or(None),
         None => None,
     };
+    let sender = (snapshot.row.as_ref()).map(|row| config.kafka.effective_sender(row.sender));
     let (partition_counts, cluster) = snapshot
         .row
         .map(|row| (row.partitions, row.kafka_cluster))
@@ -160,6 +161,7 @@ async fn read(config: &Config) -> Result<PostgresStatus> {
         phase: snapshot.phase,
         partition_counts,
         cluster,
+        sender,
         refusal,
         is_refusal_recorded,
         altered,

@@ -35,6 +35,9 @@ pub(super) fn show(facts: &Facts<'_>, screen: &mut Screen) {
     if let Ok(topics) = facts.topics() {
         show_topics(facts, topics, screen);
     }
+    if let Some(sender) = sender(facts) {
+        screen.line("sender", sender);
+    }
     match &facts.worker {
         Ok(worker) => show_worker(worker, screen),
         Err(e) => screen.line("worker", e.line()),
@@ -160,15 +163,25 @@ fn show_verification(status: &VerificationStatus, now: SystemTime, screen: &mut 
     }
 }
 
+/// Describes the worker's sender, or else the one that this configuration would give it.
+fn sender(facts: &Facts<'_>) -> Option<String> {
+    match &facts.worker {
+        Ok(worker) if !worker.sender.is_empty() => Some(match worker.sender_reason {
+            Some(reason) => format!("{}, because {reason}", worker.sender),
+            None => worker.sender.clone(),
+        }),
+        _ => Some(facts.server()?.sender?.to_string()),
+    }
+}
+
 fn show_worker(worker: &WorkerStatus, screen: &mut Screen) {
     let state = worker.state.to_string().replace('_', " ");
     screen.line(
         "worker",
         format!(
-            "{}, {state} for {}, sender {}",
+            "{}, {state} for {}",
             worker.instance,
-            seconds(worker.since_seconds),
-            worker.sender
+            seconds(worker.since_seconds)
         ),
     );
     if !screen.headline.contains(worker.diagnostic.message()) {

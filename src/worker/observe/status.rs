@@ -13,7 +13,7 @@ use super::lost_commits::LostCommits;
 use crate::check::Finding;
 use crate::check::worker::RecoveryCounts;
 pub(crate) use crate::check::worker::WorkerState;
-use crate::config::Config;
+use crate::config::{Config, SenderChoice};
 use crate::core::convert::unexpanded::UnexpandedCounts;
 use crate::core::fallback::FallbackReason;
 use crate::core::hazards::Hazards;
@@ -73,6 +73,8 @@ pub(crate) struct Status {
     pub registry_errors: u64,
     /// The warnings about each Avro schema in use.
     pub schema_findings: BTreeMap<SchemaName, Vec<Finding>>,
+    /// `None` until the worker has read a position row.
+    pub sender: Option<SenderChoice>,
     pub kafka: ProducerStatistics,
     pub spans: SharedSpanStats,
     /// Why the worker uses one producer until SIGHUP or a restart, if it does.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
 use crate::check::worker_as_owner;
-use crate::config::{Config, WitnessConfig};
+use crate::config::{Config, SenderChoice, SenderKind, WitnessConfig};
 use crate::core::Diagnostic;
 use crate::core::quarantine::Quarantine;
 use crate::core::routing::RouterOptions;
@@ -53,6 +53,7 @@ pub(super) struct Steps<'a> {
     client: &'a Client,
     slot_name: &'a str,
     carry: &'a mut CarryOver,
+    sender: SenderKind,
     connecting: Option<PendingProducer>,
     /// The slot as it was last read.
     slot: Option<Slot>,
@@ -60,12 +61,7 @@ pub(super) struct Steps<'a> {
 }
 
 impl<'a> Steps<'a> {
-    pub(super) fn begin(
-        config: &'a Config,
-        sql: &'a SqlSession,
-        carry: &'a mut CarryOver,
-        connecting: Option<PendingProducer>,
-    ) -> Self {
+    pub(super) fn begin(config: &'a Config, sql: &'a SqlSession, carry: &'a mut CarryOver) -> Self {
         carry.startup.begin();
         Steps {
             config,
@@ -73,7 +69,8 @@ impl<'a> Steps<'a> {
             client: &sql.client,
             slot_name: &config.postgres.slot,
             carry,
-            connecting,
+            sender: SenderKind::Librdkafka,
+            connecting: None,
             slot: None,
             previous_prefix: None,
         }
@@ -151,7 +148,7 @@ impl<'a> Steps<'a> {
         let kafka = self
             .connecting
             .take()
-            .unwrap_or_else(|| connect(config, None))
+            .unwrap_or_else(|| connect(config, self.sender, None))
             .join()
             .await?
             .1;
@@ -220,6 +217,20 @@ impl<'a> Steps<'a> {
             .row(row.as_ref().map(PositionRow::persisted)))
         .map_err(|why| StartProblem::from(why).error())?;
         Ok(row)
+    }
+
+    /// Determines the stream's sender, and starts creating the producer. That takes longest, so it overlaps
+    /// with the next steps. Exceptions: a standby worker will probably not need a producer, and a
+    /// transactional.id needs the server's system identifier first.
+    pub(super) fn begin_connecting(&mut self, row: Option<&PositionRow>) -> SenderChoice {
+        let kafka = &self.config.kafka;
+        let choice = kafka.effective_sender(row.and_then(|row| row.sender));
+        self.sender = choice.kind;
+        self.carry.status.lock().sender = row.and(Some(choice));
+        if !self.carry.is_checked_standby() && !kafka.exactly_once {
+            self.connecting = Some(connect(self.config, choice.kind, None));
+        }
+        choice
     }
 
     pub(super) async fn check_allowed(
@@ -309,7 +320,7 @@ impl<'a> Steps<'a> {
         let connecting = self
             .connecting
             .take()
-            .unwrap_or_else(|| connect(config, id));
+            .unwrap_or_else(|| connect(config, self.sender, id));
         let destination = Destination::new(connecting, self.client, config, row).await?;
         let mut encoding = None;
         if self.carry.uses_database_encoding {

@@ -505,12 +505,35 @@ fn check_tries_the_builtin_sender_and_only_reads() {
 }
 
 #[apply(test)]
-fn check_suggests_the_builtin_sender_for_a_full_pool() {
-    let mut env = TestEnv::new();
-    assert!(!report_with_kafka(&env).contains("builtin_sender"));
-    env.topic.grow(22);
-    eventually("check sees the new partitions", || {
-        let report = report_with_kafka(&env);
-        report.contains("builtin_sender").then_some(())
+fn the_builtin_sender_needs_no_more_connections_than_librdkafka() {
+    for (exactly_once, connections) in [(true, 4), (false, 3)] {
+        let (mut env, proxy) = behind_proxy(TestEnv::new(), exactly_once);
+        proxy.limit_connections(connections);
+        let mut worker = start_builtin(&env);
+        env.insert(1, 1);
+        assert_eq!(wait_until_confirmed(&mut env), 0);
+        worker.stop();
+    }
+}
+
+#[apply(test)]
+fn a_leader_is_looked_up_without_a_further_connection() {
+    let (mut env, proxy) = behind_proxy(TestEnv::new(), false);
+    let mut worker = Sender::Builtin.run(|| env.start_and_deliver(1));
+    let (topic, writing, looked_up) = (env.topic.name.clone(), OnceLock::new(), Flag::default());
+    proxy.limit_connections(0);
+    // The leader rejects events until it is asked for metadata on their connection.
+    proxy.set_rule(move |request| {
+        if request.api_key == METADATA && writing.get() == Some(&request.connection) {
+            looked_up.raise();
+        } else if request.batch_for(&topic).is_some() && !looked_up.is_raised() {
+            writing.get_or_init(|| request.connection);
+            return Action::Reject(NOT_LEADER_OR_FOLLOWER);
+        }
+        Action::Forward
     });
+    env.insert(2, 1);
+    assert_eq!(wait_until_confirmed(&mut env), 0);
+    assert_eq!(worker.stream_starts().len(), 1);
+    worker.stop();
 }

@@ -403,6 +403,7 @@ fn assert_witness_write_fails(env: &TestEnv) {
         let mut notary = WitnessWriter::start(
             WitnessSink::new(&config).unwrap().unwrap(),
             "another".to_owned(),
+            false,
         );
         let error = loop {
             notary

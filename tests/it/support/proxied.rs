@@ -89,7 +89,8 @@ pub fn use_kafka_proxy(env: &mut TestEnv, api_key: i16, action: fn() -> Action) 
 /// Replaces an API key in an ApiVersions response of version 3 with one that does not exist.
 pub fn hide_api<const KEY: i16>(response: &mut [u8]) {
     // The length, the correlation id, the error code and the number of entries plus one precede the entries.
-    let entries = usize::from(response[10]) - 1;
+    // The built-in sender asks with version 0, whose number of entries begins with a zero byte.
+    let entries = usize::from(response[10]).saturating_sub(1);
     for entry in response[11..].chunks_exact_mut(7).take(entries) {
         if entry[..2] == KEY.to_be_bytes() {
             entry[0] = 0x10;

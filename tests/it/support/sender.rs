@@ -4,9 +4,11 @@ use std::cell::Cell;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Sender {
-    /// The program's default.
+    /// Only the commands that create a stream get the setting, so that they store no choice.
     Librdkafka,
     Builtin,
+    /// The program's own choice.
+    Unset,
 }
 
 thread_local! {

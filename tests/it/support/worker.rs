@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::poll;
-use super::sender::is_builtin;
+use super::sender::{Sender, is_builtin};
 use super::timeouts::fail_timed_out;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_outbox-tailer");
@@ -164,15 +164,19 @@ pub fn program(config: &Path, arguments: &[&str]) -> Command {
         .arg(config)
         .args(arguments)
         .stdin(Stdio::null());
-    if is_builtin() {
-        command.env("OUTBOX_TAILER_KAFKA_SENDER", "builtin");
+    let sets = |key| std::fs::read_to_string(config).is_ok_and(|text| text.contains(key));
+    let is_this_program = OTHER_PROGRAM.with_borrow(Option::is_none);
+    let would_choose =
+        ["init", "cutover", "adopt"].into_iter().any(has) && is_this_program && !sets("sender =");
+    match Sender::current() {
+        Sender::Builtin => _ = command.env("OUTBOX_TAILER_KAFKA_SENDER", "builtin"),
+        Sender::Librdkafka if would_choose => {
+            command.env("OUTBOX_TAILER_KAFKA_SENDER", "librdkafka");
+        }
+        Sender::Librdkafka | Sender::Unset => {}
     }
     // Tests of partitioned outboxes also run with `OUTBOX_POSTGRES=14`. Earlier programs lack the key.
-    let is_set = |text: String| text.contains("accept_partitions_on_14");
-    if !super::servers::is_at_least(15)
-        && OTHER_PROGRAM.with_borrow(Option::is_none)
-        && !std::fs::read_to_string(config).is_ok_and(is_set)
-    {
+    if !super::servers::is_at_least(15) && is_this_program && !sets("accept_partitions_on_14") {
         command.env("OUTBOX_TAILER_POSTGRES_ACCEPT_PARTITIONS_ON_14", "true");
     }
     command

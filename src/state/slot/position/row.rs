@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::SystemTime};
 use serde::de::DeserializeOwned;
 use tokio_postgres::Row;
 
-use crate::config::Config;
+use crate::config::{Config, SenderChoice};
 use crate::core::Step;
 use crate::core::{Diagnostic, Lsn, quote::Command, record::Partitioner, start_check::Persisted};
 use crate::error::{Error, Refusal, Result};
@@ -14,7 +14,7 @@ use crate::kafka::admin::topics::{
 };
 use crate::postgres::catalog::descriptor::{Descriptor, PartitionDefinition, TableDefinition};
 use crate::postgres::{Query, apply, from_row};
-use crate::state::audit::{partitioners_sql, seal_sql};
+use crate::state::audit::{AuditDetail as _, SenderDetail, partitioners_sql, seal_sql, sender_sql};
 use crate::state::schema::Shape;
 use crate::state::slot::refusal::LastRefusal;
 
@@ -39,6 +39,8 @@ pub(crate) struct PositionRow {
     pub partitions: BTreeMap<String, i32>,
     /// The partitioners that the stream has used. The last is the current one.
     pub partitioners: Vec<Partitioner>,
+    /// The sender that was chosen when the stream was created. The configuration can override it.
+    pub sender: Option<SenderChoice>,
     pub refusal: Option<LastRefusal>,
     /// Set if `handover --seal` has ended streaming from this slot.
     pub seal: Option<Seal>,
@@ -185,10 +187,11 @@ pub(crate) async fn read_to_migrate(
 
 async fn read_unchecked(client: &impl Query, slot: &str) -> Result<Option<PositionRow>> {
     let sql = format!(
-        "SELECT *, {} AS seal, {} AS partitioners, {WRITTEN_BY_SQL} AS written_by
+        "SELECT *, {} AS seal, {} AS partitioners, ({}) AS sender, {WRITTEN_BY_SQL} AS written_by
          FROM outbox_tailer.position WHERE slot = $1",
         seal_sql(),
-        partitioners_sql()
+        partitioners_sql(),
+        sender_sql()
     );
     let Some(row): Option<Row> = client
         .optional("read the position row", &sql, &[&slot])
@@ -211,6 +214,8 @@ async fn read_unchecked(client: &impl Query, slot: &str) -> Result<Option<Positi
         kafka_cluster: row.get("kafka_cluster"),
         partitions: parse(&row, "partitions")?,
         partitioners: parse(&row, "partitioners")?,
+        sender: (row.get::<_, Option<_>>("sender"))
+            .and_then(|it| SenderDetail::from_stored(it).choice),
         refusal: row.get::<_, Option<_>>("refusal").map(LastRefusal::read),
         seal: parse(&row, "seal")?,
     }))

@@ -1,0 +1,50 @@
+//! Chooses the sender of a new stream, and stores the choice.
+
+use crate::config::{Config, SenderChoice, SenderReason};
+use crate::error::Result;
+use crate::kafka::{self, ClusterMetadata, sender_choice};
+use crate::outbox::topics::routed_topics;
+use crate::output::{note, outln};
+use crate::state::audit::{self, SenderDetail};
+use crate::state::context::Context;
+
+/// A pattern can match every topic of a cluster. This many show whether a broker leads many partitions.
+const ROUTED_TOPICS_MAX: usize = 200;
+
+/// Does nothing if the stream exists, or if the configuration leaves no choice. Call it once the topics
+/// and the schema exist.
+pub(super) async fn choose(ctx: &Context<'_>) -> Result<()> {
+    let (config, client, slot) = (ctx.config, ctx.client(), ctx.slot_name());
+    if config.kafka.required_sender().is_some() || ctx.row().await?.is_some() {
+        return Ok(());
+    }
+    if ctx.dry_run {
+        outln!("-- choose the sender");
+        return Ok(());
+    }
+    let choice = async { sender_choice::choose(config, &topics(config).await?).await };
+    let choice = choice.await.unwrap_or_else(|e| {
+        note(&format!(
+            "note: the built-in sender is not used: {}",
+            e.line()
+        ));
+        SenderChoice::librdkafka(SenderReason::TrialFailed)
+    });
+    if audit::chosen_sender(client, slot).await? != Some(choice) {
+        let detail = SenderDetail {
+            choice: Some(choice),
+        };
+        audit::record(client, slot, &detail).await?;
+        outln!("chose sender {choice}");
+    }
+    Ok(())
+}
+
+/// Returns the existing topics to which the stream can publish.
+async fn topics(config: &Config) -> Result<ClusterMetadata> {
+    let routed = routed_topics(config).await?;
+    let mut names = config.topics();
+    names.retain(|name| !routed.contains(name));
+    names.extend(routed.into_iter().take(ROUTED_TOPICS_MAX));
+    kafka::existing_topics(&config.kafka, names).await
+}
