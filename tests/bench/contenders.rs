@@ -13,6 +13,7 @@ use crate::connect::{self, FOR_LATENCY, POLL_INTERVALS_MS};
 use crate::site::BenchEnv;
 use crate::steady::KEYS;
 use crate::support::kafka_proxy::JAVA_CLIENT_ID;
+use crate::support::sender::Sender;
 use crate::support::servers::{self, Postgres};
 use crate::support::{within, worker};
 use crate::{processes, profile};
@@ -33,7 +34,10 @@ pub enum Contender {
     Discard,
     /// `pg_recvlogical` with streamed transactions, piped into a producer; see [`crate::bare`].
     Bare,
+    /// The worker with its default settings, so `init` chooses the sender.
     Tailer,
+    /// The same again. Its ratio to [`Contender::Tailer`] shows the noise.
+    Control,
     /// Another build of the worker, which `BASELINE` names.
     Baseline,
     /// The worker with `kafka.producers = 1`.
@@ -50,6 +54,10 @@ pub enum Contender {
     TailerTopics,
     /// The worker with `delivery = "exactly_once"`.
     TailerOnce,
+    /// The worker with `sender = "librdkafka"`.
+    Librdkafka,
+    /// The worker with `sender = "librdkafka"` and `delivery = "exactly_once"`.
+    LibrdkafkaOnce,
     /// The worker with `sender = "builtin"`.
     Builtin,
     /// The worker with `sender = "builtin"` and `delivery = "exactly_once"`.
@@ -73,7 +81,10 @@ impl Contender {
     pub fn is_exactly_once(self) -> bool {
         matches!(
             self,
-            Contender::TailerOnce | Contender::BuiltinOnce | Contender::DebeziumOnce
+            Contender::TailerOnce
+                | Contender::LibrdkafkaOnce
+                | Contender::BuiltinOnce
+                | Contender::DebeziumOnce
         )
     }
 
@@ -88,6 +99,9 @@ impl Contender {
             Contender::TailerScraped => "outbox-tailer-scraped",
             Contender::TailerTopics => "outbox-tailer-topics",
             Contender::TailerOnce => "outbox-tailer-exactly-once",
+            Contender::Control => "control",
+            Contender::Librdkafka => "outbox-tailer-librdkafka",
+            Contender::LibrdkafkaOnce => "outbox-tailer-librdkafka-exactly-once",
             Contender::Builtin => "outbox-tailer-builtin",
             Contender::BuiltinOnce => "outbox-tailer-builtin-exactly-once",
             Contender::TailerUnstreamed => "outbox-tailer-unstreamed",
@@ -182,7 +196,7 @@ impl Job<'_> {
                 let stderr = String::from_utf8_lossy(&output.stderr);
                 assert!(output.status.success(), "init: {stderr}");
                 let log = match contender {
-                    Contender::BuiltinOnce => profile::LOG_FILTER,
+                    Contender::TailerOnce => profile::LOG_FILTER,
                     _ => "info",
                 };
                 program(
@@ -235,7 +249,8 @@ impl Job<'_> {
         };
         let sender = match contender {
             Contender::Builtin | Contender::BuiltinOnce => "sender = 'builtin'",
-            Contender::TailerUnpooled => "producers = 1",
+            Contender::Librdkafka | Contender::LibrdkafkaOnce => "sender = 'librdkafka'",
+            Contender::TailerUnpooled => "sender = 'librdkafka'\nproducers = 1",
             Contender::TailerPool => "producers = 8",
             _ => "",
         };
@@ -361,7 +376,7 @@ pub fn baseline() -> Option<OsString> {
 }
 
 pub fn program(contender: Contender, config: &Path, arguments: &[&str]) -> Command {
-    let command = worker::program(config, arguments);
+    let command = Sender::Unset.run(|| worker::program(config, arguments));
     let Some(path) = baseline().filter(|_| contender == Contender::Baseline) else {
         return command;
     };

@@ -7,7 +7,7 @@
 //! | `EVENTS=n` | sets the size of the `single` backlog; the other sizes are proportional, but `batched` has at least a million events |
 //! | `ROUNDS=n` | sets the rounds of the runs whose results are close to each other |
 //! | `SPARE_RATE=n` | sets the events per second at which the cluster is busy, but leaves the processors time to spare |
-//! | `SATURATING_RATE=n` | sets those at which the default sender has two events in a request. Far beyond that, the writers fall behind |
+//! | `SATURATING_RATE=n` | sets those at which librdkafka has two events in a request. Far beyond that, the writers fall behind |
 //! | `WARM_UP=n` | sets the seconds after which a warm-up starts no further step, and the longest step of a steady load |
 //! | `BASELINE=path` | also measures another build of the program, or a script that sets variables and `exec`s it |
 //! | `ALL=1` | adds the [`EXTRAS`]; `ONLY` adds those that it names |
@@ -29,7 +29,9 @@ const EXTRAS: &[&str] = &[
     "model",
     "formats",
     "pool/tls",
-    "cluster/tls/18_partitions",
+    "cluster/tls/18_partitions_busy",
+    "cluster/tls/36_partitions_busy",
+    "*/tls/*/outbox-tailer-librdkafka-exactly-once",
     "latency/tls/oltp",
     "latency/tls/5000_per_s",
     "latency/tls/*/outbox-tailer-one-producer",
@@ -43,7 +45,6 @@ const EXTRAS: &[&str] = &[
     "drain/tls/types",
     "drain/tls/long",
     "drain/tls/*/outbox-tailer-exactly-once",
-    "drain/tls/*/outbox-tailer-builtin-exactly-once",
     "drain/tls/*/outbox-tailer-scraped",
     "drain/tls/*/discarding-reader",
     "drain/tls/*/pg_recvlogical",
@@ -193,7 +194,7 @@ impl Plan {
     /// by far more than the noise.
     pub fn drains(&self) -> Vec<(Workload, Vec<Entry>)> {
         use Contender::{
-            Baseline, Builtin, BuiltinOnce, Debezium, Discard, Floor, Tailer, TailerOnce,
+            Baseline, Builtin, Debezium, Discard, Floor, LibrdkafkaOnce, Tailer, TailerOnce,
             TailerScraped, TailerTopics, TailerTracing, TailerUnstreamed,
         };
         use Transport::{Remote, Tcp, Tls, Unix, Veth};
@@ -202,7 +203,7 @@ impl Plan {
             repeated(Tcp, Tailer),
             repeated(Tls, Baseline),
             repeated(Tls, TailerOnce),
-            repeated(Tls, BuiltinOnce),
+            repeated(Tls, LibrdkafkaOnce),
             repeated(Tls, Builtin),
             repeated(Tls, Tailer),
             repeated(Tls, Debezium),

@@ -1,27 +1,27 @@
-//! The README's comparison of both senders with Debezium.
+//! The README's comparison of the default settings with Debezium.
 
-use crate::contenders::Contender::{
-    self, Builtin, BuiltinOnce, Debezium, DebeziumOnce, Tailer, TailerOnce,
-};
+use crate::contenders::Contender::{self, Debezium, DebeziumOnce, Tailer, TailerOnce};
 use crate::figures::Measure;
 use crate::ratio::Ratio;
 use crate::report::{Results, cell};
 
-pub const HEADINGS: &str = "measurement | default sender | built-in sender | Debezium";
+pub const HEADINGS: &str = "measurement | outbox-tailer | Debezium";
 
-const AT_LEAST_ONCE: [Contender; 3] = [Tailer, Builtin, Debezium];
-const EXACTLY_ONCE: [Contender; 3] = [TailerOnce, BuiltinOnce, DebeziumOnce];
+const AT_LEAST_ONCE: [Contender; 2] = [Tailer, Debezium];
+const EXACTLY_ONCE: [Contender; 2] = [TailerOnce, DebeziumOnce];
+const ONE_BROKER: &str = "latency/tls/1000_per_s";
+const BUSY: &str = "cluster/tls/72_partitions_busy";
 const SATURATED: &str = "cluster/tls/72_partitions_saturated";
 
 struct Row {
     label: &'static str,
     /// The key of the results, without the contender.
     workload: &'static str,
-    contenders: [Contender; 3],
+    contenders: [Contender; 2],
     measure: Measure,
 }
 
-const ROWS: [Row; 6] = [
+const ROWS: [Row; 8] = [
     Row {
         label: "a backlog of small transactions, events/s",
         workload: "drain/tls/single",
@@ -36,19 +36,17 @@ const ROWS: [Row; 6] = [
     },
     latency(
         "median latency on one broker, ms",
-        "latency/tls/1000_per_s",
+        ONE_BROKER,
         AT_LEAST_ONCE,
     ),
-    latency(
-        "on three busy brokers, ms",
-        "cluster/tls/72_partitions_busy",
-        AT_LEAST_ONCE,
-    ),
+    latency("the same, exactly once, ms", ONE_BROKER, EXACTLY_ONCE),
+    latency("on three busy brokers, ms", BUSY, AT_LEAST_ONCE),
+    latency("the same, exactly once, ms", BUSY, EXACTLY_ONCE),
     latency("on three saturated brokers, ms", SATURATED, AT_LEAST_ONCE),
     latency("the same, exactly once, ms", SATURATED, EXACTLY_ONCE),
 ];
 
-const fn latency(label: &'static str, workload: &'static str, contenders: [Contender; 3]) -> Row {
+const fn latency(label: &'static str, workload: &'static str, contenders: [Contender; 2]) -> Row {
     Row {
         label,
         workload,
@@ -60,15 +58,12 @@ const fn latency(label: &'static str, workload: &'static str, contenders: [Conte
 impl Row {
     fn cells(&self, results: &Results<'_>) -> Option<String> {
         let result = |one: Contender| results.get(&format!("{}/{}", self.workload, one.name()));
-        let [default, builtin, debezium] = self.contenders.map(result);
-        let debezium = debezium?;
-        let mut cells = vec![self.label.to_owned()];
-        for own in [default?, builtin?] {
-            let is_tie = Ratio::of(own, debezium, self.measure)?.is_tie();
-            cells.push(cell((self.measure)(own), 1) + if is_tie { ", a tie" } else { "" });
-        }
-        cells.push(cell((self.measure)(debezium), 1));
-        Some(cells.join(" | "))
+        let [own, debezium] = self.contenders.map(result);
+        let (own, debezium) = (own?, debezium?);
+        let is_tie = Ratio::of(own, debezium, self.measure)?.is_tie();
+        let tie = if is_tie { ", a tie" } else { "" };
+        let [own, debezium] = [own, debezium].map(|figure| cell((self.measure)(figure), 1));
+        Some(format!("{} | {own}{tie} | {debezium}", self.label))
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use crate::figures::Figure;
 use crate::plan::is_extra;
+use crate::ratio::Ratio;
 use crate::support::servers::ROOT;
 use crate::{profile, readme, targets};
 
@@ -21,11 +22,16 @@ const BENCHMARKS: Tables = &[
         "backlog | contender | events/s | CPU µs/event | peak MB",
         drain,
     ),
-    ("latency", "contender | p50 ms", latency),
+    ("latency", "contender | p50 ms | ratio", latency),
     (
         "cluster",
-        "brokers | events/s | contender | p50 ms | p99 ms | Produce requests/event",
+        "brokers | events/s | contender | p50 ms | ratio | p99 ms | Produce requests/event",
         cluster,
+    ),
+    (
+        "partitions",
+        "partitions per broker | contender | ratio",
+        partitions,
     ),
     (
         "costs",
@@ -103,6 +109,19 @@ impl Results<'_> {
         self.0.iter().find(|f| f.key() == key && f.failed.is_none())
     }
 
+    /// Compares a worker's median latency with Debezium's, and the control's with the worker's.
+    fn ratio(&self, own: &Figure) -> String {
+        let other = match own.contender.as_str() {
+            "control" => "outbox-tailer",
+            name if !name.starts_with("outbox-tailer") => return "–".to_owned(),
+            name if name.ends_with("exactly-once") => "debezium-exactly-once",
+            _ => "debezium",
+        };
+        let other = self.get(&format!("{}/tls/{}/{other}", own.experiment, own.workload));
+        let ratio = other.and_then(|other| Ratio::of(own, other, |f| f.p50_ms));
+        ratio.map_or("–".to_owned(), |ratio| ratio.to_string())
+    }
+
     /// Returns a row for each result of an experiment. `cells` returns `None` to omit one. The baseline
     /// is of no interest to a user; `results.json` has it.
     fn rows(
@@ -136,7 +155,7 @@ fn name(figure: &Figure) -> String {
     let name = figure.contender.replace("-exactly-once", ", exactly once");
     let name = name
         .replace("outbox-tailer-builtin", "built-in sender")
-        .replace("outbox-tailer", "default sender")
+        .replace("outbox-tailer-librdkafka", "librdkafka")
         .replace("bare-producer", "bare producer")
         .replace("debezium", "Debezium");
     match figure.poll_interval_ms {
@@ -153,13 +172,26 @@ fn cluster_load(figure: &Figure) -> Option<&str> {
 fn cluster(results: &Results<'_>) -> Vec<String> {
     results.reported_rows("cluster", |f| {
         Some(vec![
-            cluster_load(f)?.to_owned(),
+            f.workload.strip_prefix("72_partitions_")?.to_owned(),
             cell(f.rate_per_s, 0),
             name(f),
             cell(f.p50_ms, 1),
+            results.ratio(f),
             cell(f.p99_ms, 1),
             cell(f.requests_per_event, 2),
         ])
+    })
+}
+
+fn partitions(results: &Results<'_>) -> Vec<String> {
+    results.rows("cluster", |f| {
+        let count: u32 = f
+            .workload
+            .strip_suffix("_partitions_saturated")?
+            .parse()
+            .ok()?;
+        let is_sender = f.contender.ends_with("librdkafka") || f.contender.ends_with("builtin");
+        is_sender.then(|| vec![(count / 3).to_string(), name(f), results.ratio(f)])
     })
 }
 
@@ -185,7 +217,7 @@ fn model(results: &Results<'_>) -> Vec<String> {
             let other = results.get(&format!("model/tls/{}/{contender}", f.workload));
             cell(other.and_then(|other| other.round_trips), 1)
         };
-        (f.contender == "outbox-tailer").then(|| {
+        (f.contender == "outbox-tailer-librdkafka").then(|| {
             vec![
                 partitions.to_owned(),
                 round_trip_ms.to_owned(),
@@ -213,7 +245,9 @@ fn drain(results: &Results<'_>) -> Vec<String> {
 }
 
 fn latency(results: &Results<'_>) -> Vec<String> {
-    results.reported_rows("latency", |f| Some(vec![name(f), cell(f.p50_ms, 1)]))
+    results.reported_rows("latency", |f| {
+        Some(vec![name(f), cell(f.p50_ms, 1), results.ratio(f)])
+    })
 }
 
 fn costs(results: &Results<'_>) -> Vec<String> {

@@ -4,8 +4,8 @@
 use crate::Run;
 use crate::backlog::{self, Backlog, Workload};
 use crate::contenders::Contender::{
-    self, Bare, Baseline, Builtin, BuiltinOnce, Debezium, DebeziumOnce, JavaProducer, Poller,
-    Tailer, TailerOnce, TailerPool, TailerUnpooled,
+    self, Bare, Baseline, Builtin, BuiltinOnce, Control, Debezium, DebeziumOnce, JavaProducer,
+    Librdkafka, LibrdkafkaOnce, Poller, Tailer, TailerOnce, TailerPool, TailerUnpooled,
 };
 use crate::contenders::Transport::{Remote, Tls};
 use crate::drain;
@@ -20,7 +20,8 @@ use crate::steady::Route;
 use crate::support::Defer;
 use crate::support::servers::Kafka;
 
-const CLUSTER_PARTITIONS: [i32; 2] = [18, 72];
+/// All contenders run with the first. The others show where librdkafka falls behind.
+const CLUSTER_PARTITIONS: [i32; 3] = [72, 36, 18];
 const LARGEST_POOL_PARTITIONS: i32 = 300;
 /// The length of one step of a warm-up. The compilers work in bursts, which a short step would miss.
 const WARM_UP_STEP_S: u64 = 60;
@@ -49,15 +50,19 @@ impl Run<'_> {
                 (self.plan.spare_rate_per_s, "busy"),
             ]
             .map(|(rate, load)| (rate, format!("{partitions}_partitions_{load}")));
-            let entries = over_tls(&[
-                Tailer,
-                Builtin,
-                Debezium,
-                Baseline,
-                TailerOnce,
-                BuiltinOnce,
-                DebeziumOnce,
-            ]);
+            let entries = over_tls(match partitions == CLUSTER_PARTITIONS[0] {
+                true => &[
+                    Tailer,
+                    Control,
+                    Librdkafka,
+                    Debezium,
+                    Baseline,
+                    TailerOnce,
+                    LibrdkafkaOnce,
+                    DebeziumOnce,
+                ],
+                false => &[Librdkafka, Builtin, Debezium],
+            });
             let selected = workloads
                 .iter()
                 .flat_map(|(_, name)| self.select("cluster", name, &entries));
@@ -92,11 +97,12 @@ impl Run<'_> {
         let everyone = [
             Bare,
             Tailer,
+            Control,
             Builtin,
             Baseline,
             TailerUnpooled,
             TailerOnce,
-            BuiltinOnce,
+            LibrdkafkaOnce,
             Poller,
             Debezium,
             DebeziumOnce,
@@ -121,9 +127,9 @@ impl Run<'_> {
         let step_s = plan.warm_up_step_s(MODEL_WARM_UP_STEP_S);
         for partitions in model::PARTITIONS {
             let workloads = model::ROUND_TRIPS_MS.map(|round_trip_ms| {
-                let mut contenders = vec![Tailer, Builtin, Baseline, JavaProducer];
+                let mut contenders = vec![Librdkafka, Builtin, Baseline, JavaProducer];
                 if (partitions, round_trip_ms) == model::EXACTLY_ONCE {
-                    contenders.extend([TailerOnce, BuiltinOnce]);
+                    contenders.extend([LibrdkafkaOnce, BuiltinOnce]);
                 }
                 let workload = model::workload(partitions, round_trip_ms);
                 let entries = self.select("model", &workload, &over_tls(&contenders));

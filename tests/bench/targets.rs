@@ -5,8 +5,9 @@ use std::fmt::Display;
 
 use self::Limit::{AtLeast, AtMost, Below};
 use crate::contenders::Contender::{
-    self, Baseline, Builtin, BuiltinOnce, Debezium, DebeziumOnce, JavaProducer, Tailer, TailerAvro,
-    TailerMessages, TailerOnce, TailerPool, TailerTracing, TailerUnpooled, TailerVerifying,
+    self, Baseline, Builtin, BuiltinOnce, Debezium, DebeziumOnce, JavaProducer, Librdkafka,
+    LibrdkafkaOnce, Tailer, TailerAvro, TailerMessages, TailerOnce, TailerPool, TailerTracing,
+    TailerUnpooled, TailerVerifying,
 };
 use crate::figures::{Figure, Measure};
 use crate::ratio::{NOISE, Ratio};
@@ -37,13 +38,15 @@ pub fn lines(figures: &[Figure]) -> Vec<String> {
     for figure in figures.iter().filter(|f| f.failed.is_none()) {
         let is = |contender: Contender| figure.contender == contender.name();
         if is(Tailer) {
-            targets.default_sender(figure);
+            targets.defaults(figure);
+        } else if is(Librdkafka) {
+            targets.librdkafka(figure);
         } else if is(Builtin) {
             targets.builtin(figure);
         } else if is(TailerOnce) {
             targets.exactly_once(figure);
-        } else if is(BuiltinOnce) {
-            targets.builtin_exactly_once(figure);
+        } else if is(LibrdkafkaOnce) || is(BuiltinOnce) {
+            targets.transactions(figure);
         } else if is(TailerPool) {
             targets.limit(figure, MEMORY, Below(128.0));
         } else if is(TailerMessages) {
@@ -63,25 +66,29 @@ struct Targets<'a> {
 }
 
 impl Targets<'_> {
-    fn default_sender(&mut self, own: &Figure) {
+    fn defaults(&mut self, own: &Figure) {
         let (lower, upper) = NOISE;
         for other in [Baseline, TailerUnpooled] {
             self.compare(own, RATE, other, AtLeast(lower));
-            for measure in [P50, P99, ROUND_TRIPS] {
+            for measure in [P50, P99] {
                 self.compare(own, measure, other, AtMost(upper));
             }
         }
         self.compare(own, MEMORY, Baseline, AtMost(upper));
-        if own.workload.ends_with("busy") {
-            self.compare(own, P50, Debezium, AtMost(0.7));
+        if matches!(own.experiment.as_str(), "latency" | "cluster") {
+            self.compare(own, P50, Debezium, AtMost(0.5));
         }
+    }
+
+    fn librdkafka(&mut self, own: &Figure) {
+        self.compare(own, ROUND_TRIPS, Baseline, AtMost(NOISE.1));
         let java = self.results.get(&key_beside(own, JavaProducer));
         if let Some(java) = java.and_then(|java| java.round_trips) {
             self.limit(own, ROUND_TRIPS, AtMost(2.0 * java + 1.0));
         }
     }
 
-    fn exactly_once(&mut self, own: &Figure) {
+    fn transactions(&mut self, own: &Figure) {
         let prompt: Named = ("share of the events within two Kafka transactions", |f| {
             f.within_two_transactions_share
         });
@@ -100,7 +107,7 @@ impl Targets<'_> {
                 let requests: Named = ("requests/event", |f| f.requests_per_event);
                 self.compare(own, requests, Debezium, AtMost(1.5));
             }
-            ("latency", _) | ("cluster", "18_partitions_busy") => {
+            ("latency", _) => {
                 self.compare(own, P50, Debezium, AtMost(0.7));
                 self.compare(own, P50, Tailer, AtMost(upper));
             }
@@ -116,7 +123,7 @@ impl Targets<'_> {
                 self.limit(own, ("restarts", |f| Some(f.restarts? as f64)), AtMost(0.0));
             }
             ("model", _) => {
-                for other in [Tailer, JavaProducer] {
+                for other in [Librdkafka, JavaProducer] {
                     self.compare(own, ROUND_TRIPS, other, AtMost(1.3));
                 }
             }
@@ -137,12 +144,9 @@ impl Targets<'_> {
         self.compare(own, P99, Debezium, AtMost(upper));
     }
 
-    fn builtin_exactly_once(&mut self, own: &Figure) {
+    fn exactly_once(&mut self, own: &Figure) {
         self.compare(own, P50, DebeziumOnce, AtMost(0.5));
-        self.compare(own, RATE, TailerOnce, AtLeast(0.9));
-        if own.workload.starts_with("72_partitions") {
-            self.compare(own, P50, TailerOnce, AtMost(1.0 / 3.0));
-        }
+        self.compare(own, RATE, LibrdkafkaOnce, AtLeast(0.9));
     }
 
     /// Adds a target for the ratio of `own` to `other`, if both have the measure.
