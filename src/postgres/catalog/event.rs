@@ -110,7 +110,16 @@ impl EventSql {
     /// Returns the condition that [`crate::core::fork::is_random_id`] tests. Such an id never names another event.
     pub(crate) fn has_random_id(&self) -> String {
         let pattern = "^[0-9a-f]{8}-[0-9a-f]{4}-[47][0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$";
-        format!("{} ~* {}", output(&self.id), escape_literal(pattern))
+        // The pattern costs more than the rest of a digest, so it is avoided where the type allows.
+        match &*self.id_type {
+            "smallint" | "integer" | "bigint" => "false".to_owned(),
+            "uuid" => {
+                let version = format!("get_byte(uuid_send({}), 6) >> 4", self.id);
+                let variant = format!("get_byte(uuid_send({}), 8) >> 6", self.id);
+                format!("(({version} IN (4, 7) AND {variant} = 2) IS TRUE)")
+            }
+            _ => format!("{} ~* {}", output(&self.id), escape_literal(pattern)),
+        }
     }
 
     /// Returns the text that, together with the id, identifies an event. Only an id that can repeat needs the payload.

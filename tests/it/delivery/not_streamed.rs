@@ -1,5 +1,6 @@
 //! Rows that are not streamed and payloads that are not expanded are counted, logged and shown.
 
+use outbox_tailer::core::fork::is_random_id;
 use serde_json::Value;
 
 use crate::support::eventually;
@@ -209,4 +210,26 @@ fn a_payload_that_cannot_be_expanded_keeps_its_bytes_and_is_reported() {
         "{backfill:#?}"
     );
     worker.stop();
+}
+
+/// The entry of an event with a random id has no key.
+#[apply(test)]
+fn a_uuid_column_has_the_same_random_ids_as_a_text_column() {
+    for id_type in ["uuid", "text"] {
+        let mut env = TestEnv::new();
+        env.sql(&format!(
+            "ALTER TABLE outbox_event ALTER event_id TYPE {id_type};
+             INSERT INTO outbox_event (event_id, order_id, revision, event_type, payload)
+             SELECT format('3f2b8c1e-7a4d-%se9b-%sc3a-5d6e7f809a1b', to_hex(n / 16), to_hex(n % 16))::{id_type}, n, 1, 'T', '1'
+             FROM generate_series(0, 255) n"
+        ));
+        env.init_with(&["--from-now"]);
+        let sql = "SELECT event_id, event_key = '' FROM outbox_tailer.not_streamed";
+        let entries = env.client.query(sql, &[]).unwrap();
+        assert_eq!(entries.len(), 256);
+        for entry in entries {
+            let (id, is_random): (&str, bool) = (entry.get(0), entry.get(1));
+            assert_eq!(is_random, is_random_id(id.as_bytes()), "{id_type} {id}");
+        }
+    }
 }
