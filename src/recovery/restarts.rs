@@ -10,11 +10,12 @@ use rdkafka::{Message as _, message::BorrowedMessage};
 use tokio_postgres::Transaction;
 
 use crate::error::Result;
-use crate::outbox::reading::{self, Scan};
+use crate::outbox::reading::{self, READ_TABLE, Scan};
 use crate::outbox::record_schemas::{KeyTexts, RecordSchemas};
 use crate::outbox::records::{Digest, digest_of};
+use crate::outbox::rows::StoredTable;
 use crate::outbox::topic::{ReadStart, TopicReader, header};
-use crate::postgres::xid::long_age;
+use crate::postgres::{Query, catalog::event::output, xid::long_age};
 use crate::recovery::{deliveries::Delivery, rows::OutboxRows, topics::TopicSearch};
 
 /// The highest revision with which a key can begin.
@@ -94,14 +95,19 @@ async fn find_suspects(
     };
     let unproven = rows.condition(table);
     // A `numeric` revision can exceed a `bigint`.
+    let number = format!("least(greatest({revision}, -1e18), 1e18)::bigint");
+    let numbered = format!("{revision} IS NOT NULL AND {unproven}");
+    let Some(has_key) = narrow_keys(transaction, table, &number, &numbered).await? else {
+        return Ok(suspects);
+    };
     let select = format!(
-        "SELECT {}, least(greatest({revision}, -1e18), 1e18)::bigint, {}, {} FROM {}",
+        "SELECT {}, {number}, {}, {} FROM {}",
         table.standings.event.digest(),
         long_age("r.xmin"),
         rows.labels[at].select_list(),
         table.from
     );
-    let sql = format!("{select} WHERE {revision} IS NOT NULL AND {unproven} ORDER BY 4, 2");
+    let sql = format!("{select} WHERE {numbered} AND {has_key} ORDER BY 4, 2");
     const LABEL: usize = 3;
     let mut scan = Scan::start(transaction, &sql).await?;
     let (mut key, mut by_topic) = (Vec::new(), Suspects::new());
@@ -154,6 +160,31 @@ async fn find_suspects(
         }
     }
     Ok(suspects)
+}
+
+/// Returns an SQL condition that holds for every key for which [`KeyRows::might_be_inverted`] can,
+/// or `None` if there is no such key. It saves the digests of the other keys' rows.
+///
+/// Among the rows that match `condition`, such a key has a first revision, and after it a row that
+/// is at least as old. Equal revisions have no order, so the youngest of them is taken to be first.
+async fn narrow_keys(
+    transaction: &Transaction<'_>,
+    table: &StoredTable,
+    revision: &str,
+    condition: &str,
+) -> Result<Option<String>> {
+    let StoredTable { from, key, .. } = table;
+    let hash = format!("hashtextextended({}, 0)", output(key));
+    let age = long_age("r.xmin");
+    let sql = format!(
+        "SELECT quote_literal(array_agg(DISTINCT hash)) FROM (
+           SELECT {hash} AS hash, {age} >= min({age}) FILTER (WHERE {revision} <= {FIRST_REVISION}) OVER earlier AS is_old
+           FROM {from} WHERE {condition}
+           WINDOW earlier AS (PARTITION BY {key} ORDER BY {revision}, {age} ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING)) ages
+         WHERE is_old"
+    );
+    let hashes: Option<String> = transaction.one(READ_TABLE, &sql, &[]).await?;
+    Ok(hashes.map(|hashes| format!("{hash} = ANY ({hashes})")))
 }
 
 /// Adds the evidence of the records, if they have the revision in a header. A key's first event can

@@ -20,6 +20,7 @@ pub fn logging_server() -> Postgres {
 pub struct Statement {
     pub sql: String,
     pub outbox_pages: u64,
+    pub returned_rows: u64,
     pub starts_pass: bool,
 }
 
@@ -40,6 +41,7 @@ pub fn parse(log: &str) -> Vec<Statement> {
         Some(Statement {
             sql: explained["Query Text"].as_str().unwrap().to_owned(),
             outbox_pages: outbox_pages(plan),
+            returned_rows: plan["Actual Rows"].as_f64().unwrap_or_default() as u64,
             starts_pass: plan["Operation"] == "Insert" && plan["Relation Name"] == "verification",
         })
     };

@@ -561,6 +561,18 @@ fn restarted_revisions_stop_a_recovery_if_a_record_or_a_row_shows_them() {
 }
 
 #[apply(test)]
+fn revisions_that_restart_within_one_transaction_stop_a_recovery() {
+    let mut env = after_two_revisions();
+    env.sql("DELETE FROM outbox_event");
+    env.sql(
+        "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+         VALUES (1, 3, 'E', '{}'), (1, 1, 'E', '{}'), (2, 1, 'E', '{}'), (2, 2, 'E', '{}')",
+    );
+    let arguments = ["recover", "--accept-deleted-rows"];
+    env.assert_usage_error(&arguments, &["2 events have a key that"]);
+}
+
+#[apply(test)]
 fn overlapping_transactions_do_not_stop_a_recovery() {
     let mut env = after_two_revisions();
     // Revision 2 has the older transaction id, as if its writer had waited for the key's lock.
