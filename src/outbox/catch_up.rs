@@ -1,6 +1,6 @@
 //! Waits for the worker to publish all committed events.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio_postgres::{Client, error::SqlState};
 
@@ -13,7 +13,9 @@ use crate::output::Waiter;
 use crate::postgres::Query;
 use crate::state::slot::position;
 
-const NUDGE_AFTER: Duration = Duration::from_secs(1);
+/// How long a busy worker gets to pass the LSN by itself. An idle one needs a [`nudge`].
+const NUDGE_AFTER: Duration = Duration::from_millis(100);
+const NOTE_AFTER: Duration = Duration::from_secs(1);
 
 /// Waits until the worker has published all events committed before `end`. Returns a transient
 /// error after `wait`.
@@ -30,23 +32,26 @@ pub(crate) async fn wait_until_published(
     announce("pg_advisory_lock_shared").await?;
     let waited = async {
     let mut waiting = Waiter::new(wait);
+    let mut nudge_at = Some(Instant::now() + NUDGE_AFTER);
     let mut may_emit = true;
     loop {
         let position = position::confirmed(client, slot).await?;
         if position >= Some(end) {
             return Ok(());
         }
-        if waiting.needs_note(NUDGE_AFTER) {
+        if waiting.needs_note(NOTE_AFTER) {
             waiting.note_once("", || {
                 format!("waiting for the worker to publish the events committed before LSN {end}; `outbox-tailer status` shows whether it is blocked")
             });
+        }
+        if nudge_at.take_if(|at| *at <= Instant::now()).is_some()
+            && let Err(e) = nudge(client).await
+        {
             // Where PUBLIC may not emit messages, other sessions' WAL can still move the position.
-            if may_emit && let Err(e) = nudge(client).await {
-                if e.sqlstate() != Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) {
-                    return Err(e);
-                }
-                may_emit = false;
+            if e.sqlstate() != Some(SqlState::INSUFFICIENT_PRIVILEGE.code()) {
+                return Err(e);
             }
+            may_emit = false;
         }
         let given_up = || {
             let position = position.map_or("missing".to_owned(), |lsn| lsn.to_string());
