@@ -397,6 +397,9 @@ fn read_newest(
     let Ok(reader) = kafka::consumer(kafka, &[]) else {
         return Ok(());
     };
+    // Without a known leader, librdkafka waits 500 ms before it asks for the offsets
+    // (`rd_kafka_toppar_offset_request`).
+    reader.fetch_metadata(Some(topic), READ_TIMEOUT)?;
     let until = Instant::now() + READ_TIMEOUT;
     reader.read(&newest, READ_TIMEOUT, |message| {
         take(message);
