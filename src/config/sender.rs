@@ -101,7 +101,7 @@ impl fmt::Display for SenderReason {
             Self::Producers => "kafka.producers is above 1",
             Self::ExactlyOnce => "the stream was created with exactly_once",
             Self::ManyPartitions => "the stream was created with many partitions on a broker",
-            Self::FewPartitions => "the stream was created with few partitions on each broker",
+            Self::FewPartitions => "the stream was created with few partitions",
             Self::TrialFailed => "the built-in sender failed its trial",
             Self::SlowBrokers => "the brokers answered too slowly for the built-in sender",
             Self::MissingCodec => "a broker lacked the codec of compression.type",

@@ -7,9 +7,10 @@ use super::producer::setup::{is_writing_slow, try_builtin_sender};
 use crate::config::{Config, SenderChoice, SenderKind, SenderReason};
 use crate::error::Result;
 
-/// From this many partitions on one broker, librdkafka's request for each makes it slower than Debezium
-/// on saturated brokers. See "Where librdkafka falls behind" in `docs/benchmarks.md`.
-const MANY_PARTITIONS: usize = 7;
+/// librdkafka keeps up with Debezium for this many partitions on one broker, and for [`FEW_PER_BROKER`] on each of
+/// several. See "Where librdkafka falls behind" in `docs/benchmarks.md`.
+const FEW_IN_ALL: usize = 6;
+const FEW_PER_BROKER: usize = 2;
 
 /// Returns why librdkafka would be slow for the topics of `cluster`, if it would.
 pub(crate) fn need_for_builtin(config: &Config, cluster: &ClusterMetadata) -> Option<SenderReason> {
@@ -25,7 +26,8 @@ pub(crate) fn need_for_builtin(config: &Config, cluster: &ClusterMetadata) -> Op
             *led.entry(*leader).or_default() += 1;
         }
     }
-    let has_many = led.values().any(|count| *count >= MANY_PARTITIONS);
+    let has_many = led.values().sum::<usize>() > FEW_IN_ALL
+        && led.values().any(|count| *count > FEW_PER_BROKER);
     has_many.then_some(SenderReason::ManyPartitions)
 }
 
@@ -75,14 +77,13 @@ mod tests {
             &Default::default(),
         );
         let config = config.unwrap();
-        // Topic `a` is one partition short of many, on broker 1.
-        let is_needed_with = |name: &str, leaders: &[i32]| {
+        let is_needed = |own: &[i32], name: &str, leaders: &[i32]| {
             let topic = |leaders: &[i32]| TopicDescription {
                 leaders: leaders.to_vec(),
                 ..TopicDescription::default()
             };
             let topics = [
-                ("a".to_owned(), topic(&[1; MANY_PARTITIONS - 1])),
+                ("a".to_owned(), topic(own)),
                 (name.to_owned(), topic(leaders)),
             ];
             let cluster = ClusterMetadata {
@@ -91,9 +92,13 @@ mod tests {
             };
             need_for_builtin(&config, &cluster).is_some()
         };
-        assert!(is_needed_with("b", &[1]));
-        assert!(!is_needed_with("b", &[2]));
-        assert!(!is_needed_with("b", &[-1; MANY_PARTITIONS]));
-        assert!(!is_needed_with("witness", &[1]) && !is_needed_with("dead", &[1]));
+        let (on_one, on_three) = ([1; 6], [1, 2, 3, 1, 2, 3]);
+        for own in [on_one, on_three] {
+            assert!(is_needed(&own, "b", &[1]));
+            assert!(!is_needed(&own, "b", &[]));
+            assert!(!is_needed(&own, "b", &[-1; 3]));
+            assert!(!is_needed(&own, "witness", &[1]) && !is_needed(&own, "dead", &[1]));
+        }
+        assert!(!is_needed(&on_three, "b", &[4, 4, 5, 5]));
     }
 }

@@ -34,11 +34,11 @@ use crate::kafka::producer::reports::ReportQueue;
 const ROUNDS: u32 = 3;
 /// The limit for finding the leaders, and again for reaching them.
 const TIME_LIMIT: Duration = Duration::from_secs(16);
-/// The sender writes 1 MB per round trip and broker. Beyond this time, that is less than the 20 MB/s at
-/// which a worker drains a backlog of small transactions.
-const ROUND_TRIP_MAX: Duration = Duration::from_millis(50);
-/// A broker is slow only if this many answers in a row are, because a busy machine delays some.
-const SLOW_ANSWERS: u64 = 5;
+/// The sender writes 1 MB per round trip and broker, which is less than 10 MB/s beyond this time.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
+/// A broker is slow only if all its answers are for this long. A saturated one delays most of them, and
+/// that is where the sender helps most.
+const SLOW_FOR: Duration = Duration::from_secs(4);
 /// The first version of Produce that may carry zstd (KIP-110).
 const ZSTD_VERSION: i16 = 7;
 /// No witness record has this key.
@@ -112,7 +112,8 @@ pub(in crate::kafka) async fn is_writing_slow(
         batch_bytes: 0,
     };
     sender.prepare(&Default::default());
-    for seq in 0..SLOW_ANSWERS {
+    let began = sender.shared.now();
+    for seq in (0..).take_while(|_| sender.shared.now() - began < SLOW_FOR) {
         sender.push(seq, &tombstone, false);
         sender.dispatch();
         let mut arrived = Vec::new();
@@ -173,16 +174,20 @@ async fn try_leader(shared: &Shared, peer: Peer, address: &Address) -> Option<Tr
     }
     let produce = link.inspect(|connection| check_versions(connection, &shared.settings))?;
     let has_codec = shared.settings.format.codec != Some(Codec::Zstd) || produce >= ZSTD_VERSION;
-    let mut is_slow = true;
-    for _ in 0..SLOW_ANSWERS {
+    let is_slow = is_answering_slow(shared, &mut link).await?;
+    Some(TriedLeader { has_codec, is_slow })
+}
+
+async fn is_answering_slow(shared: &Shared, link: &mut Link<'_>) -> Option<bool> {
+    let began = shared.now();
+    while shared.now() - began < SLOW_FOR {
         let (request, sent) = (ApiVersionsRequest::default(), shared.now());
         link.call(&request, link.patience(), |_| false).await?;
         if shared.now() - sent <= ROUND_TRIP_MAX {
-            is_slow = false;
-            break;
+            return Some(false);
         }
     }
-    Some(TriedLeader { has_codec, is_slow })
+    Some(true)
 }
 
 /// Returns the version of Produce, or fails if the broker lacks a request that the sender needs.

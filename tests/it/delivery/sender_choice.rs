@@ -1,5 +1,6 @@
 //! The sender that a stream gets without `kafka.sender`.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -75,6 +76,19 @@ fn is_trial(request: &Request) -> bool {
 }
 
 #[apply(test)]
+fn a_broker_that_delays_some_answers_is_not_slow() {
+    let writes = AtomicU32::new(0);
+    let mut env = with_proxy(move |request| {
+        if is_trial(request) && writes.fetch_add(1, Ordering::Relaxed) < 6 {
+            std::thread::sleep(Duration::from_millis(120)); // a saturated broker
+        }
+        Action::Forward
+    });
+    let output = create(&mut env, EXACTLY_ONCE);
+    assert!(output.contains("chose sender builtin"), "{output}");
+}
+
+#[apply(test)]
 fn exactly_once_gets_the_builtin_sender_after_a_trial_that_writes_no_event() {
     let written = Arc::new(Mutex::new(Vec::new()));
     let seen = written.clone();
@@ -141,7 +155,7 @@ fn brokers_that_do_not_suit_the_builtin_sender_get_librdkafka() {
         }),
         ("slow_brokers", |request| {
             if request.api_key == PRODUCE {
-                std::thread::sleep(Duration::from_millis(100)); // a write to object storage
+                std::thread::sleep(Duration::from_millis(200)); // a write to object storage
             }
             Action::Forward
         }),
