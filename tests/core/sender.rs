@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use outbox_tailer::core::sender::codes::{
-    self, Code, NONE, NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT,
-    UNKNOWN_TOPIC_OR_PARTITION,
+    self, Code, MESSAGE_TOO_LARGE, NONE, NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER,
+    REQUEST_TIMED_OUT, UNKNOWN_TOPIC_OR_PARTITION,
 };
 use outbox_tailer::core::sender::queues::{Entry, NO_LEADER, Turn};
 use outbox_tailer::core::sender::transaction::{Call, Identity, Intake, WITNESS};
@@ -359,6 +359,21 @@ fn requests_are_halved_for_a_minute_after_one_got_no_answer() {
     push(sender, 0, 3, Turn::Any);
     push(sender, 1, 4, Turn::Any);
     sends(sender, 60_005, &[3, 4]);
+}
+
+#[test]
+fn a_request_that_is_too_large_is_halved_before_a_batch_fails() {
+    let sender = &mut sender();
+    push(sender, 0, 1, Turn::Any);
+    push(sender, 1, 2, Turn::Any);
+    exchange(sender, 5, &[1, 2], MESSAGE_TOO_LARGE);
+    exchange(sender, 1000, &[1], NONE);
+    assert_eq!(failure(sender), None);
+    exchange(sender, 1000, &[2], MESSAGE_TOO_LARGE);
+    assert_eq!(
+        failure(sender),
+        Some((2, Failure::Broker(MESSAGE_TOO_LARGE)))
+    );
 }
 
 #[test]

@@ -234,6 +234,12 @@ impl<R: Default> Sender<R> {
         if request.is_large && (is_incomplete || answer.partitions.values().any(is_rejection)) {
             self.reduce_requests();
         }
+        // A gateway can reject a request for its size, although each batch would fit.
+        let mut codes = answer.partitions.values().map(|(code, _)| *code);
+        let is_split = !request.is_large
+            && !is_incomplete
+            && codes.all(|code| code == codes::MESSAGE_TOO_LARGE)
+            && self.halve(&request, now);
         let mut failures = Vec::new();
         for batch in request.batches {
             let index = batch.index;
@@ -244,6 +250,7 @@ impl<R: Default> Sender<R> {
                     self.outcomes.push(Outcome::Acknowledged(batch, offset));
                 }
                 None | Some((NONE, _)) => failures.push((index, Failure::NoOffset)),
+                Some(_) if is_split => self.retry(index, now),
                 Some(&(code, _)) => match codes::of_produce(code) {
                     Retry::Never => failures.push((index, rejection(code))),
                     Retry::Here => {
@@ -274,16 +281,23 @@ impl<R: Default> Sender<R> {
             self.reduce_requests();
         }
         // A broker closes the connection at a request beyond its `socket.request.max.bytes`.
-        let least = self.limits.safe_request_bytes / HALVED_DIVISOR_MAX;
-        if request.batches.len() > 1 && request.bytes > least {
-            let halved = (least.max(request.bytes / 2), now + HALVED_FOR);
-            self.halved.insert(request.broker, halved);
-        }
+        self.halve(&request, now);
         for batch in request.batches {
             let partition = &mut self.queues.partitions[batch.index];
             (partition.is_in_flight, partition.is_in_doubt) = (false, true);
             self.retry(batch.index, now);
         }
+    }
+
+    /// Limits the broker's next requests to half of this one. Returns `false` if they cannot be smaller.
+    fn halve(&mut self, request: &Request<R>, now: Duration) -> bool {
+        let least = self.limits.safe_request_bytes / HALVED_DIVISOR_MAX;
+        let can_shrink = request.batches.len() > 1 && request.bytes > least;
+        if can_shrink {
+            let halved = (least.max(request.bytes / 2), now + HALVED_FOR);
+            self.halved.insert(request.broker, halved);
+        }
+        can_shrink
     }
 
     /// Returns whether an outstanding request should be abandoned, because a partition has moved. A

@@ -11,6 +11,7 @@ pub const NOT_LEADER_OR_FOLLOWER: Code = 6;
 pub const REQUEST_TIMED_OUT: Code = 7;
 pub const BROKER_NOT_AVAILABLE: Code = 8;
 pub const REPLICA_NOT_AVAILABLE: Code = 9;
+pub const MESSAGE_TOO_LARGE: Code = 10;
 pub const COORDINATOR_LOAD_IN_PROGRESS: Code = 14;
 pub const COORDINATOR_NOT_AVAILABLE: Code = 15;
 pub const NOT_COORDINATOR: Code = 16;
