@@ -24,21 +24,13 @@ pub(super) async fn check(
         return Vec::from_iter(suggestion(config, sender.reason, cluster));
     }
     let topics = Vec::from_iter(cluster.topics.keys().map(|name| name.as_str().into()));
-    let leaders = match try_builtin_sender(config, &topics).await {
-        Ok(leaders) => leaders,
-        Err(e) => return vec![Finding::of(Fault::KafkaSettings, &e.diagnostic(), NEEDED)],
-    };
-    let lacks_codec = leaders.iter().flatten().any(|leader| !leader.has_codec);
-    let codec = lacks_codec.then(|| {
-        Finding::new(
-            Fault::KafkaSettings,
-            "a broker lacks zstd, so the built-in sender can publish nothing to it",
-            "a codec that every broker has",
-            "choose another compression.type, or set kafka.sender to \"librdkafka\"",
-        )
-    });
-    let failures = leaders.into_iter().filter_map(Result::err);
-    Vec::from_iter(failures.map(|cause| finding(config, cause)).chain(codec))
+    match try_builtin_sender(config, &topics).await {
+        Ok(leaders) => {
+            let failures = leaders.into_iter().filter_map(Result::err);
+            Vec::from_iter(failures.map(|cause| finding(config, cause)))
+        }
+        Err(e) => vec![Finding::of(Fault::KafkaSettings, &e.diagnostic(), NEEDED)],
+    }
 }
 
 /// Returns a note if librdkafka is slow for this stream, and nothing is known to speak against a switch.

@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 use super::link::Link;
 use super::lookup;
 use super::messages::{by_topic, produced};
-use super::records::Records;
+use super::records::{Format, Records};
 use super::settings::Settings;
 use super::shared::{Peer, Shared, State};
 use crate::core::sender::{Next, Request};
@@ -87,7 +87,12 @@ fn next_work(state: &mut State, broker: i32, now: Duration) -> Next<Work> {
 
 async fn send(shared: &Shared, link: &mut Link<'_>, request: Request<Records>) {
     let settings = &shared.settings;
-    let message = encode(&request, settings).await;
+    // librdkafka does not compress for such a broker either.
+    let format = Format {
+        codec: settings.format.codec.filter(|_| link.has_codec()),
+        ..settings.format
+    };
+    let message = encode(&request, format, settings).await;
     let sent = shared.now();
     let is_in_vain = |state: &State| {
         let is_listed = state.listed.contains(&request.broker);
@@ -108,8 +113,8 @@ async fn send(shared: &Shared, link: &mut Link<'_>, request: Request<Records>) {
     });
 }
 
-async fn encode(request: &Request<Records>, settings: &Settings) -> ProduceRequest {
-    let (format, identity) = (settings.format, request.identity);
+async fn encode(request: &Request<Records>, format: Format, settings: &Settings) -> ProduceRequest {
+    let identity = request.identity;
     let pending = request.batches.iter().map(|it| it.records.pending_bytes());
     if format.codec.is_some() && pending.sum::<usize>() > INLINE_COMPRESSION_BYTES {
         let batches = request.batches.clone();

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use kafka_protocol::messages::ApiVersionsRequest;
+use kafka_protocol::messages::{ApiVersionsRequest, ProduceRequest};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::connection::{Broken, Connection, within};
 use super::messages::Api;
+use super::records::Codec;
 use super::settings::Address;
 use super::shared::{Outage, Peer, Shared, State};
 use crate::core::sender::addresses::Rotation;
@@ -124,6 +125,15 @@ impl<'a> Link<'a> {
             outage.down_since = None;
         }
         Some(())
+    }
+
+    /// Returns whether the open connection can carry the configured codec. Produce has zstd from version 7 (KIP-110).
+    pub(super) fn has_codec(&self) -> bool {
+        let is_old = |(_, connection): &(_, Connection<'_>)| {
+            (connection.version::<ProduceRequest>()).is_ok_and(|version| version < 7)
+        };
+        self.shared.settings.format.codec != Some(Codec::Zstd)
+            || !self.open.as_ref().is_some_and(is_old)
     }
 
     /// Applies a test to the open connection, and records its failure.

@@ -16,7 +16,6 @@ use super::Sender;
 use super::connection::{Broken, Connection};
 use super::link::Link;
 use super::lookup;
-use super::records::Codec;
 use super::settings::{Address, Settings};
 use super::shared::{Peer, Shared};
 use crate::config::KafkaConfig;
@@ -39,8 +38,6 @@ const ROUND_TRIP_MAX: Duration = Duration::from_millis(100);
 /// A broker is slow only if all its answers are for this long. A saturated one delays most of them, and
 /// that is where the sender helps most.
 const SLOW_FOR: Duration = Duration::from_secs(4);
-/// The first version of Produce that may carry zstd (KIP-110).
-const ZSTD_VERSION: i16 = 7;
 /// No witness record has this key.
 const KEY: &[u8] = b"sender-trial";
 
@@ -172,8 +169,8 @@ async fn try_leader(shared: &Shared, peer: Peer, address: &Address) -> Option<Tr
             return None;
         }
     }
-    let produce = link.inspect(|connection| check_versions(connection, &shared.settings))?;
-    let has_codec = shared.settings.format.codec != Some(Codec::Zstd) || produce >= ZSTD_VERSION;
+    link.inspect(|connection| check_versions(connection, &shared.settings))?;
+    let has_codec = link.has_codec();
     let is_slow = is_answering_slow(shared, &mut link).await?;
     Some(TriedLeader { has_codec, is_slow })
 }
@@ -190,15 +187,15 @@ async fn is_answering_slow(shared: &Shared, link: &mut Link<'_>) -> Option<bool>
     Some(true)
 }
 
-/// Returns the version of Produce, or fails if the broker lacks a request that the sender needs.
-fn check_versions(connection: &Connection<'_>, settings: &Settings) -> Result<i16, Broken> {
+/// Fails if the broker lacks a request that the sender needs.
+fn check_versions(connection: &Connection<'_>, settings: &Settings) -> Result<(), Broken> {
     connection.version::<InitProducerIdRequest>()?;
     if settings.kafka.exactly_once {
         connection.version::<FindCoordinatorRequest>()?;
         connection.version::<AddPartitionsToTxnRequest>()?;
         connection.version::<EndTxnRequest>()?;
     }
-    connection.version::<ProduceRequest>()
+    connection.version::<ProduceRequest>().map(drop)
 }
 
 /// Returns whether to stop after a failure. Repeating a rejected login could lock the account.

@@ -146,6 +146,22 @@ fn without_zstd(response: &mut [u8]) {
 }
 
 #[apply(test)]
+fn a_codec_that_is_configured_later_does_not_stall_the_chosen_sender() {
+    const ZSTD: u8 = 4;
+    const UNSUPPORTED_COMPRESSION_TYPE: i16 = 76;
+    let mut env = with_proxy(|request| match (request.api_key, request.version) {
+        (API_VERSIONS, 0) => Action::EditResponse(without_zstd),
+        _ if request.batches.iter().any(|batch| batch.codec == ZSTD) => {
+            Action::Reject(UNSUPPORTED_COMPRESSION_TYPE)
+        }
+        _ => Action::Forward,
+    });
+    create(&mut env, EXACTLY_ONCE);
+    env.configure(set().properties("'compression.type' = 'zstd'"));
+    assert_sender(&mut env, "builtin", "exactly_once");
+}
+
+#[apply(test)]
 fn brokers_that_do_not_suit_the_builtin_sender_get_librdkafka() {
     type Rule = fn(&Request) -> Action;
     let cases: [(&str, Rule); 3] = [
