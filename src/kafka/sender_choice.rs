@@ -28,7 +28,9 @@ pub(crate) fn need_for_builtin(config: &Config, cluster: &ClusterMetadata) -> Op
     }
     let has_many = led.values().sum::<usize>() > FEW_IN_ALL
         && led.values().any(|count| *count > FEW_PER_BROKER);
-    has_many.then_some(SenderReason::ManyPartitions)
+    let new_topics = (config.kafka.new_topics.as_ref()).filter(|_| config.kafka.has_dynamic_topics);
+    let will_have_many = new_topics.is_some_and(|topics| topics.partitions > FEW_IN_ALL as i32);
+    (has_many || will_have_many).then_some(SenderReason::ManyPartitions)
 }
 
 /// Chooses the built-in sender if it is needed and suits the brokers. Fails if its trial does.

@@ -2,9 +2,10 @@
 
 use crate::config::{Config, SenderChoice, SenderReason};
 use crate::error::Result;
-use crate::kafka::{self, ClusterMetadata, sender_choice};
+use crate::kafka::{self, sender_choice};
 use crate::outbox::topics::routed_topics;
 use crate::output::{note, outln};
+use crate::setup::split;
 use crate::state::audit::{self, SenderDetail};
 use crate::state::context::Context;
 
@@ -22,14 +23,17 @@ pub(super) async fn choose(ctx: &Context<'_>) -> Result<()> {
         outln!("-- choose the sender");
         return Ok(());
     }
-    let choice = async { sender_choice::choose(config, &topics(config).await?).await };
-    let choice = choice.await.unwrap_or_else(|e| {
-        note(&format!(
-            "note: the built-in sender is not used: {}",
-            e.line()
-        ));
-        SenderChoice::librdkafka(SenderReason::TrialFailed)
-    });
+    let choice = match split::find_origin(ctx).await? {
+        // The copy of a slot continues a part of its stream.
+        Some(origin) => config.kafka.effective_sender(origin.row.sender),
+        None => try_cluster(config).await.unwrap_or_else(|e| {
+            note(&format!(
+                "note: the built-in sender is not used: {}",
+                e.line()
+            ));
+            SenderChoice::librdkafka(SenderReason::TrialFailed)
+        }),
+    };
     if audit::chosen_sender(client, slot).await? != Some(choice) {
         let detail = SenderDetail {
             choice: Some(choice),
@@ -40,11 +44,12 @@ pub(super) async fn choose(ctx: &Context<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the existing topics to which the stream can publish.
-async fn topics(config: &Config) -> Result<ClusterMetadata> {
+/// Chooses for the existing topics to which the stream can publish.
+async fn try_cluster(config: &Config) -> Result<SenderChoice> {
     let routed = routed_topics(config).await?;
     let mut names = config.topics();
     names.retain(|name| !routed.contains(name));
     names.extend(routed.into_iter().take(ROUTED_TOPICS_MAX));
-    kafka::existing_topics(&config.kafka, names).await
+    let cluster = kafka::existing_topics(&config.kafka, names).await?;
+    sender_choice::choose(config, &cluster).await
 }

@@ -331,6 +331,10 @@ pub(crate) async fn try_builtin_sender(
 pub(in crate::kafka) async fn is_writing_slow(settings: &Config, topic: &str) -> Result<bool> {
     let config = producer_config(settings, TopicSizeLimits::DEFAULT, None)?;
     let (kafka, reports) = (settings.kafka.clone(), Arc::<ReportQueue>::default());
+    let _ = reports.rejections.set(RejectionContext {
+        allow: tools::allow(&kafka, &["Write"]),
+        ..Default::default()
+    });
     let batches = batch_limits(&config, 1, &kafka);
     let sender = Sender::start(config, batches, kafka, reports.clone(), String::new()).await?;
     trial::is_writing_slow(&sender, &reports, topic).await

@@ -137,6 +137,31 @@ fn a_stream_without_a_stored_choice_keeps_librdkafka() {
     assert!(advises_a_switch(&env));
 }
 
+#[apply(test)]
+fn the_partitions_of_topics_that_the_worker_will_create_count() {
+    let mut env = TestEnv::new();
+    env.settings.outbox = format!(
+        "[[outbox]]\ntable = 'public.outbox_event'\ntopic = '{}.{{event_type}}'",
+        env.topic.name
+    );
+    let output = create(
+        &mut env,
+        &format!("new_topics.partitions = {MANY_PARTITIONS}"),
+    );
+    assert!(output.contains("chose sender builtin"), "{output}");
+}
+
+#[apply(test)]
+fn a_trial_without_the_write_acl_prints_the_whole_grant() {
+    const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
+    let mut env = with_proxy(|request| match is_trial(request) {
+        true => Action::Reject(TOPIC_AUTHORIZATION_FAILED),
+        false => Action::Forward,
+    });
+    let output = create(&mut env, EXACTLY_ONCE);
+    assert!(output.contains("kafka-acls.sh"), "{output}");
+}
+
 /// Lowers the highest version of Produce to 6, in an ApiVersions response of version 0.
 fn without_zstd(response: &mut [u8]) {
     // The length, the correlation id, the error code and the number of entries precede the entries.

@@ -7,6 +7,7 @@ use crate::support::eventually;
 use crate::support::monitoring::wait_until_owed;
 use crate::support::progress::wait_for_more_events;
 use crate::support::pruning::{EAGER, calm, stored, watermark_passed};
+use crate::support::sender::Sender;
 use crate::support::servers::{ROOT, no_row_filters};
 use crate::support::settings::set;
 use crate::support::test_env::{EVENTS, Load, POSITIONS, TestEnv};
@@ -116,6 +117,24 @@ fn split(env: &mut TestEnv, mut alone: Worker) -> [Share; 2] {
         assert!(adopted.stdout.contains(&origin), "{adopted:#?}");
     }
     shares
+}
+
+#[apply(test)]
+#[unless(no_row_filters)]
+fn the_new_slots_keep_the_sender_of_the_old_one() {
+    let mut env = calm();
+    env.use_separate_publication();
+    env.exempt(EVENTS, "there is no observer slot");
+    env.exempt(POSITIONS, "the slot is replaced");
+    env.topic.grow(24);
+    env.write_config();
+    env.run_ok(&["init", "--wait", "100"]);
+    let alone = env.start_streaming();
+    for share in Sender::Unset.run(|| split(&mut env, alone)) {
+        let mut worker = share.streaming();
+        assert_eq!(worker.stream_starts()[0]["sender"], "librdkafka");
+        worker.stop();
+    }
 }
 
 #[apply(test)]
