@@ -162,6 +162,14 @@ fn a_trial_without_the_write_acl_prints_the_whole_grant() {
     assert!(output.contains("kafka-acls.sh"), "{output}");
 }
 
+/// Makes the built-in sender use a version of Produce in which the broker rejects zstd.
+fn hide_zstd(request: &Request) -> Action {
+    match (request.api_key, request.version) {
+        (API_VERSIONS, 0) => Action::EditResponse(without_zstd),
+        _ => Action::Forward,
+    }
+}
+
 /// Lowers the highest version of Produce to 6, in an ApiVersions response of version 0.
 fn without_zstd(response: &mut [u8]) {
     // The length, the correlation id, the error code and the number of entries precede the entries.
@@ -172,15 +180,7 @@ fn without_zstd(response: &mut [u8]) {
 
 #[apply(test)]
 fn a_codec_that_is_configured_later_does_not_stall_the_chosen_sender() {
-    const ZSTD: u8 = 4;
-    const UNSUPPORTED_COMPRESSION_TYPE: i16 = 76;
-    let mut env = with_proxy(|request| match (request.api_key, request.version) {
-        (API_VERSIONS, 0) => Action::EditResponse(without_zstd),
-        _ if request.batches.iter().any(|batch| batch.codec == ZSTD) => {
-            Action::Reject(UNSUPPORTED_COMPRESSION_TYPE)
-        }
-        _ => Action::Forward,
-    });
+    let mut env = with_proxy(hide_zstd);
     create(&mut env, EXACTLY_ONCE);
     env.configure(set().properties("'compression.type' = 'zstd'"));
     assert_sender(&mut env, "builtin", "exactly_once");
@@ -200,12 +200,7 @@ fn brokers_that_do_not_suit_the_builtin_sender_get_librdkafka() {
             }
             Action::Forward
         }),
-        ("missing_codec", |request| {
-            match (request.api_key, request.version) {
-                (API_VERSIONS, 0) => Action::EditResponse(without_zstd),
-                _ => Action::Forward,
-            }
-        }),
+        ("missing_codec", hide_zstd),
     ];
     for (reason, rule) in cases {
         let mut env = with_proxy(rule);

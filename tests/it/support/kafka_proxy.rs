@@ -46,7 +46,7 @@ pub struct Request {
     pub port: u16,
     /// The client's port, which identifies its connection.
     pub connection: u16,
-    /// The batches of a Produce request. librdkafka sends one. The Java producer's are not parsed.
+    /// The batches of a Produce request. librdkafka sends one. The Java producer's are not parsed, nor those of versions without zstd.
     pub batches: Vec<Batch>,
     /// Where the topics of a Produce request begin.
     topics_at: usize,
@@ -457,7 +457,7 @@ fn parse(frame: &[u8], (port, connection): Connection) -> Request {
         batches: Vec::new(),
         topics_at: 0,
     };
-    if api_key != PRODUCE || is_from_java {
+    if api_key != PRODUCE || is_from_java || version < 7 {
         return request;
     }
     assert!(
