@@ -296,7 +296,7 @@ fn every_figure_of_the_readmes_comparison_is_in_the_benchmarks() {
     let (readme, benchmarks) = (read("README.md"), read("docs/benchmarks.md"));
     let (_, table) = readme.split_once("<!-- comparison -->\n").unwrap();
     let rows = Vec::from_iter(table.lines().take_while(|line| line.starts_with('|')));
-    assert_eq!(rows.len(), 8, "{rows:#?}");
+    assert_eq!(rows.len(), 10, "{rows:#?}");
     for row in &rows[2..] {
         let is_exactly_once = row.contains("exactly once");
         for (cell, contender) in row.split(" | ").zip(rows[0].split(" | ")).skip(1) {
