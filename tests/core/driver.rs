@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_tailer::core::driver::{
-    DeliveryError, DeliveryFault, Driver, Goal, NextStep, Outcome, Report,
+    DeliveryError, DeliveryFault, Driver, Goal, NextStep, Objection, Outcome, Report,
 };
 use outbox_tailer::core::outbox_config::OnPoison;
 use outbox_tailer::core::outbox_event::ColumnName;
@@ -209,7 +209,7 @@ fn one_by_one_reaches_the_last_event_of_a_full_kafka_transaction() {
         seq = publish(&mut driver, number);
     }
     let why = Box::new(DeliveryError::Rejected {
-        size: false,
+        objection: Objection::Other,
         event_id: "1".into(),
         key: None,
         bytes: 1,

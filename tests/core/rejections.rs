@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_tailer::core::driver::{DeliveryError, Outcome, Report};
+use outbox_tailer::core::driver::{DeliveryError, Objection, Outcome, Report};
 use outbox_tailer::core::outbox_config::OnPoison;
 use outbox_tailer::core::outbox_event::ColumnName;
 use outbox_tailer::core::pgoutput::Begin;
@@ -127,7 +127,7 @@ impl Worker {
 
 fn invalid() -> DeliveryError {
     DeliveryError::Rejected {
-        size: false,
+        objection: Objection::Other,
         event_id: "1".to_owned(),
         key: None,
         bytes: 1,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use outbox_tailer::core::batches::{BatchLimits, Batches, Queued, is_acknowledgement};
 use outbox_tailer::core::progress::Seq;
-use outbox_tailer::core::session_state::{DeliveryError, Report};
+use outbox_tailer::core::session_state::{DeliveryError, Objection, Report};
 
 use crate::server::Event;
 use crate::transactions::{State as TransactionState, Transactions};
@@ -675,7 +675,7 @@ fn failed(seq: Seq) -> Report {
 
 fn too_large(seq: Seq, event: &Event) -> Report {
     let why = DeliveryError::Rejected {
-        size: true,
+        objection: Objection::Size,
         event_id: event.id.to_string(),
         key: Some(event.key.to_string()),
         bytes: event.bytes.into(),

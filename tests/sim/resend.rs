@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use outbox_tailer::core::driver::{
-    DeliveryError, DeliveryFault, Driver, Goal, NextStep, Outcome, Report,
+    DeliveryError, DeliveryFault, Driver, Goal, NextStep, Objection, Outcome, Report,
 };
 use outbox_tailer::core::outbox_config::OnPoison;
 use outbox_tailer::core::outbox_event::ColumnName;
@@ -305,7 +305,11 @@ impl History {
         let is_invalid = topic == EVENTS && batch.iter().any(|it| self.rows[&it.row].is_invalid);
         let why = Box::new(if size || is_invalid {
             DeliveryError::Rejected {
-                size,
+                objection: if size {
+                    Objection::Size
+                } else {
+                    Objection::Other
+                },
                 event_id: row.to_string(),
                 key: None,
                 bytes,

@@ -85,12 +85,19 @@ pub enum Report {
     Failed { seq: Seq, why: Box<DeliveryError> },
 }
 
+/// What the broker objects to in a record or in its batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Objection {
+    Size,
+    Timestamp,
+    Other,
+}
+
 #[derive(Debug)]
 pub enum DeliveryError {
     /// The broker has rejected the record's batch as invalid or too large.
     Rejected {
-        /// The reason is the size of the record or of its batch.
-        size: bool,
+        objection: Objection,
         event_id: String,
         key: Option<String>,
         bytes: usize,
@@ -457,13 +464,24 @@ impl Driver {
     fn fault(&mut self, seq: Seq, error: DeliveryError) -> DeliveryFault {
         let (event_id, key, bytes, reason) = match error {
             // A batch fails as a whole, so only an event that was alone in it is known to be at fault.
-            DeliveryError::Rejected { size, reason, .. } if !self.window.was_alone(seq) => {
+            // The reported reason describes this record's timestamp, which might be valid.
+            DeliveryError::Clock(_)
+            | DeliveryError::Rejected {
+                objection: Objection::Timestamp,
+                ..
+            } if !self.window.was_alone(seq) => {
+                self.suspects_batch = true;
+                return DeliveryFault::Batch("one of its timestamps is invalid".to_owned());
+            }
+            DeliveryError::Rejected {
+                objection, reason, ..
+            } if !self.window.was_alone(seq) => {
                 // If a readable size limit was lowered, the next producer reads it.
                 let knows_limits = self
                     .window
                     .limits
                     .is_some_and(|limits| limits.knows_topic_limits);
-                self.suspects_batch |= !(size && knows_limits);
+                self.suspects_batch |= !(objection == Objection::Size && knows_limits);
                 return DeliveryFault::Batch(reason);
             }
             DeliveryError::Rejected {
@@ -483,10 +501,6 @@ impl Driver {
                 bytes,
                 "larger than message.max.bytes".to_owned(),
             ),
-            DeliveryError::Clock(_) if !self.window.was_alone(seq) => {
-                self.suspects_batch = true;
-                return DeliveryFault::Batch("one of its timestamps is invalid".to_owned());
-            }
             DeliveryError::Untaken(why) | DeliveryError::Clock(why) => {
                 // One by one, the earlier events are delivered and confirmed, and not duplicated by every new attempt.
                 self.suspects_batch = true;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::core::delivery::acknowledged::AcknowledgedPrefix;
 use crate::core::delivery::driver::Outcome;
-pub use crate::core::delivery::driver::{DeliveryError, DeliveryFault, Report};
+pub use crate::core::delivery::driver::{DeliveryError, DeliveryFault, Objection, Report};
 use crate::core::delivery::flush::Flush;
 use crate::core::delivery::progress::{Position, Progress, Seq};
 use crate::core::delivery::relay::{Relay, RelayError};

@@ -7,7 +7,7 @@ use rdkafka::message::Headers;
 use strum::FromRepr;
 
 use crate::core::progress::Seq;
-use crate::core::session_state::DeliveryError;
+use crate::core::session_state::{DeliveryError, Objection};
 
 /// What the report of a failed delivery says about its record.
 pub(in crate::kafka) struct FailedRecord<'a> {
@@ -122,7 +122,11 @@ impl Rejection {
     ) -> DeliveryError {
         match self {
             Self::Size | Self::Record | Self::Timestamp => DeliveryError::Rejected {
-                size: self == Self::Size,
+                objection: match self {
+                    Self::Size => Objection::Size,
+                    Self::Timestamp => Objection::Timestamp,
+                    _ => Objection::Other,
+                },
                 event_id: text(record.id),
                 key: record.key.map(text),
                 bytes: record.bytes,

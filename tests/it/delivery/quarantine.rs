@@ -252,6 +252,16 @@ fn many_invalid_events_in_a_transaction_duplicate_a_valid_one_at_most_once() {
 
 #[apply(test)]
 fn one_invalid_event_among_current_ones_duplicates_only_those_in_flight() {
+    one_event_from_tomorrow_among_those_aged(0);
+}
+
+#[apply(test)]
+#[before_release]
+fn one_invalid_event_among_older_ones_is_not_blamed_on_their_age() {
+    one_event_from_tomorrow_among_those_aged(60);
+}
+
+fn one_event_from_tomorrow_among_those_aged(seconds: u32) {
     let mut env = TestEnv::new();
     env.sql("ALTER TABLE outbox_event ADD valid_from timestamptz DEFAULT now()");
     configure_on_poison(&mut env, "dead_letter");
@@ -259,14 +269,16 @@ fn one_invalid_event_among_current_ones_duplicates_only_those_in_flight() {
     env.configure(set().worker("window_events = 50"));
     env.init();
     let mut worker = env.start_and_deliver(1);
-    env.sql(
+    env.sql(&format!(
         "INSERT INTO outbox_event (order_id, revision, event_type, payload, valid_from)
-         SELECT 100, n, 'Price', '{}', now() + (n = 975)::int * interval '1 day' FROM generate_series(1, 1000) n",
-    );
+         SELECT 100, n, 'Price', '{{}}', now() - interval '{seconds} s' + (n = 975)::int * interval '1 day'
+         FROM generate_series(1, 1000) n",
+    ));
     let invalid = env.value("SELECT event_id::text FROM outbox_event WHERE revision = 975");
     env.skipped_ids.extend([invalid]);
     env.wait_confirmed();
     assert!(worker.logged("check the clocks").is_empty());
+    assert!(worker.logged("too old").is_empty());
     worker.stop();
     let duplicates = env.wait_delivered_except_skipped().1.duplicates;
     assert!(duplicates <= 150, "{duplicates} duplicates");
