@@ -73,7 +73,11 @@ impl Incident {
             taken: Vec::new(),
             last_summary: String::new(),
         };
-        incident.env.insert(1, 20);
+        // These skip revisions as the load does. If most rows did not, `recover` would take the gaps for deleted rows.
+        incident.env.sql(
+            "INSERT INTO outbox_event (order_id, revision, event_type, payload)
+             SELECT 1, 2 * n, 'OrderPaid', '{}' FROM generate_series(1, 20) n",
+        );
         watermark_passed(&mut incident.env);
         if mode == Mode::StoppedBefore {
             incident.stop_worker();
