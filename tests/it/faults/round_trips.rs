@@ -7,6 +7,7 @@ use crate::support::eventually;
 use crate::support::kafka_proxy::{Action, END_TXN};
 use crate::support::proxied::{Flag, WITNESS, behind_proxy};
 use crate::support::security::certify;
+use crate::support::sender::is_builtin;
 use crate::support::servers::{Postgres, shared_kafka};
 use crate::support::test_env::TestEnv;
 use crate::support::timeouts::fail_timed_out;
@@ -62,10 +63,12 @@ fn assert_waiting_events_share_a_transaction(env: TestEnv, events_per_commit: i6
     if batches.len() > 3 {
         fail_timed_out(&format!("too many Kafka transactions: {batches:?}"));
     }
-    assert!(
-        batches.iter().all(|count| *count <= PARTITIONS),
-        "{batches:?}"
-    );
+    let has_one_batch_each = batches.iter().all(|count| *count <= PARTITIONS);
+    // The built-in sender starts when the coordinator answers. On a busy machine, that can precede the last read.
+    if is_builtin() && !has_one_batch_each {
+        fail_timed_out(&format!("too many batches: {batches:?}"));
+    }
+    assert!(has_one_batch_each, "{batches:?}");
 }
 
 #[apply(test)]

@@ -192,7 +192,11 @@ fn a_server_without_tls_is_fatal_at_startup_and_transient_later() {
         );
     }
     env.terminate("walsender");
-    assert_eq!(worker.wait_for_log("does not support TLS")["ready"], false);
+    // The monitor of the setup logs the same cause.
+    worker.wait_until("a wait for TLS", |worker| {
+        let mut lines = worker.logged("does not support TLS").into_iter();
+        lines.find(|line| line["ready"] == false)
+    });
     env.sql("ALTER SYSTEM SET ssl = on");
     reload(&mut env);
     worker.wait_for_session(2);

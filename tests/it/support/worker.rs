@@ -354,7 +354,7 @@ impl Worker {
         lines
     }
 
-    fn wait_until<T>(&mut self, text: &str, found: impl Fn(&Self) -> Option<T>) -> T {
+    pub fn wait_until<T>(&mut self, text: &str, found: impl Fn(&Self) -> Option<T>) -> T {
         let began = Instant::now();
         loop {
             let ended = self.try_wait();
