@@ -11,7 +11,10 @@ use std::time::SystemTime;
 use postgres_protocol::escape::escape_literal;
 use tokio_postgres::Row;
 
+use super::not_streamed::Entries;
+use crate::config::TableConfig;
 use crate::error::Result;
+use crate::postgres::catalog::event::EventSql;
 use crate::postgres::xid::{FullXid, full_xid};
 use crate::postgres::{CouldNot, FromRow, Query, SqlResult, apply, from_row};
 use crate::state::rows::verification;
@@ -157,6 +160,36 @@ pub(crate) async fn mark_due(client: &impl Query, slot: &str) -> Result<()> {
         client.run(ACCESS, &sql, &[&slot]).await?;
     }
     Ok(())
+}
+
+/// Marks a table's events that [`mark_due`] has left because another key's entry has their id. That
+/// entry can stay for ever, if its row was deleted.
+pub(crate) async fn mark_due_by_key(
+    client: &impl Query,
+    slot: &str,
+    table: &TableConfig,
+    oid: u32,
+) -> Result<()> {
+    let is_waiting = format!(
+        "u.slot = $1 AND u.table_oid = {oid}::oid AND u.verdict = 'accounted_for' AND u.reason = 'not_streamed'"
+    );
+    let sql = format!("SELECT EXISTS (SELECT FROM outbox_tailer.unverified u WHERE {is_waiting})");
+    if !client.one::<bool>(ACCESS, &sql, &[&slot]).await? {
+        return Ok(());
+    }
+    // The listed id and key stand in for the row's.
+    let mut event = EventSql::read(client, table, oid).await?;
+    [event.id, event.id_type, event.key] = ["u.event_id", "text", "u.key"].map(String::from);
+    let slot_name = slot.split_once('/').map_or(slot, |(name, _)| name);
+    let entries = Entries::read(client, &[slot_name], &event).await?;
+    let Some(Entries { of_row, .. }) = entries.filter(|_| !event.is_id_unique) else {
+        return Ok(());
+    };
+    // For EXISTS, the planner might compare all entries of an id with each other.
+    let sql = format!(
+        "UPDATE outbox_tailer.unverified u SET verdict = 'due' WHERE {is_waiting} AND (SELECT count(*) {of_row}) = 0"
+    );
+    client.write(ACCESS, &sql, &[&slot]).await
 }
 
 /// Deletes the events that are still due after their comparison, which stores all others again.

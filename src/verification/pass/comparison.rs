@@ -139,6 +139,9 @@ impl Pass<'_> {
             self.recheck_rerouted().await?;
         }
         unverified::mark_due(client, name).await?;
+        for (table, PassTable { verified, .. }) in self.config.tables.iter().zip(&self.tables) {
+            unverified::mark_due_by_key(client, name, table, verified.oid).await?;
+        }
         if Recheck::Due.oldest(client, name).await?.is_some() {
             let summary = self
                 .search_backwards(&listed(Recheck::Due), Occasion::Due)

@@ -77,3 +77,8 @@ fn a_bypassed_row_overtakes_parked_events_only_through_a_poller() {
         ["Cutover", "CutoverDrain Recover"].map(|end| Plan::parse(&format!("{start} {end}")));
     check_plans(&plans, 2);
 }
+
+#[apply(test)]
+fn a_backfilled_row_is_pruned_although_a_deleted_row_of_another_key_had_its_id() {
+    check("Revisions / Write:0:3 InitFromNow CatchUp Delete:0:2 Prune");
+}
