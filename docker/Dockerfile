@@ -1,6 +1,6 @@
 # The worker's image. From the repository's root: docker build -f docker/Dockerfile -t outbox-tailer .
 
-FROM docker.io/library/rust:1.95-slim-trixie AS build
+FROM docker.io/library/rust:1.100-slim-trixie AS build
 # Needed to build librdkafka, libcurl and OpenSSL from source, because the final image does not include them.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends cmake g++ make perl \

@@ -23,7 +23,7 @@ jobs:
     # Actions sets CI=true, so a skipped test fails. Some tests unpack Debian 12's packages, or mount a file system.
     # --init reaps the servers that the tests kill.
     container: &debian
-      image: docker.io/library/rust:1.95.0-bookworm
+      image: docker.io/library/rust:1.100.1-bookworm
       options: --privileged --init --shm-size 2g
     strategy:
       fail-fast: false

@@ -53,7 +53,7 @@ const REASONS: [(&str, &str); 7] = [
 pub(crate) fn omission(standing: Standing, includes_skipped: bool) -> Option<&'static str> {
     match standing {
         Standing::Parked => Some("parked"),
-        Standing::Skipped => Some("skipped").filter(|_| !includes_skipped),
+        Standing::Skipped => (!includes_skipped).then_some("skipped"),
         Standing::DeadLetter | Standing::PartialDeadLetter => Some("dead_letter"),
         Standing::Pollers | Standing::Bypassed => Some("pollers"),
         Standing::NotStreamed

@@ -49,7 +49,7 @@ pub fn check(bytes: &[u8]) {
             [usize::from(modifier) % 3],
         ..Column::default()
     };
-    let value = Some(text.as_bytes()).filter(|_| how & 1 == 0);
+    let value = (how & 1 == 0).then_some(text.as_bytes());
     let nulls = if how & 2 == 0 {
         Nulls::Ignore
     } else {

@@ -188,8 +188,8 @@ fn base64(text: &str) -> Option<Vec<u8>> {
         let value = DIGITS.iter().position(|known| *known == digit)?;
         bits.extend((0..6).rev().map(|bit| (value >> bit & 1) as u8));
     }
-    let byte = |bits: &[u8]| bits.iter().fold(0, |byte, bit| byte << 1 | bit);
-    Some(bits.chunks_exact(8).map(byte).collect())
+    let byte = |bits: &[u8; 8]| bits.iter().fold(0, |byte, bit| byte << 1 | bit);
+    Some(bits.as_chunks().0.iter().map(byte).collect())
 }
 
 /// Returns the record of a row without a key whose column `json` has `text`, or `None` if the event

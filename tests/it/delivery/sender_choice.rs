@@ -173,7 +173,7 @@ fn hide_zstd(request: &Request) -> Action {
 /// Lowers the highest version of Produce to 6, in an ApiVersions response of version 0.
 fn without_zstd(response: &mut [u8]) {
     // The length, the correlation id, the error code and the number of entries precede the entries.
-    let mut entries = response[14..].chunks_exact_mut(6);
+    let mut entries = response[14..].as_chunks_mut::<6>().0.iter_mut();
     let produce = entries.find(|entry| entry[..2] == PRODUCE.to_be_bytes());
     produce.unwrap()[5] = 6;
 }

@@ -474,7 +474,7 @@ fn answer(mut connection: TcpStream, status: &str, left: &AtomicUsize) {
     let (kind, body) = match request.split(' ').nth(1) {
         Some("/") => ("text/html", PAGE),
         Some("/status.json") => {
-            let more = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            let more = left.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                 left.checked_sub(1)
             });
             if more.is_err() {

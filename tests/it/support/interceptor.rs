@@ -61,7 +61,7 @@ impl Interceptor {
             .unwrap();
         let acceptor = TlsAcceptor::from(Arc::new(server));
         let connector = TlsConnector::from(Arc::new(client));
-        for number in 0.. {
+        for number in 0..usize::MAX {
             let (mut near, _) = listener.accept().await.unwrap();
             let mut far = TcpStream::connect(("127.0.0.1", self.server_port))
                 .await

@@ -91,7 +91,12 @@ pub fn hide_api<const KEY: i16>(response: &mut [u8]) {
     // The length, the correlation id, the error code and the number of entries plus one precede the entries.
     // The built-in sender asks with version 0, whose number of entries begins with a zero byte.
     let entries = usize::from(response[10]).saturating_sub(1);
-    for entry in response[11..].chunks_exact_mut(7).take(entries) {
+    for entry in response[11..]
+        .as_chunks_mut::<7>()
+        .0
+        .iter_mut()
+        .take(entries)
+    {
         if entry[..2] == KEY.to_be_bytes() {
             entry[0] = 0x10;
         }
