@@ -32,7 +32,7 @@ starts_kafka=false
 if [ -n "$brokers" ]; then
     step "Using the cluster of KAFKA_BROKERS: the demo creates and deletes a topic there"
 elif ! scripts/install/java.sh installed; then
-    step "Using the built-in mock broker. For a real Kafka, install Java 17 or later and Maven"
+    step "Using the built-in mock broker. For a real Kafka, install Java 25 or later and Maven"
 else
     step "Looking for Kafka (downloaded on first use)"
     if scripts/kafka.sh fetch >/dev/null; then starts_kafka=true; else step "Using the built-in mock broker instead"; fi

@@ -6,7 +6,7 @@
 #   kafka.sh stop DIR [TERM|KILL]              stop the broker and wait until it has exited
 #   kafka.sh tool NAME ARGUMENT..              run the equivalent of kafka-NAME.sh: topics, acls, configs, transactions, get-offsets, console-consumer
 #
-# Exit codes: 1 failed, 2 usage error, 3 Kafka is unavailable on this machine (no Java 17+, Maven or registry).
+# Exit codes: 1 failed, 2 usage error, 3 Kafka is unavailable on this machine (no Java 25+, Maven or registry).
 # Environment: OUTBOX_DEV_DIR; KAFKA_HEAP_OPTS (JVM options); KAFKA_CLUSTER_ID and KAFKA_FORMAT_ARGS
 # (the cluster id and further `storage format` arguments, for the first start on a DIR); KAFKA_OLD_VERSION (a version
 # 2.x or 4.x to fetch or start instead; 2.x runs as a single broker with its own ZooKeeper).
@@ -20,7 +20,7 @@ has_zookeeper=false
 case $old in
   '') artifacts=("$here/kafka-pom.xml") ;;
   2.*) artifacts=("org.apache.kafka:kafka_2.12:$old" org.slf4j:slf4j-log4j12:1.7.28) has_zookeeper=true ;;
-  *) artifacts=("org.apache.kafka:kafka_2.13:$old" org.apache.logging.log4j:log4j-slf4j-impl:2.25.5) ;;
+  *) artifacts=("org.apache.kafka:kafka_2.13:$old" org.apache.logging.log4j:log4j-slf4j-impl:2.26.1) ;;
 esac
 
 die() { local code=$1; shift; echo "kafka.sh: $*" >&2; exit "$code"; }

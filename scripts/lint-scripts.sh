@@ -33,6 +33,6 @@ while IFS= read -r file; do
 done <<<"$files"
 
 lint shellcheck=0.11.0 "--norc --external-sources" "${shell[@]}"
-lint ruff=0.16.9 "check --isolated --no-cache" "${python[@]}"
-lint mypy=2.3.0 "--strict --scripts-are-modules --cache-dir=/dev/null" "${typed[@]}"
+lint ruff=0.16.9 "check --isolated --no-cache --target-version=py315" "${python[@]}"
+lint mypy=2.3.0 "--strict --python-version=3.15 --scripts-are-modules --cache-dir=/dev/null" "${typed[@]}"
 exit "$status"

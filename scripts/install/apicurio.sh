@@ -8,7 +8,8 @@ set -euo pipefail
 here=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")" && pwd)
 dir=$(realpath -m -- "${OUTBOX_DEV_DIR:-$here/../../.dev}")/apicurio
 
-fetch() { "$here/maven.sh" unpack "$dir" io.apicurio:apicurio-registry-app:2.3.1.Final:tar.gz:all; }
+# Version 3.3 now and then logs a response that it never sends.
+fetch() { "$here/maven.sh" unpack "$dir" io.apicurio:apicurio-registry-app:2.6.13.Final:tar.gz:all; }
 
 case $#:${1:-} in
     1:fetch) fetch ;;

@@ -14,10 +14,10 @@ version=2.16.2
 
 fetch() {
     "$root/scripts/install/maven.sh" jars "$dev/avro-java" org.apache.avro:avro:1.12.2
-    "$root/scripts/install/conda-forge.sh" "$client" python=3.12
+    "$root/scripts/install/conda-forge.sh" "$client" python=3.15
     (
         flock 9
-        [ -d "$client/lib/python3.12/site-packages/confluent_kafka-$version.dist-info" ] ||
+        [ -d "$client/lib/python3.15/site-packages/confluent_kafka-$version.dist-info" ] ||
             "$client/bin/python" -I -m pip install --quiet --disable-pip-version-check --root-user-action ignore \
                 "confluent-kafka[avro]==$version" >&2
     ) 9>"$client.lock"
@@ -29,7 +29,7 @@ case ${1:-} in
     with-psycopg)
         fetch
         "$client/bin/python" -I -c 'import psycopg' 2>/dev/null ||
-            "$client/bin/python" -I -m pip install --quiet --disable-pip-version-check --root-user-action ignore 'psycopg[binary]>=3.2,<4' >&2
+            "$client/bin/python" -I -m pip install --quiet --disable-pip-version-check --root-user-action ignore 'psycopg[binary]>=3.3,<4' >&2
         echo "$client/bin/python"
         ;;
     java)

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Finds Java 17 or later, and Maven. What is not installed is fetched from conda-forge into .dev/ (or $OUTBOX_DEV_DIR).
+# Finds Java 25 or later, and Maven. What is not installed is fetched from conda-forge into .dev/ (or $OUTBOX_DEV_DIR).
 #
 #   java.sh home        print the directory of the JDK
 #   java.sh mvn         print the path of Maven
@@ -16,7 +16,7 @@ installed_home() {
     for java in ${JAVA_HOME:+"$JAVA_HOME/bin/java"} java; do
         settings=$("$java" -XshowSettings:properties -version 2>&1) || continue
         version=$(sed -n 's/^ *java.specification.version = \([0-9]*\).*/\1/p' <<<"$settings")
-        if ((version >= 17)); then
+        if ((version >= 25)); then
             sed -n 's/^ *java.home = //p' <<<"$settings"
             return
         fi
@@ -26,10 +26,10 @@ installed_home() {
 
 fetched() { # path below the directory
     if ! [ -d "$dir" ] && ! "$here/conda-forge.sh" available; then
-        echo "Kafka needs Java 17 or later and Maven, or conda to fetch them" >&2
+        echo "Kafka needs Java 25 or later and Maven, or conda to fetch them" >&2
         exit 3
     fi
-    "$here/conda-forge.sh" "$dir" openjdk=17 maven
+    "$here/conda-forge.sh" "$dir" openjdk=25 maven
     echo "$dir/$1"
 }
 

@@ -50,7 +50,7 @@ tmp=$(mktemp -d "$dir.XXXXXX")
 trap 'rm -rf "$tmp"' EXIT
 echo "$pom" >"$tmp/pom.xml"
 JAVA_HOME=$java_home "$mvn" -q -B -Dstyle.color=never -f "$tmp/pom.xml" -DoutputDirectory="$tmp/out" \
-  "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:${goal[0]}" "${goal[@]:1}" </dev/null >"$tmp/log" 2>&1 ||
+  "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:${goal[0]}" "${goal[@]:1}" </dev/null >"$tmp/log" 2>&1 ||
   die 3 "$1 is unavailable: Maven could not fetch it: $(sed -n '/ERROR/{s/^.*\[ERROR\] *//p;q}' "$tmp/log" | cut -c 1-300)"
 # PostgreSQL's jar only wraps another archive.
 find "$tmp/out" -maxdepth 1 -name '*.txz' -execdir tar --no-same-owner -xf {} \; -delete

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The OpenTelemetry Collector, built from its Go modules and kept below .dev/ (OUTBOX_DEV_DIR overrides):
 #
-#   otelcol.sh fetch              build it, with Go from conda-forge unless 1.26 or later is installed
+#   otelcol.sh fetch              build it, with Go from conda-forge unless 1.27 or later is installed
 #   otelcol.sh run [arguments]    become the collector
 set -euo pipefail
 
@@ -12,7 +12,7 @@ program=$dir/otelcol-$(cat "$sources/go.mod" "$sources/main.go" | sha256sum | cu
 
 usage() { sed -n '2,/^set /{/^#/s/^# \{0,1\}//p}' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
-has_go() { [[ $(go version 2>/dev/null) =~ go1\.([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge 26 ]; }
+has_go() { [[ $(go version 2>/dev/null) =~ go1\.([0-9]+) ]] && [ "${BASH_REMATCH[1]}" -ge 27 ]; }
 
 fetch() {
     mkdir -p "$dir"
@@ -20,10 +20,10 @@ fetch() {
     flock 9
     [ ! -x "$program" ] || return 0
     if ! has_go; then
-        "$root/scripts/install/conda-forge.sh" "$dir/go" 'go-nocgo>=1.26'
+        "$root/scripts/install/conda-forge.sh" "$dir/go" go-nocgo # an earlier Go fetches the one that go.mod asks for
         PATH=$dir/go/bin:$PATH
     fi
-    CGO_ENABLED=0 go build -C "$sources" -buildvcs=false -o "$program.new" .
+    GOTOOLCHAIN=auto CGO_ENABLED=0 go build -C "$sources" -buildvcs=false -o "$program.new" .
     mv "$program.new" "$program"
 }
 

@@ -7,16 +7,16 @@ set -euo pipefail
 
 root=$(cd -- "$(dirname -- "${BASH_SOURCE[0]}")/../.." && pwd)
 dir=$(realpath -m -- "${OUTBOX_DEV_DIR:-$root/.dev}")/patroni
-version=4.1.5
+version=4.1.6
 
 usage() { sed -n '2,/^set /{/^#/s/^# \{0,1\}//p}' "${BASH_SOURCE[0]}" >&2; exit 2; }
 
 fetch() {
     # Patroni runs as the servers' user, who might not have access to the caller's Python.
-    "$root/scripts/install/conda-forge.sh" "$dir" python=3.12
+    "$root/scripts/install/conda-forge.sh" "$dir" python=3.15
     exec 9>"$dir.lock"
     flock 9
-    [ ! -d "$dir/lib/python3.12/site-packages/patroni-$version.dist-info" ] || return 0
+    [ ! -d "$dir/lib/python3.15/site-packages/patroni-$version.dist-info" ] || return 0
     umask 022
     "$dir/bin/python" -m pip install --quiet --disable-pip-version-check --root-user-action ignore \
         "patroni[raft]==$version" "psycopg[binary]"

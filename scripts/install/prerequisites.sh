@@ -5,7 +5,7 @@ set -euo pipefail
 
 packages=(
     ca-certificates cmake g++ git libssl-dev make perl pkg-config            # the build
-    default-jdk-headless maven openssl procps python3 xz-utils               # the servers
+    openssl procps python3 xz-utils                                          # the servers
     chromium gdb                                                             # single tests
 )
 if [ "${1:-}" = release ]; then packages+=(buildah gh man-db mmdebstrap python3-pip systemd systemd-container); fi

@@ -21,7 +21,7 @@ build() {
     tools=$(realpath -m "${OUTBOX_DEV_DIR:-.dev}")/zig
     if ! command -v cargo-zigbuild >/dev/null; then
         [ -d "$tools" ] || python3 -m pip install --quiet --disable-pip-version-check --root-user-action ignore \
-            --only-binary :all: --target "$tools" ziglang==0.17.1 cargo-zigbuild==0.24.1
+            --only-binary :all: --target "$tools" ziglang==0.17.1 cargo-zigbuild==0.25.1
         export PATH=$PATH:$tools/bin PYTHONPATH=$tools
     fi
     LIBZ_SYS_STATIC=1 cargo zigbuild --release --locked --target "$target.$glibc" --features "$features" --bin outbox-tailer

@@ -19,7 +19,6 @@ import java.util.Map;
 import java.util.Set;
 import java.util.UUID;
 import org.apache.avro.Conversions;
-import org.apache.avro.NameValidator;
 import org.apache.avro.Schema;
 import org.apache.avro.data.TimeConversions;
 import org.apache.avro.generic.GenericData;
@@ -55,7 +54,7 @@ public class ReadRecords {
         if (framed.get() != 0) throw new IOException("wrong magic byte in " + hex);
         int id = framed.getInt();
         if (!SCHEMAS.containsKey(id)) {
-            SCHEMAS.put(id, fetch(new Schema.Parser(NameValidator.NO_VALIDATION), new HashSet<>(), registry, "/schemas/ids/" + id));
+            SCHEMAS.put(id, fetch(new Schema.Parser(), new HashSet<>(), registry, "/schemas/ids/" + id));
         }
         Schema schema = SCHEMAS.get(id);
         // The wire format has no length for a schema that is only bytes.

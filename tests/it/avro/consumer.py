@@ -47,7 +47,7 @@ def shown(value: object) -> object:
 
 
 def main(brokers: str, registry: str, topic: str, count: int) -> None:
-    deserialize = AvroDeserializer(SchemaRegistryClient({"url": registry}), return_record_name=True)
+    deserialize = AvroDeserializer(SchemaRegistryClient({"url": registry, "timeout": 60}), return_record_name=True)
     consumer = Consumer({"bootstrap.servers": brokers, "group.id": topic, "enable.auto.commit": False})
     partitions = consumer.list_topics(topic, timeout=60).topics[topic].partitions
     consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for partition in partitions])

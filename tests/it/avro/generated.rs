@@ -277,7 +277,7 @@ impl Generator<'_> {
             Some((default, _)) => json!({ "name": name, "type": of.schema, "default": default }),
             None => json!({ "name": name, "type": of.schema, "doc": null }),
         });
-        let namespace = self.rng.choice(["shop", "my-server.public", "events.2024"]);
+        let namespace = self.rng.choice(["shop", "my_server.public", "events.v2"]);
         let schema = json!({ "type": "record", "name": self.name(), "namespace": namespace, "fields": Vec::from_iter(definitions) });
         shape(schema, move |rng| {
             let (omitted, present): (Vec<_>, Vec<_>) =

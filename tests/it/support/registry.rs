@@ -52,7 +52,7 @@ pub struct Registry {
 }
 
 /// The path of Apicurio's implementation of Confluent's API.
-const APICURIO_PATH: &str = "/apis/ccompat/v6";
+const APICURIO_PATH: &str = "/apis/ccompat/v7";
 
 /// Serializes registrations, because concurrent ones fail in Apicurio's in-memory database.
 static REGISTERING: Mutex<()> = Mutex::new(());
@@ -168,7 +168,7 @@ impl Registry {
         let id = response
             .split_once("\r\n\r\n")
             .and_then(|(_, body)| serde_json::from_str::<Value>(body).ok()?["id"].as_u64());
-        id.expect(&response) as u32
+        id.unwrap_or_else(|| panic!("{body}: {response}")) as u32
     }
 
     /// Registers an Avro schema with rules in the stand-in.
