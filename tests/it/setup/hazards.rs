@@ -127,8 +127,13 @@ fn timestamps_past_retention_are_announced_and_counted() {
     let again = env.run_ok(&["backfill", "--json", "--wait", "100"]);
     assert!(again.stderr.contains(EXPIRED), "{again:#?}");
     assert_eq!(json(&again)["expired_events"], 13);
-    let pruned = env.run_ok(&["prune", "--retention", "0s"]).stdout;
-    assert!(pruned.contains("26 events were published with"), "{pruned}");
+    // Kafka's log cleaner can empty `both` at any moment. `prune` then keeps rows as incomparable.
+    let pruned = env.run(&["prune", "--retention", "0s"]);
+    let keeps_rows = pruned.stdout.contains("can no longer be compared");
+    let code = if keeps_rows { 3 } else { 0 };
+    assert_eq!(pruned.code, Some(code), "{pruned:#?}");
+    let warns = pruned.stdout.contains("26 events were published with");
+    assert!(warns, "{pruned:#?}");
     worker.stop();
 }
 
