@@ -122,18 +122,16 @@ fn timestamps_past_retention_are_announced_and_counted() {
     let plan = json(&env.run_ok(&["prune", "--retention", "0s", "--dry-run", "--json"]));
     assert_eq!([&plan["rows"], &plan["expired_events"]], [28, 13]);
 
+    // Kafka's log cleaner soon deletes a segment with only old records, and `prune` would lack its proof.
+    env.sql("INSERT INTO event (kind) VALUES ('both')");
+    watermark_passed(&mut env);
     let plan = tried(|| env.run_ok(&["backfill", "--dry-run"]));
     assert!(plan.stderr.contains(EXPIRED), "{plan:#?}");
     let again = env.run_ok(&["backfill", "--json", "--wait", "100"]);
     assert!(again.stderr.contains(EXPIRED), "{again:#?}");
     assert_eq!(json(&again)["expired_events"], 13);
-    // Kafka's log cleaner can empty `both` at any moment. `prune` then keeps rows as incomparable.
-    let pruned = env.run(&["prune", "--retention", "0s"]);
-    let keeps_rows = pruned.stdout.contains("can no longer be compared");
-    let code = if keeps_rows { 3 } else { 0 };
-    assert_eq!(pruned.code, Some(code), "{pruned:#?}");
-    let warns = pruned.stdout.contains("26 events were published with");
-    assert!(warns, "{pruned:#?}");
+    let pruned = env.run_ok(&["prune", "--retention", "0s"]).stdout;
+    assert!(pruned.contains("26 events were published with"), "{pruned}");
     worker.stop();
 }
 
